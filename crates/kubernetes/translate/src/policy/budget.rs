@@ -1,11 +1,13 @@
 //! PodDisruptionBudgets. Each is a shared budget of the services that it selects. An eviction checks its status, which also counts
 //! DaemonSets and Jobs.
 
+use gantry_kube_objects::json::parse_time;
 use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::ServiceId;
 use gantry_model::object::{Replica, Service};
+use gantry_model::phase::Phase;
 use gantry_model::spec::{Amount, Mode, ServiceSpec, SharedBudget};
+use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_state::{Key, Op, State};
 use serde_json::{Value, json};
 
@@ -13,6 +15,12 @@ use super::{active, count, services};
 use crate::{ObjectKey, Write, document};
 
 const KIND: &str = "PodDisruptionBudget";
+
+/// The type of the condition that is computed.
+const CONDITION_ALLOWED: &str = "DisruptionAllowed";
+
+/// How long an entry of `disruptedPods` counts against a budget, as in the disruption controller (`DeletionTimeout`).
+const DISRUPTION_TIMEOUT: DurationMs = DurationMs::secs(120);
 
 /// Sets the shared budgets, which drains and preemption respect: those that select the template, or a replica of `service`.
 pub(super) fn configure(state: &State, namespace: &str, service: Option<ServiceId>, spec: &mut ServiceSpec) {
@@ -37,7 +45,19 @@ pub(super) fn limit_updates(spec: &mut ServiceSpec) {
     spec.placement.max_unavailable = allowed.min().map(Amount::Count);
 }
 
+/// Returns what is stored of a written status: the pods whose eviction a client has announced, and conditions of other types.
+pub(super) fn stored_status(budget: &Value) -> Value {
+    let conditions = budget.items("status.conditions").iter();
+    let conditions = conditions.filter(|condition| condition.text("type") != CONDITION_ALLOWED);
+    let mut status = json!({});
+    status.set_or_omit("disruptedPods", budget.at("status.disruptedPods").clone());
+    status.set_or_omit("conditions", conditions.cloned().collect::<Value>());
+    status
+}
+
 pub(super) fn status(state: &State, budget: &Value) -> Value {
+    // These refer to the counts that workloads want. Nothing states how many pods without one there should be.
+    let is_relative = budget.has("spec.maxUnavailable") || budget.at("spec.minAvailable").is_string();
     let mut expected = 0_u32;
     let mut healthy = 0_u32;
     let selector = selector(budget);
@@ -53,13 +73,26 @@ pub(super) fn status(state: &State, budget: &Value) -> Value {
             u32::try_from(counted.count()).unwrap_or(u32::MAX)
         };
         expected = expected.saturating_add(match service.spec.mode {
+            _ if is_relative
+                && service
+                    .metadata
+                    .single_replica
+                    .as_ref()
+                    .is_some_and(|single| single.is_adoptable) =>
+            {
+                0
+            }
             Mode::Replicated { .. } => state.selected_slots(service, &selector),
             Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => number(&Replica::is_active),
         });
         healthy = healthy.saturating_add(number(&|replica| is_healthy(state, replica)));
     }
     let desired = to_native(budget).required(expected);
-    let allowed = healthy.saturating_sub(desired);
+    let allowed = if expected == 0 {
+        0
+    } else {
+        healthy.saturating_sub(desired)
+    };
     let generation = budget.at("metadata.generation");
     let (holds, reason) = if allowed > 0 {
         ("True", "SufficientPods")
@@ -67,17 +100,26 @@ pub(super) fn status(state: &State, budget: &Value) -> Value {
         ("False", "InsufficientPods")
     };
     let condition = json!({
-        "type": "DisruptionAllowed", "status": holds, "observedGeneration": generation,
+        "type": CONDITION_ALLOWED, "status": holds, "observedGeneration": generation,
         "lastTransitionTime": budget.at("metadata.creationTimestamp"), "reason": reason, "message": "",
     });
-    json!({
+    let mut conditions = vec![condition];
+    conditions.extend_from_slice(budget.items("status.conditions"));
+    let mut status = json!({
         "observedGeneration": generation, "disruptionsAllowed": allowed, "currentHealthy": healthy, "desiredHealthy": desired,
-        "expectedPods": expected, "conditions": [condition],
-    })
+        "expectedPods": expected, "conditions": conditions,
+    });
+    status.set_or_omit("disruptedPods", budget.at("status.disruptedPods").clone());
+    status
 }
 
-/// Returns why a replica cannot be evicted now. Otherwise, makes the write conflict with other evictions under the same budgets.
-pub(crate) fn eviction_blocker(write: &mut Write<'_>, replica: &Replica) -> Result<Option<String>, Status> {
+/// Returns why a replica cannot be evicted now. Otherwise, makes the write conflict with other evictions under the same budget.
+/// `pod_named` finds the replica of a pod in its namespace. Fails with 500, as Kubernetes does, if several budgets select the replica.
+pub(crate) fn eviction_blocker(
+    write: &mut Write<'_>,
+    replica: &Replica,
+    pod_named: &dyn Fn(&State, &str) -> Option<Replica>,
+) -> Result<Option<String>, Status> {
     let state = write.state().clone();
     let service = state
         .service(replica.service)
@@ -85,26 +127,54 @@ pub(crate) fn eviction_blocker(write: &mut Write<'_>, replica: &Replica) -> Resu
     if service.is_none() {
         return Ok(gantry_reconcile::eviction_blocker(&state, replica));
     }
+    if !replica.is_active() || replica.observed.phase != Phase::Running || replica.relocation_reason().is_some() {
+        return Ok(None);
+    }
     let labels = state.replica_labels(replica);
-    let budgets = active(&state, KIND, replica.namespace.as_str());
-    for budget in budgets
-        .iter()
-        .filter(|budget| is_healthy(&state, replica) && selector(budget).matches(&labels))
-    {
-        let key = ObjectKey::of(budget);
-        let status = status(&state, budget);
-        if status.integer("disruptionsAllowed") == Some(0) {
-            let name = &key.name;
-            let desired = status.at("desiredHealthy");
-            let current = status.at("currentHealthy");
-            return Ok(Some(format!(
-                "The disruption budget {name} needs {desired} healthy pods and has {current} currently"
-            )));
+    let mut budgets = active(&state, KIND, replica.namespace.as_str());
+    budgets.retain(|budget| selector(budget).matches(&labels));
+    let budget = match budgets.as_slice() {
+        [] => return Ok(None),
+        [budget] => budget,
+        several => {
+            let names = Vec::from_iter(several.iter().map(|budget| budget.text("metadata.name"))).join(", ");
+            let message = format!(
+                "the pod has more than one PodDisruptionBudget ({names}): change their selectors, or delete the pod"
+            );
+            return Err(Status::new(500, "InternalError", message));
         }
-        if let Some(stored) = document::stored(&state, ResourceType::named(KIND), &key) {
-            write.depend_on(Key::Resource(stored.key()));
-            write.add_ops(vec![Op::put(stored.clone())])?;
-        }
+    };
+    let status = status(&state, budget);
+    let [allowed, current, desired] =
+        ["disruptionsAllowed", "currentHealthy", "desiredHealthy"].map(|field| status.integer(field).unwrap_or(0));
+    let is_always_allowed = budget.text("spec.unhealthyPodEvictionPolicy") == "AlwaysAllow";
+    if !is_healthy(&state, replica) && (is_always_allowed || (current >= desired && desired > 0)) {
+        return Ok(None);
+    }
+    let is_announced = |(pod, since): &(String, String)| {
+        parse_time(since).is_some_and(|since| write.env.now().since(Timestamp(since)) < DISRUPTION_TIMEOUT)
+            && pod_named(&state, pod).is_some_and(|other| other.id != replica.id && is_healthy(&state, &other))
+    };
+    let announced = budget
+        .string_map("status.disruptedPods")
+        .into_iter()
+        .filter(is_announced)
+        .count();
+    let announced = i64::try_from(announced).unwrap_or(i64::MAX);
+    let key = ObjectKey::of(budget);
+    if allowed <= announced {
+        let name = &key.name;
+        return Ok(Some(match status.integer("expectedPods") {
+            Some(0) => format!("The disruption budget {name} selects no workload, so minAvailable must be a number"),
+            _ => format!(
+                "The disruption budget {name} needs {desired} healthy pods and has {} currently",
+                current - announced
+            ),
+        }));
+    }
+    if let Some(stored) = document::stored(&state, ResourceType::named(KIND), &key) {
+        write.depend_on(Key::Resource(stored.key()));
+        write.add_ops(vec![Op::put(stored.clone())])?;
     }
     Ok(None)
 }

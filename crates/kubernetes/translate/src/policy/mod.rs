@@ -72,10 +72,15 @@ impl Handler for Policies {
             old,
             new,
         } = put;
-        let mut stored = document::without_status(resource, subresource, new)?;
+        let mut stored = new.clone();
         if resource.kind == "HorizontalPodAutoscaler" {
-            autoscaler::warn(write, new);
+            if subresource.is_empty() {
+                autoscaler::warn(write, new);
+            }
+            // Like its controller, the next rendering replaces a written status.
             stored.set_or_omit("status", autoscaler::usage::stored(write.state(), &ObjectKey::of(new)));
+        } else {
+            stored.set_or_omit("status", budget::stored_status(new));
         }
         document::put(write, resource, &stored)?;
         carry_out(write, old.unwrap_or(new))

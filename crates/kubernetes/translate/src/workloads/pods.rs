@@ -293,7 +293,12 @@ impl Handler for Pods {
         }
         match replica.filter(|_| document::stored(&state, resource, &key).is_none()) {
             Some(replica) => eviction::stop(write, resource, replica, options),
-            None => service::delete_with_object(write, resource, old, options),
+            None => {
+                if let Some(replica) = replica.filter(|replica| options.is_eviction && replica.holds_resources()) {
+                    write.add_ops(vec![eviction::stop_operation(replica, options)])?;
+                }
+                service::delete_with_object(write, resource, old, options)
+            }
         }
     }
 }

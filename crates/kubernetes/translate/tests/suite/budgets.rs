@@ -43,17 +43,29 @@ fn an_eviction_is_refused_until_the_budget_is_changed_or_deleted() {
     assert_eq!(cluster.evict(&pods[1]), Ok(()));
 }
 
-/// Differs: Kubernetes refuses both, the second although no pod has to be healthy.
 #[test]
-fn an_unready_pod_can_always_be_evicted() {
-    for yaml in ["spec: {minAvailable: 3}", "spec: {minAvailable: 0}"] {
-        let mut cluster = protected(yaml);
-        cluster
-            .names("Pod")
-            .iter()
-            .for_each(|pod| cluster.set_ready(pod, false));
-        assert_eq!(cluster.evict(&cluster.pod("Running")), Ok(()), "{yaml}");
+fn an_unready_pod_can_be_evicted_while_the_budget_is_met_or_always_allows_it() {
+    for (fields, result) in [
+        ("minAvailable: 2", Ok(())),
+        ("minAvailable: 3", Err(429)),
+        ("minAvailable: 3, unhealthyPodEvictionPolicy: AlwaysAllow", Ok(())),
+    ] {
+        let mut cluster = protected(&format!("spec: {{{fields}}}"));
+        cluster.set_ready(&cluster.pod("Ready"), false);
+        assert_eq!(cluster.evict(&cluster.pod("Running")), result, "{fields}");
     }
+}
+
+#[test]
+fn a_written_disruption_counts_for_two_minutes() {
+    let mut cluster = protected("spec: {minAvailable: 2}");
+    let pods = cluster.names("Pod");
+    let yaml = format!("status: {{disruptedPods: {{{}: '2026-11-23T15:00:30Z'}}}}", pods[0]);
+    assert_eq!(cluster.try_patch(BUDGET, "status", &yaml), Ok(()));
+    assert!(cluster.get(BUDGET)["status"]["disruptedPods"][&pods[0]].is_string());
+    assert_eq!(cluster.evict(&pods[1]), Err(429));
+    cluster.skip(120);
+    assert_eq!(cluster.evict(&pods[1]), Ok(()));
 }
 
 #[test]
@@ -63,29 +75,26 @@ fn a_pending_pod_can_always_be_evicted() {
     assert_eq!(cluster.evict(&cluster.pod("Pending")), Ok(()));
 }
 
-/// Differs: Kubernetes answers 500.
 #[test]
-fn a_pod_with_two_budgets_must_satisfy_both() {
+fn a_pod_with_two_budgets_cannot_be_evicted() {
     let mut cluster = protected("spec: {minAvailable: 1}");
-    let other = "PodDisruptionBudget/other";
-    cluster.apply(other, "spec: {selector: {matchLabels: {app: web}}, minAvailable: 3}");
-    assert_eq!(cluster.evict(&cluster.pod("Ready")), Err(429));
-    cluster.apply(other, "spec: {minAvailable: 2}");
-    assert_eq!(cluster.evict(&cluster.pod("Ready")), Ok(()));
+    cluster.apply(
+        "PodDisruptionBudget/other",
+        "spec: {selector: {matchLabels: {app: web}}, minAvailable: 1}",
+    );
+    assert_eq!(cluster.evict(&cluster.pod("Ready")), Err(500));
 }
 
-/// Differs: Kubernetes allows no eviction, because it does not know how many pods to expect.
 #[test]
-fn max_unavailable_over_submitted_pods_counts_those_that_exist() {
-    let mut cluster = Cluster::new();
-    for pod in ["Pod/a", "Pod/b", "Pod/c"] {
-        cluster.apply(pod, "metadata: {labels: {app: web}}");
+fn a_budget_over_submitted_pods_needs_a_minimum_number() {
+    for (limit, result) in [("maxUnavailable: 1", Err(429)), ("minAvailable: 2", Ok(()))] {
+        let mut cluster = Cluster::new();
+        for pod in ["Pod/a", "Pod/b", "Pod/c"] {
+            cluster.apply(pod, "metadata: {labels: {app: web}}");
+        }
+        cluster.apply(BUDGET, &format!("spec: {{{limit}}}"));
+        assert_eq!(cluster.evict("a"), result, "{limit}");
     }
-    cluster.apply(BUDGET, "spec: {maxUnavailable: 1}");
-    cluster.set_ready("c", false);
-    assert_eq!(cluster.evict("a"), Err(429));
-    cluster.set_ready("c", true);
-    assert_eq!(cluster.evict("a"), Ok(()));
 }
 
 #[test]

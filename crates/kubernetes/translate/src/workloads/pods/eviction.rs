@@ -20,7 +20,8 @@ pub(super) fn check_budget(
     name: &str,
     replica: &Replica,
 ) -> Result<(), Status> {
-    let Some(why) = crate::policy::eviction_blocker(write, replica)? else {
+    let pod_named = |state: &State, pod: &str| pods::replica_named(state, replica.namespace.as_str(), pod).cloned();
+    let Some(why) = crate::policy::eviction_blocker(write, replica, &pod_named)? else {
         return Ok(());
     };
     let message = "Cannot evict pod as it would violate the pod's disruption budget.";
@@ -66,25 +67,30 @@ pub(super) fn stop(
             reason: Some("its pod was evicted".to_string()),
         }
     } else {
-        Op::SetDesiredState {
-            replica: replica.id,
-            // A replica that is not ready now may be by the time this is committed.
-            desired: if replica.holds_resources() {
-                Desired::Drain
-            } else {
-                Desired::Stop
-            },
-            reason: if options.is_eviction {
-                StopReason::new(StopCause::Evicted, "its pod was evicted")
-            } else {
-                StopReason::new(StopCause::Deleted, "its pod was deleted")
-            },
-        }
+        stop_operation(replica, options)
     };
     // Writing the service makes concurrent evictions conflict.
     write.depend_on(Key::Service(service.id));
     write.depend_on(Key::Replica(replica.id));
     write.add_ops(vec![op, Op::put(service.clone())])
+}
+
+/// Returns the operation that drains a replica, with the cause that its pod shows and its Job judges it by.
+pub(super) fn stop_operation(replica: &Replica, options: &DeleteOptions) -> Op {
+    Op::SetDesiredState {
+        replica: replica.id,
+        // A replica that is not ready now may be by the time this is committed.
+        desired: if replica.holds_resources() {
+            Desired::Drain
+        } else {
+            Desired::Stop
+        },
+        reason: if options.is_eviction {
+            StopReason::new(StopCause::Evicted, "its pod was evicted")
+        } else {
+            StopReason::new(StopCause::Deleted, "its pod was deleted")
+        },
+    }
 }
 
 /// As in Kubernetes, a later request can only shorten the period.

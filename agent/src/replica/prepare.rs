@@ -65,6 +65,13 @@ pub(super) async fn prepare_container(
         false => format!("{}/{}", item.name(), target.name),
     };
     let node = node(shared)?;
+    // The image was changed before the replica reached this node, and the leader has not pulled it yet.
+    if item.spec.behavior.updates_images_in_place && target.spec.image_digest.is_none() {
+        return Err(PrepareError::Blocked(format!(
+            "waiting for image {}",
+            target.spec.image
+        )));
+    }
     if target.spec.writable_layer == WritableLayer::Discard && item.spec.behavior.temporary_anonymous_volumes {
         shared.drivers.volumes.discard_anonymous(id).await?;
     }

@@ -6,6 +6,7 @@
 //! **Invariant:** `select` only picks the next event; `apply` changes the state and never awaits.
 //! **Invariant:** dropping a worker stops nothing: containers keep running, and the next worker adopts them.
 
+mod images;
 mod reports;
 mod teardown;
 
@@ -19,7 +20,7 @@ use gantry_lifecycle::{
 };
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
-use gantry_model::spec::RestartCondition;
+use gantry_model::spec::{ContainerSpec, RestartCondition};
 use gantry_model::{ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
 use gantry_telemetry::SPAN_TARGET;
@@ -87,6 +88,8 @@ pub(crate) struct Worker {
     prepare_lock: Arc<Mutex<()>>,
     /// The task that runs each container's hooks.
     hook_tasks: BTreeMap<usize, AbortHandle>,
+    /// The task that fetches each container's new image.
+    image_tasks: BTreeMap<usize, AbortHandle>,
     /// The task that polls the replica's ports.
     listen_task: Option<AbortHandle>,
     /// The leader no longer tracks the replica, so its removal need not be reported.
@@ -101,6 +104,8 @@ enum Outcome {
     /// With the event that reports why, and the changes since the preparation began.
     Blocked(usize, ContainerEvent, watch::Receiver<bool>),
     Unblocked(usize),
+    /// With the spec that names the container's new image.
+    Fetched(usize, Box<ContainerSpec>),
     Event(Option<Event>),
     Events(Vec<Event>),
     /// With what the drain waits for.
@@ -165,6 +170,7 @@ impl Worker {
             launches: BTreeMap::new(),
             prepare_lock: Arc::default(),
             hook_tasks: BTreeMap::new(),
+            image_tasks: BTreeMap::new(),
             listen_task: None,
             unassigned: false,
         }
@@ -230,7 +236,7 @@ impl Worker {
 
     fn apply(&mut self, wake: Wake) {
         match wake {
-            // A replica's node, address and template never change.
+            // A replica's node and address never change, and of its template only the images.
             Wake::Command(Some(Command::Put(item))) => self.on_assignment(&item),
             Wake::Command(Some(Command::Unassigned)) => {
                 self.unassigned = true;
@@ -254,6 +260,7 @@ impl Worker {
             }
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),
             Wake::Task(Ok(Outcome::Blocked(index, event, changes))) => self.on_blocked(index, event, changes),
+            Wake::Task(Ok(Outcome::Fetched(index, spec))) => self.on_fetched(index, spec),
             Wake::Task(Ok(Outcome::Unblocked(index))) => {
                 if self.record.machine.containers()[index].is_preparing() {
                     self.prepare(index);
@@ -275,6 +282,7 @@ impl Worker {
     fn on_assignment(&mut self, item: &ReplicaAssignment) {
         self.unassigned = false;
         self.follow_transfer(item);
+        self.follow_images(item);
         self.record.item.desired = item.desired;
         self.record.item.is_watched = item.is_watched;
         if item.is_watched {

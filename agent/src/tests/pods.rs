@@ -1,13 +1,13 @@
-//! Pods that wait for their configuration, against fake drivers.
+//! Pods that wait for their configuration or a readiness gate, or get a new image, against fake drivers.
 
 use std::sync::Arc;
 
-use gantry_model::assignment::{Assignment, ReplicaAssignment};
+use gantry_model::assignment::{Assignment, PodAssignment, ReplicaAssignment};
 use gantry_model::object::DataRecord;
 use gantry_model::phase::{Desired, Phase, StateReason};
 use gantry_model::resource::single_entry;
 use gantry_model::spec::DataKind;
-use gantry_model::{DataId, Timestamp};
+use gantry_model::{DataId, DurationMs, Timestamp};
 use serde_json::json;
 
 use super::harness::Fixture;
@@ -58,4 +58,50 @@ async fn container_waits_for_its_secret_across_an_agent_restart() {
     agent.send_delta(vec![Assignment::Data(secret)], vec![]).await;
     agent.until_phase(1, Phase::Running).await;
     assert!(fixture.machine.container(2).is_none());
+}
+
+#[tokio::test]
+async fn a_new_image_restarts_the_container_within_its_replica() {
+    let with_image = |image: &str| {
+        let mut item = replica(1);
+        let spec = Arc::make_mut(&mut item.spec);
+        spec.behavior.updates_images_in_place = true;
+        spec.behavior.reports_each_container = true;
+        let container = &mut spec.template.first_mut().spec;
+        container.image = image.to_string();
+        container.image_digest = Some(format!("sha256:{}", "a".repeat(64)));
+        container.stop_grace_period = Some(DurationMs::ZERO);
+        vec![Assignment::Replica(item)]
+    };
+    let fixture = Fixture::new();
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent.send_full(with_image("app:v1")).await;
+    agent.until_phase(1, Phase::Running).await;
+    agent.send_delta(with_image("app:v2"), vec![]).await;
+    until("it has restarted", || agent.observed(1).restarts == 1).await;
+    assert_eq!(fixture.machine.state().launches, 2);
+}
+
+#[tokio::test]
+async fn a_replica_is_ready_only_while_its_gate_is_open() {
+    let with_conditions = |conditions: &[&str]| {
+        let mut item = replica(1);
+        *Arc::make_mut(&mut item.spec).template.readiness_gates = vec!["registered".to_string()];
+        item.pod = Some(Arc::new(PodAssignment {
+            conditions: conditions.iter().map(ToString::to_string).collect(),
+            ..PodAssignment::default()
+        }));
+        vec![Assignment::Replica(item)]
+    };
+    let fixture = Fixture::new();
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent.send_full(with_conditions(&[])).await;
+    agent.until_phase(1, Phase::Running).await;
+    assert!(!agent.observed(1).ready);
+    agent.send_delta(with_conditions(&["registered"]), vec![]).await;
+    until("it is ready", || agent.observed(1).ready).await;
+    agent.send_delta(with_conditions(&["other"]), vec![]).await;
+    until("it is not ready", || !agent.observed(1).ready).await;
 }

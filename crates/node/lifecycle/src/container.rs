@@ -98,6 +98,7 @@ impl ContainerMachine {
             ContainerEvent::Finish => self.finish(),
             ContainerEvent::Stop(options) => actions.extend(self.on_stop(options, policy, now)),
             ContainerEvent::Restart => actions.extend(self.on_restart(policy, now)),
+            ContainerEvent::ImageChanged => actions.extend(self.on_image_changed(policy, now)),
             ContainerEvent::Paused(is_paused) => self.is_paused = is_paused && self.has_process(),
             ContainerEvent::Prepared { image_health } => actions.extend(self.on_prepared(image_health, policy)),
             ContainerEvent::PrepareFailed(failure) => self.on_prepare_failed(failure, policy, now),
@@ -323,6 +324,13 @@ impl ContainerMachine {
             *until = now;
         }
         (self.is_running() && self.is_wanted()).then(|| self.stop(StopCause::Requested, policy, now))
+    }
+
+    fn on_image_changed(&mut self, policy: &ContainerPolicy, now: Timestamp) -> Option<ContainerAction> {
+        self.backoff.reset_delay();
+        let stop = self.on_restart(policy, now)?;
+        self.backoff.count_requested();
+        Some(stop)
     }
 
     fn finish(&mut self) {

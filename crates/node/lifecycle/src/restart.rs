@@ -52,6 +52,16 @@ impl RestartTracker {
         Some(delay)
     }
 
+    /// Counts a restart that no exit has caused.
+    pub(crate) fn count_requested(&mut self) {
+        self.count = self.count.saturating_add(1);
+    }
+
+    /// Makes the next delay the shortest.
+    pub(crate) fn reset_delay(&mut self) {
+        self.short_runs = 0;
+    }
+
     /// Returns the total number of restarts.
     #[must_use]
     pub fn count(&self) -> u32 {

@@ -151,7 +151,9 @@ pub(crate) fn update_service(
     cause: UpdateCause,
 ) -> Result<(), ApiError> {
     workload::reject_edit(existing, cause)?;
-    reject_one_off(existing, &spec, cause)?;
+    if cause != UpdateCause::Pull || existing.spec.replaces_replicas(&spec) {
+        reject_one_off(existing, &spec, cause)?;
+    }
     let update = Update::plan(builder, existing, spec, cause)?;
     if update.is_empty() {
         update.skip(builder);

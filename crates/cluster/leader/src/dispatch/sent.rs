@@ -52,7 +52,12 @@ pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, settings
 /// Encodes the settings that can change within a revision, for [`replica_mark`].
 pub fn settings_mark(spec: &ServiceSpec) -> u64 {
     let deadline = spec.job.replica_deadline.map_or(0, |deadline| deadline.0 / 1000 + 1);
-    u64::from(spec.needs_replica_metrics()) << 7 | deadline << 40
+    let images = spec.behavior.updates_images_in_place.then(|| {
+        let mut hasher = DefaultHasher::new();
+        spec.images().for_each(|image| image.hash(&mut hasher));
+        hasher.finish()
+    });
+    u64::from(spec.needs_replica_metrics()) << 7 | deadline.wrapping_add(images.unwrap_or(0)) << 40
 }
 
 /// Returns the bits of a replica's hash that change with a pod's CA certificates. [`replica_mark`] leaves them zero.

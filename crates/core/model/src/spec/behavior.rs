@@ -48,6 +48,8 @@ pub struct Behavior {
     pub managed_hosts_file: bool,
     /// Each replica gives all files of its volumes to `fs_group`. Otherwise it does so only if a volume's root has another group or mode.
     pub always_applies_fs_group: bool,
+    /// A change of nothing but images restarts those containers within their replicas. Otherwise it replaces the replicas.
+    pub updates_images_in_place: bool,
     /// A replica of a job that is deleted, evicted, preempted, stopped by its node or lost with it counts against the backoff limit.
     pub interruptions_count_as_failures: bool,
     /// The deadline of a job begins again when the job is resumed.

@@ -200,6 +200,19 @@ impl ServiceSpec {
     /// replicas. Rules that are only evaluated at placement do not; see [`Placement::is_stricter_than`].
     #[must_use]
     pub fn replaces_replicas(&self, other: &Self) -> bool {
+        if !self.behavior.updates_images_in_place || self.images().eq(other.images()) {
+            return self.has_other_replicas(other);
+        }
+        let mut rest = other.clone();
+        rest.source.clone_from(&self.source);
+        for (container, own) in rest.containers_mut().zip(self.containers()) {
+            container.image.clone_from(&own.image);
+            container.image_digest.clone_from(&own.image_digest);
+        }
+        self.has_other_replicas(&rest)
+    }
+
+    fn has_other_replicas(&self, other: &Self) -> bool {
         let host_ports = |spec: &Self| -> Vec<PortSpec> {
             spec.ports
                 .iter()

@@ -245,6 +245,7 @@ fn behavior(input: &Input<'_>) -> Behavior {
         containers_fail_alone: true,
         reports_each_container: true,
         managed_hosts_file: true,
+        updates_images_in_place: input.resource.kind == "Pod",
         always_applies_fs_group: input.template.text("spec.securityContext.fsGroupChangePolicy") != "OnRootMismatch",
         interruptions_count_as_failures: true,
         resume_restarts_deadline: true,

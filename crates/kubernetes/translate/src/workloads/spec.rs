@@ -146,7 +146,7 @@ impl Workload<'_> {
         }
     }
 
-    /// Only new images replace the replica of a pod.
+    /// Of an existing pod, only the images and the deadline can change, and its replica stays.
     fn pod(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
         let settings = self.object.at("spec");
         let mut template = json!({"metadata": {"uid": self.object.text("metadata.uid")}, "spec": settings});
@@ -157,7 +157,11 @@ impl Workload<'_> {
             |service: &&Service| template::of_pods(&service.spec).is_some_and(|old| images(&old) == images(&template));
         let mut spec = match self.existing.filter(is_same) {
             Some(service) => ServiceSpec::clone(&service.spec),
-            None => self.pods(write, &template, "spec", PodNaming::Fixed(self.name().to_string()))?,
+            None => {
+                let new = self.pods(write, &template, "spec", PodNaming::Fixed(self.name().to_string()))?;
+                let updated = self.existing.and_then(|service| with_images(&service.spec, &new));
+                updated.unwrap_or(new)
+            }
         };
         let policy = settings.text("restartPolicy");
         spec.job.replica_deadline = pod::active_deadline(settings);
@@ -186,6 +190,24 @@ fn wants_lease(template: &Value) -> bool {
     tolerations.any(|toleration| {
         toleration.text("key") == "node.kubernetes.io/unreachable" && toleration.integer("tolerationSeconds") == Some(0)
     })
+}
+
+/// Returns `current` with the images of `new`, if it has a pod template.
+fn with_images(current: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
+    let mut template = template::of_pods(current)?;
+    for list in ["spec.containers", "spec.initContainers"] {
+        for container in template.items_mut(list) {
+            let image = new.template.get(container.text("name"))?.spec.image.as_str();
+            container.set("image", image);
+        }
+    }
+    let mut spec = current.clone();
+    spec.source = template.to_string().into();
+    spec.image_pull.images.clone_from(&new.image_pull.images);
+    for (container, new) in spec.containers_mut().zip(new.containers()) {
+        container.image.clone_from(&new.image);
+    }
+    Some(spec)
 }
 
 fn images(template: &Value) -> Vec<&str> {

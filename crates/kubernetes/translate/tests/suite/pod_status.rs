@@ -154,3 +154,32 @@ fn the_start_of_a_container_has_the_events_of_the_kubelet() {
     });
     assert_eq!(Vec::from_iter(lines), ["Pulled n1 3", "Created n1 3", "Started n1 3"]);
 }
+
+#[test]
+fn a_new_image_reaches_the_replica_of_a_pod_without_replacing_it() {
+    for policy in ["Always", "Never"] {
+        let mut cluster = Cluster::new();
+        cluster.apply("Pod/a", &format!("spec: {{restartPolicy: {policy}}}"));
+        let id = replica_named(cluster.state(), "default", "a").expect("a replica").id;
+        for (image, is_pinned) in [("app:missing", false), ("app:v2", true)] {
+            let patch = format!(
+                "{{metadata: {{labels: {{new: 'yes'}}}}, spec: {{containers: [{{name: main, image: '{image}'}}]}}}}"
+            );
+            cluster.apply("Pod/a", &patch);
+            let replica = cluster
+                .state()
+                .replica(id)
+                .filter(|replica| replica.is_ready())
+                .expect("it still runs");
+            let revision = cluster
+                .state()
+                .revision_of(replica.service, replica.revision)
+                .expect("a revision");
+            let container = &revision.spec.template.first().spec;
+            assert_eq!(
+                (container.image.as_str(), container.image_digest.is_some()),
+                (image, is_pinned)
+            );
+        }
+    }
+}

@@ -1,10 +1,9 @@
 //! The options and body of a create, update or patch, and the object that they ask for.
 
-use gantry_kube_objects::decode::{self, Decoded};
 use gantry_kube_objects::managed::{self, Manager};
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schema;
-use gantry_kube_objects::{FieldError, Json, Status, defaults, patch};
+use gantry_kube_objects::{FieldError, Json, Status, decode, defaults, patch};
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
 use serde_json::Value;
 
@@ -35,7 +34,9 @@ pub struct Input {
     pub is_dry_run: bool,
     /// The author of the fields that it sets.
     manager: Manager,
-    body: Decoded,
+    body: Value,
+    /// A message for each field that the body repeats.
+    duplicates: Vec<String>,
 }
 
 impl Input {
@@ -48,12 +49,12 @@ impl Input {
             _ => "PatchOptions",
         };
         check_options(request, content).map_err(|cause| invalid_options(options, cause))?;
-        let body = match content {
+        let decoded = match content {
             Content::Object => decode::body(request.header(CONTENT_TYPE), body)?,
             Content::Apply => decode::yaml(body)?,
             Content::JsonPatch | Content::MergePatch | Content::StrategicPatch => decode::json(body)?,
         };
-        request.hold(&body.value)?;
+        request.hold(&decoded.value)?;
         let product = request.header(USER_AGENT).split('/').next().unwrap_or_default();
         let name = match request.query.text("fieldManager") {
             "" => product.get(..MANAGER_BYTES_MAX).unwrap_or(product),
@@ -68,7 +69,8 @@ impl Input {
                 &request.target.subresource,
                 request.context.env.now().millis(),
             ),
-            body,
+            duplicates: describe_duplicates(content, body, &decoded.duplicates),
+            body: decoded.value,
         })
     }
 
@@ -112,7 +114,7 @@ impl Input {
 
     /// Returns the body, or the result of patching `live` with it.
     fn combine(&self, request: &Request, schema: Schema<'_>, live: Option<&Value>) -> Result<Value, Status> {
-        let body = &self.body.value;
+        let body = &self.body;
         let current = live.unwrap_or(&Value::Null);
         match self.content {
             Content::Object => Ok(body.clone()),
@@ -149,11 +151,7 @@ impl Input {
         set_type(object, api_version, kind)?;
         let unknown = normalize(schema, object).map_err(|status| undecodable(status.message))?;
         let unknown = unknown.iter().map(|path| format!("unknown field {path:?}"));
-        let duplicates = self
-            .body
-            .duplicates
-            .iter()
-            .map(|path| format!("duplicate field {path:?}"));
+        let duplicates = self.duplicates.iter().cloned();
         let findings: Vec<String> = unknown.chain(duplicates).take(REPORTED_MAX).collect();
         match request.query.text("fieldValidation") {
             "Ignore" => {}
@@ -164,6 +162,22 @@ impl Input {
         }
         Ok(())
     }
+}
+
+/// As in kube-apiserver, an apply reports the line of a repeated field, and any other request its path.
+fn describe_duplicates(content: Content, body: &[u8], paths: &[String]) -> Vec<String> {
+    let text = str::from_utf8(body)
+        .ok()
+        .filter(|_| content == Content::Apply && !paths.is_empty());
+    let document = text.and_then(|text| decode::yaml_documents(text).ok()?.pop());
+    let describe = |path: &String| match &document {
+        Some(document) => {
+            let key = path.rsplit('.').next().unwrap_or_default();
+            format!("line {}: key {key:?} already set in map", document.locate(path).line)
+        }
+        None => format!("duplicate field {path:?}"),
+    };
+    paths.iter().map(describe).collect()
 }
 
 /// Checks that a body is an object of this type, and fills in the type if it is missing.

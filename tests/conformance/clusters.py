@@ -6,7 +6,6 @@ import gantry
 import kubernetes
 from lab import until
 
-AGENTS = ("h2", "h3")
 COREFILE = """\
 .:53 {
     kubernetes cluster.local in-addr.arpa {
@@ -19,18 +18,22 @@ COREFILE = """\
 
 
 class Gantry(gantry.Gantry):
-    """One server on h1, and an agent on each of the two other hosts."""
+    """One server on h1, and an agent on each other host."""
 
-    HOSTS = 1 + len(AGENTS)
+    AGENTS = ("h2", "h3")
+
+    @classmethod
+    def hosts(cls):
+        return 1 + len(cls.AGENTS)
 
     def start(self):
         self.tokens = json.loads(self.call("h1", "cluster", "init", "--advertise", "10.77.0.1:7600", "-o", "json"))
         self.start_server("h1")
         until("the server is the leader", lambda: (self.status("h1") or {}).get("leader"), pause_s=0.2)
-        for host in AGENTS:
+        for host in self.AGENTS:
             join = ["--join", "10.77.0.1:7600", "--token-file", self.token_file("agent"), "--advertise", f"10.77.0.{host[1:]}:7601"]
             self.lab.spawn(host, "agent.log", [gantry.binary(), "agent", *join, "--cgroup-parent", f"gantry-{self.lab.name}-{host}"])
-        until("the nodes are ready", lambda: [node["status"] for node in self.read("node", "ls")] == ["ready"] * len(AGENTS), pause_s=0.2)
+        until("the nodes are ready", lambda: [node["status"] for node in self.read("node", "ls")] == ["ready"] * len(self.AGENTS), pause_s=0.2)
         self.kubeconfig = self.directory / "kubeconfig"
         self.kubeconfig.write_text(self.call("h1", "kubeconfig"))
 
@@ -44,7 +47,9 @@ class Gantry(gantry.Gantry):
 class Reference(kubernetes.WithProxy):
     """Kubernetes on one host, with kube-proxy, CoreDNS and the aggregation layer."""
 
-    HOSTS = 1
+    @classmethod
+    def hosts(cls):
+        return 1
 
     def start(self):
         super().start()

@@ -1,0 +1,70 @@
+"""What the tests take from elsewhere: manifests and charts from their repositories, and programs from Debian, PyPI and conda-forge.
+
+Everything is downloaded once, into the cache.
+"""
+
+import shutil
+
+from lab import CACHE, run
+
+DIRECTORY = CACHE / "software"
+COMMITS = {
+    "patroni/patroni": "de6b22c800a4e5edb351482f0bf64415271003f6",
+    "prometheus-community/helm-charts": "cf408a290aec489277a94450bb3511432477a53a",
+    "jupyterhub/zero-to-jupyterhub-k8s": "48ea50e34daddde55d76e30df6ecd47e4abd4d8e",
+}
+DEBIAN_PACKAGES = "busybox,iptables,postgresql,prometheus,prometheus-node-exporter,python3,python3-psycopg2,python3-pycurl,tini"
+IMAGE_PYTHON_PACKAGES = ["patroni[kubernetes]==4.1.6", "jupyterhub==5.5.0", "jupyterhub-kubespawner==7.1.0", "jupyterhub-idle-culler==1.4.0",
+                         "jupyter-server==2.17.0", "configurable-http-proxy==0.4.0"]
+# Not needed, and half of the size.
+EXCLUDED = ["/usr/lib/*/libLLVM*", "/usr/lib/*/libz3*", "/usr/bin/promtool", *(f"/usr/share/{name}/*" for name in ("doc", "i18n", "javascript", "locale", "man"))]
+
+
+def cached(name, create):
+    """Returns a path in the cache. If it is missing, `create` is called with a path to fill."""
+    path = DIRECTORY / name
+    if not path.exists():
+        partial = DIRECTORY / f"partial-{name}"
+        shutil.rmtree(partial, ignore_errors=True)
+        DIRECTORY.mkdir(parents=True, exist_ok=True)
+        create(partial)
+        partial.rename(path)
+    return path
+
+
+def repository(name):
+    def download(path):
+        run(["git", "init", "-q", path])
+        run(["git", "-C", path, "fetch", "-q", "--depth", "1", f"https://github.com/{name}", COMMITS[name]])
+        run(["git", "-C", path, "checkout", "-q", "FETCH_HEAD"])
+
+    return cached(name.replace("/", "-"), download)
+
+
+def conda_environment(name, *packages):
+    """Returns the prefix of packages from conda-forge. They cannot be moved, so this does not use `cached`."""
+    prefix = DIRECTORY / name
+    if not (prefix / "bin").exists():
+        run(["micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge", *packages])
+    return prefix
+
+
+def install_python_packages(path, packages):
+    run(["/usr/bin/python3", "-m", "pip", "install", "-q", "--target", path, *packages])
+
+
+def root_file_system():
+    """Returns an archive of Debian 12 with all programs that run in pods. This machine must have the same version of Python."""
+
+    def build(archive):
+        root = DIRECTORY / "root"
+        shutil.rmtree(root, ignore_errors=True)
+        mirror = run(["apt-get", "indextargets", "--format", "$(REPO_URI)", "Release: bookworm"]).split()[0]
+        run(["mmdebstrap", "--variant=essential", f"--include={DEBIAN_PACKAGES}", "--aptopt=Dir::Etc::Parts \"/etc/apt/apt.conf.d\"",
+             *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED), "bookworm", root, mirror])
+        install_python_packages(root / "opt/python", IMAGE_PYTHON_PACKAGES)
+        run(["chroot", root, "sh", "-ec", "rm -r /var/lib/postgresql/*; useradd --create-home --uid 1000 jovyan"])
+        run(["tar", "--numeric-owner", "--exclude=./dev/*", "-C", root, "-cf", archive, "."])
+        shutil.rmtree(root)
+
+    return cached("root.tar", build)

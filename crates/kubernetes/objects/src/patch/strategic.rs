@@ -19,7 +19,8 @@ const VISITS_MAX: usize = 1_000_000;
 
 type Fields = Map<String, Value>;
 
-/// Applies a strategic merge patch.
+/// Applies a strategic merge patch. As in kube-apiserver 1.34.3, it cannot change `apiVersion` and `kind`, and other values are no error:
+/// Ansible patches a Scale with the kind of its workload.
 ///
 /// # Errors
 /// 400 if the patch is not an object or a directive is malformed, 422 if it exceeds a limit, and, as in kube-apiserver, 500 if an
@@ -27,9 +28,14 @@ type Fields = Map<String, Value>;
 pub fn strategic(schema: Schema<'_>, object: &Value, patch: &Value) -> Result<Value, Status> {
     let not_an_object = || Status::bad_request("a strategic merge patch must be an object");
     let patch = patch.as_object().ok_or_else(not_an_object)?;
-    let mut object = object.as_object().cloned().unwrap_or_default();
-    merge_object(Some(schema), &mut object, patch, &mut Budget(VISITS_MAX))?;
-    Ok(Value::Object(object))
+    let mut patched = object.as_object().cloned().unwrap_or_default();
+    merge_object(Some(schema), &mut patched, patch, &mut Budget(VISITS_MAX))?;
+    for field in ["apiVersion", "kind"] {
+        if let Some(value) = object.get(field) {
+            patched.insert(field.to_string(), value.clone());
+        }
+    }
+    Ok(Value::Object(patched))
 }
 
 fn failure(message: String) -> Status {

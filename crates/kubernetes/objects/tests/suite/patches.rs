@@ -49,6 +49,18 @@ fn patches_give_the_objects_and_owners_that_kubernetes_gives() {
 }
 
 #[test]
+fn a_strategic_merge_patch_with_another_kind_changes_only_the_fields() {
+    let schemas = Schemas::of(ResourceType::named("ConfigMap"));
+    let live = json!({"apiVersion": "v1", "kind": "ConfigMap"});
+    let body = json!({"apiVersion": "apps/v1", "kind": "Deployment", "data": {"a": "b"}});
+    let patched = patch::strategic(schemas.root(), &live, &body).unwrap();
+    assert_eq!(
+        patched,
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"a": "b"}})
+    );
+}
+
+#[test]
 fn a_json_patch_cannot_multiply_an_object() {
     let copies = |count| {
         (0..count)

@@ -296,3 +296,19 @@ fn a_gated_pod_can_be_narrowed_and_is_scheduled_without_its_gates() {
     cluster.apply("Pod/a", "spec: {schedulingGates: null}");
     assert_eq!(nodes(&cluster), ["n3"]);
 }
+
+#[test]
+fn a_preempted_pod_with_a_finalizer_shows_why() {
+    let mut cluster = with_dongles(1, 1);
+    let yaml = format!(
+        "{{metadata: {{finalizers: [example.com/keep]}}, spec: {{{}}}}}",
+        needing(1, "p1")
+    );
+    cluster.apply("Pod/a", &yaml);
+    cluster.apply("Pod/b", &format!("spec: {{{}}}", needing(1, "p2")));
+    assert_eq!(cluster.named_pods(), "a v1 Terminating, b v1 Ready");
+    assert_eq!(
+        condition(&cluster.get("Pod/a"), "DisruptionTarget"),
+        "True PreemptionByScheduler"
+    );
+}

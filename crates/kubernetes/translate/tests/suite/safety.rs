@@ -38,6 +38,8 @@ fn pod_security_applies_to_the_template_of_a_paused_deployment() {
     cluster.apply("Deployment/web", "spec: {paused: true}");
     cluster.principal = editor();
     assert_refused(cluster.try_apply("Deployment/web", HOST_PID), 403, "Pod Security");
+    let remedy = "kubectl label --overwrite namespace default pod-security.kubernetes.io/enforce=privileged";
+    assert_refused(cluster.try_apply("Deployment/other", HOST_PID), 403, remedy);
     let new = "spec: {paused: true, template: {spec: {hostPID: true}}}";
     assert_refused(cluster.try_apply("Deployment/new", new), 403, "Pod Security");
     cluster.set_image("Deployment/web", "v2");

@@ -85,7 +85,7 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
             check_service(state, service, level, has_host_access)?;
         }
         if let Some((volume, setting)) = writes.backups.first().filter(|_| level != PodSecurityLevel::Privileged) {
-            return Err(denied(volume.clone(), level, std::slice::from_ref(setting)));
+            return Err(denied(namespace, volume.clone(), level, std::slice::from_ref(setting)));
         }
         if !has_host_access && level != PodSecurityLevel::Privileged {
             check_reserved(state, &writes)?;
@@ -131,7 +131,12 @@ pub fn foreign_volume_denial(state: &State, application: &Application, has_host_
         let mut volumes = ownership::volumes(namespace, spec).into_iter();
         let volume = volumes.find(|volume| !ownership::owns_volume(state, namespace, volume))?;
         let violation = format!("volume '{volume}' outside the namespace");
-        Some(denied(format!("service {namespace}/{name}"), level, &[violation]))
+        Some(denied(
+            namespace,
+            format!("service {namespace}/{name}"),
+            level,
+            &[violation],
+        ))
     })
 }
 
@@ -156,10 +161,20 @@ pub fn check_exec(
         return Ok(());
     }
     if privileged {
-        return Err(denied(replica.object(), level, &["exec --privileged".to_string()]));
+        return Err(denied(
+            &replica.namespace,
+            replica.object(),
+            level,
+            &["exec --privileged".to_string()],
+        ));
     }
     if sets_user && level == PodSecurityLevel::Restricted {
-        return Err(denied(replica.object(), level, &["exec --user or cp".to_string()]));
+        return Err(denied(
+            &replica.namespace,
+            replica.object(),
+            level,
+            &["exec --user or cp".to_string()],
+        ));
     }
     Ok(())
 }
@@ -179,6 +194,7 @@ pub fn check_repository(
         return Ok(());
     }
     Err(denied(
+        namespace,
         format!("namespace {namespace}"),
         level,
         &[format!("backup to host path {location}")],
@@ -228,7 +244,7 @@ fn check_service(
 ) -> Result<(), ApiError> {
     let found = new_violations(state, service, level, has_host_access);
     if !found.is_empty() {
-        return Err(denied(service.object(), level, &found));
+        return Err(denied(&service.namespace, service.object(), level, &found));
     }
     check_occupied_names(state, service)?;
     check_images(state, service)
@@ -332,10 +348,19 @@ fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
         .hint("refer to the image by digest, or tag it outside gantry.local/"))
 }
 
-fn denied(object: String, level: PodSecurityLevel, violations: &[String]) -> ApiError {
+fn denied(namespace: &Name, object: String, level: PodSecurityLevel, violations: &[String]) -> ApiError {
     let reason = format!("violates Pod Security level {level}: {}", list(violations));
-    ApiError::denied(object, reason)
-        .hint("change these settings, or ask an administrator to change the level of the namespace")
+    let (relaxed, risk) = match level {
+        PodSecurityLevel::Restricted => (PodSecurityLevel::Baseline, ""),
+        PodSecurityLevel::Baseline | PodSecurityLevel::Privileged => (
+            PodSecurityLevel::Privileged,
+            ", which makes the namespace's editors root on every node",
+        ),
+    };
+    ApiError::denied(object, reason).hint(format!(
+        "change these settings, or ask an administrator to run `kubectl label --overwrite namespace {namespace} \
+         pod-security.kubernetes.io/enforce={relaxed}` or `gantry namespace update {namespace} --pod-security {relaxed}`{risk}"
+    ))
 }
 
 /// Joins the first items for a message, and counts the others.

@@ -182,6 +182,7 @@ impl Api {
             (Access::ReadWrite, "" | "status" | "scale", Verb::Update | Verb::Patch) => {
                 write::serve(request, http.into_body()).await
             }
+            (Access::ReadWrite, "finalize", Verb::Update) => write::serve(request, http.into_body()).await,
             (Access::ReadWrite, "", Verb::Delete) => delete::one(request, http.into_body()).await,
             (Access::ReadWrite, "", Verb::DeleteCollection) if resource.built_in_kind() != "Namespace" => {
                 delete::collection(request, http.into_body()).await

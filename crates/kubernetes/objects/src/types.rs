@@ -47,7 +47,7 @@ v1 ConfigMap configmaps n cm -
 v1 Endpoints endpoints n ep -
 v1 Event events n ev -
 v1 LimitRange limitranges n limits -
-v1 Namespace namespaces - ns status
+v1 Namespace namespaces - ns finalize,status
 v1 Node nodes - no proxy,status
 v1 PersistentVolumeClaim persistentvolumeclaims n pvc status
 v1 PersistentVolume persistentvolumes - pv status

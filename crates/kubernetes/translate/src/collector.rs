@@ -60,7 +60,8 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
             let Some(awaited) = awaited(state, deleted, finalizer) else {
                 continue;
             };
-            if awaited.is_empty() && remove_leftovers(state, &mut batch, deleted, finalizer) {
+            let is_held = finalizer == namespaces::FINALIZER && namespaces::awaits_client(deleted);
+            if awaited.is_empty() && remove_leftovers(state, &mut batch, deleted, finalizer) && !is_held {
                 batch.add(|write| release(write, deleted, finalizer));
             }
             for key in awaited {
@@ -142,16 +143,17 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
             )
         }
         (namespaces::FINALIZER, Spec::Namespace(_)) => {
-            // Some resources cannot be deleted while replicas use them.
-            let services: Vec<Key> = state
-                .services_in(name)
-                .map(|service| Key::Service(service.id))
+            // Pods go first, so that none runs without its NetworkPolicies or loses what it mounts.
+            let services = state.services_in(name).map(|service| Key::Service(service.id));
+            let submitted = document::list(state, ResourceType::named("Pod"), Some(name.as_str()));
+            let pods: Vec<Key> = services
+                .chain(submitted.into_iter().map(|entry| entry.source))
                 .collect();
-            // Grants do not wait, because an editor can keep a service with a finalizer.
-            let is_due = |kind: &Kind| services.is_empty() || matches!(kind, Kind::RoleBinding | Kind::Role);
+            // Grants do not wait, because an editor can keep a pod with a finalizer.
+            let is_due = |kind: &Kind| pods.is_empty() || matches!(kind, Kind::RoleBinding | Kind::Role);
             let kinds = namespaces::CONTENTS.into_iter().filter(is_due);
             let contents = kinds.flat_map(|kind| state.resources_in(kind, name.as_str()));
-            Some(contents.map(key).chain(services.iter().cloned()).collect())
+            Some(contents.map(key).chain(pods.iter().cloned()).collect())
         }
         (storage::FINALIZER, _) => (!storage::is_in_use(state, deleted)).then(Vec::new),
         (FINALIZER_CLEANUP, Spec::Generic(generic)) => {

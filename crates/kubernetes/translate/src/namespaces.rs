@@ -1,6 +1,8 @@
 //! Namespaces. A native namespace exists implicitly, so one is listed if it was created, is built in, or contains something.
 //!
-//! Deleting one deletes its services at once. The collector deletes the rest.
+//! Deleting one deletes its services at once. The collector deletes the rest, pods first.
+
+mod conditions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,12 +80,19 @@ impl Handler for Namespaces {
         finalizers.retain(|finalizer| finalizer != FINALIZER);
         value.set_or_omit("metadata.finalizers", finalizers);
         value.set("metadata.labels", from_string_map(&labels(state, name)));
-        value.set("spec", json!({"finalizers": [FINALIZER]}));
-        let is_deleted = value.has("metadata.deletionTimestamp");
-        value.set(
-            "status",
-            json!({"phase": if is_deleted { "Terminating" } else { "Active" }}),
-        );
+        let deleted = stored.filter(|stored| stored.metadata.deleted_at.is_some());
+        let mut awaited = value.strings("spec.finalizers");
+        if deleted.is_none() || !is_empty(state, name) {
+            awaited.insert(0, FINALIZER.to_string());
+        }
+        value.set("spec", json!({}));
+        value.set_or_omit("spec.finalizers", awaited);
+        value.set("status.phase", if deleted.is_some() { "Terminating" } else { "Active" });
+        if let Some(deleted) = deleted {
+            let mut all = value.items("status.conditions").to_vec();
+            all.extend(conditions::of(state, deleted));
+            value.set("status.conditions", all);
+        }
         let written = state.modified(&entry.source);
         Some(Object::new(value, written))
     }
@@ -92,19 +101,25 @@ impl Handler for Namespaces {
         None
     }
 
-    fn affected(&self, _: &State, _: &State, _: &ResourceType, change: &Change) -> Vec<Entry> {
-        let name = match (&change.key, change.before.as_deref().xor(change.after.as_deref())) {
-            (Key::Resource(key), _) if key.kind == Kind::Namespace => key.name.as_str(),
-            (Key::Resource(key), Some(_)) if !key.namespace.is_empty() => key.namespace.as_str(),
+    fn affected(&self, _: &State, after: &State, _: &ResourceType, change: &Change) -> Vec<Entry> {
+        let name = match (&change.key, change.before.as_deref().or(change.after.as_deref())) {
+            (Key::Resource(key), _) if key.kind == Kind::Namespace => return vec![entry(&key.name)],
+            (Key::Resource(key), _) if !key.namespace.is_empty() => key.namespace.as_str(),
             (_, Some(Record::Service(service))) => service.namespace.as_str(),
             _ => return Vec::new(),
         };
-        vec![entry(name)]
+        let is_update = change.before.is_some() && change.after.is_some();
+        Vec::from_iter((!is_update || policy::is_terminating(after, name)).then(|| entry(name)))
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
-        let Put { resource, new, .. } = put;
+        let Put { resource, old, new, .. } = put;
         let name = new.text("metadata.name");
+        let awaits_contents = |namespace: &Value| namespace.items("spec.finalizers").contains(&FINALIZER.into());
+        if old.is_some_and(awaits_contents) && !awaits_contents(new) {
+            let why = "the finalizer kubernetes remains until the namespace is empty: its status.conditions list what is left";
+            return Err(Status::forbidden(resource, name, why));
+        }
         let stored = write.state().resource(&key(name)).cloned();
         let mut spec = match stored.as_ref().map(|stored| &stored.spec) {
             Some(Spec::Namespace(spec)) => spec.clone(),
@@ -122,6 +137,16 @@ impl Handler for Namespaces {
         spec.pod_security = requested;
         rest.remove_at("spec");
         rest.remove_at("status");
+        let awaited = new
+            .items("spec.finalizers")
+            .iter()
+            .filter(|finalizer| *finalizer != FINALIZER);
+        rest.set_or_omit("spec.finalizers", awaited.cloned().collect::<Value>());
+        let written = new
+            .items("status.conditions")
+            .iter()
+            .filter(|condition| !conditions::is_computed(condition));
+        rest.set_or_omit("status.conditions", written.cloned().collect::<Value>());
         let mut finalizers = rest.strings("metadata.finalizers");
         let held = stored.iter().flat_map(|stored| &stored.metadata.finalizers);
         finalizers.extend(held.filter(|finalizer| *finalizer == FINALIZER).cloned());
@@ -230,6 +255,12 @@ pub(crate) fn is_empty(state: &State, name: &str) -> bool {
         && CONTENTS
             .iter()
             .all(|kind| state.resources_in(*kind, name).next().is_none())
+}
+
+/// Whether a stored namespace waits for a client to remove an item of `spec.finalizers`.
+pub(crate) fn awaits_client(stored: &Resource) -> bool {
+    stored.kind() == Kind::Namespace
+        && document::value_of(ResourceType::named("Namespace"), stored).has("spec.finalizers")
 }
 
 /// Checks that an object can be created in its namespace.

@@ -1,5 +1,6 @@
-//! What remains of a deleted namespace.
+//! The deletion of a namespace, and what remains of it.
 
+use gantry_kube_objects::Json;
 use gantry_leader::admission::leftovers;
 use gantry_model::object::{BackupStatus, RepositoryManifest, TagRecord, VolumeRecord};
 use gantry_model::spec::LocalKind;
@@ -7,7 +8,7 @@ use gantry_model::{Name, QualifiedName};
 use gantry_state::{Object, RegistryObject};
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, assert_refused, condition};
 
 fn name(text: &str) -> Name {
     Name::new(text).expect("a valid name")
@@ -63,4 +64,58 @@ fn a_deleted_namespace_passes_on_no_image_volume_or_backup_policy() {
     assert!(state.tag("gantry.local/shop/web:v1").is_none());
     let volume = state.volume("shop_data").expect("no user has named it");
     assert!(volume.deleted_at.is_none() && volume.backup.is_none(), "{volume:?}");
+}
+
+#[test]
+fn a_namespace_deletes_its_pods_first_and_reports_what_it_waits_for() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Namespace/shop", "{}");
+    cluster.apply("Pod/shop/a", "metadata: {finalizers: [example.com/keep]}");
+    cluster.apply("ConfigMap/shop/settings", "{}");
+    cluster.delete("Namespace/shop");
+    assert!(cluster.get("Pod/shop/a").has("metadata.deletionTimestamp"));
+    assert!(cluster.find("ConfigMap/shop/settings").is_some());
+    let namespace = cluster.get("Namespace/shop");
+    assert_eq!(
+        condition(&namespace, "NamespaceDeletionContentFailure"),
+        "False ContentDeleted"
+    );
+    assert_eq!(
+        condition(&namespace, "NamespaceContentRemaining"),
+        "True SomeResourcesRemain"
+    );
+    let status = namespace["status"].to_string();
+    assert!(
+        status.contains("pods. has 1") && status.contains("example.com/keep in 1"),
+        "{status}"
+    );
+    let forced = cluster.try_patch("Namespace/shop", "finalize", "spec: {finalizers: null}");
+    assert_refused(forced, 403, "until the namespace is empty");
+    cluster.apply("Pod/shop/a", "metadata: {finalizers: null}");
+    assert_eq!(cluster.find("Namespace/shop"), None);
+}
+
+#[test]
+fn a_namespace_keeps_the_finalizers_and_conditions_of_clients() {
+    const NAMESPACE: &str = "Namespace/shop";
+    let mut cluster = Cluster::new();
+    cluster.apply(NAMESPACE, "{}");
+    for (subresource, yaml) in [
+        ("finalize", "spec: {finalizers: [kubernetes, example.com/audit]}"),
+        (
+            "status",
+            "status: {conditions: [{type: Audited, status: 'True', reason: Manually}]}",
+        ),
+        ("", "metadata: {labels: {team: shop}}"),
+    ] {
+        assert_eq!(cluster.try_patch(NAMESPACE, subresource, yaml), Ok(()));
+    }
+    assert_eq!(condition(&cluster.get(NAMESPACE), "Audited"), "True Manually");
+    cluster.delete(NAMESPACE);
+    assert_eq!(cluster.get(NAMESPACE).strings("spec.finalizers"), ["example.com/audit"]);
+    assert_eq!(
+        cluster.try_patch(NAMESPACE, "finalize", "spec: {finalizers: null}"),
+        Ok(())
+    );
+    assert_eq!(cluster.find(NAMESPACE), None);
 }

@@ -309,6 +309,24 @@ pub fn issue_to_pod(
     })
 }
 
+/// Returns a token of a rendered ServiceAccount that is bound to a Secret; `None` if `current` is one that need not be renewed yet.
+pub(crate) fn renew_for_secret(
+    cluster: &ClusterRecord,
+    now: Timestamp,
+    (account, secret): (&Value, &Value),
+    current: &str,
+) -> Option<String> {
+    let mut wanted = claims(account, json!([ISSUER]), now, now.after(cluster.config.max_token_ttl));
+    wanted[CLAIM_BINDING]["secret"] = json!({"name": secret.text("metadata.name"), "uid": secret.text("metadata.uid")});
+    let is_fresh = |held: Value| {
+        let [issued, expiry] = ["iat", "exp"].map(|claim| held[claim].as_u64().unwrap_or(0));
+        let due = issued + expiry.saturating_sub(issued) * RENEWAL_PERCENT / 100;
+        held[CLAIM_BINDING] == wanted[CLAIM_BINDING] && now.millis() / 1000 <= due
+    };
+    let held = AccountToken::parse(current).and_then(|token| token.verify(cluster));
+    (!held.is_some_and(is_fresh)).then(|| account_token::sign(cluster, &wanted))
+}
+
 /// Gives a normalized `TokenRequest` its defaults and its status. `account` is the rendered ServiceAccount. Returns warnings if
 /// the token may end sooner than was requested.
 ///

@@ -1,12 +1,14 @@
 //! Completes the deletions that wait for other objects: of namespaces, of CustomResourceDefinitions, of claims, and in the foreground.
 //! It also creates and deletes the claims of StatefulSets, which can be scaled without a write through this API.
 //! It deletes the ReplicaSets and ControllerRevisions that have left a history, and updates the budgets of services that have adopted pods.
-//! It resets the level of a namespace that no longer needs to be privileged.
+//! It resets the level of a namespace that no longer needs to be privileged, and does the work of the other controllers of Kubernetes
+//! that maintain stored objects.
 //!
 //! **Invariant:** each step has the permissions of an editor, and passes Pod Security and quotas as an editor's write does.
 //! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes, unless they have native settings.
 
 mod claims;
+mod token_secrets;
 
 use gantry_auth::Principal;
 use gantry_env::Env;
@@ -18,7 +20,7 @@ use gantry_model::{ServiceId, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
-use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations, storage, workloads};
+use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations, provided, storage, workloads};
 
 /// The transaction of one pass.
 struct Batch<'a> {
@@ -98,6 +100,12 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
         });
     }
     reset_quota_statuses(state, &mut batch);
+    for stored in provided::outdated_root_cas(state) {
+        batch.add(|write| provided::correct_root_ca(write, stored).ok());
+    }
+    for stored in token_secrets::all(state) {
+        batch.add(|write| token_secrets::refresh(write, stored));
+    }
     claims::manage(state, &mut batch);
     batch.write.finish().0
 }

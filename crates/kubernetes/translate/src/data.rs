@@ -5,19 +5,22 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use gantry_auth::verb::GET;
+use gantry_auth::verb::{CREATE, GET};
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::resource::{DataObject, Kind, Spec};
+use gantry_model::resource::{DataObject, FIELD_SETTINGS, Kind, Spec};
 use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, Bytes64};
 use gantry_state::{Object as Record, Op, State, Transaction};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-use crate::{Entry, Handler, Object, Put, Source, Write, document};
+use crate::{Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 /// The type of a secret whose native type is empty.
 const OPAQUE: &str = "Opaque";
+
+/// The type of a secret that the cluster fills with the token of a service account.
+pub(crate) const TYPE_ACCOUNT_TOKEN: &str = "kubernetes.io/service-account-token";
 
 pub struct ConfigMaps;
 
@@ -68,6 +71,7 @@ impl Handler for Secrets {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let mut object = document::render(state, resource, entry)?;
+        object.value.remove_at(FIELD_SETTINGS);
         let secret = content(state, entry)?;
         let encoded = secret
             .data
@@ -81,20 +85,45 @@ impl Handler for Secrets {
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let Put { resource, new, .. } = put;
-        let data_type = Some(new.text("type")).filter(|name| *name != OPAQUE);
-        let object = DataObject {
-            data_type: data_type.unwrap_or_default().to_string(),
-            data: Arc::new(decode(new, "data")?),
-            version: None,
-        };
-        if object.data_type == "kubernetes.io/service-account-token" && !object.data.contains_key("token") {
-            write.warn("type: no token is generated for this secret; use `kubectl create token`");
+        let mut secret = new.clone();
+        if new.text("type") == TYPE_ACCOUNT_TOKEN {
+            secret.set_or_omit(FIELD_SETTINGS, token_settings(write, resource, new)?);
         }
-        let mut rest = new.clone();
-        rest.remove_at("data");
-        rest.remove_at("type");
-        document::put_as(write, resource, rest, Spec::Secret(object))
+        store_secret(write, resource, secret)
     }
+}
+
+/// Stores a Secret as it is.
+pub(crate) fn store_secret(write: &mut Write<'_>, resource: &ResourceType, mut secret: Value) -> Result<(), Status> {
+    let data_type = Some(secret.text("type")).filter(|name| *name != OPAQUE);
+    let object = DataObject {
+        data_type: data_type.unwrap_or_default().to_string(),
+        data: Arc::new(decode(&secret, "data")?),
+        version: None,
+    };
+    secret.remove_at("data");
+    secret.remove_at("type");
+    document::put_as(write, resource, secret, Spec::Secret(object))
+}
+
+/// Returns the account whose token the cluster is to keep in a Secret; null if its author has supplied a token.
+fn token_settings(write: &Write<'_>, resource: &ResourceType, new: &Value) -> Result<Value, Status> {
+    let key = ObjectKey::of(new);
+    let account = new.at("metadata.annotations")["kubernetes.io/service-account.name"].text("");
+    let stored = document::stored(write.state(), resource, &key);
+    let known = stored.and_then(|stored| document::value_of(resource, stored).remove_at(FIELD_SETTINGS));
+    match known {
+        Some(known) if known.text("account") == account => return Ok(known),
+        None if !new.text("data.token").is_empty() => return Ok(Value::Null),
+        Some(_) | None => {}
+    }
+    if !write.allows(CREATE, ("", "serviceaccounts/token"), &key.namespace, account) {
+        let user = &write.principal.name;
+        let why =
+            format!("it would get a token of {account:?}, for which User {user:?} cannot create serviceaccounts/token");
+        return Err(Status::forbidden(resource, &key.name, why));
+    }
+    Ok(json!({"account": account}))
 }
 
 fn content<'a>(state: &'a State, entry: &Entry) -> Option<&'a DataObject> {

@@ -120,6 +120,9 @@ pub fn put(
         };
         handler.put(write, put)?;
     }
+    if old.is_none() && resource.built_in_kind() == "Namespace" {
+        crate::provided::create_all(write, &key.name)?;
+    }
     // An update that removes the last finalizer deletes the object.
     let revision = write.state().revision();
     let Some(mut object) = get(write.state(), resource, &key) else {

@@ -1,9 +1,10 @@
 //! The objects that every namespace has: the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`.
 //!
-//! Each is a constant until a client writes it. Deleting one replaces it by a new one, as the controllers of Kubernetes do.
+//! A namespace that a client creates stores both. In any other, each is a constant until a client writes it, so that they keep no
+//! implicit namespace in existence. Deleting one replaces it by a new one, as the controllers of Kubernetes do.
 
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::resource::Kind;
+use gantry_model::resource::{Kind, Resource};
 use gantry_state::{Change, Key, Op, State};
 use serde_json::{Value, json};
 
@@ -40,7 +41,26 @@ impl Provided {
         key.name == self.name && namespaces::exists(state, &key.namespace) && !is_deleted()
     }
 
+    /// Stores the object, unless it is stored already.
+    fn create(&self, write: &mut Write<'_>, resource: &ResourceType, namespace: &str) -> Result<(), Status> {
+        let key = ObjectKey::new(namespace, self.name);
+        match self.constant(write.state(), resource, &key) {
+            Some(object) if document::stored(write.state(), resource, &key).is_none() => {
+                self.stored.put(write, Put::create(resource, &object.value))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn constant(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
+        let mut object = self.without_data(state, resource, key)?;
+        if self.name == ROOT_CA {
+            object.value.set("data", root_ca(state));
+        }
+        Some(object)
+    }
+
+    fn without_data(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
         self.is_provided(state, key).then(|| {
             let id = namespace(state, key).map_or(0, |metadata| metadata.uid.0);
             let uid = uid::of_view(id, &format!("{}/{}", key.namespace, key.name));
@@ -77,11 +97,7 @@ impl Handler for Provided {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let stored = self.stored.render(state, resource, entry);
-        let mut object = stored.or_else(|| self.constant(state, resource, &entry.key))?;
-        if self.name == ROOT_CA && entry.key.name == ROOT_CA {
-            object.value.set("data", root_ca(state));
-        }
-        Some(object)
+        stored.or_else(|| self.constant(state, resource, &entry.key))
     }
 
     fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
@@ -92,11 +108,7 @@ impl Handler for Provided {
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
-        let Put { resource, old, new, .. } = put;
-        let is_root_ca = self.name == ROOT_CA && new.text("metadata.name") == ROOT_CA;
-        if is_root_ca && (*new.at("data") != root_ca(write.state()) || new.has("binaryData")) {
-            return Err(Status::forbidden(resource, ROOT_CA, "the cluster maintains its data"));
-        }
+        let Put { old, new, .. } = put;
         self.stored.put(write, put)?;
         if self.name != ROOT_CA && old.is_some_and(is_constant) {
             keep_creation_time(write, &ObjectKey::of(new))?;
@@ -112,16 +124,48 @@ impl Handler for Provided {
         options: &DeleteOptions,
     ) -> Result<(), Status> {
         let key = ObjectKey::of(old);
-        let is_stored = |write: &Write<'_>| document::stored(write.state(), resource, &key).is_some();
-        if is_stored(write) {
+        if document::stored(write.state(), resource, &key).is_some() {
             self.stored.delete(write, resource, old, options)?;
         }
         // Its successor has another uid, which revokes its tokens and ends the wait of `kubectl delete`.
-        match self.constant(write.state(), resource, &key) {
-            Some(successor) if !is_stored(write) => self.stored.put(write, Put::create(resource, &successor.value)),
-            _ => Ok(()),
+        match key.name == self.name {
+            true => self.create(write, resource, &key.namespace),
+            false => Ok(()),
         }
     }
+}
+
+/// Stores the objects of a namespace that has just been created.
+pub(crate) fn create_all(write: &mut Write<'_>, namespace: &str) -> Result<(), Status> {
+    SERVICE_ACCOUNTS.create(write, ResourceType::named("ServiceAccount"), namespace)?;
+    CONFIG_MAPS.create(write, ResourceType::named("ConfigMap"), namespace)
+}
+
+/// Iterates over the stored `kube-root-ca.crt` that a client or a rotation of the CA has made wrong.
+pub(crate) fn outdated_root_cas(state: &State) -> impl Iterator<Item = &Resource> {
+    let trusted = state.cluster().map(|cluster| cluster.trusted_pem()).unwrap_or_default();
+    state.resources(Kind::Config).filter(move |stored| {
+        let is_current = || {
+            let entries = stored.data().map(|(_, object)| &object.data);
+            entries.is_some_and(|entries| {
+                entries.len() == 1
+                    && entries
+                        .get("ca.crt")
+                        .is_some_and(|content| content.0 == trusted.as_bytes())
+            })
+        };
+        stored.metadata.name.as_str() == ROOT_CA && !stored.metadata.document.is_empty() && !is_current()
+    })
+}
+
+/// Gives a stored `kube-root-ca.crt` the trusted certificates.
+pub(crate) fn correct_root_ca(write: &mut Write<'_>, stored: &Resource) -> Result<(), Status> {
+    let resource = ResourceType::named("ConfigMap");
+    let mut corrected = document::value_of(resource, stored);
+    corrected.remove_at("binaryData");
+    corrected.set("data", root_ca(write.state()));
+    write.depend_on(Key::Resource(stored.key()));
+    CONFIG_MAPS.stored.put(write, Put::create(resource, &corrected))
 }
 
 fn namespace<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a gantry_model::resource::ObjectMeta> {

@@ -1,5 +1,8 @@
 //! The tokens that pods mount.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_env::Seeded;
 use gantry_kube_objects::Json;
 use gantry_kube_translate::DeleteOptions;
@@ -11,7 +14,7 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, Timestamp};
 use gantry_state::{Op, State, Transaction};
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, assert_refused};
 
 const VAULT: &str = "spec: {volumes: [{name: vault, projected: {sources: [{serviceAccountToken: \
                      {path: token, audience: vault, expirationSeconds: 600}}]}}], \
@@ -197,4 +200,54 @@ fn a_token_ends_with_the_certificate_of_its_creator_unless_that_is_renewed() {
     assert_eq!(end(&with_record(hours(0))), hours(1), "a restore has lost a renewal");
     assert_eq!(end(&with_record(hours(2))), hours(2));
     assert!(accounts::authenticate(&with_record(hours(9)), &token, hours(3)).is_none());
+}
+
+#[test]
+fn a_secret_holds_a_valid_token_of_its_account_until_either_is_deleted() {
+    const SECRET: &str = "Secret/robot";
+    const YAML: &str = "{type: kubernetes.io/service-account-token, metadata: {annotations: {kubernetes.io/service-account.name: robot}}}";
+    let token = |cluster: &Cluster| {
+        let text = String::from_utf8(STANDARD.decode(cluster.get(SECRET).text("data.token")).unwrap()).unwrap();
+        AccountToken::parse(&text).expect("a token")
+    };
+    let user = |cluster: &Cluster, token: &AccountToken| {
+        accounts::authenticate(cluster.state(), token, cluster.now()).map(|holder| holder.principal.name)
+    };
+    let mut cluster = Cluster::new();
+    cluster.apply(SECRET, YAML);
+    cluster.apply("ServiceAccount/robot", "{}");
+    let first = token(&cluster);
+    assert_eq!(
+        user(&cluster, &first).as_deref(),
+        Some("system:serviceaccount:default:robot")
+    );
+    cluster.skip(366 * 24 * 3600);
+    let second = token(&cluster);
+    assert!(user(&cluster, &first).is_none() && user(&cluster, &second).is_some());
+    cluster.delete(SECRET);
+    cluster.apply(SECRET, YAML);
+    assert_eq!(user(&cluster, &second), None);
+    cluster.delete("ServiceAccount/robot");
+    assert_eq!(cluster.find(SECRET), None);
+
+    cluster.principal = Principal {
+        name: "alice".to_string(),
+        groups: vec![GROUP_AUTHENTICATED.to_string()],
+    };
+    assert_refused(
+        cluster.try_apply(SECRET, YAML),
+        403,
+        "cannot create serviceaccounts/token",
+    );
+}
+
+#[test]
+fn a_new_namespace_stores_its_account_and_its_root_certificate_which_is_corrected() {
+    const ROOT_CA: &str = "ConfigMap/shop/kube-root-ca.crt";
+    let mut cluster = Cluster::new();
+    cluster.apply("Namespace/shop", "{}");
+    assert!(!accounts::is_constant(&cluster.get("ServiceAccount/shop/default")));
+    let original = cluster.get(ROOT_CA);
+    cluster.apply(ROOT_CA, "data: {ca.crt: other, more: text}");
+    assert_eq!(cluster.get(ROOT_CA), original);
 }

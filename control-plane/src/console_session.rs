@@ -5,11 +5,11 @@
 
 use gantry_auth::verb;
 use gantry_kube_objects::Json;
-use gantry_leader::account_token::{self, AccountToken};
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::resource::{AccessTokenSpec, ConsoleSession, Kind, ResourceKey, Spec};
 use gantry_model::{ApiError, DurationMs, Timestamp, TokenId};
+use gantry_pki::account_token::{self, AccountToken};
 use gantry_state::{Key, Op, State, Transaction};
 use serde_json::json;
 

@@ -17,6 +17,7 @@ mod history;
 mod hub;
 mod input;
 mod metrics;
+mod openid;
 mod permissions;
 mod progress;
 mod proxy;
@@ -78,6 +79,9 @@ pub fn paths(context: &Arc<Context>) -> Router {
         .route("/livez", get(|| async { "ok\n" }))
         .route("/version", get(|| async { discovery::version() }))
         .route("/version/", get(|| async { discovery::version() }));
+    for path in [openid::CONFIGURATION_PATH, openid::KEYS_PATH] {
+        router = router.route(path, get(serve));
+    }
     for root in ["/api", "/apis", "/openapi"] {
         for rest in ["", "/", "/{*rest}"] {
             router = router.route(&format!("{root}{rest}"), any(serve));
@@ -123,6 +127,7 @@ impl Api {
                 target.as_ref().is_none_or(Target::is_plain_read) && compression::is_accepted(http.headers());
             let response = match target {
                 Some(target) => self.serve_resource(&admitted, target, query, http).await?,
+                None if openid::is_path(http.uri().path()) => openid::serve(&self.context, http.uri().path())?,
                 None => discovery::serve(self, http.into_parts().0).await?,
             };
             if compresses {

@@ -68,6 +68,11 @@ async fn a_token_has_the_roles_of_its_account_while_its_claims_hold() {
             .any(|record| record.name == "a" && record.outcome() == AuditOutcome::Allowed)
     );
 
+    let configuration = account.read("/.well-known/openid-configuration").await.expect(200);
+    assert!(configuration.text("jwks_uri").ends_with("/openid/v1/jwks"));
+    let keys = account.read("/openid/v1/jwks").await.expect(200);
+    assert_eq!(keys.items("keys")[0].text("alg"), "ES256");
+
     let foreign = token(&admin, json!({"audiences": ["vault"]})).await;
     cluster.bearer(&foreign).read(MAPS).await.expect(401);
     for (token, audiences, is_valid) in [

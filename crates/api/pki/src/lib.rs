@@ -5,6 +5,7 @@
 //! **Invariant:** private keys are generated where they are used and are never transmitted.
 //! Out of scope: TLS and connections (`rpc`), token storage (`state`), CA storage (`raft`).
 
+pub mod account_token;
 mod base32;
 mod ca;
 mod continuity;

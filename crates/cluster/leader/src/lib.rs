@@ -10,14 +10,12 @@
 //! | `dispatch` | computes node assignments and tracks acknowledgements |
 //! | `watchers` | tracks what the clients that watch endpoints have been sent |
 //! | `catalog`, `image_access` | record image locations, tags and removals, and who may use an image |
-//! | `account_token` | signs and verifies the tokens of service accounts |
 //!
 //! `control-plane` drives it with Raft, gRPC and a real clock; the simulator drives the same code with seeded fakes.
 //!
 //! **Invariant:** nothing here blocks, and anything that must survive a failover is also stored.
 //! Out of scope: planning a service (`reconcile`), placement (`scheduler`), consensus.
 
-pub mod account_token;
 pub mod admission;
 pub mod catalog;
 mod clocks;

@@ -7,12 +7,12 @@ use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_leader::account_token::{self, TOKEN_BYTES_MAX};
 use gantry_leader::admission::policy;
 use gantry_model::object::{ClusterRecord, Replica, Role};
 use gantry_model::phase::Desired;
 use gantry_model::spec::TokenProjection;
 use gantry_model::{ApiError, DurationMs, NodeId, ReplicaId, Timestamp, TokenId};
+use gantry_pki::account_token::{self, TOKEN_BYTES_MAX};
 use gantry_state::State;
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ use crate::provided::keep_creation_time;
 use crate::rbac::SERVICE_ACCOUNT_PREFIX;
 use crate::workloads::pods;
 use crate::{Object, ObjectKey, Write, document, operations, uid};
-pub use gantry_leader::account_token::AccountToken;
+pub use gantry_pki::account_token::AccountToken;
 
 pub use crate::provided::is_constant;
 

@@ -75,6 +75,7 @@ autoscaling/v2 HorizontalPodAutoscaler horizontalpodautoscalers na hpa status
 autoscaling/v1 HorizontalPodAutoscaler horizontalpodautoscalers na hpa status
 batch/v1 CronJob cronjobs na cj status
 batch/v1 Job jobs na - status
+certificates.k8s.io/v1 CertificateSigningRequest certificatesigningrequests - csr approval,status
 networking.k8s.io/v1 IngressClass ingressclasses - - -
 networking.k8s.io/v1 Ingress ingresses n ing status
 networking.k8s.io/v1 NetworkPolicy networkpolicies n netpol -

@@ -20,7 +20,7 @@ use gantry_model::{ServiceId, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
-use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations, provided, storage, workloads};
+use crate::{DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, operations, provided, storage, workloads};
 
 /// The transaction of one pass.
 struct Batch<'a> {
@@ -102,6 +102,12 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
     reset_quota_statuses(state, &mut batch);
     for stored in provided::outdated_root_cas(state) {
         batch.add(|write| provided::correct_root_ca(write, stored).ok());
+    }
+    let requests = ResourceType::named("CertificateSigningRequest");
+    for request in document::read_all(state, &requests.kind, None) {
+        if certificates::is_expired(&request, env.now()) {
+            batch.add(|write| document::delete(write, requests, &request, &DeleteOptions::default()).ok());
+        }
     }
     for stored in token_secrets::all(state) {
         batch.add(|write| token_secrets::refresh(write, stored));

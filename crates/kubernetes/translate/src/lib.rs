@@ -9,6 +9,7 @@ mod admission_policies;
 pub mod api_services;
 mod appearance;
 mod built_in;
+mod certificates;
 mod collector;
 mod data;
 pub mod document;

@@ -48,6 +48,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "APIService" => &crate::api_services::ApiServices,
         "Node" => &crate::nodes::Nodes,
         "Event" => &crate::events::Events,
+        "CertificateSigningRequest" => &crate::certificates::SigningRequests,
         "Role" | "ClusterRole" => &crate::rbac::Roles,
         "RoleBinding" | "ClusterRoleBinding" => &crate::rbac::Bindings,
 

@@ -8,6 +8,7 @@ use crate::{Json, ResourceType, Status};
 
 /// Columns: qualified kind, then fields as `NAME[=PATH[|FALLBACK PATH]][:VALUE IF MISSING]`. Source: kube-apiserver 1.34.
 const SELECTABLE: &str = "
+CertificateSigningRequest.certificates.k8s.io spec.signerName
 Event involvedObject.kind involvedObject.namespace involvedObject.name involvedObject.uid involvedObject.apiVersion
 Event involvedObject.resourceVersion involvedObject.fieldPath reason reportingComponent type
 Event source=source.component|reportingComponent

@@ -1,5 +1,6 @@
 //! What the server changes in an object after defaulting and before validation, and how the types differ in writes.
 
+mod certificates;
 mod service;
 mod warnings;
 
@@ -17,6 +18,9 @@ use crate::{Json, ResourceType, convert};
 /// `old` must be in the same version as `new`, whose UID, name and creation time are already set.
 pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, new: &mut Value) -> Vec<String> {
     match old {
+        Some(old) if resource.built_in_kind() == "CertificateSigningRequest" => {
+            certificates::prepare_update(subresource, old, new);
+        }
         Some(old) if subresource == "status" => {
             keep_all_but_status(resource, old, new);
             return Vec::new();

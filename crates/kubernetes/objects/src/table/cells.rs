@@ -46,6 +46,7 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
             json!([name, min, max, row.number("status.disruptionsAllowed"), age])
         }
         "NodeMetrics" | "PodMetrics" => json!([name, usage(row, "cpu"), usage(row, "memory"), row.text("window")]),
+        "CertificateSigningRequest" => signing_request(row),
         "EndpointSlice" => endpoint_slice(row),
         "Event" => event(row),
         "Node" => node(row),
@@ -91,6 +92,26 @@ fn api_service(row: &Row<'_>) -> Value {
         Some(condition) => format!("{} ({})", condition.text("status"), condition.text("reason")),
     };
     json!([row.name(), service, available, row.age()])
+}
+
+fn signing_request(row: &Row<'_>) -> Value {
+    let conditions = row.object.items("status.conditions");
+    let has = |kind: &&str| conditions.iter().any(|condition| condition.text("type") == *kind);
+    let mut states = vec![["Denied", "Approved"].into_iter().find(has).unwrap_or("Pending")];
+    states.extend(Some("Failed").filter(has));
+    states.extend(row.object.has("status.certificate").then_some("Issued"));
+    let duration = row.object.integer("spec.expirationSeconds").map_or_else(
+        || NONE.to_string(),
+        |seconds| super::duration(0, seconds.unsigned_abs() * 1000),
+    );
+    json!([
+        row.name(),
+        row.age(),
+        row.text("spec.signerName"),
+        row.text("spec.username"),
+        duration,
+        states.join(",")
+    ])
 }
 
 fn controller(row: &Row<'_>) -> String {

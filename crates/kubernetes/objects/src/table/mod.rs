@@ -35,6 +35,7 @@ StatefulSet Name|Ready|Age|+Containers|+Images
 HorizontalPodAutoscaler Name|Reference|Targets|MinPods|MaxPods|Replicas|Age
 CronJob Name|Schedule|Timezone|Suspend:boolean|Active:integer|Last Schedule|Age|+Containers|+Images|+Selector
 Job Name|Status|Completions|Duration|Age|+Containers|+Images|+Selector
+CertificateSigningRequest Name|Age|SignerName|Requestor|RequestedDuration|Condition
 IngressClass Name|Controller|Parameters|Age
 Ingress Name|Class|Hosts|Address|Ports|Age
 NetworkPolicy Name|Pod-Selector|Age

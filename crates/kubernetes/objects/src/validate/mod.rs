@@ -15,6 +15,7 @@
 //! | `Name` | The section of that name, and the code of that name in the modules. |
 //! | other | A format of `formats::violation`. |
 
+mod certificates;
 mod field;
 mod formats;
 mod network;
@@ -64,6 +65,7 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
     }
     match (resource.built_in_kind(), subresource) {
         ("", _) => {}
+        ("CertificateSigningRequest", _) => certificates::check(&object),
         (_, "status") => section("Status", &object.get("status")),
         ("HorizontalPodAutoscaler", _) if resource.version == "v1" => {
             let stored = crate::convert::to_storage(resource, new.clone());
@@ -89,6 +91,7 @@ fn identity(resource: &ResourceType, metadata: &Field<'_>) {
         "Service" => "service-name",
         "APIService" => "segment",
         "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" | "PodDisruptionBudget" => "segment",
+        "CertificateSigningRequest" => "segment",
         "Event" if resource.group.is_empty() => "segment",
         _ => "subdomain",
     };

@@ -5,6 +5,7 @@
 mod accounts;
 mod autoscalers;
 mod budgets;
+mod certificates;
 mod claims;
 mod cluster;
 mod conformance;

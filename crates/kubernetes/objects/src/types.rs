@@ -78,7 +78,9 @@ batch/v1 Job jobs na - status
 certificates.k8s.io/v1 CertificateSigningRequest certificatesigningrequests - csr approval,status
 networking.k8s.io/v1 IngressClass ingressclasses - - -
 networking.k8s.io/v1 Ingress ingresses n ing status
+networking.k8s.io/v1 IPAddress ipaddresses - ip -
 networking.k8s.io/v1 NetworkPolicy networkpolicies n netpol -
+networking.k8s.io/v1 ServiceCIDR servicecidrs - - status
 policy/v1 PodDisruptionBudget poddisruptionbudgets n pdb status
 rbac.authorization.k8s.io/v1 ClusterRoleBinding clusterrolebindings - - -
 rbac.authorization.k8s.io/v1 ClusterRole clusterroles - - -

@@ -44,36 +44,39 @@ pub fn kind_of(resource: &ResourceType) -> Kind {
 pub fn key_of(resource: &ResourceType, key: &ObjectKey) -> ResourceKey {
     let kind = kind_of(resource);
     let generic_type = (kind == Kind::Generic).then(|| generic_type(resource));
-    ResourceKey::new(kind, &key.namespace, &escape(kind, &key.name)).with_type(generic_type)
+    ResourceKey::new(kind, &key.namespace, &escape(resource, &key.name)).with_type(generic_type)
 }
 
 /// The names that can be stored.
 pub(crate) const NAME_RULE: &str = "must have up to 253 letters, digits, '.', '-' or '_', and in a role or binding ':' but not '__'; it must start with a letter or digit";
 
-/// The names of roles and bindings often contain colons, which a native name cannot.
+/// The names of roles, bindings and IP addresses often contain colons, which a native name cannot.
 const ESCAPED_COLON: &str = "__";
 
-fn escape(kind: Kind, name: &str) -> String {
-    match kind {
-        Kind::Role | Kind::RoleBinding => name.replace(':', ESCAPED_COLON),
-        _ => name.to_string(),
+fn allows_colons(resource: &ResourceType) -> bool {
+    matches!(kind_of(resource), Kind::Role | Kind::RoleBinding) || resource.built_in_kind() == "IPAddress"
+}
+
+fn escape(resource: &ResourceType, name: &str) -> String {
+    match allows_colons(resource) {
+        true => name.replace(':', ESCAPED_COLON),
+        false => name.to_string(),
     }
 }
 
 /// Returns the name of the object that a resource stores.
-pub(crate) fn shown_name(kind: Kind, name: &str) -> String {
-    match kind {
-        Kind::Role | Kind::RoleBinding => name.replace(ESCAPED_COLON, ":"),
-        _ => name.to_string(),
+pub(crate) fn shown_name(resource: &ResourceType, name: &str) -> String {
+    match allows_colons(resource) {
+        true => name.replace(ESCAPED_COLON, ":"),
+        false => name.to_string(),
     }
 }
 
 /// Returns the name of the resource that stores an object.
 pub(crate) fn native_name(resource: &ResourceType, name: &str) -> Result<Name, Status> {
-    let kind = kind_of(resource);
-    let native = Name::long(escape(kind, name)).ok();
+    let native = Name::long(escape(resource, name)).ok();
     native
-        .filter(|native| shown_name(kind, native.as_str()) == name)
+        .filter(|native| shown_name(resource, native.as_str()) == name)
         .ok_or_else(|| {
             let cause = FieldError::invalid("metadata.name", &json!(name), NAME_RULE);
             Status::invalid(resource, name, &[cause])
@@ -94,7 +97,7 @@ pub fn generic_type(resource: &ResourceType) -> GenericType {
 #[must_use]
 pub fn entry_of(resource: &ResourceType, source: &Key) -> Option<Entry> {
     let Key::Resource(stored) = source else { return None };
-    let key = ObjectKey::new(stored.namespace.as_str(), shown_name(stored.kind, &stored.name));
+    let key = ObjectKey::new(stored.namespace.as_str(), shown_name(resource, &stored.name));
     (key.namespace.is_empty() != resource.is_namespaced && key_of(resource, &key) == *stored).then(|| Entry {
         key,
         source: source.clone(),
@@ -166,10 +169,7 @@ pub fn value_of(resource: &ResourceType, stored: &Resource) -> Value {
     let mut value = parsed.unwrap_or_else(|| json!({"kind": resource.kind, "apiVersion": resource.api_version()}));
     let submitted = value.at_mut("metadata").take();
     value.set("metadata", render_metadata(&stored.metadata, submitted));
-    value.set(
-        "metadata.name",
-        shown_name(stored.kind(), stored.metadata.name.as_str()),
-    );
+    value.set("metadata.name", shown_name(resource, stored.metadata.name.as_str()));
     value
 }
 

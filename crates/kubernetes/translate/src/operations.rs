@@ -35,6 +35,8 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "EndpointSlice" => &crate::network::EndpointViews::Slices,
         "Ingress" => &crate::network::Ingresses,
         "IngressClass" => &crate::network::INGRESS_CLASSES,
+        "ServiceCIDR" => &crate::network::ServiceCidrs,
+        "IPAddress" => &crate::network::IpAddresses,
         "NetworkPolicy" => &crate::network::NetworkPolicies,
 
         "PersistentVolumeClaim" => &crate::storage::Claims,

@@ -135,7 +135,7 @@ impl Handler for Bindings {
                 RoleRef::Role(_) => "Role",
                 RoleRef::ClusterRole(_) => "ClusterRole",
             };
-            let name = document::shown_name(Kind::Role, binding.role.name().as_str());
+            let name = document::shown_name(ResourceType::named("Role"), binding.role.name().as_str());
             let reference = json!({"apiGroup": GROUP, "kind": kind, "name": name});
             object.value.set("roleRef", reference);
         }
@@ -197,7 +197,7 @@ fn check_escalation(
 
 fn default_keys() -> impl Iterator<Item = ObjectKey> {
     let roles = DEFAULT_ROLES.into_iter();
-    roles.map(|(namespace, name)| ObjectKey::new(namespace, document::shown_name(Kind::Role, name)))
+    roles.map(|(namespace, name)| ObjectKey::new(namespace, document::shown_name(ResourceType::named("Role"), name)))
 }
 
 fn render_default(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {

@@ -37,6 +37,18 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
         "Endpoints" => json!([name, endpoints(row), age]),
         "ResourceQuota" => json!([name, quota(row, false), quota(row, true), age]),
         "IngressClass" => json!([name, row.text("spec.controller"), class_parameters(row), age]),
+        "ServiceCIDR" => json!([name, row.object.strings("spec.cidrs").join(","), age]),
+        "IPAddress" => {
+            let parent = row.object.at("spec.parentRef");
+            let resource = format!("{}.{}", parent.text("resource"), parent.text("group"));
+            let mut parts = vec![
+                resource.trim_end_matches('.'),
+                parent.text("namespace"),
+                parent.text("name"),
+            ];
+            parts.retain(|part| !part.is_empty());
+            json!([name, parts.join("/")])
+        }
         "PriorityClass" => {
             let is_default = row.object.is_true("globalDefault");
             json!([name, row.number("value"), is_default, age, row.text("preemptionPolicy")])

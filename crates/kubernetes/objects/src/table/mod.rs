@@ -37,6 +37,8 @@ CronJob Name|Schedule|Timezone|Suspend:boolean|Active:integer|Last Schedule|Age|
 Job Name|Status|Completions|Duration|Age|+Containers|+Images|+Selector
 CertificateSigningRequest Name|Age|SignerName|Requestor|RequestedDuration|Condition
 IngressClass Name|Controller|Parameters|Age
+IPAddress Name|ParentRef
+ServiceCIDR Name|CIDRs|Age
 Ingress Name|Class|Hosts|Address|Ports|Age
 NetworkPolicy Name|Pod-Selector|Age
 PodDisruptionBudget Name|Min Available|Max Unavailable|Allowed Disruptions:integer|Age

@@ -90,6 +90,7 @@ fn identity(resource: &ResourceType, metadata: &Field<'_>) {
         "Namespace" | "StatefulSet" => "label",
         "Service" => "service-name",
         "APIService" => "segment",
+        "IPAddress" => "ip",
         "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" | "PodDisruptionBudget" => "segment",
         "CertificateSigningRequest" => "segment",
         "Event" if resource.group.is_empty() => "segment",

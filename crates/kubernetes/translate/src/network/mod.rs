@@ -3,6 +3,7 @@
 //! A Service owns a frontend and an Ingress a route, each with the object's name. Out of scope: evaluating NetworkPolicies, which the
 //! dispatcher does from their documents.
 
+mod addresses;
 mod endpoints;
 mod external;
 mod ingress;
@@ -26,6 +27,7 @@ use serde_json::{Value, json};
 use crate::document::{self, entry};
 use crate::pod::network::{number, protocol_of};
 
+pub(crate) use addresses::{IpAddresses, ServiceCidrs};
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
 pub use external::external_endpoint;

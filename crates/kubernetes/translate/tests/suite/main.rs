@@ -3,6 +3,7 @@
 //! The expectations were observed on Kubernetes 1.34, except in tests marked "Differs", whose differences `docs/kubernetes` lists.
 
 mod accounts;
+mod addresses;
 mod autoscalers;
 mod budgets;
 mod certificates;

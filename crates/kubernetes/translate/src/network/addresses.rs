@@ -1,0 +1,202 @@
+//! ServiceCIDRs and IPAddresses, which show the cluster's service pools and the addresses that Services have in them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::pools;
+use gantry_model::resource::Kind;
+use gantry_state::{Change, Claimant, Key, State, Table};
+use serde_json::{Value, json};
+
+use super::service_view::{self, Origin};
+use super::{entry, view_metadata};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
+
+/// The handler of ServiceCIDRs. Clients can write only their metadata.
+pub(crate) struct ServiceCidrs;
+
+/// The handler of IPAddresses. Clients can store those outside the service pools.
+pub(crate) struct IpAddresses;
+
+/// Returns the range of each ServiceCIDR by name.
+fn ranges(state: &State) -> BTreeMap<String, String> {
+    let mut ranges = BTreeMap::new();
+    for pool in state.cluster().iter().flat_map(|cluster| &cluster.config.service_pools) {
+        let range = pool.to_string();
+        let name = match ranges.is_empty() {
+            true => "kubernetes".to_string(),
+            false => format!("pool-{}", range.replace(['.', '/'], "-")),
+        };
+        ranges.insert(name, range);
+    }
+    ranges
+}
+
+fn cluster_scoped(resource: &ResourceType, names: impl IntoIterator<Item = String>) -> Vec<Entry> {
+    let keys = names.into_iter().map(|name| ObjectKey::new("", name));
+    keys.map(|key| entry(resource, key)).collect()
+}
+
+fn refuse_pool_change(resource: &ResourceType, object: &Value) -> Status {
+    let reason = "ServiceCIDRs show the service pools: change those with `gantry cluster update`";
+    Status::forbidden(resource, object.text("metadata.name"), reason)
+}
+
+impl Handler for ServiceCidrs {
+    fn sources(&self) -> &'static [Source] {
+        &[Source::Resources(Kind::Generic), Source::Table(Table::Cluster)]
+    }
+
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        ranges(state)
+            .contains_key(&key.name)
+            .then(|| entry(resource, key.clone()))
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
+        cluster_scoped(resource, ranges(state).into_keys())
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let range = ranges(state).remove(&entry.key.name)?;
+        let metadata = json!({"name": entry.key.name, "uid": uid::of_view(0, &range)});
+        let mut view = Object::constant(state, resource, metadata);
+        let ready = json!({
+            "type": "Ready", "status": "True", "reason": "", "message": "Services get addresses from this range",
+            "lastTransitionTime": view.value.at("metadata.creationTimestamp"),
+        });
+        view.value.set("spec.cidrs", vec![range]);
+        view.value.set("status.conditions", vec![ready]);
+        view.version = state.modified(&Key::Cluster);
+        Some(view_metadata::add_to(state, resource, view))
+    }
+
+    fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        if change.key != Key::Cluster {
+            return document::entry_of(resource, &change.key).into_iter().collect();
+        }
+        let mut all = ranges(before);
+        all.extend(ranges(after));
+        cluster_scoped(resource, all.into_keys())
+    }
+
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, old, new, .. } = put;
+        if old.is_none() {
+            return Err(refuse_pool_change(resource, new));
+        }
+        let mut object = new.clone();
+        for field in ["spec", "status"] {
+            object.remove_at(field);
+        }
+        view_metadata::store(write, resource, object)
+    }
+
+    fn delete(&self, _: &mut Write<'_>, resource: &ResourceType, old: &Value, _: &DeleteOptions) -> Result<(), Status> {
+        Err(refuse_pool_change(resource, old))
+    }
+}
+
+fn service_key(claimant: Claimant<'_>) -> ObjectKey {
+    ObjectKey::new(claimant.namespace.as_str(), claimant.name.as_str())
+}
+
+/// Returns the frontend or native service of the Service that has an address.
+fn holder<'a>(state: &'a State, address: &str) -> Option<Claimant<'a>> {
+    let mut claimants = state.claimants_of_vip(address.parse::<IpAddr>().ok()?);
+    claimants.find(|claimant| Origin::of(state, &service_key(*claimant)).is_some())
+}
+
+fn addresses_of(state: &State, service: &ObjectKey) -> BTreeSet<String> {
+    let Some(frontend) = service_view::frontend(state, service) else {
+        return BTreeSet::new();
+    };
+    let addresses = frontend.networks.values().filter_map(|network| network.vip);
+    addresses.map(|address| address.to_string()).collect()
+}
+
+fn refuse_pool_address(resource: &ResourceType, name: &str) -> Status {
+    Status::forbidden(resource, name, "only Services can have addresses in a service pool")
+}
+
+impl Handler for IpAddresses {
+    fn sources(&self) -> &'static [Source] {
+        &[
+            Source::Resources(Kind::Generic),
+            Source::Resources(Kind::Frontend),
+            Source::Table(Table::Service),
+        ]
+    }
+
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        let view = holder(state, &key.name).map(|_| entry(resource, key.clone()));
+        view.or_else(|| document::find(state, resource, key))
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
+        let services = service_view::keys(state, None);
+        let mut names: BTreeSet<String> = services.iter().flat_map(|key| addresses_of(state, key)).collect();
+        let stored = document::list(state, resource, None);
+        names.extend(stored.into_iter().map(|entry| entry.key.name));
+        cluster_scoped(resource, names)
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let name = &entry.key.name;
+        let Some(claimant) = holder(state, name) else {
+            return document::render(state, resource, entry);
+        };
+        let key = service_key(claimant);
+        let service = service_view::render(state, &key)?.value;
+        let labels = json!({
+            "ipaddress.kubernetes.io/ip-family": "IPv4", "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",
+        });
+        let metadata = json!({
+            "name": name, "uid": uid::of_view(claimant.id.0, name), "labels": labels,
+            "creationTimestamp": service.at("metadata.creationTimestamp"),
+        });
+        let mut value = json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata});
+        value.set(
+            "spec.parentRef",
+            json!({"resource": "services", "namespace": key.namespace, "name": key.name}),
+        );
+        Some(Object::new(value, state.modified(&claimant.key())))
+    }
+
+    fn labels<'a>(&self, _: &'a State, _: &Entry) -> Option<&'a BTreeMap<String, String>> {
+        None
+    }
+
+    fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        match service_view::key_of(change) {
+            Some(key) => cluster_scoped(resource, &addresses_of(before, &key) | &addresses_of(after, &key)),
+            None => document::entry_of(resource, &change.key).into_iter().collect(),
+        }
+    }
+
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
+        let name = new.text("metadata.name");
+        if let (Some(cluster), Ok(address)) = (write.state().cluster(), name.parse())
+            && pools::containing(&cluster.config.service_pools, address).is_some()
+        {
+            return Err(refuse_pool_address(resource, name));
+        }
+        document::put(write, resource, new)
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let name = old.text("metadata.name");
+        match holder(write.state(), name) {
+            Some(_) => Err(refuse_pool_address(resource, name)),
+            None => document::delete(write, resource, old, options),
+        }
+    }
+}

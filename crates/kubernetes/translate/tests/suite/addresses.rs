@@ -1,0 +1,45 @@
+//! ServiceCIDRs and IPAddresses.
+
+use gantry_kube_objects::Json;
+use gantry_kube_translate::DeleteOptions;
+
+use crate::cluster::{Cluster, assert_refused};
+
+const PARENT: &str = "spec: {parentRef: {group: example.test, resource: routers, name: edge}}";
+
+/// Differs: Kubernetes adds a range for each new ServiceCIDR.
+#[test]
+fn only_the_metadata_of_a_service_cidr_is_writable() {
+    let mut cluster = Cluster::new();
+    let object = "ServiceCIDR/kubernetes";
+    let before = cluster.get(object);
+    cluster.apply(object, "metadata: {annotations: {seen: 'true'}}");
+    let after = cluster.get(object);
+    assert_eq!(after.text("metadata.annotations.seen"), "true");
+    for path in ["metadata.uid", "spec", "status"] {
+        assert_eq!(after.at(path), before.at(path), "{path}");
+    }
+    let added = cluster.try_apply("ServiceCIDR/more", "spec: {cidrs: [10.200.0.0/24]}");
+    assert_refused(added, 403, "gantry cluster update");
+}
+
+#[test]
+fn ip_addresses_are_those_of_services_and_the_stored_ones() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Service/web", "spec: {ports: [{port: 80}]}");
+    cluster.apply("IPAddress/fe80::1", PARENT);
+    let address = cluster.get("Service/web").text("spec.clusterIP").to_string();
+    let object = format!("IPAddress/{address}");
+    assert_eq!(cluster.names("IPAddress"), [address.as_str(), "fe80::1"]);
+    assert_eq!(cluster.get(&object).text("spec.parentRef.name"), "web");
+    assert_refused(
+        cluster.try_delete(&object, DeleteOptions::default()),
+        403,
+        "service pool",
+    );
+
+    cluster.delete("Service/web");
+    cluster.delete("IPAddress/fe80::1");
+    assert_eq!(cluster.names("IPAddress"), [""; 0]);
+    assert_refused(cluster.try_apply(&object, PARENT), 403, "service pool");
+}

@@ -286,18 +286,27 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut 
 fn current_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<View> {
     let mut all = pod_events::of(state, replica).into_iter();
     let event = all.find(|event| current_name(state, replica, event) == key.name)?;
-    let mut involved = subject::pod(state, replica);
+    let mut involved = match &event.controller {
+        Some((kind, name, uid)) => subject::reference(kind, replica.namespace.as_str(), name, uid.clone()),
+        None => subject::pod(state, replica),
+    };
     if let Some((_, path)) = &event.container {
         involved.set("fieldPath", path.as_str());
     }
     let first_at = replica.assigned_at.get().filter(|_| event.count > 1);
     Some(View {
         uid: uid::of_view(replica.id.0, &tag(&event)),
-        involved,
         reason: format!("{:?}", event.reason),
         source: match event.reason {
             Reason::Waiting | Reason::Preempted | Reason::FailedScheduling => SCHEDULER,
             Reason::NodeNotReady => NODE_CONTROLLER,
+            Reason::SuccessfulCreate | Reason::SuccessfulDelete => match involved.text("kind") {
+                "DaemonSet" => "daemonset-controller",
+                "Job" => "job-controller",
+                "ReplicationController" => "replication-controller",
+                "StatefulSet" => "statefulset-controller",
+                _ => "replicaset-controller",
+            },
             Reason::Pulled
             | Reason::Created
             | Reason::Started
@@ -308,6 +317,7 @@ fn current_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<Vie
             | Reason::Unhealthy
             | Reason::DeadlineExceeded => KUBELET,
         },
+        involved,
         message: event.message,
         node: replica.node,
         is_warning: event.reason.is_warning(),

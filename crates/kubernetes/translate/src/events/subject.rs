@@ -111,7 +111,7 @@ fn workload(object: &ObjectRef) -> Option<(&'static str, &str)> {
     Some((resource.kind.as_str(), object.name.as_str()))
 }
 
-fn reference(kind: &str, namespace: &str, name: &str, uid: String) -> Value {
+pub(super) fn reference(kind: &str, namespace: &str, name: &str, uid: String) -> Value {
     let mut reference = json!({"kind": kind, "name": name, "apiVersion": ResourceType::named(kind).api_version()});
     reference.set_or_omit("namespace", namespace);
     reference.set_or_omit("uid", uid);

@@ -1,5 +1,5 @@
-//! The events that follow from the current status of a pod: the latest start and the stop of each container, and what keeps the pod
-//! from running or from being ready. The event history has only the changes of a replica's phase.
+//! The events that follow from the current status of a pod: its creation and deletion, the latest start and the stop of each container,
+//! and what keeps the pod from running or from being ready. The event history has only the changes of a replica's phase.
 
 use gantry_model::Timestamp;
 use gantry_model::explain::{Blocker, WaitReason};
@@ -28,13 +28,21 @@ pub(crate) enum Reason {
     BackOff,
     Unhealthy,
     DeadlineExceeded,
+    SuccessfulCreate,
+    SuccessfulDelete,
 }
 
 impl Reason {
     pub(crate) const fn is_warning(self) -> bool {
         !matches!(
             self,
-            Self::Waiting | Self::Pulled | Self::Created | Self::Started | Self::Killing
+            Self::Waiting
+                | Self::Pulled
+                | Self::Created
+                | Self::Started
+                | Self::Killing
+                | Self::SuccessfulCreate
+                | Self::SuccessfulDelete
         )
     }
 }
@@ -49,6 +57,8 @@ pub(crate) struct PodEvent {
     pub count: u32,
     /// The position of its container in the start order, and the `fieldPath` of that container.
     pub container: Option<(usize, String)>,
+    /// The kind, name and uid of the pod's controller, if the event is listed for that.
+    pub controller: Option<(&'static str, String, String)>,
 }
 
 impl PodEvent {
@@ -59,6 +69,7 @@ impl PodEvent {
             at,
             count: 1,
             container: None,
+            controller: None,
         }
     }
 }
@@ -69,6 +80,7 @@ pub(crate) fn of(state: &State, replica: &Replica) -> Vec<PodEvent> {
         return Vec::new();
     };
     let mut events = Vec::from_iter(pod_problem(state, service, replica));
+    events.extend(of_controller(state, service, spec, replica));
     let Some(node) = replica.node else { return events };
     let may_have_problems = replica.is_active() && !replica.is_ready() && state.is_ready(node);
     let template = &spec.template;
@@ -90,6 +102,34 @@ pub(crate) fn of(state: &State, replica: &Replica) -> Vec<PodEvent> {
             event.container = Some((position, format!("spec.{list}{{{}}}", status.name)));
             events.push(event);
         }
+    }
+    events
+}
+
+/// Returns the events that a pod's controller has for creating it, and for deleting it in a scale-in or an update.
+fn of_controller(state: &State, service: &Service, spec: &ServiceSpec, replica: &Replica) -> Vec<PodEvent> {
+    let Some((kind, name, uid)) = pods::controller(service, spec) else {
+        return Vec::new();
+    };
+    let pod = pods::name_of(state, replica);
+    let event = |reason, verb: &str, past: &str, at| {
+        let message = if kind == "StatefulSet" {
+            format!("{verb} Pod {pod} in StatefulSet {name} successful")
+        } else {
+            format!("{past} pod: {pod}")
+        };
+        PodEvent {
+            controller: Some((kind, name.clone(), uid.clone())),
+            ..PodEvent::new(reason, message, at)
+        }
+    };
+    let mut events = vec![event(Reason::SuccessfulCreate, "create", "Created", replica.created_at)];
+    let is_surplus = matches!(
+        replica.desired_reason.cause(),
+        Some(StopCause::ScaledIn | StopCause::NodeExcluded | StopCause::Replaced | StopCause::JobEnded)
+    );
+    if let Some(at) = replica.desired_since.get().filter(|_| is_surplus) {
+        events.push(event(Reason::SuccessfulDelete, "delete", "Deleted", at));
     }
     events
 }

@@ -411,7 +411,7 @@ pub(crate) fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
 }
 
 /// Returns the kind, name and uid of the object that controls the pods of a revision.
-fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, String, String)> {
+pub(super) fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, String, String)> {
     let (kind, name, owner) = identity(service);
     if kind == "Pod" || is_orphan(service) {
         return None;

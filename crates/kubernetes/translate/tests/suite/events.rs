@@ -256,6 +256,23 @@ fn the_events_of_a_deleted_pod_keep_its_name_and_do_not_pass_to_its_successor() 
 }
 
 #[test]
+fn a_controller_has_events_for_the_pods_that_it_creates_and_deletes() {
+    let mut cluster = Cluster::new();
+    cluster.apply("StatefulSet/db", "spec: {replicas: 2}");
+    cluster.wait(5);
+    cluster.delay_stops(true);
+    cluster.apply("StatefulSet/db", "spec: {replicas: 1}");
+    cluster.wait(5);
+    let events = cluster.events("Normal");
+    for expected in [
+        "StatefulSet/db SuccessfulCreate: create Pod db-0 in StatefulSet db successful",
+        "StatefulSet/db SuccessfulDelete: delete Pod db-1 in StatefulSet db successful",
+    ] {
+        assert!(events.iter().any(|line| line == expected), "{events:#?}");
+    }
+}
+
+#[test]
 fn a_pod_that_waits_for_its_image_has_an_event() {
     let mut cluster = Cluster::new();
     cluster.apply(

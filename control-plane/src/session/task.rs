@@ -217,7 +217,8 @@ impl SessionTask {
                 Wake::Agent(Err(error)) => return Err(error),
                 Wake::Agent(Ok(Some(message))) => waiter.run_without_permit(self.handle_message(message)).await?,
                 Wake::Pending(new_priority) => {
-                    (self.due, priority) = (self.due.max(PendingUpdate::Delta), priority.max(new_priority))
+                    self.due = self.due.max(PendingUpdate::Delta);
+                    priority = priority.max(new_priority);
                 }
                 Wake::Permit(permit) => {
                     priority = Priority::Low;

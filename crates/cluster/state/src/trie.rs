@@ -124,7 +124,8 @@ impl<V: Clone> Trie<V> {
                 TrieNode::Empty => return None,
                 TrieNode::List(list) => return search(list, key).ok().map(|index| &mut Arc::make_mut(list)[index].1),
                 TrieNode::Branch(children) => {
-                    (node, depth) = (&mut Arc::make_mut(children)[child_index(key, depth)], depth + 1)
+                    node = &mut Arc::make_mut(children)[child_index(key, depth)];
+                    depth += 1;
                 }
             }
         }

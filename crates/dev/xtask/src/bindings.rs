@@ -43,10 +43,13 @@ fn binds(code: &str, name: &str) -> bool {
     })
 }
 
-/// Returns whether the line is `let (…) = (…, …);`.
+/// Returns whether the line is `(…) = (…, …)`, with or without `let`.
 fn assigns_tuple(code: &str) -> bool {
-    let value = code.strip_prefix("let (").and_then(|rest| rest.split_once(") = ("));
-    let Some(elements) = value.and_then(|(_, value)| value.strip_suffix(");")) else {
+    // A `let` without a semicolon continues with `else`, and its pattern can fail.
+    let statement = code.strip_prefix("let ").and_then(|rest| rest.strip_suffix(';'));
+    let code = statement.unwrap_or(code.trim_end_matches(';'));
+    let value = code.strip_prefix('(').and_then(|rest| rest.split_once(") = ("));
+    let Some(elements) = value.and_then(|(_, value)| value.strip_suffix(')')) else {
         return false;
     };
     // In `(*pointer).get(a, b)`, the first parenthesis closes early.
@@ -67,6 +70,7 @@ mod tests {
             ("nodes.any(|one| one.is_ready())", 1),
             ("Err(problem) => fail(),", 1),
             ("let (a, b) = (f(1), 2);", 1),
+            ("(a, b) = (f(1), 2)", 1),
             ("let (a, b) = (*pair).split(1, 2);", 0),
             ("let one_off = \"for one in ten\"; // let one = 1", 0),
         ] {

@@ -55,7 +55,8 @@ impl Store {
                     }
                     let gzipped = self.compressed(lease, entry.digest)?;
                     if gzipped != entry.digest {
-                        (entry.digest, entry.size) = (gzipped, self.blobs.size(gzipped));
+                        entry.digest = gzipped;
+                        entry.size = self.blobs.size(gzipped);
                         has_changed = true;
                     }
                 }

@@ -268,7 +268,8 @@ impl ProbeState {
                 self.is_failing = false;
             }
         } else {
-            (self.successes_in_row, self.failures_in_row) = (0, self.failures_in_row.saturating_add(1));
+            self.successes_in_row = 0;
+            self.failures_in_row = self.failures_in_row.saturating_add(1);
             self.is_failing |= self.failures_in_row >= self.probe.failure_threshold;
         }
     }

@@ -251,7 +251,9 @@ fn edits() -> Vec<(&'static str, Edit)> {
         ],
         // These two forbid a second replica in a slot, so a single replica has downtime; see `needs_two_replicas`.
         host_network: [|s| {
-            (s.ports, s.ingress, s.host_network) = (Vec::new(), Vec::new(), true);
+            s.ports = Vec::new();
+            s.ingress = Vec::new();
+            s.host_network = true;
             s.networks.clear();
         }],
         stateful: [|s| s.stateful = parsed!({ "start": "ordered", "exclusive": true })],

@@ -265,7 +265,8 @@ fn liveness_probe_or_unprobed_container_does_not_prove_a_replica() {
         world.rounds(6);
         let now = world.now;
         report(&mut world, id, |observed| {
-            (observed.health, observed.started_at) = (health, now.into())
+            observed.health = health;
+            observed.started_at = now.into();
         });
         assert_eq!(reason(&world, id), ConditionReason::Monitoring);
     }

@@ -325,7 +325,9 @@ impl Translation<'_> {
             ));
             return Ok(());
         };
-        (rule.port, rule.protocol, rule.tls) = (Some(port), protocol, self.tls(&rule.host)?);
+        rule.port = Some(port);
+        rule.protocol = protocol;
+        rule.tls = self.tls(&rule.host)?;
         let annotations = self.ingress.at("metadata.annotations");
         let is_redirected = rule.tls.is_some() && ANNOTATIONS_REDIRECT.iter().any(|key| annotations[*key] == "true");
         rule.redirect = is_redirected.then_some(IngressRedirect::Https);

@@ -609,6 +609,11 @@ impl Runtime for Containers {
         self.call(replica, move |handle| handle.update(&resources)).await
     }
 
+    async fn memory_usage(&self, replica: ReplicaId) -> Option<gantry_model::ByteSize> {
+        let stats = self.call(replica, |handle| handle.stats()).await;
+        stats.ok().map(|stats| stats.memory.working_set)
+    }
+
     async fn find(&self, replica: ReplicaId, attempt: Attempt) -> Result<RecoveredContainer, ApiError> {
         let inner = Arc::clone(&self.inner);
         blocking(move || inner.find(replica, attempt)).await

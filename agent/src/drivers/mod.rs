@@ -232,6 +232,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Updates the resource limits of a running container.
     async fn update_resources(&self, replica: ReplicaId, resources: Resources) -> Result<(), ApiError>;
 
+    /// Returns the memory that a running container uses, if that is known.
+    async fn memory_usage(&self, _replica: ReplicaId) -> Option<gantry_model::ByteSize> {
+        None
+    }
+
     /// Looks up the container of the given attempt.
     async fn find(&self, replica: ReplicaId, attempt: Attempt) -> Result<RecoveredContainer, ApiError>;
 

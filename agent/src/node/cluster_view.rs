@@ -49,9 +49,9 @@ impl ClusterView {
             peers: set.peers().clone(),
             assigned: set
                 .replicas()
-                .map(|replica| (ReplicaKey::of(replica), Arc::clone(&replica.spec)))
+                .map(|replica| (ReplicaKey::of(replica), replica.changed_spec()))
                 .collect(),
-            running: running.map(|replica| (replica.id, Arc::clone(&replica.spec))).collect(),
+            running: running.map(|replica| (replica.id, replica.changed_spec())).collect(),
             is_leased: set.replicas().any(|replica| replica.spec.is_leased()),
         }
     }

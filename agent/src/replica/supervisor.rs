@@ -337,6 +337,7 @@ impl Supervisor {
 
     fn put(&mut self, item: ReplicaAssignment) {
         self.orphans.remove(&item.id);
+        self.note_auxiliaries(&item);
         match self.workers.get(&item.id) {
             Some(worker) => {
                 worker.send_replace(Some(Command::Put(Arc::new(item))));
@@ -427,14 +428,14 @@ impl Supervisor {
             sender.send_replace(Some(Command::Fence));
         }
         self.workers.insert(item.id, sender);
-        let auxiliaries = item
-            .spec
-            .template
-            .container_ids(item.id)
-            .skip(1)
-            .map(|id| (id, item.id));
-        self.auxiliaries.extend(auxiliaries);
+        self.note_auxiliaries(item);
         inbox
+    }
+
+    fn note_auxiliaries(&mut self, item: &ReplicaAssignment) {
+        let spec = item.changed_spec();
+        let others = spec.template.container_ids(item.id).skip(1);
+        self.auxiliaries.extend(others.map(|id| (id, item.id)));
     }
 
     fn on_worker_exit(&mut self, id: ReplicaId) {

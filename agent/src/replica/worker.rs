@@ -7,6 +7,7 @@
 //! **Invariant:** dropping a worker stops nothing: containers keep running, and the next worker adopts them.
 
 mod images;
+mod in_place;
 mod reports;
 mod teardown;
 
@@ -20,7 +21,7 @@ use gantry_lifecycle::{
 };
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
-use gantry_model::spec::{ContainerSpec, RestartCondition};
+use gantry_model::spec::{ContainerSpec, Resources, RestartCondition};
 use gantry_model::{ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
 use gantry_telemetry::SPAN_TARGET;
@@ -92,6 +93,8 @@ pub(crate) struct Worker {
     image_tasks: BTreeMap<usize, AbortHandle>,
     /// The task that polls the replica's ports.
     listen_task: Option<AbortHandle>,
+    /// A resize is in progress, or waits for its retry.
+    is_resizing: bool,
     /// The leader no longer tracks the replica, so its removal need not be reported.
     unassigned: bool,
     /// Set for a one-off command that starts with a client attached.
@@ -106,6 +109,8 @@ enum Outcome {
     Unblocked(usize),
     /// With the spec that names the container's new image.
     Fetched(usize, Box<ContainerSpec>),
+    Resized(usize, Attempt, Result<Box<Resources>, String>),
+    ResizeDue,
     Event(Option<Event>),
     Events(Vec<Event>),
     /// With what the drain waits for.
@@ -141,6 +146,7 @@ impl Worker {
         };
         let mut worker = Self::of(shared, record, inbox, shutdown);
         settings.into_iter().for_each(|event| worker.step(event));
+        worker.follow_template_changes(&worker.record.item.clone());
         worker.step(Event::Desired(desired));
         worker
     }
@@ -172,6 +178,7 @@ impl Worker {
             hook_tasks: BTreeMap::new(),
             image_tasks: BTreeMap::new(),
             listen_task: None,
+            is_resizing: false,
             unassigned: false,
         }
     }
@@ -236,7 +243,7 @@ impl Worker {
 
     fn apply(&mut self, wake: Wake) {
         match wake {
-            // A replica's node and address never change, and of its template only the images.
+            // A replica's node and address never change, and of its template only what `images` and `in_place` follow.
             Wake::Command(Some(Command::Put(item))) => self.on_assignment(&item),
             Wake::Command(Some(Command::Unassigned)) => {
                 self.unassigned = true;
@@ -266,6 +273,8 @@ impl Worker {
                     self.prepare(index);
                 }
             }
+            Wake::Task(Ok(Outcome::Resized(index, attempt, result))) => self.on_resized(index, attempt, result),
+            Wake::Task(Ok(Outcome::ResizeDue)) => self.is_resizing = false,
             Wake::Task(Ok(Outcome::Event(Some(event)))) => self.step(event),
             Wake::Task(Ok(Outcome::Events(events))) => events.into_iter().for_each(|event| self.step(event)),
             Wake::Task(Ok(Outcome::Draining(drain, obstacle))) => self.on_draining(drain, &obstacle),
@@ -276,6 +285,7 @@ impl Worker {
             Wake::Timer => self.step(Event::Tick),
             Wake::Command(None) | Wake::Task(Ok(Outcome::Event(None)) | Err(_)) | Wake::Shutdown => {}
         }
+        self.resize();
         self.run_queued();
     }
 
@@ -292,6 +302,7 @@ impl Worker {
             self.step(Event::StopTimeout(grace));
         }
         settings(item).into_iter().for_each(|event| self.step(event));
+        self.follow_template_changes(item);
         self.step(Event::Desired(item.desired));
     }
 
@@ -496,7 +507,7 @@ impl Worker {
     }
 
     fn start(&mut self, index: usize, attempt: Attempt) {
-        let Some(launch) = self.launches.get(&index).cloned() else {
+        let Some(mut launch) = self.launches.get(&index).cloned() else {
             let failure = Failure {
                 reason: "the container has not been prepared".to_string(),
                 retryable: true,
@@ -506,6 +517,7 @@ impl Worker {
                 ContainerEvent::StartFailed { attempt, failure },
             ));
         };
+        self.resize_launch(index, &mut launch);
         let shared = Arc::clone(&self.shared);
         let reruns = self.reruns_after_reboot(index);
         // A server is asked to exit only by an orderly shutdown, which syncs the disks, so its start need not wait for them.
@@ -629,7 +641,7 @@ impl Worker {
     fn watch_joins(&mut self, index: usize) {
         let runs_once = matches!(
             self.record.machine.policy().members[index].policy.role,
-            Role::Init | Role::Job
+            Role::Init | Role::Job | Role::Ephemeral
         );
         let Some(pid) = self.record.machine.containers()[index].pid().filter(|_| !runs_once) else {
             return;

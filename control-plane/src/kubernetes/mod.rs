@@ -178,15 +178,19 @@ impl Api {
         let resource = request.resource();
         match (resource.access, target.subresource.as_str(), target.verb) {
             (Access::Review, "", Verb::Create) => reviews::create(request, http.into_body()).await,
-            (Access::ReadWrite, "" | "status" | "scale" | "approval", Verb::Get) => read::get(request).await,
+            (Access::ReadWrite, "" | "status" | "scale" | "approval" | "resize" | "ephemeralcontainers", Verb::Get) => {
+                read::get(request).await
+            }
             (Access::ReadWrite, "", Verb::List) => read::list(request, &self.cursors).await,
             (Access::ReadWrite, "", Verb::Watch) => watch::start(request, &self.hubs, admitted.until_denied()).await,
             (Access::ReadWrite, "", Verb::Create) if target.name.is_empty() => {
                 write::serve(request, http.into_body()).await
             }
-            (Access::ReadWrite, "" | "status" | "scale" | "approval", Verb::Update | Verb::Patch) => {
-                write::serve(request, http.into_body()).await
-            }
+            (
+                Access::ReadWrite,
+                "" | "status" | "scale" | "approval" | "resize" | "ephemeralcontainers",
+                Verb::Update | Verb::Patch,
+            ) => write::serve(request, http.into_body()).await,
             (Access::ReadWrite, "finalize", Verb::Update) => write::serve(request, http.into_body()).await,
             (Access::ReadWrite, "", Verb::Delete) => delete::one(request, http.into_body()).await,
             (Access::ReadWrite, "", Verb::DeleteCollection) if resource.built_in_kind() != "Namespace" => {

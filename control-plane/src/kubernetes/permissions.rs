@@ -55,7 +55,7 @@ fn of_target(target: &Target, query: &Query) -> (Requirement, Audit) {
     requirement.is_self_service = review.is_some_and(|review| review.kind.starts_with("Self"));
     let has_dry_run = matches!(
         target.subresource.as_str(),
-        "" | "status" | "scale" | "eviction" | "finalize" | "approval"
+        "" | "status" | "scale" | "eviction" | "finalize" | "approval" | "resize" | "ephemeralcontainers"
     );
     requirement.is_dry_run = has_dry_run && query.get("dryRun").is_some();
     // The response to a write has the object too.

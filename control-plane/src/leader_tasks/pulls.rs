@@ -13,8 +13,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use gantry_leader::catalog::record_pull;
 use gantry_leader::image_access;
-use gantry_leader::tasks::pulls::Pull;
-use gantry_model::object::{Node, Service};
+use gantry_leader::tasks::pulls::{Pull, awaiting_images};
+use gantry_model::object::Node;
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, ServiceId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::PullImageRequest;
@@ -106,18 +106,23 @@ impl Queue {
     fn resync(&mut self, state: &State) {
         let waiting = state.services().filter(|service| service.next_pull().is_some());
         self.waiting.extend(waiting.map(|service| service.id));
+        let waiting = state
+            .replicas()
+            .filter(|replica| awaiting_images(replica).next().is_some());
+        self.waiting.extend(waiting.map(|replica| replica.service));
     }
 
     /// Notes the written services that wait for a pull. Returns whether there were any.
     fn note<'a>(&mut self, written: impl Iterator<Item = &'a Object>) -> bool {
         let mut any = false;
         for object in written {
-            if let Object::Service(service) = object
-                && service.next_pull().is_some()
-            {
-                self.waiting.insert(service.id);
-                any = true;
-            }
+            let service = match object {
+                Object::Service(service) if service.next_pull().is_some() => service.id,
+                Object::Replica(replica) if awaiting_images(replica).next().is_some() => replica.service,
+                _ => continue,
+            };
+            self.waiting.insert(service);
+            any = true;
         }
         any
     }
@@ -130,8 +135,7 @@ impl Queue {
                 running.obsolete.cancel();
             }
         }
-        let waits = |service: &Service| service.next_pull().is_some() && !service.pull.failed;
-        self.waiting.retain(|id| state.service(*id).is_some_and(waits));
+        self.waiting.retain(|id| next(*id).is_some());
         let mut started = Vec::new();
         for service in self.waiting.iter().filter_map(|id| state.service(*id)) {
             let in_namespace = self
@@ -141,7 +145,6 @@ impl Queue {
             if self.running.len() >= PULLS_MAX
                 || in_namespace.count() >= NAMESPACE_PULLS_MAX
                 || self.running.contains_key(&service.id)
-                || service.pull.retry_at.is_some_and(|at| at > now)
             {
                 continue;
             }
@@ -151,7 +154,7 @@ impl Queue {
                 let mut others = self.running.values().map(|running| &running.pull);
                 others.any(|other| other.namespace == pull.namespace && other.reference == pull.reference)
             };
-            let Some(pull) = next(service.id).filter(|pull| !is_shared(pull)) else {
+            let Some(pull) = next(service.id).filter(|pull| pull.is_due(state, now) && !is_shared(pull)) else {
                 continue;
             };
             let sibling = self

@@ -62,6 +62,6 @@ impl Worker {
             own.spec.image = new.image;
             own.spec.image_digest = new.image_digest;
         }
-        self.step(Event::Container(index, ContainerEvent::ImageChanged));
+        self.step(Event::Container(index, ContainerEvent::SpecChanged));
     }
 }

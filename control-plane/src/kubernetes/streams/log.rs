@@ -38,7 +38,7 @@ const PROTOCOLS: Protocols = Protocols {
     spdy: &[],
 };
 
-/// A container can write this many milliseconds before its reported start. It is less than the delay before a restart.
+/// A container can write this many milliseconds before its reported start.
 const START_MARGIN_MS: u64 = 500;
 
 /// How long a followed log is idle before the container's state is checked. An agent polls the file every 100 ms.
@@ -148,7 +148,11 @@ fn observed(state: &State, replica: ReplicaId, container: &str) -> Option<Observ
 }
 
 fn not_started(pod: &Pod<'_>, container: &str) -> Status {
-    let lists = ["status.initContainerStatuses", "status.containerStatuses"];
+    let lists = [
+        "status.initContainerStatuses",
+        "status.containerStatuses",
+        "status.ephemeralContainerStatuses",
+    ];
     let mut statuses = lists.into_iter().flat_map(|path| pod.object.items(path));
     let status = statuses.find(|status| status.text("name") == container);
     let state = match status.map_or("", |status| status.text("state.waiting.reason")) {
@@ -161,7 +165,12 @@ fn not_started(pod: &Pod<'_>, container: &str) -> Status {
 /// Returns when the requested run began and ended, in milliseconds since the epoch; 0 leaves that side open.
 fn run_of(pod: &Pod<'_>, observed: &ObservedContainer) -> Result<(u64, u64), Status> {
     let started_ms = observed.started_at.map_or(0, |at| at.0);
-    let earlier_exit = observed.last_exit.map(|exit| exit.at.0).filter(|at| *at < started_ms);
+    let mut exits = [observed.last_exit.map(|exit| exit.at), observed.earlier_exit_at]
+        .into_iter()
+        .flatten()
+        .map(|at| at.0)
+        .skip_while(|at| *at >= started_ms);
+    let earlier_exit = exits.next();
     let from_ms = match observed.restarts {
         0 => 0,
         _ => started_ms
@@ -178,7 +187,7 @@ fn run_of(pod: &Pod<'_>, observed: &ObservedContainer) -> Result<(u64, u64), Sta
         let message = format!("previous terminated container {container:?} in pod {pod:?} not found");
         return Err(Status::bad_request(message));
     }
-    Ok((0, from_ms))
+    Ok((exits.next().map_or(0, |at| at + 1), from_ms))
 }
 
 /// A response that is being written.

@@ -90,7 +90,7 @@ impl<'a> Pod<'a> {
     fn container(&self) -> Result<&Value, Status> {
         let containers = self.object.items("spec.containers");
         let pod = self.name();
-        let mut all = self.object.items("spec.initContainers").iter().chain(containers);
+        let all = self.object.items("spec.initContainers").iter().chain(containers);
         match (self.request.query.text("container"), containers) {
             ("", [only]) => Ok(only),
             ("", _) => {
@@ -102,6 +102,7 @@ impl<'a> Pod<'a> {
                 Err(Status::bad_request(message))
             }
             (name, _) => all
+                .chain(self.object.items("spec.ephemeralContainers"))
                 .find(|container| container.text("name") == name)
                 .ok_or_else(|| Status::bad_request(format!("container {name} is not valid for pod {pod}"))),
         }

@@ -37,6 +37,7 @@ use crate::Clocks;
 use crate::moves::Mover;
 use crate::tasks::autoscale::{Autoscaler, MetricSample};
 use crate::tasks::rebalance::Rebalancer;
+use crate::tasks::resize::Resizer;
 use crate::watchers::Watchers;
 
 /// Backoff after a failed write, so that a cluster without quorum is not hammered.
@@ -90,6 +91,7 @@ pub struct Controller {
     work: Work,
     autoscaler: Autoscaler,
     rebalancer: Rebalancer,
+    resizer: Resizer,
     mover: Mover,
     /// The last pass was a step of a volume move.
     has_moved: bool,
@@ -201,6 +203,7 @@ impl Controller {
         Self {
             autoscaler,
             rebalancer: Rebalancer::begin(&state),
+            resizer: Resizer::begin(&state),
             mover: Mover::begin(&state),
             has_moved: false,
             quarantine: Quarantine::default(),
@@ -255,6 +258,7 @@ impl Controller {
         for change in changes {
             self.autoscaler.on_change(change);
             self.rebalancer.on_change(change);
+            self.resizer.on_change(&state, change);
             self.mover.on_change(change);
             if let Key::Node(id) = change.key {
                 // A removed or down node no longer needs to acknowledge.
@@ -274,6 +278,7 @@ impl Controller {
         self.work = Work::everything(&state);
         self.autoscaler.resync(&state);
         self.rebalancer.resync();
+        self.resizer = Resizer::begin(&state);
         self.mover = Mover::begin(&state);
         self.arrived.extend(ready(&state));
         self.state = state;
@@ -475,8 +480,12 @@ impl Controller {
         }
     }
 
-    /// Runs the autoscaler or the rebalancer. Returns their operations, each with a precondition on its service.
+    /// Runs the autoscaler, the rebalancer or the resizer. Returns their operations, each with a precondition on its object.
     fn adjust(&mut self, clocks: Clocks) -> Vec<(Precondition, Vec<Op>)> {
+        let resizes = self.resizer.decide(&self.state, &self.cache, clocks.now);
+        if !resizes.is_empty() {
+            return resizes;
+        }
         if self.autoscaler.is_due(clocks.monotonic) {
             return self.autoscaler.decide(&self.state, clocks);
         }

@@ -176,10 +176,11 @@ pub fn may_fetch(state: &State, node: NodeId, digest: &str) -> bool {
             .flat_map(|assignment| assignment.images);
         images.any(|(used, image)| digests.contains(&used) || is_pinned_by(&image))
     };
-    let mut revisions = state
-        .replicas_on(node)
-        .filter_map(|replica| state.revision_of(replica.service, replica.revision));
-    revisions.any(|revision| is_needed_by(&revision.spec))
+    let mut specs = state.replicas_on(node).filter_map(|replica| {
+        let revision = state.revision_of(replica.service, replica.revision)?;
+        Some(replica.metadata().changes.applied(&revision.spec))
+    });
+    specs.any(|spec| is_needed_by(&spec))
         || is_named(state, None, digest)
         || is_needed_for_move()
         || state.node(node).is_some_and(Node::is_trusted_for_images)

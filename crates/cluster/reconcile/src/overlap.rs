@@ -101,8 +101,11 @@ pub(crate) fn fits_instead(
         |replica: &&Replica| replica.holds_resources() && !(replica.service == pending.service && leaves(replica));
     let remaining = state.replicas_on(node.id).filter(stays);
     let (mut cpu, mut memory) = spec.reserved();
-    for record in remaining.filter_map(|replica| state.revision_of(replica.service, replica.revision)) {
-        let reserved = record.spec.reserved();
+    for replica in remaining {
+        let Some(record) = state.revision_of(replica.service, replica.revision) else {
+            continue;
+        };
+        let reserved = replica.metadata().changes.resized(&record.spec).reserved();
         cpu += reserved.0;
         memory += reserved.1;
     }

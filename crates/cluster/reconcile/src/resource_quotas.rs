@@ -160,10 +160,11 @@ pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measur
         let counted = state
             .replicas_of(service.id)
             .filter(|replica| is_counted(state, replica));
-        let revisions = counted.filter_map(|replica| state.revision_of(service.id, replica.revision));
-        let actual = revisions
-            .map(|revision| amount(&revision.spec))
-            .fold(0, u64::saturating_add);
+        let charges = counted.filter_map(|replica| {
+            let revision = state.revision_of(service.id, replica.revision)?;
+            Some(replica.metadata().changes.charge(&revision.spec, amount))
+        });
+        let actual = charges.fold(0, u64::saturating_add);
         match service.spec.behavior.limits_bind_replicas || has_failed_for_good(state, service) {
             true => actual,
             false => actual.max(peak_total(state, service, amount)),

@@ -11,7 +11,7 @@ use gantry_model::panic::contain;
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{ConstraintKey, PortSpec, ServiceAffinityRule, ServiceSpec, Strategy};
-use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
+use gantry_model::{ByteSize, MilliCpu, Name, NodeId, ReplicaId, ServiceId};
 use gantry_state::{Change, Key, Object, State};
 
 use crate::allocation::{Allocation, ServiceUsage};
@@ -277,7 +277,7 @@ impl SchedulerCache {
             service: replica.service,
             revision: replica.revision,
             address: replica.address,
-            reservation: self.reservation_held(replica, before.as_ref()),
+            reservation: self.resized_reservation(replica, before.as_ref()),
             holds: replica.holds_resources(),
             wanted: replica.desired == Desired::Run,
             serves: replica.is_endpoint(),
@@ -297,6 +297,26 @@ impl SchedulerCache {
             }
             Some(_) | None => self.hold(replica.id, held),
         }
+    }
+
+    /// Like [`Self::reservation_held`], with the sizes that the replica was granted.
+    fn resized_reservation(&mut self, replica: &Replica, held: Option<&Allocation>) -> Arc<Reservation> {
+        let mut reservation = self.reservation_held(replica, held);
+        let changes = &replica.metadata().changes;
+        if !changes.granted.is_empty()
+            && let Some(spec) = self.specs.get(&(replica.service, replica.revision))
+        {
+            let own = Arc::make_mut(&mut reservation);
+            (own.cpu, own.memory) = changes.resized(spec).reserved();
+        }
+        reservation
+    }
+
+    /// Returns the CPU and memory of a node that no replica reserves.
+    #[must_use]
+    pub fn free_on(&self, node: NodeId) -> Option<(MilliCpu, ByteSize)> {
+        let used = self.nodes.by_id(node)?;
+        Some((used.cpu_free(), used.memory_free()))
     }
 
     /// Returns a placed replica's reservation, which is fixed at placement time until its revision changes.

@@ -3,6 +3,7 @@
 //! A session starts with a complete assignment set, followed by deltas. Each delta names its base set and its resulting
 //! set, so an agent that missed one requests a complete set instead of drifting.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::object::{DataRecord, MapDiff, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::resource::TrafficPolicy;
 use crate::spec::{
-    Balance, EndpointMode, IngressRule, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec,
+    Balance, Container, EndpointMode, IngressRule, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, Resize,
+    ServiceSpec,
 };
 use crate::volume_move::MoveAssignment;
 use crate::{
@@ -160,7 +162,7 @@ pub struct ReplicaAssignment {
     pub is_watched: bool,
     /// The spec of the replica's revision.
     pub spec: Arc<ServiceSpec>,
-    /// Set if the template [uses these values](crate::spec::ReplicaTemplate::uses_assigned_values).
+    /// Set if the template [uses these values](crate::spec::ReplicaTemplate::uses_assigned_values), or the replica differs from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Arc<PodAssignment>>,
 }
@@ -188,9 +190,25 @@ pub struct PodAssignment {
     /// The types of its conditions that are true.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<String>,
+    /// The granted sizes of its containers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sizes: Vec<Resize>,
+    /// Its [ephemeral containers](crate::object::EphemeralContainer) whose images have been pulled.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ephemeral_containers: Vec<Container>,
 }
 
 impl ReplicaAssignment {
+    /// Returns the spec with the replica's own sizes and its ephemeral containers.
+    #[must_use]
+    pub fn changed_spec(&self) -> Arc<ServiceSpec> {
+        let pod = self.pod.as_ref();
+        match pod.map(|pod| self.spec.changed(&pod.sizes, &pod.ephemeral_containers)) {
+            Some(Cow::Owned(spec)) => Arc::new(spec),
+            Some(Cow::Borrowed(_)) | None => Arc::clone(&self.spec),
+        }
+    }
+
     /// `web.3`.
     #[must_use]
     pub fn name(&self) -> String {

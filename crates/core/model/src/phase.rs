@@ -21,7 +21,7 @@ use std::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 
 use crate::boxed_or_default::static_default;
-use crate::spec::ReplicaTemplate;
+use crate::spec::{ReplicaTemplate, Resources};
 use crate::{BoxedOrDefault, MaybeTime, Name, Text, Timestamp};
 
 /// The phase of a replica; the order of the variants is the rank, with gaps for insertion in [`Phase::rank`].
@@ -257,10 +257,11 @@ impl Observed {
         restarted.max_by_key(|container| container.last_exit.map(|exit| exit.at))
     }
 
-    /// Returns when any container last started.
+    /// Returns when any container of the template last started.
     #[must_use]
     pub fn last_started_at(&self) -> Option<Timestamp> {
-        let each = self.containers.iter().filter_map(|container| container.started_at);
+        let own = self.containers.iter().filter(|container| !container.is_ephemeral);
+        let each = own.filter_map(|container| container.started_at);
         each.chain(self.started_at.get()).max()
     }
 
@@ -334,6 +335,9 @@ pub struct ObservedContainer {
     /// The [message](crate::spec::TerminationMessage) that this run has left.
     #[serde(default, skip_serializing_if = "Text::is_empty")]
     pub termination_message: Text,
+    /// The time of the exit before `last_exit`. The log of the run that ended with `last_exit` begins there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_exit_at: Option<Timestamp>,
     /// Result of its probes or health check.
     #[serde(default)]
     pub health: Health,
@@ -343,6 +347,15 @@ pub struct ObservedContainer {
     /// What `message` reports, if code depends on that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<StateReason>,
+    /// Whether it was [added to the replica](crate::object::EphemeralContainer).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ephemeral: bool,
+    /// The CPU and memory that are in effect, once it has been resized.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<Box<Resources>>,
+    /// Why its granted size is not in effect yet.
+    #[serde(default, skip_serializing_if = "Text::is_empty")]
+    pub resize_error: Text,
 }
 
 static_default!(Vec<ObservedContainer>);
@@ -383,10 +396,14 @@ impl ObservedContainer {
             started_at: None,
             last_exit: None,
             last_run_started_at: None,
+            earlier_exit_at: None,
             termination_message: Text::default(),
             health: Health::None,
             message: Text::default(),
             reason: None,
+            is_ephemeral: false,
+            resources: None,
+            resize_error: Text::default(),
         }
     }
 
@@ -394,7 +411,7 @@ impl ObservedContainer {
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         let has_completed = self.state == RunState::Terminated && self.last_exit.is_some_and(|exit| exit.code == 0);
-        !self.ready && !has_completed
+        !self.ready && !has_completed && !self.is_ephemeral
     }
 }
 

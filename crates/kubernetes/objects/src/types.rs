@@ -51,7 +51,7 @@ v1 Namespace namespaces - ns finalize,status
 v1 Node nodes - no proxy,status
 v1 PersistentVolumeClaim persistentvolumeclaims n pvc status
 v1 PersistentVolume persistentvolumes - pv status
-v1 Pod pods na po attach,eviction,exec,log,portforward,proxy,status
+v1 Pod pods na po attach,ephemeralcontainers,eviction,exec,log,portforward,proxy,resize,status
 v1 PodTemplate podtemplates n - -
 v1 ReplicationController replicationcontrollers na rc scale,status
 v1 ResourceQuota resourcequotas n quota status

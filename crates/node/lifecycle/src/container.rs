@@ -66,7 +66,10 @@ pub struct ContainerMachine {
     /// When the run that ended with `last_exit` had started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last_run_started_at: Option<Timestamp>,
-    /// The message that this run has left.
+    /// When the run before that one had ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    earlier_exit_at: Option<Timestamp>,
+    /// The message that the last run has left.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     termination_message: String,
     /// The message of an exit that has not been recorded yet.
@@ -98,7 +101,7 @@ impl ContainerMachine {
             ContainerEvent::Finish => self.finish(),
             ContainerEvent::Stop(options) => actions.extend(self.on_stop(options, policy, now)),
             ContainerEvent::Restart => actions.extend(self.on_restart(policy, now)),
-            ContainerEvent::ImageChanged => actions.extend(self.on_image_changed(policy, now)),
+            ContainerEvent::SpecChanged => actions.extend(self.on_spec_changed(policy, now)),
             ContainerEvent::Paused(is_paused) => self.is_paused = is_paused && self.has_process(),
             ContainerEvent::Prepared { image_health } => actions.extend(self.on_prepared(image_health, policy)),
             ContainerEvent::PrepareFailed(failure) => self.on_prepare_failed(failure, policy, now),
@@ -243,6 +246,11 @@ impl ContainerMachine {
         (self.last_run_started_at, &self.termination_message)
     }
 
+    /// Returns the time of the exit before [`Self::last_exit`].
+    pub(crate) fn earlier_exit_at(&self) -> Option<Timestamp> {
+        self.earlier_exit_at
+    }
+
     /// Returns how often the container has exited.
     #[must_use]
     pub fn exits(&self) -> u64 {
@@ -326,7 +334,7 @@ impl ContainerMachine {
         (self.is_running() && self.is_wanted()).then(|| self.stop(StopCause::Requested, policy, now))
     }
 
-    fn on_image_changed(&mut self, policy: &ContainerPolicy, now: Timestamp) -> Option<ContainerAction> {
+    fn on_spec_changed(&mut self, policy: &ContainerPolicy, now: Timestamp) -> Option<ContainerAction> {
         self.backoff.reset_delay();
         let stop = self.on_restart(policy, now)?;
         self.backoff.count_requested();

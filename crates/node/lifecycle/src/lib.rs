@@ -25,6 +25,8 @@ pub use container::{
     PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, RecoveredContainer, Stage, StopCause, StopOptions,
 };
 pub use policy::{ContainerPolicy, Member, Policy, Role};
-pub use replica::{Action, Event, LISTEN_TIMEOUT, ListenPhase, Machine, REMOVE_RETRY, State, Termination, list_ports};
+pub use replica::{
+    Action, Event, LISTEN_TIMEOUT, ListenPhase, Machine, REMOVE_RETRY, Size, State, Termination, list_ports,
+};
 pub use restart::BACKOFF_RESET_AFTER;
 pub use set::{AssignmentSet, Delta, DeltaMismatch, Update};

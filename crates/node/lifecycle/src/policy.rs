@@ -25,6 +25,8 @@ pub enum Role {
     Job,
     /// Starts once the container with this index is ready. Stops after the main containers.
     Dependent(usize),
+    /// Added to a running replica. Runs once, and affects neither the replica's readiness nor its outcome.
+    Ephemeral,
     /// Follows Docker's rules: a failed start is not retried, and an unhealthy container keeps running.
     Standalone,
 }
@@ -114,11 +116,26 @@ pub struct Member {
     pub policy: ContainerPolicy,
 }
 
+impl Member {
+    /// Returns the member for an ephemeral container.
+    #[must_use]
+    pub fn ephemeral(container: &Container) -> Self {
+        let restart = RestartPolicy {
+            condition: RestartCondition::None,
+            ..RestartPolicy::default()
+        };
+        Self {
+            name: container.name.clone(),
+            policy: ContainerPolicy::new(Role::Ephemeral, &container.spec, restart),
+        }
+    }
+}
+
 /// The lifecycle settings of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
-    /// The template's init containers followed by its containers. Events and actions refer to them by index.
+    /// The template's init containers followed by its containers, and then the ephemeral ones. Events and actions refer to them by index.
     pub members: Vec<Member>,
     /// How long a stop is delayed for active connections.
     pub drain_timeout: DurationMs,

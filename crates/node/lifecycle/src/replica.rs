@@ -17,6 +17,7 @@ mod event;
 mod status;
 mod traffic;
 
+use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
 
 use gantry_model::phase::{Desired, Observed, Phase};
@@ -27,7 +28,7 @@ use crate::container::{ContainerEvent, ContainerMachine, Ending, RecoveredContai
 use crate::policy::{Member, Policy, Role};
 use traffic::{Drain, Listening};
 
-pub use event::{Action, Event, ListenPhase};
+pub use event::{Action, Event, ListenPhase, Size};
 pub use traffic::{LISTEN_TIMEOUT, list_ports};
 
 /// Delay before a failed removal is retried.
@@ -103,6 +104,9 @@ pub struct Machine {
     /// When the grace period of the sidecars that stop in turn began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     turns_since: Option<Timestamp>,
+    /// For each container that has been resized, by its index.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    sizes: BTreeMap<usize, Size>,
     /// Set while a stop is delayed for connections.
     drain: Option<Drain>,
     #[serde(skip)]
@@ -119,6 +123,7 @@ struct Checkpoint {
     desired: (Desired, Option<Desired>),
     deadline: Option<DurationMs>,
     is_gated: bool,
+    sizes: BTreeMap<usize, Size>,
     containers: Vec<ContainerCheckpoint>,
 }
 
@@ -149,6 +154,7 @@ impl Machine {
             has_expired: false,
             closed_gates: Vec::new(),
             turns_since: None,
+            sizes: BTreeMap::new(),
             drain: None,
             listening: Listening::default(),
             ready_since: None,
@@ -186,6 +192,12 @@ impl Machine {
     #[must_use]
     pub fn containers(&self) -> &[ContainerMachine] {
         &self.containers
+    }
+
+    /// Returns the sizes in effect of the containers that have been resized, by their index.
+    #[must_use]
+    pub fn sizes(&self) -> &BTreeMap<usize, Size> {
+        &self.sizes
     }
 
     /// Returns the desired state in effect, which is `Drain` while a stop waits for connections.
@@ -245,6 +257,12 @@ impl Machine {
             Event::StopTimeout(grace) => return self.on_stop_timeout(grace, now),
             Event::Deadline(deadline) => self.deadline = deadline,
             Event::ClosedGates(gates) => self.closed_gates = gates,
+            Event::Added(member) => {
+                self.policy.members.push(*member);
+                self.containers.push(ContainerMachine::default());
+                self.unblocked.push(true);
+            }
+            Event::Sized(index, size) => drop(self.sizes.insert(index, *size)),
             Event::Unassigned => self.end_drain(Desired::Remove),
             Event::LeaseLost => {
                 self.is_fenced |= self.desired < Desired::Stop;
@@ -287,7 +305,7 @@ impl Machine {
         self.policy.drain_timeout = self.policy.drain_timeout.min(grace);
         for Member { policy, .. } in &mut self.policy.members {
             policy.stop_grace = match policy.role {
-                Role::Init => grace.min(policy.stop_grace),
+                Role::Init | Role::Ephemeral => grace.min(policy.stop_grace),
                 Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) | Role::Standalone => grace,
             };
         }
@@ -439,7 +457,7 @@ impl Machine {
                 Role::Init => self.unblocked[index] && self.has_completed(index),
                 // Once it has let the next container start, a sidecar that is down blocks nothing.
                 Role::Sidecar => self.containers[index].has_started() || self.unblocked.get(index + 1) == Some(&true),
-                Role::Service | Role::Job | Role::Dependent(_) | Role::Standalone => is_initialized,
+                Role::Service | Role::Job | Role::Dependent(_) | Role::Ephemeral | Role::Standalone => is_initialized,
             };
         }
         actions
@@ -566,6 +584,7 @@ impl Machine {
             state: discriminant(&self.state),
             desired: (self.desired, self.drain.as_ref().map(|drain| drain.then)),
             deadline: self.deadline,
+            sizes: self.sizes.clone(),
             is_gated: !self.closed_gates.is_empty(),
             containers: self.containers.iter().map(container).collect(),
         }

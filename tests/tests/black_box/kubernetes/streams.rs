@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use gantry_tests::{CommandOutput, Kubernetes, until};
+use serde_json::{Value, json};
 
 /// The settings with which kubectl uses WebSockets, and those with which it uses SPDY.
 const TRANSPORTS: [[&str; 2]; 2] = [
@@ -16,6 +17,21 @@ const TRANSPORTS: [[&str; 2]; 2] = [
         "KUBECTL_PORT_FORWARD_WEBSOCKETS=false",
     ],
 ];
+
+const RESIZABLE: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: sized}
+spec:
+  terminationGracePeriodSeconds: 0
+  containers:
+    - name: main
+      image: busybox:1
+      imagePullPolicy: IfNotPresent
+      command: [sleep, '600']
+      resources: {limits: {cpu: 100m, memory: 32Mi}}
+      resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}]
+";
 
 fn start() -> Option<Kubernetes> {
     let cluster = Kubernetes::start(1)?;
@@ -85,6 +101,7 @@ fn commands_and_connections_carry_all_bytes_and_the_exit_status() {
         assert_forwards(&cluster, transport);
     }
     assert_proxies(&cluster);
+    assert_debugs(&cluster);
     let script = "echo 'echo ran; cat; exit 3' | kubectl run once -iq --rm --restart=Never --image busybox:1 -- sh";
     let once = shell(&cluster, &[], script);
     assert_eq!((once.out.as_str(), once.code), ("ran\n", 3), "{}", once.err);
@@ -103,6 +120,62 @@ fn commands_and_connections_carry_all_bytes_and_the_exit_status() {
         let refusal = shell(&cluster, &[&viewer], &format!("kubectl {command}")).fails_with(1);
         assert!(refusal.contains("cannot create resource"), "{refusal}");
     }
+}
+
+#[test]
+fn a_pod_is_resized_in_place_once_its_node_has_room() {
+    let Some(cluster) = Kubernetes::start(1) else { return };
+    let _ = cluster.apply(RESIZABLE).ok();
+    let is_ready = |pod: &Value| pod["status"]["containerStatuses"][0]["ready"] == true;
+    cluster.until_get("the pod", &["pod/sized"], is_ready);
+    let resize = |cpu: &str, memory: &str| {
+        let amounts = json!({"cpu": cpu, "memory": memory});
+        let container = json!({"name": "main", "resources": {"requests": amounts, "limits": amounts}});
+        let patch = json!({"spec": {"containers": [container]}}).to_string();
+        cluster.kubectl(&["patch", "pod", "sized", "--subresource", "resize", "--patch", &patch])
+    };
+    let until_size = |cpu: &str, memory: &str, restarts: u32| {
+        cluster.until_get("the new size", &["pod/sized"], |pod| {
+            let status = &pod["status"]["containerStatuses"][0];
+            let has_size = status["resources"]["limits"] == json!({"cpu": cpu, "memory": memory});
+            has_size && status["restartCount"] == restarts && is_ready(pod)
+        });
+    };
+    let _ = resize("200m", "32Mi").ok();
+    until_size("200m", "32Mi", 0);
+    let quota = "cat /sys/fs/cgroup/cpu.max || cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us";
+    let quota = cluster.kubectl(&["exec", "sized", "--", "sh", "-c", quota]).ok();
+    assert_eq!(quota.split_whitespace().next(), Some("20000"));
+
+    let _ = resize("1000", "32Mi").ok();
+    cluster.until_get("the refusal", &["pod/sized"], |pod| {
+        let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+        conditions.any(|condition| condition["type"] == "PodResizePending" && condition["reason"] == "Infeasible")
+    });
+    let _ = resize("200m", "48Mi").ok();
+    until_size("200m", "48Mi", 1);
+    let _ = cluster.kubectl(&["label", "pod", "sized", "tier=web"]).ok();
+    until_size("200m", "48Mi", 1);
+
+    let _ = cluster
+        .kubectl(&["create", "quota", "small", "--hard", "limits.cpu=300m"])
+        .ok();
+    assert!(resize("400m", "48Mi").fails_with(1).contains("exceeded quota"));
+}
+
+fn assert_debugs(cluster: &Kubernetes) {
+    let script = "kubectl debug app -q --image busybox:1 --profile baseline --target web -c look -- tail -n 1 /proc/1/root/www/index.html >&2";
+    let _ = shell(cluster, &[], script).ok();
+    cluster.until_get("the end of the ephemeral container", &["pod/app"], |pod| {
+        pod["status"]["ephemeralContainerStatuses"][0]["state"]["terminated"]["exitCode"] == 0
+    });
+    assert_eq!(
+        cluster.kubectl(&["logs", "app", "-c", "look", "--tail", "1"]).ok(),
+        "500000\n"
+    );
+    let script = "kubectl label namespace default pod-security.kubernetes.io/enforce=baseline --overwrite >&2
+        kubectl debug app --image busybox:1 --profile sysadmin -- true";
+    assert!(shell(cluster, &[], script).fails_with(1).contains("privileged"));
 }
 
 /// Scrapes as the Prometheus chart does: with the token of a service account, and verifying the node's address.

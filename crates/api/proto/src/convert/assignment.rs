@@ -51,6 +51,8 @@ message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta }
 
 message! { assignment::PodAssignment => internal::PodAssignment }
 
+message! { gantry_model::spec::Resize => internal::Resize }
+
 /// Not declared with `message!`, because the name may be longer than others.
 impl Convert<internal::DataRecord> for object::DataRecord {
     fn to_proto(&self) -> internal::DataRecord {

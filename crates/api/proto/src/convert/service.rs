@@ -66,7 +66,7 @@ message! { object::Replica => api::Replica }
 message! { object::ReplicaExtra => api::ReplicaExtra }
 message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions } except {
     annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), stop_timeout: None,
-    origin: None, document: Default::default(), version: 0,
+    origin: None, changes: Default::default(), document: Default::default(), version: 0,
 } }
 message! { object::MapDiff => api::MapDiff }
 message! { object::ReplicaCondition => api::ReplicaCondition }

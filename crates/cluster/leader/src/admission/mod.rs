@@ -33,6 +33,7 @@ pub mod empty_volumes;
 mod external;
 pub mod frontends;
 pub(crate) mod images;
+pub mod in_place;
 pub mod leftovers;
 mod lifecycle;
 mod network_policies;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use gantry_env::{Env, FreshIds};
 use gantry_model::limits::REPLICA_METADATA_BYTES_MAX;
-use gantry_model::object::{Replica, ReplicaMetadata, Service, SingleReplica};
+use gantry_model::object::{Replica, ReplicaMetadata, Service, SingleReplica, TemplateChanges};
 use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ApiError, ByteSize};
+use gantry_model::{ApiError, ByteSize, Timestamp};
 use gantry_reconcile::{release, release_obstacle, selects_replica};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
 
@@ -45,6 +45,7 @@ pub fn set_metadata(
     };
     let stored = replica.metadata();
     requested.origin.clone_from(&stored.origin);
+    requested.changes.clone_from(&stored.changes);
     requested.stop_timeout = stored.stop_timeout;
     check(state, replica, &revision.spec, &requested)?;
     check_capacity(state, replica, &requested)?;
@@ -114,6 +115,31 @@ fn check(state: &State, replica: &Replica, spec: &ServiceSpec, requested: &Repli
     owners::check(state, &object, Some(&before), &after)
 }
 
+/// Returns the transaction that replaces how a replica differs from its template.
+pub(crate) fn replace_changes(now: Timestamp, replica: &Replica, changes: TemplateChanges) -> Transaction {
+    let mut metadata = Box::new(replica.metadata().clone());
+    metadata.changes = changes.into();
+    let replica = replica.id;
+    let version = metadata.version;
+    Transaction::new(now, vec![Op::SetMetadata { replica, metadata }])
+        .requiring(Precondition::MetadataUnchanged { replica, version })
+}
+
+/// Checks the size of a replica's metadata with other changes.
+pub(super) fn check_changes(
+    state: &State,
+    replica: &Replica,
+    spec: &ServiceSpec,
+    changes: &TemplateChanges,
+) -> Result<(), ApiError> {
+    let requested = ReplicaMetadata {
+        changes: changes.clone().into(),
+        ..replica.metadata().clone()
+    };
+    check(state, replica, spec, &requested)?;
+    check_capacity(state, replica, &requested)
+}
+
 /// Fails if the metadata grows, and that of the namespace's replicas would then exceed its limit.
 fn check_capacity(state: &State, replica: &Replica, requested: &ReplicaMetadata) -> Result<(), ApiError> {
     let growth = size(requested).saturating_sub(size(replica.metadata()));
@@ -149,7 +175,11 @@ fn size(metadata: &ReplicaMetadata) -> usize {
     } else {
         RECORD_BYTES
     };
-    entries + record + metadata.document.0.len()
+    let changes = match metadata.changes.is_default() {
+        true => 0,
+        false => rmp_serde::to_vec_named(&metadata.changes).map_or(0, |encoded| encoded.len()),
+    };
+    entries + record + changes + metadata.document.0.len()
 }
 
 /// Adds the release of a replica whose new labels do not match the selector of its service, or a warning if it has to stay.

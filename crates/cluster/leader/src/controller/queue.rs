@@ -493,7 +493,13 @@ fn is_on_drained_node(state: &State, change: &Change) -> bool {
 /// Whether a replica released its resources.
 fn frees_resources(change: &Change) -> bool {
     let holds = |object: &Option<Arc<Object>>| matches!(object.as_deref(), Some(Object::Replica(replica)) if replica.holds_resources());
-    holds(&change.before) && !holds(&change.after)
+    let is_resized = match (change.before.as_deref(), change.after.as_deref()) {
+        (Some(Object::Replica(old)), Some(Object::Replica(new))) => {
+            old.metadata().changes.granted != new.metadata().changes.granted
+        }
+        _ => false,
+    };
+    is_resized || (holds(&change.before) && !holds(&change.after))
 }
 
 /// Whether a replica starts or stops to count for affinities and spread rules.

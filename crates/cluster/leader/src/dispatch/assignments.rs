@@ -29,7 +29,7 @@ pub fn assignment(
             node_assignment(state, node).map(|assignment| HashedAssignment::new(Assignment::Node(assignment)))
         }
         AssignmentKey::Replica(id) => replica_assignment(state, node, *id).map(|assignment| {
-            let credentials = credentials_mark(state, assignment.pod.is_some());
+            let credentials = credentials_mark(state, assignment.spec.template.uses_assigned_values());
             let mut hashed = HashedAssignment::new(Assignment::Replica(assignment));
             hashed.hash |= u64::from(credentials) | state.replica(*id).map_or(0, metadata_mark);
             hashed
@@ -190,7 +190,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         spec: revision.spec.clone(),
         pod: state
             .node(node)
-            .filter(|_| revision.spec.template.uses_assigned_values())
+            .filter(|_| revision.spec.template.uses_assigned_values() || !replica.metadata().changes.is_default())
             .map(|node| pod_assignment(state, node, replica)),
     })
 }
@@ -199,7 +199,14 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
     let disk = node.facts.generic.iter().find(|resource| resource.kind == "disk");
     let conditions = replica.metadata().conditions.iter();
     let true_conditions = conditions.filter(|condition| condition.status == Some(true));
+    let changes = &replica.metadata().changes;
+    let pulled = changes
+        .ephemeral_containers
+        .iter()
+        .filter(|ephemeral| !ephemeral.awaits_image());
     Arc::new(PodAssignment {
+        sizes: changes.granted.clone(),
+        ephemeral_containers: pulled.map(|ephemeral| ephemeral.container.clone()).collect(),
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
         node_cpu: node.facts.cpu,
         node_memory: node.facts.memory,

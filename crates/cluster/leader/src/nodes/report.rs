@@ -36,6 +36,11 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, report: Report) -> Opt
                     (TERMINATION_MESSAGES_BYTES_MAX / observed.containers.len()).min(TERMINATION_MESSAGE_BYTES_MAX);
                 for container in observed.containers.iter_mut() {
                     container.message = truncate(&container.message, CONTAINER_MESSAGE_BYTES_MAX).into();
+                    container.resize_error = truncate(&container.resize_error, CONTAINER_MESSAGE_BYTES_MAX).into();
+                    container.resources = container
+                        .resources
+                        .as_deref()
+                        .map(|resources| Box::new(resources.cpu_and_memory()));
                     container.termination_message = truncate(&container.termination_message, share).into();
                 }
             }

@@ -7,4 +7,5 @@ pub mod certificate;
 pub mod garbage;
 pub mod pulls;
 pub(crate) mod rebalance;
+pub(crate) mod resize;
 pub(crate) mod tunnel_keys;

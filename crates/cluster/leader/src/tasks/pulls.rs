@@ -13,16 +13,17 @@ use gantry_model::build::RegistryAuth;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
-    LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, RevisionRecord, Service,
+    EphemeralContainer, LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, Replica, RevisionRecord,
+    Service, TemplateChanges,
 };
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{DataKind, ServiceSpec};
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, ServiceId};
+use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Key, Object, Op, State};
 
 use crate::admission::services::update_service;
 use crate::admission::update_cause::UpdateCause;
-use crate::admission::{Decision, TransactionBuilder, images, volumes};
+use crate::admission::{Decision, TransactionBuilder, images, replicas, volumes};
 use crate::image_access;
 
 /// The wait after the first failed attempt. It doubles with each further one.
@@ -31,11 +32,13 @@ const BACKOFF_FIRST: DurationMs = DurationMs::secs(1);
 /// The longest wait between two attempts.
 const BACKOFF_MAX: DurationMs = DurationMs::secs(60);
 
-/// One pull that a service waits for.
+/// One pull that a service, or an ephemeral container of one of its replicas, waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pull {
     /// The service.
     pub service: ServiceId,
+    /// The replica and the index of the ephemeral container, unless the service itself waits.
+    ephemeral: Option<(ReplicaId, usize)>,
     /// The service's namespace.
     pub namespace: Name,
     /// The image, written as in the containers.
@@ -51,10 +54,17 @@ pub struct Pull {
 }
 
 impl Pull {
-    /// Returns the next pull of a service, unless it needs none or has failed permanently. It is due at `pull.retry_at`.
+    /// Returns the next pull of a service, unless it needs none or has failed permanently.
     #[must_use]
     pub fn of(state: &State, service: &Service) -> Option<Self> {
-        let image = service.next_pull().filter(|_| !service.pull.failed)?;
+        let (image, ephemeral) = match service.next_pull().filter(|_| !service.pull.failed) {
+            Some(image) => (image, None),
+            None => {
+                let waiting = state.replicas_of(service.id).flat_map(awaiting_images);
+                let (position, next) = waiting.min_by_key(|(_, ephemeral)| ephemeral.pull.retry_at)?;
+                (next.container.spec.image.as_str(), Some(position))
+            }
+        };
         let reference: ImageReference = image.parse().ok()?;
         let settings = &service.spec.image_pull;
         let named = |name| state.data_named(DataKind::Secret, &service.namespace, name);
@@ -66,17 +76,38 @@ impl Pull {
         let options = settings.images.get(image);
         Some(Self {
             service: service.id,
+            ephemeral,
             namespace: service.namespace.clone(),
             image: image.to_string(),
             platform: options.map(|options| options.platform.clone()).unwrap_or_default(),
-            refresh: service
-                .pull
-                .images
-                .iter()
-                .any(|pull| pull.image == image && pull.refresh),
+            refresh: ephemeral.is_none()
+                && service
+                    .pull
+                    .images
+                    .iter()
+                    .any(|pull| pull.image == image && pull.refresh),
             auth: values.find_map(|value| RegistryAuth::from_pull_secret(&value.0, reference.registry())),
             reference,
         })
+    }
+
+    /// Returns whether the wait after the last failed attempt is over.
+    #[must_use]
+    pub fn is_due(&self, state: &State, now: Timestamp) -> bool {
+        let retry_at = || match self.ephemeral {
+            Some((replica, index)) => {
+                state
+                    .replica(replica)?
+                    .metadata()
+                    .changes
+                    .ephemeral_containers
+                    .get(index)?
+                    .pull
+                    .retry_at
+            }
+            None => state.service(self.service)?.pull.retry_at,
+        };
+        retry_at().is_none_or(|at| at <= now)
     }
 
     /// Returns the digest if no transfer is needed, because the cluster has got the image in the meantime.
@@ -170,6 +201,13 @@ impl Pull {
             let reason = format!("{digest} is not the pinned image");
             return Err(ApiError::unavailable(existing.object(), reason));
         }
+        let pin = |ephemeral: &mut EphemeralContainer| {
+            ephemeral.container.spec.image_digest = Some(digest.to_string());
+            ephemeral.pull = PullStatus::default();
+        };
+        if let Some(decision) = self.edit_ephemeral(state, env, pin) {
+            return Ok(decision);
+        }
         builder.record(
             existing.reference(),
             EventKind::Pulled,
@@ -214,15 +252,18 @@ impl Pull {
         };
         let failed = failed && !service.spec.behavior.retries_rejected_pulls;
         let text = truncate(&text, MESSAGE_BYTES_MAX / 4);
-        let is_new = service.pull.error != text;
-        let wait = DurationMs(BACKOFF_FIRST.0 << service.pull.attempts.min(16)).min(BACKOFF_MAX);
-        *service.pull = PullStatus {
-            images: service.pull.images.clone(),
-            attempts: service.pull.attempts.saturating_add(1),
-            error: text.into(),
-            retry_at: (!failed).then(|| env.now().after(wait)),
-            failed,
+        let count = |status: &mut PullStatus, failed: bool| {
+            let wait = DurationMs(BACKOFF_FIRST.0 << status.attempts.min(16)).min(BACKOFF_MAX);
+            status.attempts = status.attempts.saturating_add(1);
+            status.error = text.into();
+            status.retry_at = (!failed).then(|| env.now().after(wait));
+            status.failed = failed;
         };
+        if let Some(decision) = self.edit_ephemeral(state, env, |ephemeral| count(&mut ephemeral.pull, false)) {
+            return decision;
+        }
+        let is_new = service.pull.error != text;
+        count(&mut service.pull, failed);
         if is_new {
             builder.record(
                 service.reference(),
@@ -232,6 +273,20 @@ impl Pull {
         }
         store(&mut builder, service);
         builder.finish()
+    }
+
+    /// Returns the write that edits the ephemeral container, if the pull is for one.
+    fn edit_ephemeral(
+        &self,
+        state: &State,
+        env: &dyn Env,
+        edit: impl FnOnce(&mut EphemeralContainer),
+    ) -> Option<Decision> {
+        let (replica, index) = self.ephemeral?;
+        let replica = state.replica(replica)?;
+        let mut changes = TemplateChanges::clone(&replica.metadata().changes);
+        edit(changes.ephemeral_containers.get_mut(index)?);
+        Some(replicas::replace_changes(env.now(), replica, changes).into())
     }
 
     /// Returns whether the reference is a tag, pins `digest`, or pins an index that lists it.
@@ -250,6 +305,13 @@ impl Pull {
         let service = state.service(self.service)?;
         (Self::of(state, service).as_ref() == Some(self)).then_some(service)
     }
+}
+
+/// Iterates over the ephemeral containers of a replica that wait for a pull, each with the replica's ID and its index.
+pub fn awaiting_images(replica: &Replica) -> impl Iterator<Item = ((ReplicaId, usize), &EphemeralContainer)> {
+    let all = replica.metadata().changes.ephemeral_containers.iter().enumerate();
+    all.filter(|(_, ephemeral)| ephemeral.awaits_image() && !ephemeral.pull.failed && replica.is_active())
+        .map(|(index, ephemeral)| ((replica.id, index), ephemeral))
 }
 
 /// Moves the pulled digests into the spec. A pending revision has never started, so it is completed in place. Otherwise

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use gantry_model::object::Replica;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ByteSize, MilliCpu, NodeId};
 
@@ -13,8 +14,8 @@ pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
     let mut cpu = MilliCpu::ZERO;
     let mut memory = ByteSize::ZERO;
     let mut generic: BTreeMap<&str, u64> = BTreeMap::new();
-    for spec in allocated_specs(state, id) {
-        let reserved = spec.reserved();
+    for (replica, spec) in allocated_specs(state, id) {
+        let reserved = replica.metadata().changes.resized(spec).reserved();
         cpu += reserved.0;
         memory += reserved.1;
         for (kind, value) in spec.reserved_generic() {
@@ -47,8 +48,7 @@ pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
     }
 }
 
-fn allocated_specs(state: &State, id: NodeId) -> impl Iterator<Item = &ServiceSpec> {
+fn allocated_specs(state: &State, id: NodeId) -> impl Iterator<Item = (&Replica, &ServiceSpec)> {
     let holding = state.replicas_on(id).filter(|replica| replica.holds_resources());
-    let records = holding.filter_map(|replica| state.revision_of(replica.service, replica.revision));
-    records.map(|record| record.spec.as_ref())
+    holding.filter_map(|replica| Some((replica, &*state.revision_of(replica.service, replica.revision)?.spec)))
 }

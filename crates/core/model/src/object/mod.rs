@@ -19,6 +19,7 @@ mod rollout;
 mod service;
 mod status;
 mod stop_reason;
+mod template_changes;
 mod token;
 mod views;
 mod volume;
@@ -47,5 +48,6 @@ pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutSt
 pub use service::{HISTORY_REVISIONS, JobEndReason, JobOutcome, JobStatus, RevisionRecord, Service, Suspension};
 pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};
+pub use template_changes::{EphemeralContainer, TemplateChanges};
 pub use token::{Role, TokenRecord};
 pub use volume::{BackupObstacle, BackupSeries, BackupStatus, VolumeRecord};

@@ -17,7 +17,8 @@ use crate::{
 /// A replica: placed once, on one node, never moved.
 ///
 /// **Invariant:** `node`, `address` and the template never change once `node` is set, apart from
-/// [images](crate::spec::Behavior::updates_images_in_place). `service`, `slot` and `revision` change only when a workload releases or adopts the replica, and `slot` also when a scale-in keeps it in place of another.
+/// [images](crate::spec::Behavior::updates_images_in_place) and [its own changes](super::TemplateChanges).
+/// `service`, `slot` and `revision` change only when a workload releases or adopts the replica, and `slot` also when a scale-in keeps it in place of another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replica {

@@ -4,11 +4,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::MapDiff;
+use super::{MapDiff, TemplateChanges};
 use crate::resource::OwnerReference;
-use crate::{Bytes64, DurationMs, Timestamp};
+use crate::{BoxedOrDefault, Bytes64, DurationMs, Timestamp};
 
-/// The part of a replica that clients write. Status reports and the scheduler never change it.
+/// The part of a replica that clients write. Status reports and placement never change it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReplicaMetadata {
@@ -33,6 +33,9 @@ pub struct ReplicaMetadata {
     /// The object that it stood for until a workload adopted it. The replica keeps the name and uid of that object.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<OwnerReference>,
+    /// How what it runs differs from its template.
+    #[serde(skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub changes: BoxedOrDefault<TemplateChanges>,
     /// See [`crate::resource::ObjectMeta::document`].
     #[serde(skip_serializing_if = "Bytes64::is_empty")]
     pub document: Bytes64,

@@ -28,6 +28,7 @@ mod probe;
 mod project_mount;
 mod projection;
 mod provenance;
+mod resize;
 mod resources;
 mod restart;
 mod rollout;
@@ -81,6 +82,7 @@ pub use project_mount::{
 };
 pub use projection::{DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
 pub use provenance::{Provenance, ProvenanceError};
+pub use resize::Resize;
 pub use resources::{BlockIo, GenericResource, MEMORY_LIMIT_MIN, Resources, SwapLimit};
 pub use restart::{RestartCondition, RestartPolicy};
 pub use rollout::{

@@ -65,6 +65,31 @@ pub struct Resources {
 }
 
 impl Resources {
+    /// Returns only the reservations and limits of CPU and memory.
+    #[must_use]
+    pub fn cpu_and_memory(&self) -> Self {
+        Self {
+            cpu_limit: self.cpu_limit,
+            memory_limit: self.memory_limit,
+            cpu_reservation: self.cpu_reservation,
+            memory_reservation: self.memory_reservation,
+            ..Self::default()
+        }
+    }
+
+    /// Returns these resources with the CPU and memory of `size`.
+    #[must_use]
+    pub fn resized(&self, size: &Self) -> Self {
+        Self {
+            cpu_limit: size.cpu_limit,
+            memory_limit: size.memory_limit,
+            cpu_reservation: size.cpu_reservation,
+            memory_reservation: size.memory_reservation,
+            cpu_shares: size.cpu_shares,
+            ..self.clone()
+        }
+    }
+
     /// Returns these resources with the fields set in `changes` overridden, as with `docker update`.
     #[must_use]
     pub fn merge(self, changes: Self) -> Self {

@@ -25,6 +25,7 @@ pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, 
             keep_all_but_status(resource, old, new);
             return Vec::new();
         }
+        Some(old) if matches!(subresource, "ephemeralcontainers" | "resize") => keep_rest_of_pod(subresource, old, new),
         Some(old) if resource.has_subresource("status") => restore(old, new, "status"),
         None if resource.has_subresource("status") => reset_status(resource, new),
         _ => {}
@@ -131,6 +132,28 @@ fn keep_all_but_status(resource: &ResourceType, old: &Value, new: &mut Value) {
     if !matches!(kind, "" | "Deployment") {
         restore(&submitted, new, "metadata.labels");
         restore(&submitted, new, "metadata.finalizers");
+    }
+}
+
+/// Undoes the changes that a subresource of a pod ignores. Validation rejects a resize of other containers than the pod has.
+fn keep_rest_of_pod(subresource: &str, old: &Value, new: &mut Value) {
+    let submitted = std::mem::replace(new, old.clone());
+    for path in ["metadata.managedFields", "metadata.resourceVersion"] {
+        restore(&submitted, new, path);
+    }
+    if subresource == "ephemeralcontainers" {
+        return restore(&submitted, new, "spec.ephemeralContainers");
+    }
+    for list in ["spec.containers", "spec.initContainers"] {
+        if submitted.items(list).len() != old.items(list).len() {
+            restore(&submitted, new, list);
+            continue;
+        }
+        for (container, resized) in new.items_mut(list).iter_mut().zip(submitted.items(list)) {
+            for field in ["name", "resources", "resizePolicy"] {
+                restore(resized, container, field);
+            }
+        }
     }
 }
 

@@ -18,6 +18,7 @@
 mod certificates;
 mod field;
 mod formats;
+mod in_place;
 mod network;
 mod other;
 mod placement;
@@ -67,6 +68,8 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
         ("", _) => {}
         ("CertificateSigningRequest", _) => certificates::check(&object),
         (_, "status") => section("Status", &object.get("status")),
+        ("Pod", "ephemeralcontainers") => in_place::ephemeral_containers(&object.get("spec")),
+        ("Pod", "resize") => in_place::resize(&object.get("spec")),
         ("HorizontalPodAutoscaler", _) if resource.version == "v1" => {
             let stored = crate::convert::to_storage(resource, new.clone());
             section(&resource.kind, &Field::root(None, &stored, &errors));

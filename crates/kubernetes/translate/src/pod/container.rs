@@ -32,8 +32,9 @@ impl Translation<'_> {
             if self.spend(&path, inherited).is_none() {
                 break;
             }
-            let Some(name) = self.name(&path, source) else { continue };
-            let mut container = Container::new(name, process(self.pod, source));
+            let Some(mut container) = self.container(&path, source) else {
+                continue;
+            };
             container.sidecar = is_init && source.text("restartPolicy") == "Always";
             if !is_init && source.has("restartPolicy") {
                 self.warn(&format!("{path}.restartPolicy"), "the policy of the pod applies");
@@ -41,13 +42,14 @@ impl Translation<'_> {
             if !is_init || container.sidecar {
                 container.ports = ports(source).into();
             }
-            self.complete(&path, source, &mut container);
             containers.push(container);
         }
         containers
     }
 
-    fn complete(&mut self, path: &str, source: &Value, container: &mut Container) {
+    /// Translates what all kinds of containers have in common.
+    pub(super) fn container(&mut self, path: &str, source: &Value) -> Option<Container> {
+        let mut container = Container::new(self.name(path, source)?, process(self.pod, source));
         if let Err(error) = source.text("image").parse::<ImageReference>() {
             self.errors
                 .push(FieldError::invalid(format!("{path}.image"), source.at("image"), error));
@@ -59,7 +61,8 @@ impl Translation<'_> {
         container.termination_message = Some(Box::new(termination_message(source)));
         self.environment(path, source, &mut container.spec);
         self.security(path, source, &mut container.spec);
-        self.mounts(path, source, container);
+        self.mounts(path, source, &mut container);
+        Some(container)
     }
 
     /// An image has one policy. If containers differ, the first that is not `IfNotPresent` applies.
@@ -76,7 +79,7 @@ impl Translation<'_> {
         self.spec.image_pull.images.entry(image.to_string()).or_insert(options);
     }
 
-    fn resources(&mut self, path: &str, source: &Value) -> Resources {
+    pub(super) fn resources(&mut self, path: &str, source: &Value) -> Resources {
         let cpu = MilliCpu(request(source, "cpu").unwrap_or(0));
         let mut resources = Resources {
             cpu_limit: limit(source, "cpu").map(MilliCpu),

@@ -5,6 +5,7 @@
 mod claims;
 mod container;
 mod environment;
+pub(crate) mod in_place;
 pub(crate) mod network;
 mod placement;
 mod probes;
@@ -36,7 +37,9 @@ const RESTART_DELAY: DurationMs = DurationMs::secs(10);
 const RESTART_DELAY_MAX: DurationMs = DurationMs::secs(300);
 
 /// The conditions that follow from the status of a replica.
-pub(crate) const COMPUTED_CONDITIONS: [&str; 5] = [
+pub(crate) const COMPUTED_CONDITIONS: [&str; 7] = [
+    "PodResizePending",
+    "PodResizeInProgress",
     "PodScheduled",
     "PodReadyToStartContainers",
     "Initialized",

@@ -155,7 +155,11 @@ impl Quotas {
 }
 
 /// Returns the namespace of an operation that can raise a total.
-fn charged_namespace<'a>(state: &State, op: &'a Op) -> Option<&'a Name> {
+fn charged_namespace<'a>(state: &'a State, op: &'a Op) -> Option<&'a Name> {
+    if let Op::SetMetadata { replica, metadata } = op {
+        let replica = state.replica(*replica)?;
+        return (metadata.changes.requested != replica.metadata().changes.requested).then_some(&replica.namespace);
+    }
     if let Some(service) = op.service() {
         return Some(&service.namespace);
     }

@@ -3,7 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
 use gantry_model::Timestamp;
-use gantry_model::object::{Node, NodeStatus, Replica, ReplicaStatus, Service};
+use gantry_model::object::{EphemeralContainer, Node, NodeStatus, Replica, ReplicaStatus, Service};
 use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
 use gantry_model::spec::{Container, ServiceSpec};
 use gantry_model::system_ports::host_of;
@@ -80,6 +80,9 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
         };
         status.set_or_omit("initContainerStatuses", statuses(&spec.template.init_containers));
         status.set_or_omit("containerStatuses", statuses(&spec.template.containers));
+        let ephemeral = replica.metadata().changes.ephemeral_containers.iter();
+        let ephemeral: Value = ephemeral.map(|ephemeral| pod.ephemeral_container(ephemeral)).collect();
+        status.set_or_omit("ephemeralContainerStatuses", ephemeral);
     }
     status
 }
@@ -325,6 +328,26 @@ impl Pod<'_> {
         status
     }
 
+    fn ephemeral_container(&self, ephemeral: &EphemeralContainer) -> Value {
+        let EphemeralContainer { container, pull } = ephemeral;
+        let observed = self.containers.iter().find(|observed| observed.name == container.name);
+        let waiting = ObservedContainer::waiting(container.name.clone());
+        let mut status = self.container(container, observed.unwrap_or(&waiting));
+        status.set("ready", false);
+        status.remove_at("started");
+        let reason = match pull.attempts {
+            _ if pull.failed => "ErrImageNeverPull",
+            0 => return status,
+            1 => "ErrImagePull",
+            _ => "ImagePullBackOff",
+        };
+        status.set(
+            "state",
+            json!({"waiting": {"reason": reason, "message": pull.error.as_str()}}),
+        );
+        status
+    }
+
     fn container_id(&self, observed: &ObservedContainer) -> String {
         format!(
             "gantry://{}",
@@ -343,8 +366,13 @@ impl Pod<'_> {
             (None, None) => (START_ERROR, "StartError"),
         };
         let at = format_time(replica.at.0);
+        let message = if observed.is_ephemeral {
+            &observed.message
+        } else {
+            &replica.message
+        };
         Some(
-            json!({"exitCode": code, "reason": reason, "message": replica.message.as_str(), "startedAt": null, "finishedAt": at}),
+            json!({"exitCode": code, "reason": reason, "message": message.as_str(), "startedAt": null, "finishedAt": at}),
         )
     }
 

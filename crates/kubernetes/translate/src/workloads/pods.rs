@@ -5,6 +5,7 @@
 
 mod encoding;
 pub(super) mod eviction;
+mod in_place;
 mod metadata;
 mod scheduling;
 
@@ -244,13 +245,18 @@ impl Handler for Pods {
         let key = ObjectKey::of(new);
         let is_stored = old.is_none() || document::stored(write.state(), resource, &key).is_some();
         let is_changed = |path| old.is_some_and(|old| old.at(path) != new.at(path));
+        let is_in_place = in_place::is_in_place(subresource);
+        if let Some(old) = old.filter(|_| is_in_place) {
+            in_place::put(write, resource, old, new)?;
+        }
         if is_stored {
             if is_changed("spec.tolerations") {
                 write.warn("spec.tolerations: the scheduler keeps using the values that the pod was created with");
             }
-            put_document(write, resource, "", new)?;
-            service::put(write, resource, new)?;
-        } else if is_changed("spec") {
+            let submitted = in_place::without_changes(write.state(), new);
+            put_document(write, resource, "", &submitted)?;
+            service::put(write, resource, &submitted)?;
+        } else if is_changed("spec") && !is_in_place {
             let why = "the spec of a pod that was not submitted itself cannot be changed in Gantry: change its template instead";
             return Err(Status::forbidden(resource, &key.name, why));
         }
@@ -339,7 +345,9 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
         object.value.set("spec.nodeName", node.name.as_str());
     }
     let mut status = pod_status::of(service, spec_of(state, replica)?, replica, node);
-    if node.is_some() {
+    in_place::show(&mut object.value, replica);
+    if let Some(node) = node {
+        in_place::show_sizes(&mut status, spec_of(state, replica)?, replica, node);
         pod_status::set_generation(&mut status, object.value.integer("metadata.generation").unwrap_or(1));
     }
     object.value.set("status", status);

@@ -91,7 +91,7 @@ impl ContainerMachine {
         match policy.role {
             Role::Standalone => self.end(Ending::Failed, reason),
             Role::Init if self.is_wanted() => self.reset(),
-            Role::Init | Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) => {
+            Role::Init | Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) | Role::Ephemeral => {
                 self.restart_or_end(Err(reason), ran, policy, now);
             }
         }

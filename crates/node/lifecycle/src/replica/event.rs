@@ -1,9 +1,12 @@
 //! Input events and output actions of a replica's state machine.
 
 use gantry_model::phase::{Desired, Observed};
+use gantry_model::spec::Resources;
 use gantry_model::{DurationMs, Timestamp};
+use serde::{Deserialize, Serialize};
 
 use crate::container::{Attempt, ContainerAction, ContainerEvent, RecoveredContainer};
+use crate::policy::Member;
 
 /// An input to a replica's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +22,10 @@ pub enum Event {
     Deadline(Option<DurationMs>),
     /// Sets the readiness gates that are closed. The replica is ready only if there are none.
     ClosedGates(Vec<String>),
+    /// Adds an ephemeral container after the others, and starts it.
+    Added(Box<Member>),
+    /// Sets the size that is in effect for the container with this index.
+    Sized(usize, Box<Size>),
     /// The replica is no longer assigned to the node. It is removed without draining.
     Unassigned,
     /// The node lost the lease that the replica runs under. The replica stops without draining and is replaced.
@@ -51,6 +58,16 @@ pub enum Event {
     Recovered(Vec<RecoveredContainer>),
     /// The time returned by [`crate::Machine::wake_at`] has been reached.
     Tick,
+}
+
+/// The resources that are in effect for a container that has been resized.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Size {
+    /// The resources.
+    pub resources: Resources,
+    /// Why the last attempt to change them has failed; empty if it has not.
+    pub error: String,
 }
 
 /// An action for the worker. Actions must be begun in order.

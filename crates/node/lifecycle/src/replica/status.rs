@@ -54,7 +54,7 @@ impl Machine {
             return true;
         };
         let has_details = only.restarts() > 0 || !only.last_run().1.is_empty() || only.is_starting();
-        member.policy.reports_details && has_details
+        (member.policy.reports_details && has_details) || !self.sizes.is_empty()
     }
 
     fn has_ready_containers(&self) -> bool {
@@ -69,7 +69,10 @@ impl Machine {
 
     /// A container that has completed is not needed to serve.
     fn allows_traffic(&self, index: usize) -> bool {
-        self.has_completed(index) || (self.role(index) != Role::Init && self.containers[index].is_ready())
+        match self.role(index) {
+            Role::Ephemeral => true,
+            role => self.has_completed(index) || (role != Role::Init && self.containers[index].is_ready()),
+        }
     }
 
     fn phase(&self) -> Phase {
@@ -206,6 +209,7 @@ impl Machine {
         let noun = match self.role(index) {
             Role::Init => "init container",
             Role::Sidecar => "sidecar",
+            Role::Ephemeral => "ephemeral container",
             Role::Service | Role::Job if self.mains().count() == 1 => return None,
             Role::Service | Role::Job | Role::Dependent(_) | Role::Standalone => "container",
         };
@@ -215,6 +219,7 @@ impl Machine {
     fn container_status(&self, index: usize) -> ObservedContainer {
         let container = &self.containers[index];
         let (last_run_started_at, termination_message) = container.last_run();
+        let size = self.sizes.get(&index);
         ObservedContainer {
             name: self.policy.members[index].name.clone(),
             state: match container.stage() {
@@ -228,10 +233,14 @@ impl Machine {
             started_at: container.started_at(),
             last_exit: container.last_exit(),
             last_run_started_at,
+            earlier_exit_at: container.earlier_exit_at(),
             termination_message: termination_message.into(),
             health: container.health(),
             message: container.message().into(),
             reason: container.reason(),
+            is_ephemeral: self.role(index) == Role::Ephemeral,
+            resources: size.map(|size| Box::new(size.resources.cpu_and_memory())),
+            resize_error: size.map_or("", |size| size.error.as_str()).into(),
         }
     }
 
@@ -240,6 +249,7 @@ impl Machine {
     pub(super) fn failure(&self) -> Option<Termination> {
         self.indexes().find_map(|index| {
             let phase = match self.containers[index].stage() {
+                _ if self.role(index) == Role::Ephemeral => return None,
                 _ if self.policy.members[index].policy.fails_alone && !self.have_ended(Role::is_main) => return None,
                 Stage::Ended(Ending::Rejected) if self.phase() < Phase::Running => Phase::Rejected,
                 Stage::Ended(Ending::Rejected | Ending::Failed) => Phase::Failed,

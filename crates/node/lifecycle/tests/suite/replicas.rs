@@ -558,3 +558,21 @@ fn a_container_gets_the_stop_signal_after_a_hook_has_used_up_its_grace_period() 
     assert_eq!(fixture.wake(), "G0");
     assert_eq!((fixture.wake().as_str(), fixture.now), ("K0", due));
 }
+
+#[test]
+fn an_ephemeral_container_runs_once_and_affects_neither_readiness_nor_outcome() {
+    let added = || Event::Added(Box::new(gantry_lifecycle::Member::ephemeral(&Default::default())));
+    let mut fixture = Fixture::of(&[Role::Job]);
+    fixture.start(0);
+    fixture.step(added());
+    assert_eq!(fixture.status(), (true, ""));
+    fixture.start(1);
+    assert_eq!(fixture.exit(1, 3), "");
+    assert_eq!(fixture.status(), (true, ""));
+    assert_eq!(fixture.observed().containers[1].state, RunState::Terminated);
+    fixture.step(added());
+    fixture.start(2);
+    assert_ne!(fixture.exit(0, 0), "L");
+    assert_eq!(fixture.exit(2, 137), "L");
+    assert_eq!(fixture.outcome().0, Phase::Completed);
+}

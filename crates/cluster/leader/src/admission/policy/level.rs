@@ -187,12 +187,22 @@ pub(super) fn directory_backup(record: &VolumeRecord) -> Option<(&Name, String)>
     Some((&status.namespace, format!("backup to host path {directory}")))
 }
 
-/// Describes an object that has host access, and the setting. That is a service, if only in a revision that still runs or that a rollout
-/// can start, or a volume, whose backup policy outlives its services.
+/// Describes an object that has host access, and the setting. That is a service, if only in an ephemeral container or a revision that still
+/// runs or that a rollout can start, or a volume, whose backup policy outlives its services.
 fn host_access_in(state: &State, namespace: &Name) -> Option<(String, String)> {
     let of_service = state.services_in(namespace).find_map(|service| {
         let mut specs = live_specs(state, service).into_iter();
-        let setting = specs.find_map(|spec| host_access_of(state, namespace, spec))?;
+        let setting = specs.find_map(|spec| host_access_of(state, namespace, spec));
+        let setting = setting.or_else(|| {
+            state.replicas_of(service.id).find_map(|replica| {
+                let changes = &replica.metadata().changes;
+                let is_extended = !changes.ephemeral_containers.is_empty() && replica.holds_resources();
+                let revision = state
+                    .revision_of(service.id, replica.revision)
+                    .filter(|_| is_extended)?;
+                host_access_of(state, namespace, &changes.applied(&revision.spec))
+            })
+        })?;
         Some((service.object(), setting))
     });
     of_service.or_else(|| {

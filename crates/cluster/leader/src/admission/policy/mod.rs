@@ -13,9 +13,10 @@ mod tags;
 mod termination;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use gantry_model::limits::DURATION_MAX;
-use gantry_model::object::{Replica, Service};
+use gantry_model::object::{Replica, Service, TemplateChanges};
 use gantry_model::resource::{PodSecurityLevel, Resource, image_namespace};
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name};
@@ -45,6 +46,10 @@ pub struct ExecOptions {
 #[derive(Default)]
 struct Writes<'a> {
     services: Vec<&'a Service>,
+    /// For each replica that gets an ephemeral container, its service as if the template had that container.
+    extended: Vec<Service>,
+    /// The replicas that request new sizes.
+    resized: Vec<(&'a Replica, &'a TemplateChanges)>,
     /// Configs and secrets.
     data: Vec<&'a Resource>,
     /// Stored frontends and routes whose spec is new.
@@ -53,10 +58,27 @@ struct Writes<'a> {
     backups: Vec<(String, String)>,
 }
 
-impl Writes<'_> {
-    /// Iterates over the services that are not being deleted.
+impl<'a> Writes<'a> {
+    fn add_changes(&mut self, state: &State, replica: &'a Replica, changes: &'a TemplateChanges) {
+        let stored = &replica.metadata().changes;
+        if changes.requested != stored.requested {
+            self.resized.push((replica, changes));
+        }
+        if changes.ephemeral_containers.len() > stored.ephemeral_containers.len()
+            && let Some(service) = state.service(replica.service)
+            && let Some(revision) = state.revision_of(replica.service, replica.revision)
+        {
+            self.extended.push(Service {
+                spec: Arc::new(changes.applied(&revision.spec).into_owned()),
+                ..service.clone()
+            });
+        }
+    }
+
+    /// Iterates over the services that are not being deleted, and those of `extended`.
     fn active_services(&self) -> impl Iterator<Item = &Service> {
-        self.services.iter().copied().filter(|service| !service.deleting)
+        let stored = self.services.iter().copied().filter(|service| !service.deleting);
+        stored.chain(&self.extended)
     }
 }
 
@@ -104,6 +126,9 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
                 quota::check_frontends(state, *claimant, &settings.quota)?;
             }
             rewrites_settings |= quota::check(state, namespace, &settings.quota, &writes.services)?;
+            for (replica, changes) in &writes.resized {
+                rewrites_settings |= quota::check_resize(state, replica, changes, &settings.quota)?;
+            }
         }
         let key = namespace_key(namespace);
         if rewrites_settings && written_level.is_none() {
@@ -206,9 +231,17 @@ pub(crate) fn has_host_access(state: &State, service: &Service) -> bool {
     level::host_access_of(state, &service.namespace, &service.spec).is_some()
 }
 
-fn writes_by_namespace<'a>(state: &State, ops: &'a [Op]) -> BTreeMap<&'a Name, Writes<'a>> {
+fn writes_by_namespace<'a>(state: &'a State, ops: &'a [Op]) -> BTreeMap<&'a Name, Writes<'a>> {
     let mut all: BTreeMap<&Name, Writes<'_>> = BTreeMap::new();
     for op in ops {
+        if let Op::SetMetadata { replica, metadata } = op
+            && let Some(replica) = state.replica(*replica)
+            && metadata.changes != replica.metadata().changes
+        {
+            all.entry(&replica.namespace)
+                .or_default()
+                .add_changes(state, replica, &metadata.changes);
+        }
         let Op::Put(object) = op else { continue };
         if let Object::Service(service) = object.as_ref() {
             all.entry(&service.namespace).or_default().services.push(service);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::{DataRecord, Service};
+use gantry_model::object::{DataRecord, Replica, Service, TemplateChanges};
 use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, Quota, Resource, entries_size};
 use gantry_model::spec::{Resources, ServiceSpec};
@@ -59,6 +59,40 @@ pub(super) fn check(state: &State, namespace: &Name, quota: &Quota, written: &[&
     check_limits(state, namespace, limits, written)
 }
 
+/// Like [`check`], for the new sizes of a replica.
+pub(super) fn check_resize(
+    state: &State,
+    replica: &Replica,
+    changes: &TemplateChanges,
+    quota: &Quota,
+) -> Result<bool, ApiError> {
+    let namespace = &replica.namespace;
+    let limits = [
+        (Quantity::Cpu, quota.cpu.map(|cpu| cpu.0)),
+        (Quantity::Memory, quota.memory.map(|memory| memory.0)),
+    ];
+    let mut is_increased = false;
+    for (quantity, limit) in limits {
+        let before = quantity.surplus(state, replica, &replica.metadata().changes);
+        let growth = quantity.surplus(state, replica, changes).saturating_sub(before);
+        let Some(limit) = limit.filter(|_| growth > 0) else {
+            continue;
+        };
+        let after = quantity
+            .total(state, state.services_in(namespace))
+            .saturating_add(growth);
+        if after > limit {
+            return Err(
+                ApiError::exhausted(format!("namespace {namespace}"), quantity.exceeded(after, limit))
+                    .caused_by(Cause::Quota)
+                    .hint("scale down or delete services, or ask an administrator to raise the quota"),
+            );
+        }
+        is_increased = true;
+    }
+    Ok(is_increased)
+}
+
 fn check_limits(
     state: &State,
     namespace: &Name,
@@ -86,10 +120,7 @@ fn check_limits(
                 },
                 _ => Cause::Quota,
             };
-            let name = quantity.name();
-            let after = quantity.format(after);
-            let limit = quantity.format(limit);
-            let reason = format!("exceeded quota for {name}: {after} requested in total, limited to {limit}");
+            let reason = quantity.exceeded(after, limit);
             return Err(ApiError::exhausted(format!("namespace {namespace}"), reason)
                 .caused_by(cause)
                 .hint(
@@ -234,6 +265,26 @@ impl Quantity {
         }
     }
 
+    fn exceeded(self, total: u64, limit: u64) -> String {
+        let name = self.name();
+        let total = self.format(total);
+        let limit = self.format(limit);
+        format!("exceeded quota for {name}: {total} requested in total, limited to {limit}")
+    }
+
+    /// Returns what a replica with these changes uses beyond its template.
+    fn surplus(self, state: &State, replica: &Replica, changes: &TemplateChanges) -> u64 {
+        if changes.desired().is_empty() || replica.observed.phase.is_terminal() {
+            return 0;
+        }
+        state
+            .revision_of(replica.service, replica.revision)
+            .map_or(0, |revision| {
+                let charged = changes.charge(&revision.spec, |spec| self.per_replica(spec));
+                charged.saturating_sub(self.per_replica(&revision.spec))
+            })
+    }
+
     /// Returns the setting that a container must have, which is 0 if unset, and its reservation; `None` for a count.
     fn bounds(self, resources: &Resources) -> Option<(u64, u64)> {
         match self {
@@ -258,7 +309,13 @@ impl Quantity {
                 u64::from(is_kept && service.owner.is_none())
             }
             Self::Replicas => peak_total(state, service, |_| 1),
-            Self::Cpu | Self::Memory => peak_total(state, service, |spec| self.per_replica(spec)),
+            Self::Cpu | Self::Memory => state
+                .replicas_of(service.id)
+                .map(|replica| self.surplus(state, replica, &replica.metadata().changes))
+                .fold(
+                    peak_total(state, service, |spec| self.per_replica(spec)),
+                    u64::saturating_add,
+                ),
         }
     }
 

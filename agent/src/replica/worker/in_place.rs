@@ -1,0 +1,133 @@
+//! Changes of a running replica: new sizes of its containers, and ephemeral containers.
+//!
+//! **Invariant:** the record's spec has the granted sizes, so every start uses them. The machine has those that are in effect.
+
+use std::sync::Arc;
+
+use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Member, Size, Stage};
+use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::spec::Resources;
+use gantry_model::{DurationMs, ReplicaId};
+use gantry_rpc::task::JoinSetExt;
+
+use super::{Outcome, Worker};
+use crate::drivers::{LaunchSpec, Runtime};
+
+/// Delay before a failed resize is retried.
+const RESIZE_RETRY: DurationMs = DurationMs::secs(2);
+
+impl Worker {
+    /// Takes over the sizes and the new ephemeral containers of an assignment.
+    pub(super) fn follow_template_changes(&mut self, item: &ReplicaAssignment) {
+        let Some(pod) = item.pod.as_ref().filter(|_| self.is_live()) else {
+            return;
+        };
+        if pod.sizes.is_empty() && pod.ephemeral_containers.is_empty() {
+            return;
+        }
+        let count = self.record.machine.containers().len();
+        for index in 0..count {
+            let container = self.record.container(index).0;
+            let is_resized = pod.sizes.iter().any(|size| size.container == container.name);
+            if is_resized && !self.record.machine.sizes().contains_key(&index) {
+                let resources = container.resources.clone();
+                self.set_size(index, resources, String::new());
+            }
+        }
+        self.record.item.pod = Some(Arc::clone(pod));
+        self.record.item.spec = self.record.item.changed_spec();
+        for index in count..self.record.item.spec.template.all().count() {
+            let member = Member::ephemeral(self.record.container(index).0);
+            self.step(Event::Added(Box::new(member)));
+        }
+        self.queue.push_back(Action::Save);
+    }
+
+    /// Takes the next step towards the granted sizes.
+    pub(super) fn resize(&mut self) {
+        if self.is_resizing || self.current.is_some() || !self.is_live() {
+            return;
+        }
+        for (index, size) in self.record.machine.sizes().clone() {
+            let (container, id) = self.record.container(index);
+            let granted = container.resources.clone();
+            if granted == size.resources && size.error.is_empty() {
+                continue;
+            }
+            let mut sizes = self.record.item.pod.iter().flat_map(|pod| &pod.sizes);
+            let needs_restart = sizes.any(|own| own.container == container.name && own.needs_restart(&size.resources));
+            let machine = &self.record.machine.containers()[index];
+            let attempt = machine.attempt();
+            match machine.stage() {
+                Stage::Starting | Stage::Stopping { .. } => {}
+                Stage::Running { .. } if needs_restart => {
+                    self.step(Event::Container(index, ContainerEvent::SpecChanged))
+                }
+                Stage::Running { .. } => {
+                    let runtime = Arc::clone(&self.shared.drivers.runtime);
+                    self.is_resizing = true;
+                    self.tasks.spawn_boxed(async move {
+                        let result = update(runtime.as_ref(), id, &size.resources, granted).await;
+                        Outcome::Resized(index, attempt, result)
+                    });
+                    return;
+                }
+                Stage::Idle | Stage::Preparing { .. } | Stage::Backoff { .. } | Stage::Ended(_) => {
+                    self.set_size(index, granted, String::new());
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_resized(&mut self, index: usize, attempt: Attempt, result: Result<Box<Resources>, String>) {
+        self.is_resizing = false;
+        let is_current = self.record.machine.containers()[index].attempt() == attempt;
+        let Some(size) = self.record.machine.sizes().get(&index).filter(|_| is_current) else {
+            return;
+        };
+        let actual = size.resources.clone();
+        match result {
+            Ok(resources) => self.set_size(index, *resources, String::new()),
+            Err(error) => {
+                self.set_size(index, actual, error);
+                self.is_resizing = true;
+                self.tasks.spawn_boxed(async {
+                    tokio::time::sleep(RESIZE_RETRY.to_std()).await;
+                    Outcome::ResizeDue
+                });
+            }
+        }
+    }
+
+    /// Gives a container that is about to start its granted size, which may be newer than its preparation.
+    pub(super) fn resize_launch(&mut self, index: usize, launch: &mut Arc<LaunchSpec>) {
+        let granted = &self.record.container(index).0.resources;
+        if self.record.machine.sizes().contains_key(&index) {
+            let granted = granted.clone();
+            Arc::make_mut(launch).resources.clone_from(&granted);
+            self.set_size(index, granted, String::new());
+        }
+    }
+
+    fn set_size(&mut self, index: usize, resources: Resources, error: String) {
+        self.step(Event::Sized(index, Box::new(Size { resources, error })));
+    }
+}
+
+/// Changes the limits of a running container. A memory limit below its usage would kill it, so that waits.
+async fn update(
+    runtime: &dyn Runtime,
+    id: ReplicaId,
+    actual: &Resources,
+    granted: Resources,
+) -> Result<Box<Resources>, String> {
+    if let Some(limit) = granted
+        .memory_limit
+        .filter(|_| granted.memory_limit != actual.memory_limit)
+        && runtime.memory_usage(id).await.is_some_and(|usage| usage >= limit)
+    {
+        return Err(format!("it uses more memory than its new limit of {limit}"));
+    }
+    let updated = runtime.update_resources(id, granted.clone()).await;
+    updated.map(|()| Box::new(granted)).map_err(|error| error.reason)
+}

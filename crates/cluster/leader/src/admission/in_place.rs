@@ -1,0 +1,121 @@
+//! Changes of one replica that do not replace it: new sizes, and ephemeral containers.
+//!
+//! Out of scope: Pod Security and the namespace's quota (`policy`), room on the node (`tasks::resize`), and pulls (`tasks::pulls`).
+
+use gantry_model::object::{EphemeralContainer, PullStatus, Replica, TemplateChanges};
+use gantry_model::resource::image_namespace;
+use gantry_model::spec::{Container, Resize, Resources, ServiceSpec};
+use gantry_model::{ApiError, ByteSize, Bytes64, DurationMs, ImageReference, MilliCpu, Timestamp};
+use gantry_reconcile::limit_ranges;
+use gantry_state::State;
+
+use super::{Decision, images, replicas};
+
+/// The changes that a client asks for.
+#[derive(Debug, Clone, Default)]
+pub struct Request {
+    /// New sizes. The other containers keep theirs.
+    pub sizes: Vec<Resize>,
+    /// Ephemeral containers to add, each with whether its image may be pulled.
+    pub added: Vec<(Container, bool)>,
+    /// Replaces [`TemplateChanges::source`].
+    pub source: Bytes64,
+}
+
+/// Changes a replica in place.
+///
+/// # Errors
+/// Fails if the result is not a valid spec, is too large or violates a LimitRange, or if a container needs a config or secret that
+/// the replica lacks.
+pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request) -> Result<Decision, ApiError> {
+    let revision = state.revision_of(replica.service, replica.revision);
+    let revision = revision.ok_or_else(|| ApiError::not_found(replica.object(), "not found"))?;
+    let spec: &ServiceSpec = &revision.spec;
+    let mut changes = TemplateChanges::clone(&replica.metadata().changes);
+    changes.source = request.source;
+    if !request.sizes.is_empty() {
+        request_sizes(&mut changes, request.sizes, now);
+        let resized = spec.changed(changes.desired(), []);
+        validate(replica, &resized)?;
+        for range in limit_ranges(state, &replica.namespace) {
+            let checked = range.check(&resized.template);
+            checked.map_err(|reason| ApiError::exhausted(replica.object(), reason))?;
+        }
+    }
+    for (container, may_pull) in request.added {
+        let ephemeral = ephemeral(state, replica, &changes.resized(spec), container, may_pull)?;
+        let mut extended = changes.applied(spec).into_owned();
+        // Unlike a container of the template, it can also join an init container.
+        extended.template.containers.push(Container {
+            joins: Default::default(),
+            ..ephemeral.container.clone()
+        });
+        validate(replica, &extended)?;
+        check_references(replica, spec, &extended)?;
+        changes.ephemeral_containers.push(ephemeral);
+    }
+    replicas::check_changes(state, replica, spec, &changes)?;
+    Ok(replicas::replace_changes(now, replica, changes).into())
+}
+
+fn request_sizes(changes: &mut TemplateChanges, sizes: Vec<Resize>, now: Timestamp) {
+    let mut requested = changes.desired().to_vec();
+    requested.retain(|kept| sizes.iter().all(|size| size.container != kept.container));
+    requested.extend(sizes);
+    changes.requested = requested;
+    changes.lacks_room = false;
+    changes.resized_at = Some(now);
+}
+
+fn validate(replica: &Replica, spec: &ServiceSpec) -> Result<(), ApiError> {
+    spec.validate()
+        .map_err(|violations| violations.into_error(replica.object().as_str()))
+}
+
+/// A node gets only the configs and secrets of the template.
+fn check_references(replica: &Replica, spec: &ServiceSpec, extended: &ServiceSpec) -> Result<(), ApiError> {
+    for reference in extended.template.references() {
+        let mut known = spec.template.references();
+        if !known.any(|other| other.kind == reference.kind && other.name == reference.name) {
+            let reason = format!(
+                "an ephemeral container cannot use '{}', which no other container uses",
+                reference.name
+            );
+            return Err(ApiError::invalid(replica.object(), reason));
+        }
+    }
+    Ok(())
+}
+
+/// Completes a container to add. It gets the replica's total limits, and pins its image if the cluster has it.
+fn ephemeral(
+    state: &State,
+    replica: &Replica,
+    spec: &ServiceSpec,
+    mut container: Container,
+    may_pull: bool,
+) -> Result<EphemeralContainer, ApiError> {
+    let total = |limit: fn(&Resources) -> Option<u64>| {
+        let is_limited = spec.template.all().all(|own| limit(&own.resources).is_some());
+        is_limited.then(|| spec.template.peak(|resources| limit(resources).unwrap_or(0)))
+    };
+    container.resources = Resources {
+        cpu_limit: total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu),
+        memory_limit: total(|resources| Some(resources.memory_limit?.0)).map(ByteSize),
+        cpu_shares: container.resources.cpu_shares,
+        ..Resources::default()
+    };
+    // The time that fencing allows for a shutdown does not include it.
+    container.spec.stop_grace_period = Some(DurationMs::ZERO);
+    let image = container.spec.image.clone();
+    let reference = image.parse::<ImageReference>();
+    let reference =
+        reference.map_err(|error| ApiError::invalid(replica.object(), format!("invalid image '{image}': {error}")))?;
+    container.spec.image_digest = images::resolve(state, &replica.namespace, &reference);
+    let mut pull = PullStatus::default();
+    if container.spec.image_digest.is_none() && (!may_pull || image_namespace(&reference.to_string()).is_some()) {
+        pull.failed = true;
+        pull.error = format!("image '{image}' is not in the cluster").into();
+    }
+    Ok(EphemeralContainer { container, pull })
+}

@@ -1,0 +1,92 @@
+//! What has changed in one replica since it was created from its template: its containers' sizes, and containers for debugging.
+//!
+//! **Invariant:** the changes end with the replica. Its successor starts from the template.
+//! **Invariant:** a node reserves and enforces only granted sizes.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use super::PullStatus;
+use crate::boxed_or_default::static_default;
+use crate::spec::{Container, Resize, ServiceSpec};
+use crate::{Bytes64, Timestamp};
+
+/// The differences between what a replica runs and its template.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TemplateChanges {
+    /// The containers that were added, in that order. None is ever changed or removed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ephemeral_containers: Vec<EphemeralContainer>,
+    /// The sizes for which its node has room.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub granted: Vec<Resize>,
+    /// The sizes that are to replace `granted`; empty if none are pending. They cover at least the same containers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub requested: Vec<Resize>,
+    /// Whether the controller has found that the node lacks room for `requested`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_room: bool,
+    /// When sizes were last requested or granted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resized_at: Option<Timestamp>,
+    /// The changes as the client wrote them. Only its API reads this.
+    #[serde(skip_serializing_if = "Bytes64::is_empty")]
+    pub source: Bytes64,
+}
+
+/// A container that runs once, has no reservation, and never affects the readiness or outcome of its replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EphemeralContainer {
+    /// The container. It starts once its image has a digest.
+    pub container: Container,
+    /// The failed attempts to pull its image.
+    #[serde(default)]
+    pub pull: PullStatus,
+}
+
+static_default!(TemplateChanges);
+
+impl EphemeralContainer {
+    /// Returns whether its image has yet to be pulled.
+    #[must_use]
+    pub fn awaits_image(&self) -> bool {
+        self.container.spec.image_digest.is_none()
+    }
+}
+
+impl TemplateChanges {
+    /// Returns the sizes that were last asked for.
+    #[must_use]
+    pub fn desired(&self) -> &[Resize] {
+        match self.requested.is_empty() {
+            true => &self.granted,
+            false => &self.requested,
+        }
+    }
+
+    /// Returns `spec` with the granted sizes.
+    #[must_use]
+    pub fn resized<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
+        spec.changed(&self.granted, [])
+    }
+
+    /// Returns `spec` with the granted sizes and the ephemeral containers.
+    #[must_use]
+    pub fn applied<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
+        let added = self.ephemeral_containers.iter();
+        spec.changed(&self.granted, added.map(|ephemeral| &ephemeral.container))
+    }
+
+    /// Returns the largest `amount` of `spec` with the granted or the requested sizes, which is what a quota counts.
+    #[must_use]
+    pub fn charge(&self, spec: &ServiceSpec, amount: impl Fn(&ServiceSpec) -> u64) -> u64 {
+        let granted = amount(&self.resized(spec));
+        match self.requested.is_empty() {
+            true => granted,
+            false => granted.max(amount(&spec.changed(&self.requested, []))),
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Writes and shows the changes of a pod that do not replace its replica: the subresources `resize` and `ephemeralcontainers`.
+//!
+//! **Invariant:** only the replica stores them. They are laid over a pod when it is read, and taken off before its document is written.
+
+use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::quantity::Quantity;
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_leader::admission::in_place::{self, Request};
+use gantry_model::Bytes64;
+use gantry_model::object::{Node, Replica};
+use gantry_model::resource::{Setting, format_amount, resource_names};
+use gantry_model::spec::{Container, PodNaming, ServiceSpec};
+use gantry_state::State;
+use serde_json::{Value, json};
+
+use super::{replica_named, spec_of};
+use crate::pod::Input;
+use crate::pod::in_place::{ephemeral_container, size};
+use crate::{ObjectKey, Write, document, status_of};
+
+const CONTAINER_LISTS: [&str; 2] = ["spec.containers", "spec.initContainers"];
+const EPHEMERAL_CONTAINERS: &str = "spec.ephemeralContainers";
+
+/// The fields of a container that a resize changes.
+const SIZE_FIELDS: [&str; 2] = ["resources", "resizePolicy"];
+
+/// Returns whether a subresource changes a pod in place.
+pub(super) fn is_in_place(subresource: &str) -> bool {
+    matches!(subresource, "ephemeralcontainers" | "resize")
+}
+
+/// Returns the stored form: `ephemeralContainers`, `sizes` by container, and the number of `updates`. It is null without changes.
+fn overlay(replica: &Replica) -> Value {
+    match replica.metadata().changes.source.0.as_slice() {
+        [] => Value::Null,
+        source => serde_json::from_slice(source).unwrap_or_default(),
+    }
+}
+
+/// Stores what an update of one of the subresources changes.
+pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, old: &Value, new: &Value) -> Result<(), Status> {
+    if old.at("spec") == new.at("spec") {
+        return Ok(());
+    }
+    let state = write.state().clone();
+    let key = ObjectKey::of(new);
+    let replica = replica_named(&state, &key.namespace, &key.name);
+    let Some((replica, spec)) = replica.and_then(|replica| Some((replica, spec_of(&state, replica)?))) else {
+        return Err(Status::new(503, "ServiceUnavailable", "the pod has no status yet"));
+    };
+    let input = Input {
+        namespace: &replica.namespace,
+        resource,
+        name: &key.name,
+        template: new,
+        path: "spec",
+        naming: PodNaming::Fixed(key.name.clone()),
+        claim_templates: &[],
+    };
+    let mut overlay = overlay(replica);
+    let mut request = Request::default();
+    for list in CONTAINER_LISTS {
+        let pairs = old.items(list).iter().zip(new.items(list));
+        for (_, container) in pairs.filter(|(before, after)| before != after) {
+            let name = container.text("name");
+            request
+                .sizes
+                .extend(spec.template.get(name).map(|native| size(&input, container, native)));
+            copy_size(container, &mut overlay["sizes"][name]);
+        }
+    }
+    for (index, container) in new.items(EPHEMERAL_CONTAINERS).iter().enumerate() {
+        if !old.items(EPHEMERAL_CONTAINERS).contains(container) {
+            let may_pull = container.text("imagePullPolicy") != "Never";
+            request
+                .added
+                .push((ephemeral_container(&input, index, &spec.template)?, may_pull));
+        }
+    }
+    overlay.set("updates", overlay.integer("updates").unwrap_or(0) + 1);
+    overlay.set_or_omit("ephemeralContainers", new.at(EPHEMERAL_CONTAINERS).clone());
+    request.source = Bytes64(overlay.to_string().into_bytes());
+    let decision = in_place::change(&state, write.env.now(), replica, request);
+    write.add_decision(decision.map_err(|error| status_of(resource, &key.name, &error))?)
+}
+
+fn copy_size(from: &Value, to: &mut Value) {
+    for field in SIZE_FIELDS {
+        match from.at(field) {
+            Value::Null => drop(to.remove_at(field)),
+            value => to.set(field, value.clone()),
+        }
+    }
+}
+
+/// Lays the changes of its replica over a pod.
+pub(super) fn show(pod: &mut Value, replica: &Replica) {
+    let overlay = overlay(replica);
+    let Some(updates) = overlay.integer("updates") else {
+        return;
+    };
+    pod.set(
+        "metadata.generation",
+        pod.integer("metadata.generation").unwrap_or(1) + updates,
+    );
+    pod.set_or_omit(EPHEMERAL_CONTAINERS, overlay["ephemeralContainers"].clone());
+    for list in CONTAINER_LISTS {
+        for container in pod.items_mut(list) {
+            if let Some(resized) = overlay["sizes"].get(container.text("name")) {
+                copy_size(resized, container);
+            }
+        }
+    }
+}
+
+/// Returns the document to store for a submitted pod: `pod` without the changes of its replica.
+pub(super) fn without_changes(state: &State, pod: &Value) -> Value {
+    let mut pod = pod.clone();
+    let key = ObjectKey::of(&pod);
+    let overlay = replica_named(state, &key.namespace, &key.name)
+        .map(overlay)
+        .unwrap_or_default();
+    let Some(updates) = overlay.integer("updates") else {
+        return pod;
+    };
+    let stored = document::read(state, "Pod", &key.namespace, &key.name).unwrap_or_default();
+    pod.set(
+        "metadata.generation",
+        pod.integer("metadata.generation").unwrap_or(1) - updates,
+    );
+    pod.remove_at(EPHEMERAL_CONTAINERS);
+    for list in CONTAINER_LISTS {
+        for (container, submitted) in pod.items_mut(list).iter_mut().zip(stored.items(list)) {
+            copy_size(submitted, container);
+        }
+    }
+    pod
+}
+
+/// Adds to the status of a pod the resources of its containers, and the conditions of a resize that has not completed.
+pub(super) fn show_sizes(status: &mut Value, spec: &ServiceSpec, replica: &Replica, node: &Node) {
+    let changes = &replica.metadata().changes;
+    let granted = changes.resized(spec);
+    let mut obstacle = None;
+    for list in ["containerStatuses", "initContainerStatuses"] {
+        for shown in status.items_mut(list) {
+            let name = shown.text("name");
+            let Some((original, container)) = spec.template.get(name).zip(granted.template.get(name)) else {
+                continue;
+            };
+            let observed = replica
+                .observed
+                .containers
+                .iter()
+                .find(|observed| observed.name == container.name);
+            let reported = observed.and_then(|observed| observed.resources.as_deref());
+            let actual = reported.unwrap_or(&original.resources).cpu_and_memory();
+            shown.set_or_omit("allocatedResources", amounts(container, Setting::Request));
+            if actual == container.resources.cpu_and_memory() {
+                show_resources(shown, container);
+                continue;
+            }
+            let resources = container.resources.resized(&actual);
+            show_resources(
+                shown,
+                &Container {
+                    resources,
+                    ..container.clone()
+                },
+            );
+            let error = observed.map_or("", |observed| observed.resize_error.as_str());
+            obstacle = obstacle.max(Some(error));
+        }
+    }
+    if !replica.is_active() || changes.desired().is_empty() {
+        return;
+    }
+    let since = format_time(changes.resized_at.unwrap_or(replica.created_at).0);
+    let mut conditions = status.items("conditions").to_vec();
+    let mut add = |kind: &str, reason: &str, message: &str| {
+        let mut condition = json!({"type": kind, "status": "True", "lastProbeTime": null, "lastTransitionTime": since});
+        condition.set_or_omit("reason", reason);
+        condition.set_or_omit("message", message);
+        conditions.push(condition);
+    };
+    if changes.lacks_room {
+        let (cpu, memory) = spec.changed(&changes.requested, []).reserved();
+        let (reason, message) = match cpu > node.allocatable_cpu() || memory > node.allocatable_memory() {
+            true => ("Infeasible", "Node didn't have enough capacity"),
+            false => ("Deferred", "Node didn't have enough resource"),
+        };
+        add("PodResizePending", reason, message);
+    }
+    if let Some(error) = obstacle {
+        add(
+            "PodResizeInProgress",
+            if error.is_empty() { "" } else { "Error" },
+            error,
+        );
+    }
+    status.set("conditions", conditions);
+}
+
+fn show_resources(status: &mut Value, container: &Container) {
+    for (path, setting) in [
+        ("resources.limits", Setting::Limit),
+        ("resources.requests", Setting::Request),
+    ] {
+        let amounts = amounts(container, setting);
+        if !amounts.is_null() {
+            status.set(path, amounts);
+        }
+    }
+}
+
+/// Returns the requests or limits of a container; null if it has none.
+fn amounts(container: &Container, setting: Setting) -> Value {
+    let mut amounts = Value::Null;
+    for name in resource_names(container) {
+        let amount = setting.of(container, name);
+        if amount > 0 {
+            amounts[name] = Quantity::parse(&format_amount(name, amount))
+                .unwrap_or_default()
+                .to_string()
+                .into();
+        }
+    }
+    amounts
+}

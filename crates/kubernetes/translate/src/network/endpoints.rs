@@ -16,7 +16,7 @@ use super::listed::{self, LABEL_MANAGED_BY, LABEL_SERVICE_NAME, SLICE_CONTROLLER
 use super::service_view::{self, Origin};
 use super::traffic::LABEL_HEADLESS;
 use super::view_metadata::{self, CONTENT};
-use super::{entry, number, protocol_name};
+use super::{api_endpoints, entry, number, protocol_name};
 use crate::workloads::pods;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
 
@@ -250,6 +250,9 @@ pub(crate) enum EndpointViews {
 
 impl EndpointViews {
     fn keys(&self, state: &State, service: &ObjectKey) -> Vec<ObjectKey> {
+        if *service == service_view::api_key() {
+            return vec![service.clone()];
+        }
         let Some(frontend) = selecting_frontend(state, service) else {
             return match self {
                 Self::Endpoints => Vec::new(),
@@ -272,8 +275,10 @@ impl EndpointViews {
     /// Returns the Service that an object is a view of, and the object's index.
     fn locate(&self, state: &State, key: &ObjectKey) -> Option<(ObjectKey, usize)> {
         let service = match self {
-            Self::Endpoints => key.clone(),
-            Self::Slices => ObjectKey::new(&key.namespace, key.name.rsplit_once('-')?.0),
+            Self::Slices if *key != service_view::api_key() => {
+                ObjectKey::new(&key.namespace, key.name.rsplit_once('-')?.0)
+            }
+            Self::Endpoints | Self::Slices => key.clone(),
         };
         let index = self
             .keys(state, &service)
@@ -286,6 +291,7 @@ impl EndpointViews {
     fn view(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<(Object, ObjectKey)> {
         let (service, index) = self.locate(state, key)?;
         let object = match (Backends::of(state, &service), self) {
+            _ if service == service_view::api_key() => Some(api_endpoints::render(state, resource)),
             (None, _) => listed::mirrors(state, &service).into_iter().nth(index),
             (Some(backends), Self::Endpoints) => backends.endpoints(resource),
             (Some(backends), Self::Slices) => backends.slice(resource, index),

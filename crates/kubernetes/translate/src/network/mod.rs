@@ -4,6 +4,7 @@
 //! dispatcher does from their documents.
 
 mod addresses;
+mod api_endpoints;
 mod endpoints;
 mod external;
 mod ingress;

@@ -41,7 +41,7 @@ impl<'a> Origin<'a> {
     }
 }
 
-fn api_key() -> ObjectKey {
+pub(super) fn api_key() -> ObjectKey {
     ObjectKey::new("default", "kubernetes")
 }
 

@@ -242,7 +242,7 @@ fn the_endpoints_of_a_service_are_listed_and_return_after_a_deletion() {
     assert_eq!(names(&cluster, "Service"), ["kubernetes", "web"]);
     assert_eq!(
         [names(&cluster, "Endpoints"), names(&cluster, "EndpointSlice")],
-        [["web"], ["web-s0"]]
+        [["kubernetes", "web"], ["kubernetes", "web-s0"]]
     );
     let resource = ResourceType::named("EndpointSlice");
     let slice = operations::get(&cluster.state, resource, &ObjectKey::new("default", "web-s0")).expect("it is listed");
@@ -250,7 +250,7 @@ fn the_endpoints_of_a_service_are_listed_and_return_after_a_deletion() {
     let deleted = cluster.write(|write| operations::delete(write, resource, &slice.value, &DeleteOptions::default()));
     assert_eq!(
         (deleted, names(&cluster, "EndpointSlice")),
-        (Ok(None), vec!["web-s0".to_string()])
+        (Ok(None), vec!["kubernetes".to_string(), "web-s0".to_string()])
     );
 }
 

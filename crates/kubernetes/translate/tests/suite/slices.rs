@@ -21,7 +21,22 @@ fn slices(cluster: &Cluster) -> Vec<String> {
         pods.sort_unstable();
         format!("{}: {}", ports.join(" "), pods.join(" "))
     };
-    cluster.list("EndpointSlice").iter().map(describe).collect()
+    let mut slices = cluster.list("EndpointSlice");
+    slices.retain(|slice| slice.text("metadata.name") != "kubernetes");
+    slices.iter().map(describe).collect()
+}
+
+#[test]
+fn the_endpoints_of_the_api_have_its_address_in_both_kinds() {
+    let cluster = Cluster::new();
+    let address = cluster.get("Service/kubernetes")["spec"]["clusterIP"].take();
+    assert_eq!(
+        cluster.get("Endpoints/kubernetes")["subsets"][0]["addresses"][0]["ip"],
+        address
+    );
+    let slice = cluster.get("EndpointSlice/kubernetes");
+    assert_eq!(slice["endpoints"][0]["addresses"][0], address);
+    assert_eq!(slice["metadata"]["labels"]["kubernetes.io/service-name"], "kubernetes");
 }
 
 fn conditions(cluster: &Cluster) -> Value {

@@ -86,7 +86,12 @@ rbac.authorization.k8s.io/v1 ClusterRoleBinding clusterrolebindings - - -
 rbac.authorization.k8s.io/v1 ClusterRole clusterroles - - -
 rbac.authorization.k8s.io/v1 RoleBinding rolebindings n - -
 rbac.authorization.k8s.io/v1 Role roles n - -
+storage.k8s.io/v1 CSIDriver csidrivers - - -
+storage.k8s.io/v1 CSINode csinodes - - -
+storage.k8s.io/v1 CSIStorageCapacity csistoragecapacities n - -
 storage.k8s.io/v1 StorageClass storageclasses - sc -
+storage.k8s.io/v1 VolumeAttachment volumeattachments - - status
+storage.k8s.io/v1 VolumeAttributesClass volumeattributesclasses - vac -
 admissionregistration.k8s.io/v1 MutatingWebhookConfiguration mutatingwebhookconfigurations - - -
 admissionregistration.k8s.io/v1 ValidatingAdmissionPolicy validatingadmissionpolicies - - status
 admissionregistration.k8s.io/v1 ValidatingAdmissionPolicyBinding validatingadmissionpolicybindings - - -

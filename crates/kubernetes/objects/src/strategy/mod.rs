@@ -78,7 +78,8 @@ pub fn allows_unconditional_update(resource: &ResourceType) -> bool {
 /// Returns whether an immediate deletion is answered with the object rather than with a `Status`.
 #[must_use]
 pub fn returns_deleted_object(resource: &ResourceType) -> bool {
-    let kinds = "Namespace PersistentVolume PersistentVolumeClaim Pod PodTemplate ResourceQuota Service ServiceAccount StorageClass";
+    let kinds = "Namespace PersistentVolume PersistentVolumeClaim Pod PodTemplate ResourceQuota Service ServiceAccount StorageClass \
+        CSIDriver CSINode VolumeAttachment VolumeAttributesClass";
     kinds.split(' ').any(|kind| kind == resource.built_in_kind())
 }
 
@@ -167,6 +168,7 @@ fn reset_status(resource: &ResourceType, new: &mut Value) {
         "PersistentVolume" => {
             json!({"phase": "Pending", "lastPhaseTransitionTime": new.at("metadata.creationTimestamp")})
         }
+        "VolumeAttachment" => json!({"attached": false}),
         "Service" | "Ingress" => json!({"loadBalancer": {}}),
         "ReplicaSet" | "ReplicationController" => json!({"replicas": 0}),
         "StatefulSet" => json!({"replicas": 0, "availableReplicas": 0}),

@@ -111,6 +111,7 @@ impl State {
                 backup: None,
                 directory: None,
                 lineages: Default::default(),
+                requested_size: None,
                 is_missing: false,
                 renamed_from: None,
             })

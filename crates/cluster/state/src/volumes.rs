@@ -55,6 +55,7 @@ impl VolumeClaim {
             deleted_at: None,
             backup: None,
             lineages: BTreeMap::new(),
+            requested_size: None,
             is_missing: false,
             renamed_from: None,
         }

@@ -53,12 +53,17 @@ pub fn volume_of_resource(key: &ResourceKey) -> Option<String> {
 /// The inverse of [`volume_of_resource`].
 #[must_use]
 pub fn resource_of(volume: &str) -> Option<ResourceKey> {
-    let (namespace, claim) = claim_of(volume)?;
+    claim_of(volume).map(|(namespace, claim)| claim_key(namespace, &claim))
+}
+
+/// Returns the key of a claim.
+#[must_use]
+pub fn claim_key(namespace: &str, claim: &str) -> ResourceKey {
     let generic = GenericType {
         group: "".into(),
         kind: PLURAL.into(),
     };
-    Some(ResourceKey::new(Kind::Generic, namespace, &claim).with_type(Some(generic)))
+    ResourceKey::new(Kind::Generic, namespace, claim).with_type(Some(generic))
 }
 
 /// Returns the key of a volume's record once its claim is gone. `id` distinguishes the successive volumes of one name.

@@ -20,7 +20,10 @@ use gantry_model::{ServiceId, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
-use crate::{DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, operations, provided, storage, workloads};
+use crate::{
+    DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, operations, provided, storage,
+    workloads,
+};
 
 /// The transaction of one pass.
 struct Batch<'a> {
@@ -113,6 +116,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
         batch.add(|write| token_secrets::refresh(write, stored));
     }
     claims::manage(state, &mut batch);
+    claims::bind(state, &mut batch);
     batch.write.finish().0
 }
 
@@ -170,6 +174,10 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
             Some(contents.map(key).chain(pods.iter().cloned()).collect())
         }
         (storage::FINALIZER, _) => (!storage::is_in_use(state, deleted)).then(Vec::new),
+        (storage::VOLUME_FINALIZER, _) => {
+            let volume = document::value_of(ResourceType::named("PersistentVolume"), deleted);
+            (!storage::has_claim(state, &volume)).then(Vec::new)
+        }
         (FINALIZER_CLEANUP, Spec::Generic(generic)) => {
             document::built_in_type(&generic.generic_type)
                 .filter(|resource_type| resource_type.kind == "CustomResourceDefinition")?;

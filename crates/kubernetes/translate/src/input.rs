@@ -3,7 +3,7 @@
 use gantry_kube_objects::ResourceType;
 use gantry_kube_objects::quantity::Quantity;
 use gantry_model::Name;
-use gantry_model::spec::PodNaming;
+use gantry_model::spec::{HostPathType, PodNaming};
 use serde_json::Value;
 
 /// A pod template and the object that has it.
@@ -33,4 +33,18 @@ pub(crate) fn amount(resource: &str, quantity: &Value) -> Option<u64> {
         _ => quantity.units(),
     };
     Some(u64::try_from(amount.max(0)).unwrap_or(u64::MAX))
+}
+
+/// Parses the `type` of a `hostPath`.
+pub(crate) fn host_path_type(name: &str) -> Option<HostPathType> {
+    Some(match name {
+        "Directory" => HostPathType::Directory,
+        "DirectoryOrCreate" => HostPathType::DirectoryOrCreate,
+        "File" => HostPathType::File,
+        "FileOrCreate" => HostPathType::FileOrCreate,
+        "Socket" => HostPathType::Socket,
+        "CharDevice" => HostPathType::CharDevice,
+        "BlockDevice" => HostPathType::BlockDevice,
+        _ => return None,
+    })
 }

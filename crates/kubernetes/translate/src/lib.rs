@@ -21,6 +21,7 @@ mod lengths;
 mod messages;
 pub mod namespaces;
 pub mod network;
+mod node_terms;
 mod nodes;
 mod object;
 pub mod operations;

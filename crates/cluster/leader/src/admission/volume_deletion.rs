@@ -182,6 +182,7 @@ impl Selection {
             deleted_at: None,
             backup: None,
             lineages: BTreeMap::new(),
+            requested_size: None,
             is_missing: false,
             renamed_from: None,
         }

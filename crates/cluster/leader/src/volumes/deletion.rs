@@ -7,7 +7,7 @@
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeStatus, Service, VolumeRecord};
 use gantry_model::spec::{Join, JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
-use gantry_model::{NodeId, ObjectRef, QualifiedName, ServiceId, Timestamp};
+use gantry_model::{ByteSize, NodeId, ObjectRef, QualifiedName, ServiceId, Timestamp};
 use gantry_reconcile::copies::Located;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
@@ -27,9 +27,16 @@ pub enum Step {
 }
 
 /// Replaces the record of a deleted claim's volume by one under `key`, a [released key](gantry_model::claim_volumes::released_key).
-/// With `is_deleted`, its data is then removed.
+/// `size` is what the claim had requested. With `is_deleted`, its data is then removed.
 #[must_use]
-pub fn release(state: &State, now: Timestamp, record: &VolumeRecord, key: String, is_deleted: bool) -> Transaction {
+pub fn release(
+    state: &State,
+    now: Timestamp,
+    record: &VolumeRecord,
+    key: String,
+    size: ByteSize,
+    is_deleted: bool,
+) -> Transaction {
     let namespace = &record.user.namespace;
     let released = VolumeRecord {
         key,
@@ -38,6 +45,7 @@ pub fn release(state: &State, now: Timestamp, record: &VolumeRecord, key: String
             name: namespace.clone(),
         },
         deleted_at: record.deleted_at.or(is_deleted.then_some(now)),
+        requested_size: Some(size),
         // Only a recovery of the deleted volume puts it in force again.
         backup: record.backup.clone().filter(|_| is_deleted),
         ..record.clone()

@@ -8,7 +8,7 @@ use crate::claim_volumes::{original_name, released_key};
 use crate::spec::{BackupPolicy, LocalKind, ProjectMount};
 use crate::volume_copy::Lineage;
 use crate::volume_move::Transfer;
-use crate::{Name, NodeId, QualifiedName, Timestamp};
+use crate::{ByteSize, Name, NodeId, QualifiedName, Timestamp};
 
 /// Binds node-local data to a node. It is created when the first replica that uses the data is placed, and outlives replicas and,
 /// except for anonymous volumes, services.
@@ -39,6 +39,9 @@ pub struct VolumeRecord {
     /// When a user deleted the volume. The record remains until the node has removed the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_at: Option<Timestamp>,
+    /// The size that the claim of a released volume had requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requested_size: Option<ByteSize>,
     /// Its backup policy, and the outcome of its backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<Box<BackupStatus>>,

@@ -16,6 +16,7 @@ mod rbac;
 mod reachability;
 mod resource_quota;
 mod selector;
+mod static_claim;
 mod traffic_policy;
 mod user;
 mod volume;
@@ -39,6 +40,7 @@ pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Ru
 pub use reachability::{CertificateStatus, ServiceNetwork};
 pub use resource_quota::{Measure, QuotaScope, ReplicaQuota, ScopeProperty};
 pub use selector::{LABEL_SERVICE, LabelSelector};
+pub use static_claim::StaticClaim;
 pub use traffic_policy::TrafficPolicy;
 pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};

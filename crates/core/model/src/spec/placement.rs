@@ -47,6 +47,9 @@ pub struct Placement {
     /// Whether a pod affinity was given namespaces, which the scope of a ResourceQuota can select.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_other_namespaces: bool,
+    /// The [claims of submitted volumes](crate::resource::StaticClaim) that provide some of the mounts. A replica waits until each does.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bound_claims: Vec<String>,
     /// Whether replicas wait for capacity instead of preempting those of lower priority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub never_preempts: bool,

@@ -1,8 +1,10 @@
 //! Creates the claims that the pods of StatefulSets lack, and applies their retention policies after a change of scale.
+//! Binds claims to submitted PersistentVolumes.
 
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::object::Service;
+use gantry_model::resource::FIELD_SETTINGS;
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
@@ -11,7 +13,7 @@ use crate::storage::DELETE;
 use crate::storage::stateful_sets::{
     CLAIM, Member, OWNERS, SCALED_WITH, WHEN_DELETED, WHEN_SCALED, members, own_templates, prefix,
 };
-use crate::{DeleteOptions, ObjectKey, document, operations, uid};
+use crate::{DeleteOptions, ObjectKey, document, operations, storage, uid};
 
 /// Fills the batch with the claims that the pods of StatefulSets lack, and with what their retention policies require.
 pub(super) fn manage(state: &State, batch: &mut Batch<'_>) {
@@ -32,6 +34,24 @@ pub(super) fn manage(state: &State, batch: &mut Batch<'_>) {
                 advance(&member, service, &set, batch);
             }
         }
+    }
+}
+
+/// Fills the batch with the bindings and phases of submitted volumes and their claims.
+pub(super) fn bind(state: &State, batch: &mut Batch<'_>) {
+    let volumes = storage::submitted_volumes(state);
+    let mut claims = document::read_all(state, CLAIM, None);
+    claims.retain(|claim| claim.has(FIELD_SETTINGS) || storage::is_static(state, &volumes, claim));
+    let keys: Vec<ObjectKey> = claims.iter().map(ObjectKey::of).collect();
+    // Pod Security allows a mount only once its binding is committed, so services get the bindings of earlier passes.
+    for key in &keys {
+        batch.add(|write| storage::update_waiting(write, key).ok());
+    }
+    for key in &keys {
+        batch.add(|write| storage::sync_claim(write, &volumes, key).ok());
+    }
+    for volume in &volumes {
+        batch.add(|write| storage::sync_volume(write, volume.text("metadata.name")).ok());
     }
 }
 

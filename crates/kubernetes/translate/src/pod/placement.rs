@@ -4,14 +4,15 @@ use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::limits::DURATION_MAX;
 use gantry_model::spec::{
-    Affinity, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread, Placement,
-    ServiceAffinityRule, ServiceSpec, Taint, TaintEffect, Toleration,
+    Affinity, Constraint, ConstraintKey, ConstraintSet, LabelAffinity, LabelSpread, Placement, ServiceAffinityRule,
+    ServiceSpec, Taint, TaintEffect, Toleration,
 };
 use gantry_model::{DurationMs, Name};
 use serde_json::{Value, json};
 
 use super::Input;
 use crate::Write;
+use crate::node_terms::{self, attribute};
 use crate::{nodes, priority};
 
 /// The placement of one template.
@@ -57,36 +58,6 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     }
     rules.warnings.into_iter().for_each(|warning| write.warn(warning));
     Ok(())
-}
-
-/// Returns the attribute that a label of a Node shows.
-fn attribute(label: &str) -> ConstraintKey {
-    match label {
-        "kubernetes.io/hostname" => ConstraintKey::Hostname,
-        "kubernetes.io/os" | "beta.kubernetes.io/os" => ConstraintKey::Os,
-        "kubernetes.io/arch" | "beta.kubernetes.io/arch" => ConstraintKey::Arch,
-        _ => ConstraintKey::NodeLabel(label.to_string()),
-    }
-}
-
-/// Translates a requirement; `None` if a constraint cannot express it.
-fn constraint(key: ConstraintKey, operator: &str, values: &[String]) -> Option<Constraint> {
-    // A constraint has no empty values. A label with one is a marker, such as the role of a node.
-    let (op, values) = match (operator, values) {
-        ("In", [only]) if only.is_empty() => (ConstraintOp::Exists, &[][..]),
-        ("NotIn", [only]) if only.is_empty() => (ConstraintOp::Missing, &[][..]),
-        ("In", [_]) => (ConstraintOp::Equal, values),
-        ("In", _) => (ConstraintOp::In, values),
-        ("NotIn", _) => (ConstraintOp::NotIn, values),
-        ("Exists", _) => (ConstraintOp::Exists, values),
-        ("DoesNotExist", _) => (ConstraintOp::Missing, values),
-        ("Gt", _) => (ConstraintOp::Number(Bound::Above), values),
-        ("Lt", _) => (ConstraintOp::Number(Bound::Below), values),
-        _ => return None,
-    };
-    let value = values.join(",");
-    // A constraint is stored as text.
-    Some(Constraint { key, op, value }).filter(|constraint| constraint.to_string().parse().as_ref() == Ok(constraint))
 }
 
 fn toleration(toleration: &Value) -> Toleration {
@@ -158,20 +129,11 @@ impl Rules<'_> {
     }
 
     fn node_term(&mut self, path: &str, term: &Value) -> Vec<Constraint> {
-        let labels = term
-            .items("matchExpressions")
-            .iter()
-            .map(|requirement| (attribute(requirement.text("key")), requirement));
-        // The only field that can be selected is the name.
-        let fields = term
-            .items("matchFields")
-            .iter()
-            .map(|requirement| (ConstraintKey::Hostname, requirement));
         let mut constraints = Vec::new();
-        for (key, requirement) in labels.chain(fields) {
-            match constraint(key, requirement.text("operator"), &requirement.strings("values")) {
-                Some(constraint) => constraints.push(constraint),
-                None => self.reject(path, requirement, "Gantry cannot match these values"),
+        for translated in node_terms::constraints(term) {
+            match translated {
+                Ok(constraint) => constraints.push(constraint),
+                Err(requirement) => self.reject(path, requirement, "Gantry cannot match these values"),
             }
         }
         constraints

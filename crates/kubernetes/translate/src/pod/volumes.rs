@@ -9,6 +9,7 @@ use gantry_model::{ByteSize, Name};
 use serde_json::Value;
 
 use super::{Translation, absolute, amount, claims, optional_text};
+use crate::input::host_path_type;
 
 /// Where client libraries look for the credentials of the service account.
 pub(crate) const TOKEN_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -218,17 +219,4 @@ fn propagation(mount: &Value) -> Propagation {
         "Bidirectional" => Propagation::Rshared,
         _ => Propagation::Rprivate,
     }
-}
-
-fn host_path_type(name: &str) -> Option<HostPathType> {
-    Some(match name {
-        "Directory" => HostPathType::Directory,
-        "DirectoryOrCreate" => HostPathType::DirectoryOrCreate,
-        "File" => HostPathType::File,
-        "FileOrCreate" => HostPathType::FileOrCreate,
-        "Socket" => HostPathType::Socket,
-        "CharDevice" => HostPathType::CharDevice,
-        "BlockDevice" => HostPathType::BlockDevice,
-        _ => return None,
-    })
 }

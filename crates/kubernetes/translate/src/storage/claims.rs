@@ -3,17 +3,21 @@
 use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::claim_volumes::{claim_of, volume_of};
-use gantry_model::resource::Kind;
+use gantry_model::resource::{FIELD_SETTINGS, Kind};
 use gantry_model::spec::PodNaming;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use super::{CLASS, PROVISIONER, entry, is_in_use, policies, reclaim, records, stateful_sets};
+use super::volumes::record_named;
+use super::{CLASS, PROVISIONER, binding, entry, is_in_use, policies, reclaim, records, stateful_sets};
 use crate::input::Input;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, policy};
 
 /// Keeps a deleted claim while it is in use.
 pub(crate) const FINALIZER: &str = "kubernetes.io/pvc-protection";
+
+/// The part of the status that clients can write.
+const CONDITIONS: &str = "status.conditions";
 
 pub(crate) struct Claims;
 
@@ -24,9 +28,16 @@ impl Handler for Claims {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let mut object = document::render(state, resource, entry)?;
+        if object.value.remove_at(FIELD_SETTINGS).is_some() {
+            object.value.remove_at(reclaim::POLICY);
+            object.value.remove_at(stateful_sets::SCALED_WITH);
+            return Some(object);
+        }
+        let conditions = object.value.at(CONDITIONS).clone();
         let volume = volume_of(&entry.key.namespace, &entry.key.name);
         let Some(record) = records(state, &volume).find(|record| record.deleted_at.is_none()) else {
             object.value.set("status", json!({"phase": "Pending"}));
+            object.value.set_or_omit(CONDITIONS, conditions);
             return Some(object);
         };
         let claim = &mut object.value;
@@ -37,6 +48,7 @@ impl Handler for Claims {
         });
         claim.set("spec.volumeName", reclaim::volume_name(state, record));
         claim.set("status", status);
+        claim.set_or_omit(CONDITIONS, conditions);
         object.version = object.version.max(state.modified(&Key::Volume(record.key.clone())));
         Some(object)
     }
@@ -60,22 +72,17 @@ impl Handler for Claims {
         } = put;
         let key = ObjectKey::of(new);
         let mut stored = new.clone();
-        if subresource == "status" {
-            return Err(Status::forbidden(
-                resource,
-                &key.name,
-                "Gantry computes its status, which cannot be written",
-            ));
-        }
-        if old.is_none_or(|old| old.at("spec") != new.at("spec")) {
-            check(write, resource, &key, ("spec", new))?;
-        }
         let existing = document::stored(write.state(), resource, &key).cloned();
-        stored.remove_at("status");
-        if let Some(existing) = &existing {
-            stored.set_or_omit("status", document::value_of(resource, existing)["status"].take());
+        let known = existing.as_ref().map(|existing| document::value_of(resource, existing));
+        let known = known.unwrap_or_default();
+        for field in ["status", FIELD_SETTINGS] {
+            stored.remove_at(field);
+            stored.set_or_omit(field, known.at(field).clone());
         }
-        stored.remove_at("spec.volumeName");
+        if subresource == "status" {
+            stored.remove_at(CONDITIONS);
+            stored.set_or_omit(CONDITIONS, new.at(CONDITIONS).clone());
+        }
         if new.at("metadata.annotations").get(STORAGE_CLASS).is_none() {
             stored.set_default("spec.storageClassName", CLASS);
         }
@@ -88,7 +95,10 @@ impl Handler for Claims {
             policies::inherit(write.state(), &mut stored);
             reclaim::inherit(write.state(), &mut stored);
         }
-        reclaim::bind(write, resource, &mut stored, new.text("spec.volumeName"))?;
+        let is_static = choose_volume(write, resource, &known, &mut stored)?;
+        if old.is_none_or(|old| old.at("spec") != new.at("spec")) {
+            check(write, resource, &key, ("spec", new), is_static)?;
+        }
         document::put(write, resource, &stored)?;
         if let Some(existing) = &existing {
             reclaim::release_volumes(write, existing)?;
@@ -114,6 +124,52 @@ impl Handler for Claims {
     }
 }
 
+/// Decides whether a claim that is about to be stored is one for a submitted volume. `known` is its stored document, or null.
+fn choose_volume(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    known: &Value,
+    claim: &mut Value,
+) -> Result<bool, Status> {
+    let key = ObjectKey::of(claim);
+    let name = claim.text("spec.volumeName").to_string();
+    let is_provisioned = records(write.state(), &volume_of(&key.namespace, &key.name))
+        .next()
+        .is_some();
+    if !known.has("spec.volumeName")
+        && (name.is_empty() || is_provisioned || record_named(write.state(), &name).is_some())
+    {
+        claim.remove_at("spec.volumeName");
+        reclaim::bind(write, resource, claim, &name)?;
+    }
+    let volumes = binding::submitted_volumes(write.state());
+    if !binding::is_static(write.state(), &volumes, claim) {
+        claim.remove_at(FIELD_SETTINGS);
+        return Ok(false);
+    }
+    if policies::has_settings(claim) {
+        let error = FieldError::forbidden(
+            "metadata.annotations",
+            "gantry.io/ settings apply only to a provisioned volume",
+        );
+        return Err(Status::invalid(resource, &key.name, &[error]));
+    }
+    if !known.is_null() && policies::size_of_claim(known) != policies::size_of_claim(claim) {
+        return Err(Status::forbidden(
+            resource,
+            &key.name,
+            "only a claim with a provisioned volume can be resized",
+        ));
+    }
+    if !claim.has(FIELD_SETTINGS) {
+        binding::show_unbound(claim);
+        if binding::candidates(&volumes, claim).next().is_none() {
+            write.warn("the claim is Pending until a PersistentVolume matches its class, size, access modes, selector and volumeName");
+        }
+    }
+    Ok(true)
+}
+
 /// Checks the `volumeClaimTemplates` of a StatefulSet.
 pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Result<(), Status> {
     let key = ObjectKey::new(input.namespace.as_str(), input.name);
@@ -131,6 +187,14 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Resul
             let error = FieldError::invalid(path, template.at("metadata.name"), why);
             return Err(Status::invalid(input.resource, input.name, &[error]));
         }
+        if let Some(field) = ["spec.selector", "spec.volumeName"]
+            .into_iter()
+            .find(|field| template.has(field))
+        {
+            let why = "the claims of a template get provisioned volumes in Gantry: name a claim in the pod's volumes";
+            let error = FieldError::forbidden(format!("spec.volumeClaimTemplates[{index}].{field}"), why);
+            return Err(Status::invalid(input.resource, input.name, &[error]));
+        }
         policies::check_template(write.state(), index, template)
             .map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
         check(
@@ -138,6 +202,7 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Resul
             input.resource,
             &key,
             (&format!("spec.volumeClaimTemplates[{index}].spec"), template),
+            false,
         )?;
     }
     Ok(())
@@ -149,6 +214,7 @@ fn check(
     resource: &ResourceType,
     key: &ObjectKey,
     (path, claim): (&str, &Value),
+    is_static: bool,
 ) -> Result<(), Status> {
     for mode in claim.strings("spec.accessModes") {
         match mode.as_str() {
@@ -159,7 +225,7 @@ fn check(
                 );
                 return Err(Status::invalid(resource, &key.name, &[error]));
             }
-            "ReadWriteOnce" => {}
+            mode if is_static || mode == "ReadWriteOnce" => {}
             _ => write.warn(format!(
                 "{path}.accessModes: the volume is on one node, so all pods that share it run there in spite of {mode}"
             )),
@@ -167,7 +233,7 @@ fn check(
     }
     let annotated = claim.at("metadata.annotations")[STORAGE_CLASS].as_str();
     let class = annotated.or(claim.at("spec.storageClassName").as_str());
-    if let Some(class) = class.filter(|class| *class != CLASS) {
+    if let Some(class) = class.filter(|class| !is_static && *class != CLASS) {
         write.warn(format!(
             "{path}.storageClassName: {class:?} gets the same storage as {CLASS:?}: {PROVISIONER} provides a volume on one node"
         ));

@@ -2,7 +2,9 @@
 //!
 //! **Invariant:** a new claim gets the data of an earlier one only if it names its volume. Out of scope: placement, which follows the native volume.
 
+mod binding;
 mod claims;
+mod mounts;
 mod policies;
 mod reclaim;
 mod settings;
@@ -13,7 +15,7 @@ use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::claim_volumes::volume_of_resource;
 use gantry_model::object::VolumeRecord;
-use gantry_model::resource::Resource;
+use gantry_model::resource::{Resource, StaticClaim};
 use gantry_model::volume_move::MovePhase;
 use gantry_state::State;
 use serde_json::{Value, json};
@@ -22,7 +24,9 @@ use crate::built_in::WithBuiltIns;
 use crate::document::entry;
 use crate::{Object, document, uid};
 
+pub(crate) use binding::{VOLUME_FINALIZER, has_claim, is_static, submitted_volumes, sync_claim, sync_volume};
 pub(crate) use claims::{Claims, FINALIZER, check_templates};
+pub(crate) use mounts::{mount_submitted, update_waiting};
 pub(crate) use policies::{authorize, configure};
 pub(crate) use reclaim::{DELETE, release_volumes, warn_of_namespace};
 pub(crate) use stateful_sets::apply_retention_policy;
@@ -70,6 +74,12 @@ pub(crate) fn is_in_use(state: &State, claim: &Resource) -> bool {
     let Some(volume) = volume_of_resource(&claim.key()) else {
         return false;
     };
+    if let Some(namespace) = &claim.metadata.namespace
+        && StaticClaim::of(claim).is_some()
+        && mounts::is_mounted(state, namespace, claim.metadata.name.as_str())
+    {
+        return true;
+    }
     records(state, &volume).any(|record| {
         let phase = state.move_of(&record.key).map(|volume_move| volume_move.phase);
         state.is_mounted(record) || matches!(phase, Some(MovePhase::Activating | MovePhase::Recovering))

@@ -36,7 +36,12 @@ pub(super) fn inherit(state: &State, claim: &mut Value) {
     claim.set_or_omit(ANNOTATIONS, from_string_map(&annotations));
 }
 
-fn size_of_claim(claim: &Value) -> ByteSize {
+/// Returns whether a claim has settings, which only a provisioned volume can have.
+pub(super) fn has_settings(claim: &Value) -> bool {
+    Settings::at(claim, ANNOTATIONS).entries().next().is_some()
+}
+
+pub(super) fn size_of_claim(claim: &Value) -> ByteSize {
     ByteSize(amount("storage", claim.at("spec.resources.requests.storage")).unwrap_or(0))
 }
 

@@ -11,11 +11,15 @@ use gantry_model::resource::Resource;
 use gantry_state::{Key, Object as Record, Op, State};
 use serde_json::Value;
 
+use super::policies::size_of_claim;
 use super::{class_of, records};
 use crate::{ObjectKey, Write, document, uid};
 
 pub(crate) const DELETE: &str = "Delete";
 pub(super) const RETAIN: &str = "Retain";
+
+/// The reclaim policy in a PersistentVolume.
+pub(super) const VOLUME_POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 
 /// The reclaim policy of the claim's volume.
 pub(super) const POLICY: &str = "status.reclaimPolicy";
@@ -71,7 +75,14 @@ pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Resu
     let is_deleted = policy(&state, &claim) == DELETE;
     for record in records(&state, &volume) {
         let key = key_after_release(&claim, record);
-        write.add(deletion::release(&state, now, record, key, is_deleted))?;
+        write.add(deletion::release(
+            &state,
+            now,
+            record,
+            key,
+            size_of_claim(&claim),
+            is_deleted,
+        ))?;
     }
     Ok(())
 }
@@ -100,7 +111,7 @@ pub(super) fn bind(
     };
     let found = state.volumes(&prefix).find(|record| is_named(record));
     let Some(record) = found.filter(|record| is_unbound && is_available(record)) else {
-        let why = "Gantry binds a claim only to the retained volume of an earlier claim of the same name; for other storage, use hostPath or nfs in the pod";
+        let why = "a provisioned volume is bound only if it is retained from an earlier claim of the same name";
         let error = FieldError::forbidden("spec.volumeName", why);
         return Err(Status::invalid(resource, &key.name, &[error]));
     };

@@ -1,22 +1,21 @@
-//! PersistentVolumes: views of the native volumes of claims. Submitted ones are only stored.
+//! PersistentVolumes: views of the native volumes of claims. Submitted ones are documents.
 
+use gantry_auth::{Attributes, Authorizer, Scope, verb};
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission::resources;
 use gantry_model::claim_volumes::{claim_of, original_name, volume_of_resource};
 use gantry_model::object::VolumeRecord;
-use gantry_model::resource::Kind;
+use gantry_model::resource::{Kind, format_amount};
 use gantry_state::{Change, Key, State, Table};
 use serde_json::{Value, json};
 
-use super::reclaim::{self, DELETE, RETAIN, volume_name};
-use super::{CLASS, PROVISIONER, records};
+use super::reclaim::{self, DELETE, RETAIN, VOLUME_POLICY as POLICY, volume_name};
+use super::{CLASS, PROVISIONER, binding, mounts, records};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
 /// Unlike that of a provisioner, the name of a driver must be a DNS name.
 const DRIVER: &str = "local.gantry.io";
-
-const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 
 pub(crate) struct Volumes;
 
@@ -44,7 +43,12 @@ impl Handler for Volumes {
         match &entry.source {
             Key::Volume(key) => view(state, resource, state.volume(key)?)
                 .filter(|object| object.value.text("metadata.name") == entry.key.name),
-            _ => document::render(state, resource, entry),
+            _ => {
+                let mut object = document::render(state, resource, entry)?;
+                let phase = binding::shown_phase(&object.value).to_string();
+                object.value.set("status.phase", phase);
+                Some(object)
+            }
         }
     }
 
@@ -69,8 +73,7 @@ impl Handler for Volumes {
         let Put { resource, old, new, .. } = put;
         let name = new.text("metadata.name");
         let Some((record, old)) = record_named(write.state(), name).cloned().zip(old) else {
-            write.warn("no claim is bound to a submitted volume: use hostPath or nfs in the pod");
-            return document::put(write, resource, new);
+            return put_submitted(write, resource, old, new);
         };
         let policy = new.text(POLICY);
         if fixed_fields(old) != fixed_fields(new) || ![DELETE, RETAIN].contains(&policy) {
@@ -129,6 +132,41 @@ impl Handler for Volumes {
     }
 }
 
+fn put_submitted(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<(), Status> {
+    let forbidden = |why: &str| Status::forbidden(resource, new.text("metadata.name"), why);
+    let mut stored = new.clone();
+    if let Some(old) = old.filter(|old| binding::has_claim(write.state(), old)) {
+        let is_same = |path: &str| old.at(path) == new.at(path);
+        if new.has("spec.claimRef") && !(is_same("spec.claimRef.namespace") && is_same("spec.claimRef.name")) {
+            return Err(forbidden(
+                "it is bound: delete its claim before you change spec.claimRef",
+            ));
+        }
+        if !is_same("spec.mountOptions") || !is_same("spec.nodeAffinity") {
+            write.warn("changed mountOptions and nodeAffinity apply to the next claim of the volume");
+        }
+        stored.set("spec.claimRef", old.at("spec.claimRef").clone());
+    }
+    if old.is_none_or(|old| old.at("spec") != stored.at("spec")) {
+        let host_access = Attributes::new(verb::USE, gantry_auth::resource::HOST_ACCESS, Scope::Cluster);
+        if !mounts::SOURCES.iter().any(|source| new.has(source)) {
+            write.warn("no pod can mount this volume: Gantry mounts hostPath, local and nfs volumes");
+        } else if !Authorizer::new(write.state().rbac()).allows(write.principal, &host_access) {
+            return Err(forbidden(
+                "pods of any Pod Security level can mount it, so it needs the permission 'use hostaccess'",
+            ));
+        } else if mounts::nodes(new).is_none() {
+            write.warn("no pod can mount this volume: Gantry cannot match the values in spec.nodeAffinity");
+        }
+    }
+    document::put(write, resource, &stored)
+}
+
 /// Returns what a client cannot change in a provisioned volume.
 fn fixed_fields(volume: &Value) -> [Value; 4] {
     let mut volume = volume.clone();
@@ -137,7 +175,7 @@ fn fixed_fields(volume: &Value) -> [Value; 4] {
     ["spec", "metadata.labels", "metadata.annotations", "metadata.finalizers"].map(|path| volume.at(path).clone())
 }
 
-fn record_named<'a>(state: &'a State, name: &str) -> Option<&'a VolumeRecord> {
+pub(super) fn record_named<'a>(state: &'a State, name: &str) -> Option<&'a VolumeRecord> {
     let mut all = state.volumes("");
     all.find(|record| claim_of(&record.name).is_some() && volume_name(state, record) == name)
 }
@@ -161,10 +199,11 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
     };
     let metadata = json!({"name": own_name, "uid": uid::of_view(0, &own_name), "annotations": annotations});
     let mut value = Object::constant(state, resource, metadata).value;
+    // An adopted volume has had no claim.
+    let size = record.requested_size.or_else(|| state.volume_size(record));
     let spec = json!({
         "csi": {"driver": DRIVER, "volumeHandle": record.name},
-        // The request of a deleted claim is not known.
-        "capacity": {"storage": state.volume_size(record).map_or(1, |size| size.0.max(1)).to_string()},
+        "capacity": {"storage": format_amount("storage", size.map_or(1, |size| size.0.max(1)))},
         "accessModes": ["ReadWriteOnce"],
         "claimRef": {"kind": "PersistentVolumeClaim", "namespace": namespace, "name": name, "apiVersion": "v1"},
         "persistentVolumeReclaimPolicy": policy,

@@ -156,6 +156,7 @@ fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
     cluster.apply("Pod/a", MOUNT);
     assert_eq!(cluster.named_pods(), "a v1 Ready");
     assert_eq!(cluster.get(&volume).text("status.phase"), "Released");
+    assert_eq!(cluster.get(&volume).text("spec.capacity.storage"), "1Gi");
     let second = volume_of(&cluster, "data");
     assert_ne!(second, volume);
 
@@ -253,7 +254,6 @@ fn a_claim_that_cannot_be_provided_is_refused() {
     );
     for (yaml, code, text) in [
         ("spec: {accessModes: [ReadWriteOncePod]}", 422, "ReadWriteOncePod"),
-        ("spec: {volumeName: other}", 422, "spec.volumeName"),
         ("spec: {volumeMode: Block}", 422, "spec.volumeMode"),
         ("spec: {resources: {requests: {storage: 3Gi}}}", 403, "maximum storage"),
     ] {

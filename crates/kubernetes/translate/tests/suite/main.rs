@@ -28,3 +28,4 @@ mod runtime_classes;
 mod safety;
 mod slices;
 mod stateful_sets;
+mod static_volumes;

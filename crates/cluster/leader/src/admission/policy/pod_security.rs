@@ -14,6 +14,7 @@ use gantry_model::spec::{
 };
 use gantry_state::State;
 
+use super::bound_claims::BoundClaims;
 use super::{ownership, reserved};
 
 /// The capabilities that the Kubernetes baseline level lets a container add.
@@ -60,6 +61,7 @@ pub(super) fn violations(state: &State, namespace: &Name, spec: &ServiceSpec, le
         state,
         namespace,
         is_restricted,
+        claims: BoundClaims::of(state, namespace, &spec.placement),
         container: None,
         found: Vec::new(),
     };
@@ -71,6 +73,7 @@ struct Checker<'a> {
     state: &'a State,
     namespace: &'a Name,
     is_restricted: bool,
+    claims: BoundClaims<'a>,
     /// The container that is being checked, unless it is the first.
     container: Option<&'a Name>,
     found: Vec<String>,
@@ -313,6 +316,8 @@ impl<'a> Checker<'a> {
             // `reserved` checks these.
             priority: _,
             label_affinity: _,
+            // Checked with the mounts.
+            bound_claims: _,
             // Only quotas read these.
             priority_class: _,
             names_other_namespaces: _,
@@ -498,14 +503,16 @@ impl<'a> Checker<'a> {
             target: _,
             read_only: _,
         } = mount;
+        let is_claimed = self.claims.provide(mount);
         match kind {
+            MountKind::Bind { subpath, .. } if is_claimed => self.templates(subpath.iter()),
             MountKind::Bind {
                 source,
                 create_host_path: _,
                 propagation: _,
                 subpath: _,
                 path_type: _,
-            } => self.reject(format!("bind mount of {source}")),
+            } => self.reject(self.claims.describe(format!("bind mount of {source}"))),
             MountKind::Volume {
                 name,
                 node_name,
@@ -515,17 +522,13 @@ impl<'a> Checker<'a> {
             } => {
                 // As in Kubernetes, only `restricted` forbids the share of a file server.
                 if let Some(device) = device
+                    && !is_claimed
                     && (self.is_restricted || !reserved::is_file_share(device))
                 {
-                    self.reject(format!("volume with device '{}'", device.device));
+                    self.reject(self.claims.describe(format!("volume with device '{}'", device.device)));
                 }
                 self.volume(name.as_ref(), node_name.as_deref());
-                // Agents expand templates after this check, and a label can expand to any path.
-                for text in node_name.iter().chain(subpath) {
-                    if text.replace(VOLUME_SLOT, "0").contains("{{") {
-                        self.reject(format!("template in volume path '{text}'"));
-                    }
-                }
+                self.templates(node_name.iter().chain(subpath));
             }
             MountKind::Tmpfs {
                 options,
@@ -536,6 +539,13 @@ impl<'a> Checker<'a> {
                     self.reject(format!("tmpfs option '{option}'"));
                 }
             }
+        }
+    }
+
+    /// Agents expand templates after this check, and a label can expand to any path.
+    fn templates<'b>(&mut self, paths: impl Iterator<Item = &'b String>) {
+        for text in paths.filter(|text| text.replace(VOLUME_SLOT, "0").contains("{{")) {
+            self.reject(format!("template in volume path '{text}'"));
         }
     }
 

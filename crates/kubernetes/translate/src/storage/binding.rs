@@ -1,0 +1,228 @@
+//! Binds claims to submitted PersistentVolumes, as the PersistentVolume controller of Kubernetes does.
+//!
+//! **Invariant:** both objects of a binding are written in one transaction, a claim that has a provisioned volume is never bound to
+//! another, and nothing here deletes data.
+
+use gantry_kube_objects::defaults::STORAGE_CLASS;
+use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::selector::LabelSelector;
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::claim_volumes::{claim_key, slot_volumes, volume_of};
+use gantry_model::resource::FIELD_SETTINGS;
+use gantry_state::{Key, State};
+use serde_json::{Value, json};
+
+use super::{class_of, mounts, policies, reclaim, records};
+use crate::input::amount;
+use crate::{ObjectKey, Write, document};
+
+const CLAIM: &str = "PersistentVolumeClaim";
+const VOLUME: &str = "PersistentVolume";
+
+/// Keeps a deleted volume while it is bound.
+pub(crate) const VOLUME_FINALIZER: &str = "kubernetes.io/pv-protection";
+
+const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
+
+/// Returns the submitted volumes, the smallest first.
+pub(crate) fn submitted_volumes(state: &State) -> Vec<Value> {
+    let mut volumes = document::read_all(state, VOLUME, None);
+    volumes.sort_by_cached_key(capacity);
+    volumes
+}
+
+fn capacity(volume: &Value) -> Option<u64> {
+    amount("storage", volume.at("spec.capacity.storage"))
+}
+
+fn class_name(object: &Value) -> &str {
+    let annotated = object.at("metadata.annotations")[STORAGE_CLASS].as_str();
+    annotated.unwrap_or_else(|| object.text("spec.storageClassName"))
+}
+
+/// Returns whether the `claimRef` of a volume names a claim.
+fn is_reserved_for(volume: &Value, claim: &Value) -> bool {
+    let reference = volume.at("spec.claimRef");
+    let is_same = |field: &str| reference.text(field) == claim.at("metadata").text(field);
+    is_same("namespace") && is_same("name") && (reference.text("uid").is_empty() || is_same("uid"))
+}
+
+fn is_bound(volume: &Value, claim: &Value) -> bool {
+    claim.text("spec.volumeName") == volume.text("metadata.name")
+        && volume.text("spec.claimRef.uid") == claim.text("metadata.uid")
+}
+
+/// Returns the claim that a volume's `claimRef` names.
+fn claim_of(state: &State, volume: &Value) -> Option<Value> {
+    let reference = volume.at("spec.claimRef");
+    let claim = document::read(state, CLAIM, reference.text("namespace"), reference.text("name"));
+    claim.filter(|claim| is_reserved_for(volume, claim))
+}
+
+/// Returns whether a submitted volume is bound to a claim.
+pub(crate) fn has_claim(state: &State, volume: &Value) -> bool {
+    claim_of(state, volume).is_some_and(|claim| is_bound(volume, &claim))
+}
+
+/// Applies the rules of `FindMatchingVolume` and `checkVolumeSatisfyClaim`.
+fn suits(volume: &Value, claim: &Value) -> bool {
+    let wanted = claim.text("spec.volumeName");
+    let modes = volume.strings("spec.accessModes");
+    let is_selected = || {
+        let selector = LabelSelector::from_json(claim.at("spec.selector"));
+        !claim.has("spec.selector")
+            || selector.is_ok_and(|selector| selector.matches(&volume.string_map("metadata.labels")))
+    };
+    let is_offered = match volume.has("spec.claimRef") {
+        true => is_reserved_for(volume, claim),
+        false => class_name(volume) == class_name(claim) && (!wanted.is_empty() || is_selected()),
+    };
+    is_offered
+        && (wanted.is_empty() || wanted == volume.text("metadata.name"))
+        && !volume.has("metadata.deletionTimestamp")
+        && volume.text("spec.volumeMode") != "Block"
+        && capacity(volume) >= amount("storage", claim.at("spec.resources.requests.storage"))
+        && claim
+            .strings("spec.accessModes")
+            .iter()
+            .all(|mode| modes.contains(mode))
+}
+
+/// Iterates over the volumes that an unbound claim can get, the best first.
+pub(super) fn candidates<'a>(volumes: &'a [Value], claim: &'a Value) -> impl Iterator<Item = &'a Value> {
+    let reserved = volumes.iter().filter(|volume| volume.has("spec.claimRef"));
+    let free = volumes.iter().filter(|volume| !volume.has("spec.claimRef"));
+    reserved.chain(free).filter(move |volume| suits(volume, claim))
+}
+
+/// Returns whether a claim has or waits for a submitted volume, instead of getting a provisioned one.
+pub(crate) fn is_static(state: &State, volumes: &[Value], claim: &Value) -> bool {
+    let key = ObjectKey::of(claim);
+    if !claim.text("spec.volumeName").is_empty() {
+        return true;
+    }
+    let is_of_template = key.name.rsplit_once('-').is_some_and(|(base, _)| {
+        let mut sets = state.volume_users(&slot_volumes(&key.namespace, base));
+        sets.next().is_some()
+    });
+    if records(state, &volume_of(&key.namespace, &key.name)).next().is_some() {
+        return false;
+    }
+    let has_no_provisioner =
+        || class_name(claim).is_empty() || class_of(state, claim).text("provisioner") == NO_PROVISIONER;
+    claim.has("spec.selector")
+        || (!is_of_template
+            && !policies::has_settings(claim)
+            && (has_no_provisioner() || candidates(volumes, claim).next().is_some()))
+}
+
+/// Binds a stored claim if it can be, and updates its phase. `volumes` may be older than the write's state.
+pub(crate) fn sync_claim(write: &mut Write<'_>, volumes: &[Value], key: &ObjectKey) -> Result<(), Status> {
+    let state = write.state().clone();
+    let Some(old) = document::read(&state, CLAIM, &key.namespace, &key.name) else {
+        return Ok(());
+    };
+    let mut claim = old.clone();
+    let current = |name: &str| document::read(&state, VOLUME, "", name);
+    let bound = current(old.text("spec.volumeName")).filter(|volume| is_bound(volume, &old));
+    let mut offered = candidates(volumes, &old).filter_map(|volume| current(volume.text("metadata.name")));
+    if !is_static(&state, volumes, &old) {
+        claim.remove_at(FIELD_SETTINGS);
+    } else if let Some(volume) = bound {
+        show_bound(&mut claim, &volume);
+    } else if let Some(volume) = offered.find(|volume| suits(volume, &old) && !old.has("metadata.deletionTimestamp")) {
+        bind(write, &mut claim, volume)?;
+    } else {
+        show_unbound(&mut claim);
+    }
+    if claim == old {
+        return Ok(());
+    }
+    // A pod must not get a provisioned volume meanwhile.
+    write.depend_on(Key::Volume(volume_of(&key.namespace, &key.name)));
+    document::put(write, ResourceType::named(CLAIM), &claim)
+}
+
+fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) -> Result<(), Status> {
+    for (object, field) in [(&mut *claim, "spec.volumeName"), (&mut volume, "spec.claimRef")] {
+        if !object.has(field) {
+            object.at_mut("metadata.annotations")[BOUND_BY_CONTROLLER] = "yes".into();
+        }
+    }
+    let metadata = claim.at("metadata");
+    let reference = json!({
+        "kind": CLAIM, "namespace": metadata["namespace"], "name": metadata["name"], "uid": metadata["uid"], "apiVersion": "v1",
+    });
+    volume.set("spec.claimRef", reference);
+    let mut finalizers = volume.strings("metadata.finalizers");
+    if finalizers.iter().all(|finalizer| finalizer != VOLUME_FINALIZER) {
+        finalizers.push(VOLUME_FINALIZER.to_string());
+        volume.set("metadata.finalizers", finalizers);
+    }
+    set_phase(write, &mut volume, "Bound");
+    claim.at_mut("metadata.annotations")[BIND_COMPLETED] = "yes".into();
+    claim.set("spec.volumeName", volume.text("metadata.name"));
+    claim.set(
+        FIELD_SETTINGS,
+        json!(mounts::settings(claim.text("metadata.namespace"), &volume)),
+    );
+    show_bound(claim, &volume);
+    document::put(write, ResourceType::named(VOLUME), &volume)
+}
+
+/// Marks a claim as waiting for a submitted volume, or as having lost it.
+pub(super) fn show_unbound(claim: &mut Value) {
+    let lost = claim.at(FIELD_SETTINGS)["volume"].clone();
+    claim.set("status.phase", if lost.is_null() { "Pending" } else { "Lost" });
+    claim.set(FIELD_SETTINGS, json!({"volume": lost}));
+}
+
+fn show_bound(claim: &mut Value, volume: &Value) {
+    claim.set("status.phase", "Bound");
+    claim.set("status.accessModes", volume.at("spec.accessModes").clone());
+    claim.set("status.capacity", volume.at("spec.capacity").clone());
+}
+
+fn set_phase(write: &Write<'_>, volume: &mut Value, phase: &str) {
+    let status = json!({"phase": phase, "lastPhaseTransitionTime": format_time(write.env.now().0)});
+    volume.set("status", status);
+}
+
+/// Returns the phase that a stored volume shows. A new one is available without a further write.
+pub(super) fn shown_phase(volume: &Value) -> &str {
+    match volume.text("status.phase") {
+        "" | "Pending" => "Available",
+        phase => phase,
+    }
+}
+
+/// Updates the phase of a submitted volume.
+pub(crate) fn sync_volume(write: &mut Write<'_>, name: &str) -> Result<(), Status> {
+    let Some(mut volume) = document::read(write.state(), VOLUME, "", name) else {
+        return Ok(());
+    };
+    let phase = match claim_of(write.state(), &volume) {
+        Some(claim) if is_bound(&volume, &claim) => "Bound",
+        None if !volume.text("spec.claimRef.uid").is_empty() => match volume.text(reclaim::VOLUME_POLICY) {
+            reclaim::RETAIN => "Released",
+            _ => "Failed",
+        },
+        Some(_) | None => "Available",
+    };
+    if phase == shown_phase(&volume) {
+        return Ok(());
+    }
+    set_phase(write, &mut volume, phase);
+    if phase == "Failed" {
+        let message = "Gantry never deletes the data of a submitted volume: remove it yourself, then delete the volume or its claimRef";
+        volume.set("status.message", message);
+    }
+    let reference = volume.at("spec.claimRef");
+    write.depend_on(Key::Resource(claim_key(
+        reference.text("namespace"),
+        reference.text("name"),
+    )));
+    document::put(write, ResourceType::named(VOLUME), &volume)
+}

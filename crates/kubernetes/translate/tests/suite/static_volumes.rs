@@ -1,0 +1,208 @@
+//! Submitted PersistentVolumes and their claims.
+
+use gantry_kube_objects::Json;
+use gantry_model::spec::MountKind;
+
+use crate::cluster::{Cluster, assert_refused};
+
+const CLAIM: &str = "PersistentVolumeClaim/data";
+const VOLUME: &str = "PersistentVolume/disk";
+const MOUNT: &str = "
+spec:
+  containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]";
+const LOCAL: &str = "local: {path: /srv}, nodeAffinity: {required: {nodeSelectorTerms: [
+  {matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [n2]}]}]}}";
+const CLASSLESS: &str = "spec: {storageClassName: ''}";
+
+fn volume(size: &str, fields: &str) -> String {
+    format!("spec: {{capacity: {{storage: {size}}}, accessModes: [ReadWriteOnce], {fields}}}")
+}
+
+fn phases(cluster: &Cluster) -> [String; 2] {
+    [CLAIM, VOLUME].map(|object| {
+        cluster
+            .find(object)
+            .unwrap_or_default()
+            .text("status.phase")
+            .to_string()
+    })
+}
+
+fn mount(cluster: &Cluster) -> MountKind {
+    let service = cluster.state().services().next().expect("it exists");
+    service.spec.containers().next().expect("it exists").mounts[0]
+        .kind
+        .clone()
+}
+
+#[test]
+fn a_pod_gets_a_local_volume_on_its_node_in_any_order_of_creation() {
+    let local = volume("2Gi", LOCAL);
+    let objects = [(VOLUME, local.as_str()), (CLAIM, CLASSLESS), ("Pod/a", MOUNT)];
+    for order in [[0, 1, 2], [2, 0, 1], [2, 1, 0], [1, 2, 0]] {
+        let mut cluster = Cluster::with_nodes(3);
+        for (object, yaml) in order.map(|index| objects[index]) {
+            cluster.apply(object, yaml);
+        }
+        assert_eq!(phases(&cluster), ["Bound", "Bound"], "{order:?}");
+        assert_eq!(cluster.get(CLAIM).text("status.capacity.storage"), "2Gi");
+        assert_eq!(cluster.named_pods(), "a v1 Ready", "{order:?}");
+        assert_eq!(cluster.get("Pod/a").text("spec.nodeName"), "n2");
+        assert!(matches!(mount(&cluster), MountKind::Bind { source, .. } if source == "/srv"));
+        assert_eq!(cluster.names("PersistentVolume"), ["disk"]);
+    }
+}
+
+#[test]
+fn a_workload_that_waits_for_a_claim_gets_its_volume() {
+    let template = format!("spec:\n  replicas: 1\n  template:{}", MOUNT.replace('\n', "\n    "));
+    for kind in ["Deployment", "StatefulSet"] {
+        for (claim, class, is_volume_last) in [
+            ("spec: {storageClassName: manual}", "manual", false),
+            ("spec: {storageClassName: manual, volumeName: disk}", "manual", true),
+            (CLASSLESS, "''", true),
+        ] {
+            let mut cluster = Cluster::new();
+            let disk = volume("1Gi", &format!("hostPath: {{path: /srv}}, storageClassName: {class}"));
+            let mut objects = [(VOLUME, disk.as_str()), (CLAIM, claim)];
+            if is_volume_last {
+                objects.reverse();
+            }
+            cluster.apply(&format!("{kind}/a"), &template);
+            for (object, yaml) in objects {
+                cluster.apply(object, yaml);
+            }
+            assert_eq!(phases(&cluster), ["Bound", "Bound"], "{kind}, {claim}");
+            assert_eq!(cluster.pods(), "1 v1 Ready", "{kind}, {claim}");
+            assert!(matches!(mount(&cluster), MountKind::Bind { .. }), "{kind}, {claim}");
+        }
+    }
+}
+
+#[test]
+fn a_baseline_namespace_gets_a_host_path_only_through_a_claim() {
+    let mut cluster = Cluster::new();
+    let baseline = "metadata: {labels: {pod-security.kubernetes.io/enforce: baseline}}";
+    cluster.apply("Namespace/default", baseline);
+    cluster.apply(VOLUME, &volume("1Gi", "hostPath: {path: /srv}"));
+    cluster.apply(CLAIM, CLASSLESS);
+    cluster.apply("Pod/a", MOUNT);
+    assert_eq!(cluster.named_pods(), "a v1 Ready");
+    let direct = MOUNT.replace("persistentVolumeClaim: {claimName: data}", "hostPath: {path: /srv}");
+    assert_refused(cluster.try_apply("Pod/b", &direct), 403, "bind mount of /srv");
+}
+
+#[test]
+fn a_claim_gets_the_volume_that_it_names_or_that_names_it_or_else_the_smallest_that_suits() {
+    let path = "hostPath: {path: /srv}";
+    let reserved = format!("{path}, claimRef: {{namespace: default, name: data}}");
+    for (claim, disk, expected) in [
+        ("storageClassName: ''", path, "small"),
+        ("storageClassName: '', volumeName: disk", path, "disk"),
+        (
+            "storageClassName: '', selector: {matchLabels: {tier: fast}}",
+            path,
+            "disk",
+        ),
+        ("storageClassName: '', accessModes: [ReadWriteMany]", path, ""),
+        (
+            "storageClassName: manual",
+            "hostPath: {path: /srv}, storageClassName: manual",
+            "disk",
+        ),
+        ("storageClassName: standard", reserved.as_str(), "disk"),
+        ("storageClassName: standard", path, ""),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.apply(
+            VOLUME,
+            &format!("metadata: {{labels: {{tier: fast}}}}\n{}", volume("3Gi", disk)),
+        );
+        cluster.apply("PersistentVolume/small", &volume("2Gi", path));
+        cluster.apply("PersistentVolume/tiny", &volume("1Mi", path));
+        cluster.apply(CLAIM, &format!("spec: {{{claim}}}"));
+        assert_eq!(cluster.get(CLAIM).text("spec.volumeName"), expected, "{claim}");
+    }
+}
+
+#[test]
+fn a_volume_is_released_after_its_pod_has_exited_and_serves_no_new_claim_until_its_reference_is_removed() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        VOLUME,
+        &volume("1Gi", "nfs: {server: files, path: /srv}, mountOptions: [hard]"),
+    );
+    assert_eq!(phases(&cluster), ["", "Available"]);
+    cluster.apply(CLAIM, CLASSLESS);
+    cluster.apply("Pod/a", MOUNT);
+    assert!(
+        matches!(mount(&cluster), MountKind::Volume { device: Some(device), .. } if device.options == "addr=files,hard")
+    );
+    assert_refused(
+        cluster.try_apply(VOLUME, "spec: {claimRef: {name: other}}"),
+        403,
+        "it is bound",
+    );
+    cluster.delete(CLAIM);
+    assert_eq!(phases(&cluster), ["Bound", "Bound"]);
+    cluster.delete("Pod/a");
+    assert_eq!(phases(&cluster), ["", "Released"]);
+
+    cluster.apply(CLAIM, CLASSLESS);
+    cluster.apply("Pod/a", MOUNT);
+    let pod = cluster.get("Pod/a");
+    assert!(pod["status"]["conditions"].to_string().contains("unbound"), "{pod}");
+    cluster.apply(VOLUME, "spec: {claimRef: null}");
+    assert_eq!(cluster.named_pods(), "a v1 Ready");
+
+    cluster.delete(VOLUME);
+    assert_eq!(phases(&cluster), ["Bound", "Bound"]);
+    cluster.apply(VOLUME, "metadata: {finalizers: null}");
+    assert_eq!(phases(&cluster), ["Lost", ""]);
+}
+
+#[test]
+fn statuses_can_be_written_and_a_deleted_volume_goes_after_its_claim() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        VOLUME,
+        &volume("1Gi", "csi: {driver: disks.example.com, volumeHandle: a}"),
+    );
+    cluster.assert_warned("no pod can mount");
+    cluster.apply(CLAIM, CLASSLESS);
+    let condition = "status: {conditions: [{type: Checked, status: 'True'}]}";
+    cluster.try_patch(CLAIM, "status", condition).unwrap();
+    cluster
+        .try_patch(VOLUME, "status", "status: {reason: Checked}")
+        .unwrap();
+    assert_eq!(cluster.get(CLAIM)["status"]["conditions"][0]["type"], "Checked");
+    assert_eq!(cluster.get(VOLUME).text("status.reason"), "Checked");
+    cluster.delete(VOLUME);
+    assert_eq!(phases(&cluster), ["Bound", "Bound"]);
+    cluster.delete(CLAIM);
+    assert_eq!(phases(&cluster), ["", ""]);
+}
+
+#[test]
+fn the_objects_of_csi_drivers_are_stored_with_a_warning() {
+    let mut cluster = Cluster::new();
+    for (object, yaml) in [
+        ("CSIDriver/a", "spec: {podInfoOnMount: true}"),
+        ("CSINode/a", "spec: {drivers: [{name: a, nodeID: a}]}"),
+        ("CSIStorageCapacity/a", "{storageClassName: a, capacity: 1Gi}"),
+        (
+            "VolumeAttachment/a",
+            "spec: {attacher: a, nodeName: a, source: {persistentVolumeName: a}}",
+        ),
+        ("VolumeAttributesClass/a", "{driverName: a, parameters: {a: b}}"),
+    ] {
+        cluster.apply(object, yaml);
+        cluster.assert_warned("no CSI drivers");
+    }
+    assert!(cluster.get("CSIDriver/a").is_true("spec.attachRequired"));
+    cluster
+        .try_patch("VolumeAttachment/a", "status", "status: {attached: true}")
+        .unwrap();
+    assert!(cluster.get("VolumeAttachment/a").is_true("status.attached"));
+}

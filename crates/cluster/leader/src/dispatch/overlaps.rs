@@ -1,6 +1,9 @@
 //! Decides which of the routes that share a host and path gets its requests: the oldest one whose frontend exists.
 //!
 //! A route that replaces another thus takes over in the change that deletes the old route or its frontend, and never earlier.
+//!
+//! **Invariant:** a route of another namespace wins even without its frontend. Otherwise its editors could take over requests that are
+//! being served, by creating that frontend.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +35,7 @@ impl<'a> Overlaps<'a> {
         let state = self.state;
         let others = sharing(state, route, rule);
         let older = others.filter(|other| rank(state, *other) < rank(state, route));
-        let serving = older.filter(|other| self.can_serve(*other, rule));
+        let serving = older.filter(|other| other.namespace != route.namespace || self.can_serve(*other, rule));
         serving.min_by_key(|other| rank(state, *other))
     }
 

@@ -304,6 +304,21 @@ fn the_oldest_of_overlapping_routes_is_served_until_it_or_its_frontend_is_delete
 }
 
 #[test]
+fn an_older_route_of_another_namespace_wins_even_without_its_frontend() {
+    let mut cluster = Cluster::with_two_colors();
+    for (qualified, author) in [("bank/squatter", EDITOR), ("shop/site", ADMIN)] {
+        let mut written = route(qualified, "shop.test", "site");
+        if let Spec::Route(spec) = &mut written.spec {
+            spec.allows_overlap = true;
+        }
+        cluster.env.advance(gantry_model::DurationMs::secs(1));
+        cluster.store(&written, author).expect("both allow it");
+    }
+    let stored = cluster.store(&frontend("shop/site", ("app", "web"), None), EDITOR);
+    assert!(cluster.assigned(stored.expect("it is valid")).ingress.is_none());
+}
+
+#[test]
 fn editor_cannot_capture_hosts_or_low_ports() {
     let mut cluster = Cluster::with_two_colors();
     let blue = ("color", "blue");

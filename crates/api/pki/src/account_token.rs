@@ -4,6 +4,7 @@
 //! Out of scope: whether the claims still hold (`gantry-kube-translate`).
 
 use std::fmt;
+use std::sync::{Arc, OnceLock};
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
@@ -33,6 +34,9 @@ pub struct AccountToken {
     /// The header and the claims, as they were signed.
     signed: String,
     signature: Vec<u8>,
+    /// The [`fingerprint`] of the root that was found to have signed it. A request is authenticated several times, and an open one again
+    /// after every change of a role.
+    signer: Arc<OnceLock<[u8; 32]>>,
 }
 
 impl AccountToken {
@@ -44,6 +48,7 @@ impl AccountToken {
         Some(Self {
             signed: signed.to_string(),
             signature: BASE64URL_NOPAD.decode(signature.as_bytes()).ok()?,
+            signer: Arc::default(),
         })
     }
 
@@ -51,11 +56,15 @@ impl AccountToken {
     #[must_use]
     pub fn verify(&self, cluster: &ClusterRecord) -> Option<Value> {
         let is_signer = |root: &&RootCertificate| {
+            if let Some(known) = self.signer.get() {
+                return *known == fingerprint(root);
+            }
             let key = signing_key(root);
             let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.public_key().as_ref());
             public.verify(self.signed.as_bytes(), &self.signature).is_ok()
         };
-        cluster.roots().find(is_signer)?;
+        let signer = cluster.roots().find(is_signer)?;
+        self.signer.get_or_init(|| fingerprint(signer));
         let claims = BASE64URL_NOPAD.decode(self.signed.split_once('.')?.1.as_bytes()).ok()?;
         serde_json::from_slice(&claims).ok()
     }
@@ -113,6 +122,10 @@ fn signing_key(root: &RootCertificate) -> EcdsaKeyPair {
         EcdsaKeyPair::from_private_key_der(&ECDSA_P256_SHA256_FIXED_SIGNING, &der).ok()
     });
     key.expect("a candidate is a valid key")
+}
+
+fn fingerprint(root: &RootCertificate) -> [u8; 32] {
+    Sha256::digest(root.key_pem.as_bytes()).into()
 }
 
 fn key_id(key: &EcdsaKeyPair) -> String {

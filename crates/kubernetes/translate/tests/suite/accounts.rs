@@ -169,6 +169,18 @@ fn a_token_ends_with_its_account_but_not_with_a_change_of_it() {
 }
 
 #[test]
+fn a_token_that_was_verified_ends_with_its_root() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", "{}");
+    let token = AccountToken::parse(&default_token(&cluster, "a").text).unwrap();
+    let mut record = cluster.state().cluster().unwrap().clone();
+    assert!(token.verify(&record).is_some());
+    assert!(token.verify(&record).is_some());
+    record.root.key_pem.push('x');
+    assert!(token.verify(&record).is_none());
+}
+
+#[test]
 fn a_token_ends_with_the_certificate_of_its_creator_unless_that_is_renewed() {
     let cluster = Cluster::new();
     let hours = |count: u64| cluster.now().after(DurationMs::secs(count * 3600));

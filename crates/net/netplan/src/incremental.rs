@@ -96,6 +96,7 @@ impl NodeNetwork {
             services: _,
             replicas: _,
             transitional,
+            held_ports,
             attached,
             user_defined,
             internal,
@@ -107,6 +108,7 @@ impl NodeNetwork {
             && (zone, attached, user_defined, internal)
                 == (&other.zone, &other.attached, &other.user_defined, &other.internal)
             && *transitional == other.transitional
+            && *held_ports == other.held_ports
             && *peers == other.peers
             && *host == other.host
     }
@@ -129,6 +131,7 @@ impl NodeNetwork {
             replicas: replicas.map(|(id, replica)| (*id, replica.clone())).collect(),
             services,
             transitional: self.transitional.clone(),
+            held_ports: self.held_ports.clone(),
             attached: self.attached.clone(),
             user_defined: self.user_defined.clone(),
             internal: self.internal.clone(),

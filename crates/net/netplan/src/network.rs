@@ -13,7 +13,7 @@ use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignmen
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::LABEL_ZONE;
-use gantry_model::spec::{ContainerSpec, DnsPolicy};
+use gantry_model::spec::{ContainerSpec, DnsPolicy, PortMode, PortSpec};
 use gantry_model::{Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 use imbl::OrdMap;
 
@@ -49,6 +49,8 @@ pub struct NodeNetwork {
     pub replicas: BTreeMap<ReplicaId, LocalReplica>,
     /// The networks that a local replica, given by its address, is on only while a rollout changes those of its service.
     pub transitional: BTreeMap<Ipv4Addr, BTreeSet<String>>,
+    /// The host-mode ports that lead to a local replica whether or not it is ready, with its address.
+    pub held_ports: BTreeMap<(ServiceId, PortSpec), Ipv4Addr>,
     /// The attached standalone containers, with their names.
     pub attached: BTreeSet<AttachedContainer>,
     /// User-defined networks that have standalone containers attached.
@@ -128,6 +130,7 @@ impl NodeNetwork {
             services: OrdMap::new(),
             replicas: BTreeMap::new(),
             transitional: BTreeMap::new(),
+            held_ports: BTreeMap::new(),
             attached: BTreeSet::new(),
             user_defined: node.user_defined.clone(),
             internal: node.internal.clone(),
@@ -149,6 +152,11 @@ impl NodeNetwork {
                     self.transitional.entry(local.address).or_default().insert(name.clone());
                 }
             }
+        }
+        if replica.spec.behavior.host_ports_ignore_readiness {
+            let ports = replica.spec.ports.iter().filter(|port| port.mode == PortMode::Host);
+            self.held_ports
+                .extend(ports.map(|port| ((replica.service, port.clone()), replica.address)));
         }
         self.replicas.insert(replica.id, local);
     }

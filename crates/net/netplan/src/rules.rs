@@ -265,6 +265,10 @@ impl Rules {
             .filter(|(backend, _)| !is_local_only || backend.node == network.node);
         let mut targets: BTreeMap<Ipv4Addr, u16> =
             reachable.map(|(backend, target)| (backend.address, target)).collect();
+        if targets.is_empty() {
+            let holder = network.held_ports.get(&(service.id, port.clone()));
+            targets.extend(holder.map(|address| (*address, port.target)));
+        }
         let to: Vec<Ipv4Addr> = targets.keys().copied().collect();
         // A host-mode port is claimed only on nodes with a replica, and is free on the others.
         if to.is_empty() && port.mode == PortMode::Host {

@@ -14,6 +14,8 @@ pub struct Behavior {
     pub outside_project: bool,
     /// On the host network, the replicas are still endpoints and clients of the pod network.
     pub pod_network_member: bool,
+    /// A host-mode port leads to the replica on its node even while that is not ready.
+    pub host_ports_ignore_readiness: bool,
     /// Named volumes belong to claims instead of the project. A replica waits for its claims, and a new volume is writable for all users.
     pub claimed_volumes: bool,
     /// Anonymous volumes are deleted with their replica. Otherwise they pass to the slot's next replica.

@@ -279,3 +279,16 @@ fn a_local_virtual_ip_never_leaves_the_node_and_a_local_port_only_without_an_end
     web.traffic.has_other_proxy = true;
     assert_eq!(targets(&web), [None, None]);
 }
+
+#[test]
+fn a_host_port_leads_to_a_pod_that_is_not_ready() {
+    let published = port(8080, PortMode::Host);
+    let address = endpoint(LOCAL, 9).address;
+    let mut web = service(7, "shop", "web", &[]);
+    web.ports = vec![published.clone()];
+    web.endpoints.clear();
+    let mut network = network();
+    network.held_ports.insert((web.id, published), address);
+    network.add_service(web);
+    assert_eq!(network.plan().endpoints(), [address].into());
+}

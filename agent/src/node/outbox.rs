@@ -13,6 +13,9 @@ use gantry_model::{ReplicaId, ServiceId};
 use gantry_proto::internal::ReplicaWarning;
 use tokio::sync::Notify;
 
+/// Maximum number of warnings that are kept for a replica, whose containers can choose parts of their messages.
+const WARNINGS_MAX: usize = 32;
+
 /// The latest status of each replica, and which statuses have not been sent yet.
 #[derive(Debug, Default)]
 pub struct StatusOutbox {
@@ -69,14 +72,21 @@ impl StatusOutbox {
     pub fn warn_as(&self, replica: ReplicaId, kind: EventKind, message: String) {
         let mut inner = self.lock();
         let sequence = inner.observed.get(&replica).map_or(0, |observed| observed.sequence);
-        let known = inner
-            .warnings
-            .entry(replica)
-            .or_default()
-            .insert(message, (kind, sequence));
-        if known.is_some_and(|(_, known)| known == sequence) {
+        let warnings = inner.warnings.entry(replica).or_default();
+        // Each check of a probe may have another message.
+        let is_repeated = match kind {
+            EventKind::ProbeWarning => warnings.values().any(|known| known.0 == kind && known.1 == sequence),
+            _ => warnings.get(&message).is_some_and(|(_, known)| *known == sequence),
+        };
+        if is_repeated {
             return;
         }
+        let oldest = warnings.iter().min_by_key(|(_, (_, known))| *known);
+        if let Some((oldest, _)) = oldest.filter(|_| warnings.len() >= WARNINGS_MAX) {
+            let oldest = oldest.clone();
+            warnings.remove(&oldest);
+        }
+        warnings.insert(message, (kind, sequence));
         inner.unsent_warnings.insert(replica);
         drop(inner);
         self.changed.notify_one();
@@ -209,6 +219,22 @@ mod tests {
             ]
         );
         assert_eq!(outbox.take(10), []);
+    }
+
+    #[test]
+    fn a_replica_cannot_accumulate_warnings() {
+        let outbox = StatusOutbox::default();
+        for number in 0..100 {
+            outbox.warn_as(ReplicaId(1), EventKind::ProbeWarning, format!("redirect {number}"));
+        }
+        assert_eq!(outbox.take_warnings().len(), 1);
+        for sequence in 1..=100 {
+            outbox.report(ReplicaId(1), observed(sequence));
+            outbox.warn_as(ReplicaId(1), EventKind::ProbeFailed, format!("output {sequence}"));
+        }
+        let kept = outbox.take_warnings();
+        assert_eq!(kept.len(), WARNINGS_MAX);
+        assert!(kept.iter().any(|warning| warning.message == "output 100"));
     }
 
     #[test]

@@ -55,7 +55,8 @@ pub(super) fn set_group(volume: &Path, group: u32) -> io::Result<()> {
 /// Gives a volume to a group whatever its root shows, unless a file in `records` shows that this was done.
 pub(super) fn set_group_once(volume: &Path, group: u32, records: &Path) -> io::Result<()> {
     let root = open_directory(AT_FDCWD, volume)?;
-    let record = records.join(format!("group.{}", fstat(&root)?.st_ino));
+    let status = fstat(&root)?;
+    let record = records.join(format!("group.{}.{}", status.st_dev, status.st_ino));
     if record.exists() {
         return Ok(());
     }

@@ -90,9 +90,10 @@ impl Target {
             .map(decode)
             .collect::<Result<_, _>>()?;
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        // An aggregated server that resolves `..` would serve another path than the one that was authorized.
         if segments
             .iter()
-            .any(|segment| segment.is_empty() || segment.contains('/'))
+            .any(|segment| matches!(*segment, "" | "." | "..") || segment.contains('/'))
         {
             return Err(no_such_path());
         }
@@ -111,6 +112,10 @@ impl Target {
             [plural] => (plural, "", ""),
             [plural, name] => (plural, name, ""),
             [plural, name, subresource] => (plural, name, subresource),
+            // The subresource of an aggregated server may have a path of its own.
+            [plural, name, subresource, ..] if ResourceType::built_in().iter().all(|own| own.group != group) => {
+                (plural, name, subresource)
+            }
             _ => return Err(no_such_path()),
         };
         let verb = Verb::of(method, !name.is_empty(), below_watch.is_some(), query).ok_or_else(method_not_allowed)?;
@@ -258,6 +263,12 @@ mod tests {
             ("DELETE /api/v1/namespaces/a/pods", "deletecollection||a|pods||"),
             ("GET /api/v1/namespaces/a/pods%2Flog/b", "404"),
             ("GET /api/v1/namespaces//pods", "404"),
+            ("GET /apis/example.com/v1/namespaces/a/%2E%2E/../things", "404"),
+            (
+                "GET /apis/example.com/v1/things/a/forward/22",
+                "get|example.com||things|a|forward",
+            ),
+            ("GET /api/v1/namespaces/a/pods/b/log/c", "404"),
             ("PUT /api/v1/nodes", "405"),
             ("HEAD /api/v1/nodes/a:80/proxy", "get|||nodes|a:80|proxy"),
             ("PUT /api/v1/namespaces/a/pods/b/proxy//c%2F/", "update||a|pods|b|proxy"),

@@ -107,6 +107,20 @@ fn errors_follow_the_failure_policy() {
 }
 
 #[test]
+fn expressions_have_the_libraries_for_versions_addresses_and_urls() {
+    for expression in [
+        "semver('1.10.0').isGreaterThan(semver('1.9.3')) && semver('1.0.0-rc.1').isLessThan(semver('1.0.0'))",
+        "semver('v1.02', true) == semver('1.2.0+build') && semver('1.2.3').patch() == 3 && !isSemver('v1.2.3')",
+        "ip('10.0.0.1').isGlobalUnicast() && !ip('169.254.0.1').isGlobalUnicast() && ip('fe80::1').isLinkLocalUnicast()",
+        "ip('224.0.0.251').isLinkLocalMulticast() && cidr('10.1.2.3/8').masked() == cidr('10.0.0.0/8')",
+        "url('https://a/b?k=1&k=x%20y').getQuery()['k'] == ['1', 'x y']",
+    ] {
+        let changes = json!({"validations": [{"expression": expression}]});
+        assert_eq!(evaluate(&changes, &json!({}), Ok(5)).denial, None);
+    }
+}
+
+#[test]
 fn invalid_policies_and_bindings_are_rejected() {
     let fields = |object: Value| -> Vec<String> {
         let errors = validate::validate(ResourceType::named(object.text("kind")), "", None, &object);

@@ -124,7 +124,7 @@ fn growth(name: &str, arguments: &[Value], weights: &[usize]) -> usize {
     match (name, arguments) {
         ("lists.range", [Value::Int(count)]) => usize::try_from(*count).unwrap_or(0).saturating_mul(8),
         ("replace", _) => (weight(0) * 16).saturating_mul(weight(2)),
-        ("split" | "format" | "sort" | "flatten", _) => (weight(0) + weight(1)) * 64,
+        ("split" | "format" | "sort" | "flatten" | "getQuery", _) => (weight(0) + weight(1)) * 64,
         ("distinct", _) => weight(0).saturating_mul(weight(0)),
         ("indexOf" | "lastIndexOf", [Value::String(_), ..]) => (weight(0) * 16).saturating_mul(weight(1)),
         ("join" | "sets.contains" | "sets.equivalent" | "sets.intersects", _) => weight(0).saturating_mul(weight(1)),

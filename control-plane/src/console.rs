@@ -23,7 +23,7 @@ use crate::console_session::SessionToken;
 use crate::context::Context;
 
 /// With this prefix, browsers accept the cookie only over HTTPS and only for this host.
-const COOKIE_NAME: &str = "__Host-gantry-session";
+pub const COOKIE_NAME: &str = "__Host-gantry-session";
 
 /// Returns the route table. `api` must include the access layer.
 pub fn paths(context: &Arc<Context>, files: Files, api: &Routes) -> Router {

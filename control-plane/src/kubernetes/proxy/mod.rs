@@ -20,7 +20,7 @@ use gantry_rpc::http::split_proxy_path;
 use gantry_rpc::{Caller, task};
 use hyper::header::{
     AUTHORIZATION, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST,
-    HeaderName, HeaderValue, LOCATION, UPGRADE,
+    HeaderName, HeaderValue, LOCATION, SET_COOKIE, UPGRADE,
 };
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method, StatusCode, Uri, Version};
@@ -33,6 +33,7 @@ use super::request::{Request, cost_of};
 use super::response::{cluster_error, no_such_path};
 use super::streams::{Denied, Sessions, listed};
 use crate::access::BEARER_PROTOCOL;
+use crate::console::COOKIE_NAME;
 use crate::context::Cost;
 use crate::replica_connection::Connection;
 
@@ -145,7 +146,9 @@ pub fn prepare(http: &mut HttpRequest, host: &str, path: &str) -> Result<(), Sta
     let sources: Vec<&str> = listed(headers, FORWARDED_FOR).chain(source.as_deref()).collect();
     // HTTP/2 may split this header (RFC 9113, section 8.2.3).
     let cookies = headers.get_all("cookie").into_iter();
-    let cookies: Vec<&str> = cookies.filter_map(|cookie| cookie.to_str().ok()).collect();
+    let cookies = cookies.flat_map(|list| list.to_str().unwrap_or_default().split(';').map(str::trim));
+    let is_passed = |cookie: &&str| !cookie.is_empty() && !cookie.starts_with(COOKIE_NAME);
+    let cookies: Vec<&str> = cookies.filter(is_passed).collect();
     let replaced = [
         ("host", host.to_string()),
         ("sec-websocket-protocol", offers.join(", ")),
@@ -205,8 +208,12 @@ pub async fn exchange(
 }
 
 /// A browser that has a client certificate would show a page with the origin of the console, so the page gets the listener's policy,
-/// which allows nothing. Behind `kubectl proxy`, the origin is another one.
+/// which allows nothing. Behind `kubectl proxy`, the origin is another one. No backend replaces the session of the console.
 fn confine(request: &HeaderMap, response: &mut HeaderMap) {
+    let is_session = |cookie: &HeaderValue| String::from_utf8_lossy(cookie.as_bytes()).contains(COOKIE_NAME);
+    if response.get_all(SET_COOKIE).iter().any(is_session) {
+        response.remove(SET_COOKIE);
+    }
     if request.contains_key(FORWARDED_FOR) || request.contains_key(AUTHORIZATION) {
         let policy = HeaderValue::from_static("frame-ancestors 'self'");
         response.entry(CONTENT_SECURITY_POLICY).or_insert(policy);
@@ -267,6 +274,8 @@ mod tests {
             .header("sec-websocket-protocol", format!("{BEARER_PROTOCOL}secret, chat"))
             .header("connection", "upgrade, private")
             .header("private", "secret")
+            .header("cookie", format!("a=1; {COOKIE_NAME}=secret"))
+            .header("cookie", "b=2")
             .header("upgrade", "websocket")
             .body(Body::empty())
             .unwrap();
@@ -275,6 +284,17 @@ mod tests {
         assert!(!format!("{headers:?}").contains("secret"), "{headers:?}");
         assert_eq!(headers["sec-websocket-protocol"], "chat");
         assert_eq!(headers["upgrade"], "websocket");
+        assert_eq!(headers["cookie"], "a=1; b=2");
         assert_eq!(http.uri(), "/a");
+    }
+
+    #[test]
+    fn a_backend_sets_any_cookie_but_that_of_the_console() {
+        for (name, is_kept) in [("own", true), (COOKIE_NAME, false)] {
+            let cookie = HeaderValue::try_from(format!("{name}=1; Path=/; Secure")).unwrap();
+            let mut response = HeaderMap::from_iter([(SET_COOKIE, cookie)]);
+            confine(&HeaderMap::new(), &mut response);
+            assert_eq!(response.contains_key(SET_COOKIE), is_kept, "{name}");
+        }
     }
 }

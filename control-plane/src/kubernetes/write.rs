@@ -304,6 +304,10 @@ fn inherit_metadata(live: &Value, new: &mut Value) {
     }
     if old.has("deletionTimestamp") {
         metadata.set("deletionTimestamp", old.at("deletionTimestamp").clone());
+        // It becomes 0 when the pod has stopped, which is no conflict.
+        if live.text("kind") == "Pod" && old.integer("deletionGracePeriodSeconds") == Some(0) {
+            metadata.set("deletionGracePeriodSeconds", 0);
+        }
     }
     for field in ["uid", "deletionGracePeriodSeconds"]
         .into_iter()

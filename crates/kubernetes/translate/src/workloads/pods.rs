@@ -332,9 +332,29 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
         scheduling::show_gates(&mut object.value);
         return Some(object);
     };
+    let deleted_at = document::stored(state, resource, &entry.key).and_then(|stored| stored.metadata.deleted_at);
+    if let Some(deleted_at) = deleted_at.filter(|_| replica.holds_resources()) {
+        let service = state.service(replica.service)?;
+        show_deletion(
+            &mut object.value,
+            service,
+            spec_of(state, replica)?,
+            replica,
+            deleted_at,
+        );
+    }
     crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
     crate::priority::show(&mut object.value, &spec_of(state, replica)?.placement);
     with_status(state, replica, object)
+}
+
+/// The time of a pod's deletion is the end of its grace period.
+fn show_deletion(pod: &mut Value, service: &Service, spec: &ServiceSpec, replica: &Replica, requested_at: Timestamp) {
+    let of_service = service.metadata.stop_timeout.filter(|_| service.deleting);
+    let requested = replica.metadata().stop_timeout.into_iter().chain(of_service).min();
+    let grace = requested.unwrap_or_else(|| spec.template.first().spec.stop_grace());
+    pod.set("metadata.deletionTimestamp", format_time(requested_at.after(grace).0));
+    pod.set("metadata.deletionGracePeriodSeconds", grace.0 / 1000);
 }
 
 /// Adds the node and the status of a pod's replica.
@@ -381,11 +401,13 @@ fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<
     pod.set("metadata.creationTimestamp", format_time(replica.created_at.0));
     if replica.desired > Desired::Run || (service.deleting && !outlives_service(state, service, replica)) {
         let requested_at = replica.desired_since.get().or(service.metadata.deleted_at);
-        let requested = replica.metadata().stop_timeout;
-        let grace = requested.unwrap_or_else(|| spec.template.first().spec.stop_grace());
-        let due: Timestamp = requested_at.unwrap_or(service.updated_at).after(grace);
-        pod.set("metadata.deletionTimestamp", format_time(due.0));
-        pod.set("metadata.deletionGracePeriodSeconds", grace.0 / 1000);
+        show_deletion(
+            &mut pod,
+            service,
+            spec,
+            replica,
+            requested_at.unwrap_or(service.updated_at),
+        );
     }
     add_ordinal(&mut pod, state, replica, name);
     metadata::show(&mut pod, replica);

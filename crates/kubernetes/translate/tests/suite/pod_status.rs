@@ -126,6 +126,18 @@ fn the_grace_period_of_a_deletion_applies_to_the_pod_of_a_workload_and_only_shri
 }
 
 #[test]
+fn a_deleted_pod_with_a_finalizer_has_its_grace_period_until_it_has_stopped() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", "metadata: {finalizers: [example.com/hold]}");
+    cluster.delay_stops(true);
+    cluster.delete("Pod/a");
+    assert_eq!(cluster.get("Pod/a")["metadata"]["deletionGracePeriodSeconds"], 30);
+    cluster.delay_stops(false);
+    cluster.wait(5);
+    assert_eq!(cluster.get("Pod/a")["metadata"]["deletionGracePeriodSeconds"], 0);
+}
+
+#[test]
 fn the_start_of_a_container_has_the_events_of_the_kubelet() {
     let mut cluster = Cluster::new();
     cluster.apply("Pod/a", "{}");

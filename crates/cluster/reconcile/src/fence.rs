@@ -142,17 +142,17 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
     })
 }
 
-/// Whether the slot has a later exclusive replica, which means that a leader has already fenced this one. This does not
-/// apply to a replica without a lease: an exclusive replica may have been created alongside it, as in a blue-green
-/// rollout.
+/// Whether the slot has a later replica, which means that a leader has already fenced this one. This does not apply to a replica
+/// without a lease, or if the service has a revision that is not exclusive: under that one, a replica of any revision may have
+/// been created alongside it.
 fn is_superseded(state: &State, replica: &Replica) -> bool {
-    let spec = |replica: &Replica| Some(&state.revision_of(replica.service, replica.revision)?.spec);
-    let is_successor = |replica: &Replica| spec(replica).is_some_and(|spec| is_exclusive(spec));
-    let same_slot = state
-        .replicas_of(replica.service)
-        .filter(|other| other.slot == replica.slot);
-    let mut later = same_slot.filter(|other| (other.created_at, other.id) > (replica.created_at, replica.id));
-    spec(replica).is_some_and(|spec| spec.is_leased()) && later.any(is_successor)
+    let revision = state.revision_of(replica.service, replica.revision);
+    let mut revisions = state.revisions_of(replica.service);
+    let mut others = state.replicas_of(replica.service);
+    revision.is_some_and(|revision| revision.spec.is_leased())
+        && revisions.all(|revision| is_exclusive(&revision.spec))
+        && others
+            .any(|other| other.slot == replica.slot && (other.created_at, other.id) > (replica.created_at, replica.id))
 }
 
 /// Returns the time until the replica is guaranteed to have stopped, or `None` if there is no guarantee.

@@ -9,7 +9,6 @@ mod budgets;
 mod certificates;
 mod claims;
 mod cluster;
-mod conformance;
 mod cron_jobs;
 mod deployments;
 mod events;

@@ -61,7 +61,7 @@ impl Identity {
     }
 }
 
-/// How the name of a pod follows from its replica.
+/// How the name of a pod follows from its replica. A name with an id has at most 63 characters, and so may have only part of the prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum PodNaming {
@@ -92,9 +92,9 @@ impl PodNaming {
     pub fn pod_name(&self, replica: ReplicaId, slot: Slot) -> String {
         match (self, self.index(slot)) {
             (Self::Ordinal { prefix, .. }, Some(ordinal)) => format!("{prefix}-{ordinal}"),
-            (Self::Indexed { prefix }, Some(index)) => format!("{prefix}-{index}-{replica}"),
+            (Self::Indexed { prefix }, Some(index)) => generated_name(prefix, &format!("{index}-{replica}")),
             (Self::Generated { prefix } | Self::Ordinal { prefix, .. } | Self::Indexed { prefix }, _) => {
-                format!("{prefix}-{replica}")
+                generated_name(prefix, &replica.to_string())
             }
             (Self::Fixed(name), _) => name.clone(),
         }
@@ -127,6 +127,12 @@ impl PodNaming {
         };
         Some(u64::from(start) + u64::from(slot.index()?))
     }
+}
+
+/// Shortens the prefix so that the name fits a DNS label, as `generateName` does in Kubernetes. The suffix makes the name unique.
+fn generated_name(prefix: &str, suffix: &str) -> String {
+    let prefix = crate::limits::truncate(prefix, NAME_LENGTH_MAX.saturating_sub(suffix.len() + 1));
+    format!("{}-{suffix}", prefix.trim_end_matches(['-', '.']))
 }
 
 /// Returns the `metadata.uid` of a replica's pod: its id in the form of a UUID.
@@ -162,6 +168,24 @@ mod tests {
         let prefix = "db".to_string();
         assert_eq!(host_name(PodNaming::Ordinal { prefix, start: 5 }), "db-6");
         let prefix = "a".repeat(62);
-        assert_eq!(host_name(PodNaming::Generated { prefix }), "a".repeat(62));
+        assert_eq!(host_name(PodNaming::Ordinal { prefix, start: 0 }), "a".repeat(62));
+    }
+
+    #[test]
+    fn a_generated_name_keeps_its_id_and_fits_a_dns_label() {
+        let id = ReplicaId(u64::MAX);
+        let name = |naming: PodNaming| naming.pod_name(id, Slot::Index(13));
+        let prefix = "a".repeat(60);
+        let indexed = name(PodNaming::Indexed { prefix: prefix.clone() });
+        assert_eq!(indexed, format!("{}-12-{id}", "a".repeat(46)));
+        assert_eq!(
+            name(PodNaming::Generated { prefix }),
+            format!("{}-{id}", "a".repeat(49))
+        );
+        let prefix = format!("{}.b", "a".repeat(48));
+        assert_eq!(
+            name(PodNaming::Generated { prefix }),
+            format!("{}-{id}", "a".repeat(48))
+        );
     }
 }

@@ -39,6 +39,10 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
     }
     // A stored frontend outlives the service. It may select these replicas, or have done so in a state that a node still has.
     let must_drain = !state.stored_claimants(Kind::Frontend, &service.namespace).is_empty();
+    let disposition = match holding_finalizers(state, service) {
+        Some(_) => Disposition::Stop,
+        None => Disposition::Remove,
+    };
     for replica in builder.replicas() {
         if on_absent_node(builder, replica) && replica.desired == Desired::Remove && !is_unfenced(state, replica) {
             // A node that reconnects stops every replica the leader does not list, so there is no need to wait for it.
@@ -49,13 +53,23 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
                 false => StopReason::new(StopCause::ServiceDeleted, "service deleted"),
             };
             if !must_drain {
-                builder.terminate(replica, reason, Disposition::Remove);
+                builder.terminate(replica, reason, disposition);
             } else if replica.desired != Desired::Drain || drain::complete(builder, replica) {
-                builder.retire(replica, reason, Disposition::Remove);
+                builder.retire(replica, reason, disposition);
             }
         }
     }
     reap::reap_orphans(builder);
+}
+
+/// Returns the finalizers of the object that a single replica appears as, if they keep its record, which has that object's last status.
+fn holding_finalizers<'a>(state: &'a State, service: &Service) -> Option<&'a [String]> {
+    service.metadata.single_replica.as_ref()?;
+    let object = state.resource(&service.kubernetes_owner_key()?)?;
+    let finalizers = object.metadata.finalizers.as_slice();
+    // A finalizer without a domain is the cluster's own, and may wait for this service.
+    let is_held = !finalizers.is_empty() && finalizers.iter().all(|finalizer| finalizer.contains('/'));
+    (is_held && object.metadata.uid == service.kubernetes_owner()?.uid).then_some(finalizers)
 }
 
 /// Deletes the Kubernetes object that the service was made from, as after the TTL of a Job or `gantry service rm`.
@@ -81,7 +95,10 @@ fn delete_kubernetes_owner(builder: &mut PlanBuilder<'_>) {
 pub(crate) fn waiting_for(state: &State, service: &Service) -> Option<String> {
     match depends::deleted_first(state, service).or_else(|| depends::updated_first(state, service)) {
         Some(first) => Some(format!("waiting for its dependant {}", first.name)),
-        None => deletion_blocker(state, service).map(|(reason, _)| reason),
+        None => deletion_blocker(state, service).map(|(reason, _)| reason).or_else(|| {
+            let finalizers = holding_finalizers(state, service)?.join(", ");
+            Some(format!("waiting for the finalizers of its Pod: {finalizers}"))
+        }),
     }
 }
 

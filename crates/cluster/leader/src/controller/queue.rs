@@ -9,6 +9,7 @@ use std::sync::Arc;
 use gantry_model::explain::Explanation;
 use gantry_model::object::{Availability, Replica, Rollout, Service, VolumeRecord};
 use gantry_model::phase::Desired;
+use gantry_model::resource::Resource;
 use gantry_model::spec::Mode;
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{NodeId, ServiceId, Timestamp};
@@ -93,7 +94,10 @@ impl Work {
                     Object::Replica(replica) => self.note_replica(state, replica, change.revision),
                     Object::Volume(volume) => self.note_volume(state, volume, change),
                     Object::VolumeMove(record) => self.note_move(state, record),
-                    Object::Resource(_) => self.note_claim(state, change),
+                    Object::Resource(resource) => {
+                        self.note_claim(state, change);
+                        self.note_deleted_owner(state, resource);
+                    }
                     Object::Node(_) | Object::Cluster(_) | Object::Image(_) => {}
                     Object::Revision(_)
                     | Object::Data(_)
@@ -202,6 +206,18 @@ impl Work {
     pub fn await_quota(&mut self, service: &Service) {
         let waiting = self.over_quota.entry(service.namespace.to_string()).or_default();
         waiting.insert(service.id);
+    }
+
+    /// The deletion of a service may wait for the finalizers of its owner.
+    fn note_deleted_owner(&mut self, state: &State, owner: &Resource) {
+        if owner.metadata.deleted_at.is_none() {
+            return;
+        }
+        let owned = state.owned_by(owner.metadata.uid);
+        self.dirty.extend(owned.filter_map(|dependent| match dependent {
+            Key::Service(id) => Some(*id),
+            _ => None,
+        }));
     }
 
     /// Pods wait for their PersistentVolumeClaims.

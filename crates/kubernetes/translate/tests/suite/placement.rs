@@ -311,4 +311,6 @@ fn a_preempted_pod_with_a_finalizer_shows_why() {
         condition(&cluster.get("Pod/a"), "DisruptionTarget"),
         "True PreemptionByScheduler"
     );
+    cluster.apply("Pod/a", "metadata: {finalizers: null}");
+    assert_eq!(cluster.state().services().count(), 1);
 }

@@ -267,7 +267,7 @@ fn kubernetes_directory_with_a_list_is_valid_despite_warnings() {
     let warnings = stderr(&output);
     assert_eq!(stdout(&output), "the manifests are valid: 3 objects\n", "{warnings}");
     for expected in [
-        "list.json:4:3",
+        "list.json:4:27",
         "pod.yml:9:7",
         "spec.loadBalancerIP is stored, but",
         "Price tea: not checked",

@@ -9,7 +9,7 @@ use gantry_model::explain::Explanation;
 use gantry_model::id_map::IdMap;
 use gantry_model::object::{ImageRecord, NODE_CONDITIONS_MAX, Node, NodeStatus, Relocation, Replica, StopReason};
 use gantry_model::panic::contain;
-use gantry_model::phase::{Desired, Observed, Phase};
+use gantry_model::phase::{Desired, Observed, Phase, StateReason};
 use gantry_model::resource::ResourceKey;
 use gantry_model::{NodeId, ObjectRef, ReplicaId, Timestamp};
 
@@ -594,13 +594,16 @@ fn relocate(replica: &mut Replica, reason: Option<&str>, at: Timestamp) -> bool 
 }
 
 /// Returns the reason for a restart: the message reported during the backoff, or else the exit status. An agent that
-/// coalesces both reports only sends the latter.
+/// coalesces both reports only sends the latter. Not being ready restarts nothing, so that message is never the reason.
 fn restart_reason(before: &Observed, after: &Observed) -> String {
-    let explanations = [&after.message, &before.message]
-        .into_iter()
-        .find(|explanations| !explanations.is_empty());
-    match (explanations, *after.last_exit) {
-        (Some(explanations), _) => explanations.to_string(),
+    let explains = |observed: &&Observed| {
+        let of_containers = observed.containers.iter().filter_map(|container| container.reason);
+        let mut reasons = of_containers.chain(observed.reason);
+        let is_unready = reasons.any(|reason| matches!(reason, StateReason::CheckFailing | StateReason::GateClosed));
+        !observed.message.is_empty() && !is_unready
+    };
+    match ([after, before].into_iter().find(explains), *after.last_exit) {
+        (Some(observed), _) => observed.message.to_string(),
         (None, Some(exit)) if exit.oom_killed => "killed by the OOM killer".to_string(),
         (None, Some(exit)) => format!("exited with code {}", exit.code),
         (None, None) => String::new(),
@@ -611,6 +614,21 @@ fn restart_reason(before: &Observed, after: &Observed) -> String {
 mod tests {
     use super::*;
     use gantry_model::phase::Exit;
+
+    #[test]
+    fn a_failing_readiness_check_is_not_the_reason_for_a_restart() {
+        let mut unready = Observed {
+            message: "readiness probe is failing".into(),
+            reason: Some(StateReason::CheckFailing),
+            ..Observed::default()
+        };
+        *unready.last_exit = Some(Exit {
+            code: 3,
+            oom_killed: false,
+            at: Timestamp(1),
+        });
+        assert_eq!(restart_reason(&unready, &unready), "exited with code 3");
+    }
 
     fn node(status_since: u64, labels: &[(&str, &str)]) -> Node {
         let labels = labels

@@ -26,7 +26,7 @@ def test(cluster):
     chart = shutil.copytree(charts / "prometheus", cluster.directory / "chart")
     for name in DEPENDENCIES:
         shutil.copytree(charts / name, chart / "charts" / name)
-    cluster.build("prometheus:2", 'ENTRYPOINT ["prometheus"]')
+    cluster.build("prometheus:2", 'COPY --chmod=755 prometheus /usr/local/bin/\nENTRYPOINT ["prometheus"]', [upstream.prometheus()])
     cluster.build("node-exporter:1", 'ENTRYPOINT ["prometheus-node-exporter"]')
     cluster.client("helm", "install", "prometheus", chart, "--values", cluster.write("values.yaml", VALUES), "--wait")
 

@@ -13,11 +13,11 @@ COMMITS = {
     "prometheus-community/helm-charts": "cf408a290aec489277a94450bb3511432477a53a",
     "jupyterhub/zero-to-jupyterhub-k8s": "48ea50e34daddde55d76e30df6ecd47e4abd4d8e",
 }
-DEBIAN_PACKAGES = "busybox,iptables,postgresql,prometheus,prometheus-node-exporter,python3,python3-psycopg2,python3-pycurl,tini"
+DEBIAN_PACKAGES = "busybox,iptables,postgresql,prometheus-node-exporter,python3,python3-psycopg2,python3-pycurl,tini"
 IMAGE_PYTHON_PACKAGES = ["patroni[kubernetes]==4.1.6", "jupyterhub==5.5.0", "jupyterhub-kubespawner==7.1.0", "jupyterhub-idle-culler==1.4.0",
                          "jupyter-server==2.17.0", "configurable-http-proxy==0.4.0"]
-# Not needed, and half of the size.
-EXCLUDED = ["/usr/lib/*/libLLVM*", "/usr/lib/*/libz3*", "/usr/bin/promtool", *(f"/usr/share/{name}/*" for name in ("doc", "i18n", "javascript", "locale", "man"))]
+# Large, and not needed.
+EXCLUDED = ["/usr/lib/*/libLLVM*", "/usr/lib/*/libz3*", *(f"/usr/share/{name}/*" for name in ("doc", "i18n", "locale", "man"))]
 
 
 def cached(name, create):
@@ -53,15 +53,30 @@ def install_python_packages(path, packages):
     run(["/usr/bin/python3", "-m", "pip", "install", "-q", "--target", path, *packages])
 
 
+def debian_mirror():
+    return run(["apt-get", "indextargets", "--format", "$(REPO_URI)", "Release: bookworm"]).split()[0]
+
+
+def prometheus():
+    """Returns the server of Debian 13, because that of Debian 12 is built without service discovery for Kubernetes."""
+
+    def download(path):
+        (path / "lists/partial").mkdir(parents=True)
+        (path / "sources.list").write_text(f"deb {debian_mirror()} trixie main\n")
+        apt = "apt-get -qq -o Dir::Etc::sourcelist=$PWD/sources.list -o Dir::Etc::sourceparts=- -o Dir::State::lists=$PWD/lists -o Dir::Cache=$PWD"
+        run(["sh", "-ec", f'cd "$0"; {apt} update; {apt} download prometheus; dpkg-deb --extract prometheus_*.deb .', path])
+
+    return cached("prometheus", download) / "usr/bin/prometheus"
+
+
 def root_file_system():
     """Returns an archive of Debian 12 with all programs that run in pods. This machine must have the same version of Python."""
 
     def build(archive):
         root = DIRECTORY / "root"
         shutil.rmtree(root, ignore_errors=True)
-        mirror = run(["apt-get", "indextargets", "--format", "$(REPO_URI)", "Release: bookworm"]).split()[0]
         run(["mmdebstrap", "--variant=essential", f"--include={DEBIAN_PACKAGES}", "--aptopt=Dir::Etc::Parts \"/etc/apt/apt.conf.d\"",
-             *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED), "bookworm", root, mirror])
+             *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED), "bookworm", root, debian_mirror()])
         install_python_packages(root / "opt/python", IMAGE_PYTHON_PACKAGES)
         run(["chroot", root, "sh", "-ec", "rm -r /var/lib/postgresql/*; useradd --create-home --uid 1000 jovyan"])
         run(["tar", "--numeric-owner", "--exclude=./dev/*", "-C", root, "-cf", archive, "."])

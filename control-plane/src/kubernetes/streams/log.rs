@@ -202,7 +202,7 @@ struct Log {
     is_in_line: bool,
     /// How many more bytes may be sent.
     room: usize,
-    /// Aborts the response after the text that explains it, so that the log is not taken for complete.
+    /// Aborts the response after the last records, so that the log is not taken for complete.
     failure: Option<ApiError>,
 }
 
@@ -225,27 +225,27 @@ impl Log {
     }
 
     async fn next_chunk(mut self) -> Result<Option<(Bytes, Self)>, ApiError> {
-        if let Some(error) = self.failure.take() {
-            // The connection discards what it has not yet sent.
-            tokio::time::sleep(IDLE_INTERVAL).await;
-            return Err(error);
-        }
         if self.room == 0 {
             return Ok(None);
         }
         let mut text = Vec::new();
-        let mut next = self.next_record().await;
+        let mut next = match self.failure.take() {
+            Some(error) => Some(Err(error)),
+            None => self.next_record().await,
+        };
         while let Some(record) = next.take() {
             match record {
                 Ok(record) => self.append(&record, &mut text),
-                Err(error) => {
-                    text.extend_from_slice(format!("error: {error}\n").as_bytes());
-                    self.failure = Some(error);
-                }
+                Err(error) => self.failure = Some(error),
             }
             if text.len() < CHUNK_BYTES && self.failure.is_none() {
                 next = self.next_record().now_or_never().flatten();
             }
+        }
+        if let Some(error) = self.failure.take_if(|_| text.is_empty()) {
+            // The connection discards what it has not yet sent.
+            tokio::time::sleep(IDLE_INTERVAL).await;
+            return Err(error);
         }
         text.truncate(self.room);
         self.room -= text.len();

@@ -26,7 +26,7 @@ use serde_json::Value;
 use crate::input::amount;
 use crate::{Write, document, runtime_classes};
 
-pub(crate) use self::volumes::TOKEN_DIRECTORY;
+pub(crate) use self::volumes::{TOKEN_DIRECTORY, TOKEN_SHARED_VOLUME};
 pub use crate::input::Input;
 
 /// The default of a token's `expirationSeconds`, as in kube-apiserver.

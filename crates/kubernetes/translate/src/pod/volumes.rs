@@ -14,6 +14,9 @@ use crate::input::host_path_type;
 /// Where client libraries look for the credentials of the service account.
 pub(crate) const TOKEN_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
+/// The native volume with the token that is mounted automatically.
+pub(crate) const TOKEN_SHARED_VOLUME: &str = "service.account";
+
 /// The size of `/dev/shm`, as in containerd.
 const SHM_SIZE: ByteSize = ByteSize::mib(64);
 
@@ -54,7 +57,7 @@ impl Translation<'_> {
             subpath: None,
         };
         if self.mounts_token && is_free(TOKEN_DIRECTORY) {
-            let mount = shared("service.account", TOKEN_DIRECTORY, true);
+            let mount = shared(TOKEN_SHARED_VOLUME, TOKEN_DIRECTORY, true);
             self.declare(&mount.volume, true, None, Some(self.token_projection()));
             container.shared_mounts.push(mount);
         }

@@ -10,11 +10,14 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::template;
-use crate::pod::{TOKEN_DIRECTORY, service_account};
+use crate::pod::{TOKEN_DIRECTORY, TOKEN_SHARED_VOLUME, service_account};
 use crate::{Write, document, support, uid};
 
 /// The name of the volume with the token of the service account. Injectors such as Vault's look for its mount.
 const TOKEN_VOLUME: &str = "kube-api-access";
+
+/// Its name in a pod that exists. Clients recognize it by the prefix, which five characters follow.
+const SHOWN_TOKEN_VOLUME: &str = "kube-api-access-token";
 
 const CONTAINER_LISTS: [&str; 2] = ["spec.containers", "spec.initContainers"];
 
@@ -108,7 +111,7 @@ pub(crate) fn complete(state: &State, pod: &mut Value) {
             continue;
         }
         volumes.push(if name == TOKEN_VOLUME {
-            token_volume()
+            token_volume(TOKEN_VOLUME)
         } else {
             let claim = format!("{name}-{}0", pod.text("metadata.generateName"));
             json!({"name": name, "persistentVolumeClaim": {"claimName": claim}})
@@ -120,9 +123,31 @@ pub(crate) fn complete(state: &State, pod: &mut Value) {
     defaults::apply(ResourceType::named("Pod"), pod);
 }
 
-fn token_volume() -> Value {
+/// Adds the volume with the token to the pod of a workload, and its mount to the containers that have it in `spec`.
+pub(super) fn show_token(pod: &mut Value, spec: &ServiceSpec) {
+    let mut is_mounted = false;
+    for list in CONTAINER_LISTS {
+        for container in pod.items_mut(list) {
+            let native = spec.template.get(container.text("name"));
+            let mut shared = native.into_iter().flat_map(|native| native.shared_mounts.iter());
+            if shared.any(|mount| mount.volume.as_str() == TOKEN_SHARED_VOLUME) {
+                let mut mounts = container.items("volumeMounts").to_vec();
+                mounts.push(json!({"name": SHOWN_TOKEN_VOLUME, "readOnly": true, "mountPath": TOKEN_DIRECTORY}));
+                container.set("volumeMounts", mounts);
+                is_mounted = true;
+            }
+        }
+    }
+    let mut volumes = pod.items("spec.volumes").to_vec();
+    if is_mounted && volumes.iter().all(|volume| volume.text("name") != SHOWN_TOKEN_VOLUME) {
+        volumes.push(token_volume(SHOWN_TOKEN_VOLUME));
+        pod.set("spec.volumes", volumes);
+    }
+}
+
+fn token_volume(name: &str) -> Value {
     let namespace = json!({"path": "namespace", "fieldRef": {"fieldPath": "metadata.namespace"}});
-    json!({"name": TOKEN_VOLUME, "projected": {"sources": [
+    json!({"name": name, "projected": {"sources": [
         {"serviceAccountToken": {"expirationSeconds": 3607, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [namespace]}},

@@ -434,6 +434,7 @@ pub(crate) fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
     let identity = &spec.template.identity;
     pod.set_or_omit("spec.serviceAccountName", identity.service_account.clone());
     pod.set_or_omit("spec.subdomain", identity.subdomain.clone());
+    super::injection::show_token(&mut pod, spec);
     defaults::apply(ResourceType::named("Pod"), &mut pod);
     crate::policy::show_defaults(&mut pod, spec);
     crate::priority::show(&mut pod, &spec.placement);

@@ -138,6 +138,20 @@ fn a_deleted_pod_with_a_finalizer_has_its_grace_period_until_it_has_stopped() {
 }
 
 #[test]
+fn the_pod_of_a_workload_shows_its_token_and_can_be_changed_and_copied() {
+    let mut cluster = Cluster::new();
+    cluster.apply("StatefulSet/db", "{}");
+    cluster.apply("Pod/db-0", "metadata: {labels: {seen: 'yes'}}");
+    let mut spec = cluster.get("Pod/db-0")["spec"].take();
+    let name = spec["volumes"][0].text("name");
+    assert!(name.starts_with("kube-api-access-"), "{spec}");
+    assert_eq!(spec["containers"][0]["volumeMounts"][0]["name"], name);
+    spec.remove_at("nodeName");
+    cluster.apply("Pod/copy", &format!("spec: {spec}"));
+    assert_eq!(cluster.get("Pod/copy").text("status.phase"), "Running");
+}
+
+#[test]
 fn the_start_of_a_container_has_the_events_of_the_kubelet() {
     let mut cluster = Cluster::new();
     cluster.apply("Pod/a", "{}");

@@ -157,9 +157,9 @@ pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measur
         false => 0,
     };
     sum_over_services(state.services_in(namespace), |service| {
-        let counted = state
-            .replicas_of(service.id)
-            .filter(|replica| is_counted(state, replica));
+        let counted = state.replicas_of(service.id).filter(|replica| {
+            is_counted(state, replica) || (*measure == Measure::CountWithEnded && has_ended(service, replica))
+        });
         let charges = counted.filter_map(|replica| {
             let revision = state.revision_of(service.id, replica.revision)?;
             Some(replica.metadata().changes.charge(&revision.spec, amount))
@@ -175,6 +175,16 @@ pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measur
 /// A replica counts until it has ended. One that was given up with its node does not hold up its successor.
 fn is_counted(state: &State, replica: &Replica) -> bool {
     replica.is_active() || (replica.holds_resources() && replica.node.is_some_and(|node| state.is_ready(node)))
+}
+
+/// Whether a replica is kept as the result of a job or of a single pod. The failed replica of another service is only history, and must
+/// not hold up its successor.
+fn has_ended(service: &Service, replica: &Replica) -> bool {
+    (service.spec.mode.is_job() || service.metadata.single_replica.is_some())
+        && !service.deleting
+        && replica.revision == service.revision
+        && replica.desired == Desired::Run
+        && matches!(replica.observed.phase, Phase::Completed | Phase::Failed)
 }
 
 /// Whether the service stands for a single replica that has ended by itself, and gets no successor.

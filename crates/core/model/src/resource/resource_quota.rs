@@ -23,6 +23,8 @@ pub struct ReplicaQuota {
 pub enum Measure {
     /// Their number.
     Count,
+    /// Their number, including those that have run to their end and are still kept.
+    CountWithEnded,
     /// Their requests or limits of the resource with this name.
     Compute(Setting, String),
 }
@@ -98,7 +100,7 @@ impl Measure {
     pub fn unspecified<'a>(&self, template: &'a ReplicaTemplate) -> Vec<&'a str> {
         let (setting, resource) = match self {
             Self::Compute(setting, resource) if resource == CPU || resource == MEMORY => (setting, resource),
-            Self::Compute(..) | Self::Count => return Vec::new(),
+            Self::Compute(..) | Self::Count | Self::CountWithEnded => return Vec::new(),
         };
         let containers = template.all().filter(|container| setting.of(container, resource) == 0);
         let mut names: Vec<&str> = containers.map(|container| container.name.as_str()).collect();
@@ -115,7 +117,7 @@ impl Measure {
     #[must_use]
     pub fn format(&self, amount: u64) -> String {
         match self {
-            Self::Count => amount.to_string(),
+            Self::Count | Self::CountWithEnded => amount.to_string(),
             Self::Compute(_, resource) => format_amount(resource, amount),
         }
     }
@@ -130,6 +132,7 @@ impl fmt::Display for Measure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count => formatter.write_str("pods"),
+            Self::CountWithEnded => formatter.write_str("count/pods"),
             Self::Compute(Setting::Request, resource) => write!(formatter, "requests.{resource}"),
             Self::Compute(Setting::Limit, resource) => write!(formatter, "limits.{resource}"),
         }

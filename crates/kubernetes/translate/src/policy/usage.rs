@@ -82,7 +82,7 @@ pub(super) fn replica_quota(quota: &Value) -> ReplicaQuota {
     let hard = entries.filter_map(|(key, quantity)| {
         let measure = measure(key)?;
         let hard = match &measure {
-            Measure::Count => amount("pods", quantity),
+            Measure::Count | Measure::CountWithEnded => amount("pods", quantity),
             Measure::Compute(_, resource) => amount(resource, quantity),
         };
         Some((measure, hard?))
@@ -96,7 +96,8 @@ pub(super) fn replica_quota(quota: &Value) -> ReplicaQuota {
 /// Returns the total over replicas that a key stands for, if it does.
 fn measure(key: &str) -> Option<Measure> {
     let (setting, resource) = match key {
-        "pods" | "count/pods" => return Some(Measure::Count),
+        "pods" => return Some(Measure::Count),
+        "count/pods" => return Some(Measure::CountWithEnded),
         "requests.storage" => return None,
         _ if key.contains(CLASS_INFIX) => return None,
         "cpu" | "memory" | "ephemeral-storage" => (Setting::Request, key),

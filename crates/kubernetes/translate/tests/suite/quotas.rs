@@ -255,6 +255,18 @@ fn a_finished_job_does_not_count() {
 }
 
 #[test]
+fn the_count_of_pod_objects_includes_a_finished_pod_until_it_is_deleted() {
+    let mut cluster = limited(QUOTA, "spec: {hard: {pods: 5, count/pods: 2}}");
+    cluster.apply("Pod/done", "spec: {restartPolicy: Never}");
+    cluster.exit("done", 0);
+    cluster.scale(WEB, 2);
+    assert_eq!(used(&cluster), json!({"pods": "1", "count/pods": "2"}));
+    assert_refused(cluster.try_apply("Pod/more", "{}"), 403, "count/pods=2");
+    cluster.delete("Pod/done");
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+}
+
+#[test]
 fn a_quota_that_is_deleted_with_its_owner_is_lifted() {
     let mut cluster = limited(QUOTA, "spec: {hard: {pods: 1}}");
     let owned = cluster.create_owner();

@@ -168,7 +168,7 @@ fn charged_namespace<'a>(state: &'a State, op: &'a Op) -> Option<&'a Name> {
     let generic = key.generic_type.as_ref();
     let has_amounts =
         generic.is_some_and(|generic| matches!(generic.kind.as_str(), "services" | "persistentvolumeclaims"));
-    let is_charged = has_amounts || state.get(&Key::Resource(key)).is_none();
+    let is_charged = has_amounts || key.kind == Kind::Frontend || state.get(&Key::Resource(key)).is_none();
     written.metadata.namespace.as_ref().filter(|_| is_charged)
 }
 

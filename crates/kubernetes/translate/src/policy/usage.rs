@@ -6,14 +6,15 @@ use gantry_kube_objects::types::Access;
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::Name;
 use gantry_model::resource::{
-    GenericType, Kind, Measure, QuotaScope, ReplicaQuota, ResourceKey, ScopeProperty, Setting,
+    GenericType, Kind, Measure, QuotaScope, ReplicaQuota, Resource, ResourceKey, ScopeProperty, Setting, Spec,
 };
+use gantry_model::spec::PortMode;
 use gantry_reconcile::quota_usage;
 use gantry_state::State;
 use serde_json::Value;
 
 use crate::input::amount;
-use crate::{Entry, document};
+use crate::{Entry, ObjectKey, document};
 
 /// Lists the objects of a built-in type, including those that are views.
 pub(crate) type Lister = fn(&State, &ResourceType, Option<&str>) -> Vec<Entry>;
@@ -63,10 +64,10 @@ pub(super) fn of(state: &State, quota: &Value, key: &str, list: Lister) -> Optio
                 .filter(|service| service.text("spec.type") == "LoadBalancer")
                 .count()
         }
-        "services.nodeports" => document::read_all(state, "Service", Some(namespace))
-            .iter()
-            .map(node_ports)
-            .sum(),
+        "services.nodeports" => {
+            let services = document::read_all(state, "Service", Some(namespace));
+            services.iter().map(node_ports).sum::<usize>() + published_ports(state, &Name::new(namespace).ok()?)
+        }
         _ if COUNTED.contains(&key) => count(state, namespace, key, list),
         _ => count(state, namespace, key.strip_prefix("count/")?, list),
     };
@@ -160,6 +161,29 @@ fn node_ports(service: &Value) -> usize {
         "LoadBalancer" => ports.iter().filter(|port| allocates || port.has("nodePort")).count(),
         _ => 0,
     }
+}
+
+/// Counts the ports that the services and frontends of the native API publish on every node. One in host mode is like a `hostPort`.
+fn published_ports(state: &State, namespace: &Name) -> usize {
+    let services = state.services_in(namespace).filter(|service| !service.deleting);
+    let of_services = services.flat_map(|service| &service.spec.ports);
+    let frontends = state.resources_in(Kind::Frontend, namespace.as_str());
+    let of_frontends = frontends.flat_map(|stored| match &stored.spec {
+        Spec::Frontend(frontend) if !is_part_of_service(state, namespace, stored) => frontend.published.as_slice(),
+        _ => &[],
+    });
+    of_services
+        .chain(of_frontends)
+        .filter(|port| port.mode == PortMode::Ingress)
+        .count()
+}
+
+/// Whether a frontend is counted with its Service.
+fn is_part_of_service(state: &State, namespace: &Name, frontend: &Resource) -> bool {
+    let key = ObjectKey::new(namespace.as_str(), frontend.metadata.name.as_str());
+    let service = document::stored(state, ResourceType::named("Service"), &key);
+    let mut owners = frontend.metadata.owners.iter();
+    service.is_some_and(|service| owners.any(|owner| owner.uid == service.metadata.uid))
 }
 
 /// Counts the objects of a resource such as `secrets` or `widgets.example.com`.

@@ -164,6 +164,22 @@ fn objects_node_ports_and_storage_are_counted() {
 }
 
 #[test]
+fn the_published_ports_of_compose_services_count_as_node_ports() {
+    let mut cluster = limited(QUOTA, "spec: {hard: {services.nodeports: 2}}");
+    let publish = |cluster: &mut Cluster, name: &str, port: u16| {
+        let port = json!({"target": 80, "published": port, "protocol": "tcp", "mode": "ingress"});
+        cluster.apply_edited_natively(name, |spec| spec.ports.push(serde_json::from_value(port).unwrap()))
+    };
+    cluster.apply("Service/a", "spec: {type: NodePort, ports: [{port: 80}]}");
+    publish(&mut cluster, "first", 8080).unwrap();
+    assert_eq!(used(&cluster)["services.nodeports"], "2");
+    let refusal = publish(&mut cluster, "second", 8081).unwrap_err();
+    assert!(refusal.reason.contains("services.nodeports=2"), "{refusal}");
+    cluster.delete("Service/a");
+    publish(&mut cluster, "second", 8081).unwrap();
+}
+
+#[test]
 fn a_quota_counts_only_the_pods_in_its_scopes() {
     let class = |operator: &str| {
         let requirement = json!({"scopeName": "PriorityClass", "operator": operator, "values": ["high"]});

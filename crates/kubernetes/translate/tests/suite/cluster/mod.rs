@@ -204,11 +204,15 @@ impl Cluster {
 
     /// Applies a Compose service that runs `app:v1`.
     pub fn apply_natively(&mut self, name: &str, cpu_limit: Option<MilliCpu>) -> Result<(), ApiError> {
+        self.apply_edited_natively(name, |spec| spec.template.first_mut().resources.cpu_limit = cpu_limit)
+    }
+
+    /// Like [`Self::apply_natively`], with any change of the spec.
+    pub fn apply_edited_natively(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) -> Result<(), ApiError> {
         let [namespace, name] = ["default", name].map(|text| Name::new(text).expect("a valid name"));
         let mut spec = ServiceSpec::default();
-        let container = spec.template.first_mut();
-        container.spec.image = "app:v1".to_string();
-        container.resources.cpu_limit = cpu_limit;
+        spec.template.first_mut().spec.image = "app:v1".to_string();
+        edit(&mut spec);
         let application = admission::application_of(&self.state, &namespace, &name, &spec);
         let decision = admission::apply(&self.state, &self.env, &application, false)?;
         self.commit_natively(decision.transaction)

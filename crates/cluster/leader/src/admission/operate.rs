@@ -10,7 +10,7 @@ use gantry_state::{Key, Op, State};
 
 use super::services::update_service;
 use super::update_cause::UpdateCause;
-use super::{Decision, TransactionBuilder, validate, volumes};
+use super::{Decision, TransactionBuilder, validate, volumes, workload};
 
 /// Changes to a service. Empty fields are left unchanged.
 #[derive(Debug, Clone, Default)]
@@ -143,10 +143,6 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
             constraints.push(constraint.clone());
         }
     }
-    // The document that the template was translated from no longer describes it.
-    if spec.template != service.spec.template {
-        spec.source = Default::default();
-    }
     if edit.restart {
         spec.restart_generation = spec.restart_generation.saturating_add(1);
     }
@@ -205,6 +201,7 @@ fn set_image(spec: &mut ServiceSpec, image: &str) {
 /// # Errors
 /// Fails if the revision does not exist, is the current one, or conflicts with node-local volumes.
 pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Result<Decision, ApiError> {
+    workload::reject_new_pods(service)?;
     let kept: Vec<u32> = state.revisions_of(service.id).map(|revision| revision.number).collect();
     let target = if to == 0 {
         previous_revision(service, &kept)

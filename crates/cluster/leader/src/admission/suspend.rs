@@ -11,7 +11,7 @@ use gantry_model::{ApiError, DurationMs, Name, ServiceId, Timestamp};
 use gantry_reconcile::is_migration;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
-use super::{Action, Change, Decision, service_positions, unchanged};
+use super::{Action, Change, Decision, service_positions, unchanged, workload};
 
 /// Admits the stop of services, and of the unfinished runs of those that are cron jobs.
 ///
@@ -124,7 +124,7 @@ fn named<'a>(state: &'a State, namespace: &Name, names: &[Name]) -> Result<Vec<&
         let object = format!("service {namespace}/{name}");
         match state.service_named(namespace, name) {
             Some(service) if service.deleting => Err(ApiError::conflict(object, "is being deleted")),
-            Some(service) => Ok(service),
+            Some(service) => workload::reject_uncontrolled(service).map(|()| service),
             None => Err(ApiError::not_found(object, "does not exist")),
         }
     };

@@ -56,6 +56,12 @@ pub(super) fn equivalent_revision(state: &State, service: &Service, spec: &Servi
 
 /// Rejects a native change that the object would not show.
 pub(super) fn reject_edit(service: &Service, cause: UpdateCause) -> Result<(), ApiError> {
+    if !matches!(
+        cause,
+        UpdateCause::Rotation | UpdateCause::Certificate | UpdateCause::Pull
+    ) {
+        reject_new_pods(service)?;
+    }
     match describe_owner(service) {
         Some(object) if matches!(cause, UpdateCause::Apply | UpdateCause::Update | UpdateCause::Image) => {
             let reason = format!("is managed by the Kubernetes object {object}");
@@ -67,6 +73,40 @@ pub(super) fn reject_edit(service: &Service, cause: UpdateCause) -> Result<(), A
         }
         Some(_) | None => Ok(()),
     }
+}
+
+/// Rejects a native operation that would start pods which no Kubernetes object accounts for.
+pub(super) fn reject_new_pods(service: &Service) -> Result<(), ApiError> {
+    reject_uncontrolled(service)?;
+    let spec = &service.spec;
+    if spec.source.is_empty() || !spec.mode.is_job() || spec.cron.is_some() {
+        return Ok(());
+    }
+    let error = ApiError::about(
+        ErrorCode::Conflict,
+        service.reference(),
+        "is a Kubernetes Job, which runs only once",
+    );
+    Err(error.hint("change it with `kubectl edit job`, or create another with `kubectl create job`"))
+}
+
+/// Rejects a native operation on a service that stands for one pod, or for the pods that a deleted workload has left.
+pub(super) fn reject_uncontrolled(service: &Service) -> Result<(), ApiError> {
+    let is_orphan = !service.spec.source.is_empty() && !service.is_cron_run() && describe_owner(service).is_none();
+    let (reason, hint) = if service.metadata.single_replica.is_some() {
+        (
+            "stands for a single Kubernetes pod",
+            "change it with `kubectl edit pod`, or delete it with `kubectl delete pod`",
+        )
+    } else if is_orphan {
+        (
+            "has only the pods that a deleted Kubernetes workload has left",
+            "create that workload again with `kubectl apply`, or remove the pods with `gantry service rm`",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::about(ErrorCode::Conflict, service.reference(), reason).hint(hint))
 }
 
 /// Rejects the deletion of a whole project if that would include this service.

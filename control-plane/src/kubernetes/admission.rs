@@ -1,5 +1,8 @@
 //! Submits the requests of the Kubernetes API to admission.
 
+use std::collections::BTreeSet;
+
+use futures::FutureExt;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::admission::controller_of;
@@ -39,6 +42,37 @@ impl<'a> Admission<'a> {
         }
         Some(admission.with_options(options))
     }
+}
+
+/// Submits an update that gives an object other owners as a dry run of its deletion, since the garbage collector passes no admission.
+pub async fn admit_owners(request: &Request, state: &State, old: &Value, new: &Value) -> Result<(), Status> {
+    let [before, after] = [old, new].map(|object| {
+        let owners = object.items("metadata.ownerReferences").iter();
+        owners.map(|owner| owner.text("uid")).collect::<BTreeSet<_>>()
+    });
+    if after.is_empty() || after == before {
+        return Ok(());
+    }
+    let submission = Submission {
+        operation: Operation::Delete,
+        resource: request.resource(),
+        subresource: "",
+        namespace: &request.target.namespace,
+        name: &request.target.name,
+        controller: None,
+        is_dry_run: true,
+    };
+    let Some(admission) = Admission::new(&request.context, &request.call, state, submission, &request.warnings) else {
+        return Ok(());
+    };
+    let validated = admission.validate(old, &Value::Null).boxed().await;
+    validated.map_err(|mut status| {
+        status.message = format!(
+            "its owners cannot change, since that could delete it: {}",
+            status.message
+        );
+        status
+    })
 }
 
 /// Returns what the mutating webhooks make of the pod of a workload that a request writes.

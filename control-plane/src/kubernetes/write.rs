@@ -11,7 +11,7 @@ use gantry_kube_translate::{Object, ObjectKey, document, operations, uid};
 use gantry_state::State;
 use serde_json::Value;
 
-use super::admission::Admission;
+use super::admission::{Admission, admit_owners};
 use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
 use super::format::Format;
 use super::input::{Content, Input};
@@ -78,6 +78,9 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
 
     let is_generated = new.text("metadata.name").is_empty();
     admit(request, input, cost, &state, (live.as_ref(), &mut new)).await?;
+    if let Some(live) = &live {
+        admit_owners(request, &state, live, &new).await?;
+    }
     let key = ObjectKey::of(&new);
     let new = request.served.to_storage(&request.context, new).await?;
     let commit = Commit {

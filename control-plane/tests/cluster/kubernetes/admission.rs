@@ -4,6 +4,7 @@ use std::fmt::Debug;
 
 use gantry_kube_objects::Json;
 use gantry_model::ErrorCode;
+use gantry_model::spec::Autoscale;
 use gantry_proto::api::{self, Kind, exec_input, port_forward_input};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
@@ -208,4 +209,58 @@ async fn native_updates_of_configs_obey_immutability_and_parameters() {
         record.annotations.len() == 2 && record.annotations.get("keys/name").is_some_and(|name| name == "open")
     };
     assert!(allowed.any(is_annotated), "{records:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policies_see_the_variables_and_the_autoscaling_of_a_compose_service() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    cluster.apply(&application(1, IMAGE)).await.expect("no policy exists");
+    let expression =
+        "object.spec.containers.all(container, container.?env.orValue([]).all(entry, entry.name != 'BAD'))";
+    require(&admin, "variables", "CREATE", "pods", expression).await;
+    require(&admin, "replicas", "UPDATE", "deployments", "object.spec.replicas <= 2").await;
+    let mut with_variable = application(1, IMAGE);
+    for spec in with_variable.services.values_mut() {
+        let environment = &mut spec.template.first_mut().spec.environment;
+        environment.insert("BAD".into(), Some("1".into()));
+    }
+    let mut autoscaled = application(1, IMAGE);
+    for spec in autoscaled.services.values_mut() {
+        let bounds = json!({"min": 1, "max": 3, "requests_per_second": 10});
+        spec.autoscale = Some(Box::new(serde_json::from_value::<Autoscale>(bounds).expect("valid")));
+    }
+    for (application, policy) in [(with_variable, "variables"), (autoscaled, "replicas")] {
+        let error = cluster.apply(&application).await.expect_err("a policy denies it");
+        assert!(error.reason.contains(&format!("Policy '{policy}'")), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_protected_object_cannot_be_given_to_the_garbage_collector() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let owner = admin.post(MAPS, &map("owner")).await.expect(201);
+    admin.post(MAPS, &map("kept")).await.expect(201);
+    require(
+        &admin,
+        "keep",
+        "DELETE",
+        "configmaps",
+        "oldObject.metadata.name != 'kept'",
+    )
+    .await;
+    let reference = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": owner.at("metadata.uid")});
+    let patch = json!({"metadata": {"ownerReferences": [reference]}});
+    let url = format!("{MAPS}/kept");
+    admin.http("PATCH", &url, &[MERGE], &patch).await.expect(422);
+
+    lift(&admin, "keep").await;
+    admin.http("PATCH", &url, &[MERGE], &patch).await.expect(200);
+    admin.post(MAPS, &map("also")).await.expect(201);
+    require(&admin, "all", "DELETE", "configmaps", "false").await;
+    let owned = admin.get(Kind::Config, "default", "kept").await.expect("it exists");
+    let mut other = admin.get(Kind::Config, "default", "also").await.expect("it exists");
+    other.metadata.as_mut().expect("metadata").owners = owned.metadata.expect("metadata").owners;
+    assert_denied(admin.update(other).await, "all");
 }

@@ -1,6 +1,7 @@
 //! What webhooks and admission policies need from the state. The server calls them; see `docs/design/kubernetes.md`.
 
 mod authorizer;
+mod native_template;
 mod parameters;
 mod requests;
 

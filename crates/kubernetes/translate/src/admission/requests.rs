@@ -7,14 +7,15 @@ use std::collections::BTreeSet;
 use gantry_auth::Principal;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, ResourceType, Status, strategy, validate};
-use gantry_model::ApiError;
 use gantry_model::object::{Service, Suspension};
 use gantry_model::spec::PodNaming;
+use gantry_model::{ApiError, Uid};
 use gantry_state::{Change, Key, Object as Record, Outcome, State, Transaction};
 use serde_json::{Value, json};
 
+use super::native_template;
 use crate::appearance::{identity, service_of};
-use crate::workloads::{injection, pods};
+use crate::workloads::{injection, is_orphan, pods};
 use crate::{ObjectKey, Source, Write, accounts, document, operations};
 
 /// The kinds that the native API writes, apart from the objects that a service appears as.
@@ -53,6 +54,24 @@ pub struct Request {
     pub controller: Option<Principal>,
     /// Whether mutating webhooks have had their turn.
     pub is_mutated: bool,
+    /// Whether it is only something that the cluster may do later because of the transaction. It is submitted as a dry run.
+    pub is_possibility: bool,
+}
+
+impl Request {
+    fn new(operation: Operation, resource: &'static ResourceType, key: ObjectKey, [old, new]: [Value; 2]) -> Self {
+        Self {
+            operation,
+            resource,
+            subresource: "",
+            key,
+            old,
+            new,
+            controller: None,
+            is_mutated: false,
+            is_possibility: false,
+        }
+    }
 }
 
 /// The changes of a transaction that has not been committed.
@@ -88,23 +107,76 @@ impl<'a> Effects<'a> {
         let mut requests = Vec::new();
         for resource in KINDS.map(ResourceType::named) {
             if is_wanted(resource) {
-                let changed = self.keys(resource).into_iter();
-                let changed = changed.filter_map(|key| self.request(resource, key));
-                requests.extend(changed.filter(|request| self.is_direct(request)));
+                for key in self.keys(resource) {
+                    let request = self.request(resource, key);
+                    requests.extend(request.as_ref().and_then(|request| self.collection(request)));
+                    requests.extend(request.filter(|request| self.is_direct(request)));
+                }
             }
         }
         // Every change of a service is an update, also one that its object does not show, such as a restart.
         for (old, new) in self.services() {
+            if old == self.after.service(new.id) {
+                continue;
+            }
             let (kind, name, _) = identity(new);
             let resource = ResourceType::named(kind);
-            if old != self.after.service(new.id) && is_wanted(resource) {
-                let key = ObjectKey::new(new.namespace.as_str(), name.as_str());
-                let request = self.request(resource, key);
-                let scale = request.as_ref().and_then(scale_request);
-                requests.extend(request.into_iter().chain(scale));
+            if is_orphan(new) {
+                let is_removed = new.deleting && old.is_some_and(|old| !old.deleting);
+                if is_removed && is_wanted(ResourceType::named("Pod")) {
+                    requests.extend(self.pod_deletions(new));
+                }
+            } else if is_wanted(resource)
+                && let Some(mut request) = self.request(resource, ObjectKey::new(new.namespace.as_str(), name.as_str()))
+            {
+                complete_template(&mut request.old, old);
+                complete_template(&mut request.new, Some(new));
+                requests.extend(self.collection(&request));
+                let bounds = autoscaled(&request, old, new);
+                for request in [request].into_iter().chain(bounds) {
+                    let scale = scale_request(&request);
+                    requests.extend([request].into_iter().chain(scale));
+                }
             }
         }
         requests
+    }
+
+    /// Returns the deletions of the pods of a service that has no object to delete.
+    fn pod_deletions(&self, service: &Service) -> Vec<Request> {
+        let resource = ResourceType::named("Pod");
+        let mut requests = Vec::new();
+        for replica in self.before.replicas_of(service.id) {
+            let key = ObjectKey::new(replica.namespace.as_str(), pods::name_of(self.before, replica));
+            if pods::is_visible(self.before, replica)
+                && let Some(pod) = operations::get(self.before, resource, &key)
+            {
+                requests.push(Request::new(Operation::Delete, resource, key, [pod.value, Value::Null]));
+            }
+        }
+        requests
+    }
+
+    /// Returns the deletion by the garbage collector that an update makes possible by giving an object other owners.
+    fn collection(&self, update: &Request) -> Option<Request> {
+        if update.operation != Operation::Update {
+            return None;
+        }
+        let Request { resource, key, .. } = update;
+        let [before, after] = [self.before, &self.after].map(|state| {
+            let stored = document::stored(state, resource, key).map(|stored| &stored.metadata.owners);
+            let service = service_of(state, resource, key).map(|service| &service.metadata.owners);
+            let replica = (resource.kind == "Pod").then(|| pods::replica_named(state, &key.namespace, &key.name));
+            let replica = replica.flatten().map(|replica| &replica.metadata().owners);
+            let owners = [stored, service, replica].into_iter().flatten().flatten();
+            owners.map(|owner| owner.uid).collect::<BTreeSet<Uid>>()
+        });
+        let objects = [update.old.clone(), Value::Null];
+        (!after.is_empty() && after != before).then(|| Request {
+            is_mutated: true,
+            is_possibility: true,
+            ..Request::new(Operation::Delete, resource, key.clone(), objects)
+        })
     }
 
     /// Returns the creation of one pod for each service that gets new pods.
@@ -113,16 +185,12 @@ impl<'a> Effects<'a> {
         let starting = self.services().filter(|(old, new)| starts_pods(*old, new));
         let request = |(_, service): (Option<&Service>, &Service)| {
             let pod = next_pod(&self.after, service);
+            let key = ObjectKey::of(&pod);
             Request {
-                operation: Operation::Create,
-                resource: ResourceType::named("Pod"),
-                subresource: "",
-                key: ObjectKey::of(&pod),
-                old: Value::Null,
                 controller: Some(controller_of(&pod)),
-                new: pod,
                 // The translation of a pod template has included that.
                 is_mutated: !service.spec.source.is_empty(),
+                ..Request::new(Operation::Create, ResourceType::named("Pod"), key, [Value::Null, pod])
             }
         };
         starting.map(request).collect()
@@ -169,16 +237,7 @@ impl<'a> Effects<'a> {
             }
             (Some(old), _) => (Operation::Delete, old, Value::Null),
         };
-        Some(Request {
-            operation,
-            resource,
-            subresource: "",
-            key,
-            old,
-            new,
-            controller: None,
-            is_mutated: false,
-        })
+        Some(Request::new(operation, resource, key, [old, new]))
     }
 
     /// Whether a request changes more than a status, and more than what exists implicitly. The first use of a namespace creates it.
@@ -196,6 +255,46 @@ impl<'a> Effects<'a> {
         });
         !is_implicit && old != new
     }
+}
+
+/// Completes the pod template of the object that a native service appears as.
+fn complete_template(object: &mut Value, service: Option<&Service>) {
+    let Some(service) = service.filter(|service| service.spec.source.is_empty()) else {
+        return;
+    };
+    for path in ["spec.template", "spec.jobTemplate.spec.template"] {
+        if let Some(template) = object.existing_mut(path) {
+            native_template::complete(template, &service.spec);
+        }
+    }
+}
+
+/// Returns a request with the fewest and the most replicas that new autoscaling settings of a native service allow.
+fn autoscaled(request: &Request, old: Option<&Service>, new: &Service) -> Vec<Request> {
+    let is_new = request.new.has("spec.replicas") && old.is_none_or(|old| old.spec.autoscale != new.spec.autoscale);
+    let Some(autoscale) = new.spec.autoscale.as_ref().filter(|_| is_new) else {
+        return Vec::new();
+    };
+    let fewest = autoscale
+        .schedule
+        .iter()
+        .map(|bounds| bounds.min)
+        .fold(autoscale.min, u32::min);
+    let most = autoscale
+        .schedule
+        .iter()
+        .map(|bounds| bounds.max)
+        .fold(autoscale.max, u32::max);
+    let scaled = |replicas: u32| {
+        let mut scaled = Request {
+            is_mutated: true,
+            is_possibility: true,
+            ..request.clone()
+        };
+        scaled.new.set("spec.replicas", replicas);
+        scaled
+    };
+    vec![scaled(fewest), scaled(most)]
 }
 
 /// Whether a change of a service creates replicas. A submitted or released pod is an object of its own.
@@ -227,7 +326,9 @@ fn next_pod(state: &State, service: &Service) -> Value {
             owner.set("kind", "Job");
         }
     }
-    if !service.spec.source.is_empty() {
+    if service.spec.source.is_empty() {
+        native_template::complete(&mut pod, &service.spec);
+    } else {
         injection::complete(state, &mut pod);
     }
     pod

@@ -36,7 +36,7 @@ pub(crate) use objects::Workloads;
 pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, expired_revisions};
 
 /// Whether the service has outlived its object, which was deleted with the policy `Orphan`.
-fn is_orphan(service: &Service) -> bool {
+pub(crate) fn is_orphan(service: &Service) -> bool {
     !service.spec.source.is_empty() && !service.is_cron_run() && service.kubernetes_owner().is_none()
 }
 

@@ -16,6 +16,7 @@ mod ingresses;
 mod injection;
 mod jobs;
 mod namespaces;
+mod native_operations;
 mod node_failures;
 mod ownership;
 mod placement;

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::Timestamp;
 use gantry_model::resource::LABEL_SERVICE;
 use gantry_model::spec::{Amount, Mode, Rebalance, Replacement, RolloutLimits, ServiceSpec};
+use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::rng::Rng;
@@ -387,6 +387,8 @@ fn add_relabeling(steps: &mut Vec<Step>, seed: u64) {
                 max_unavailable: Amount::Count(1),
                 partition: 0,
             });
+            // As in Kubernetes, this period counts from a time of the node, whose clock may be an hour ahead here.
+            spec.update.monitor = DurationMs::ZERO;
             spec.rollback = spec.update.clone();
         }
         spec.template.labels = label("app", "pool");

@@ -60,7 +60,7 @@ spec:
       containers:
         - name: db
           image: busybox:1
-          command: [sh, -c, "hostname >> /data/log; touch /up; sleep 600"]
+          command: [sh, -c, "trap exit TERM; hostname >> /data/log; touch /up; sleep 600 & wait"]
           readinessProbe: {exec: {command: [test, -e, /up]}, periodSeconds: 1}
           volumeMounts: [{name: data, mountPath: /data}]
   volumeClaimTemplates:

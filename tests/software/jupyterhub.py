@@ -32,6 +32,8 @@ def test(cluster):
     cluster.build("scheduler:v1.34.3", "COPY --chmod=755 kube-scheduler /usr/local/bin/", [pathlib.Path(shutil.which("kube-scheduler"))])
     chart = upstream.repository("jupyterhub/zero-to-jupyterhub-k8s") / "jupyterhub"
     cluster.client("helm", "install", "hub", chart, "--namespace", "hub", "--create-namespace", "--values", cluster.write("values.yaml", VALUES), "--wait")
+    # The hub gives each user's pod a privileged init container, which a service account may not do by default.
+    cluster.kubectl("label", "namespace", "hub", "pod-security.kubernetes.io/enforce=privileged", "--overwrite")
     port = cluster.get("service", "proxy-public", "--namespace", "hub")["spec"]["ports"][0]["nodePort"]
 
     def request(method, path, body=None):

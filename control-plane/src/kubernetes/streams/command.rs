@@ -131,6 +131,16 @@ async fn run(
     let Ok(Some(streams)) = opened else { return };
     let writer = connection.writer.clone();
     let (inputs, input) = mpsc::channel(QUEUE_MAX);
+    let is_piped = matches!(&start, Start::Exec(exec) if exec.stdin && !exec.tty);
+    let reading = async {
+        forward_input(&mut connection, &streams, &inputs).await;
+        // Before `v5.channel.k8s.io`, a client can end its input only by disconnecting, as Ansible's `k8s_cp` does. Cancelling the
+        // call now would discard what is still queued. `Upgrade::start` bounds the wait.
+        if is_piped {
+            let _ = inputs.send(Input::StdinClosed).await;
+            std::future::pending::<()>().await;
+        }
+    };
     let relaying = async {
         let output = start.call(channel, ReceiverStream::new(input)).await?;
         forward_output(output, &streams, &writer).await
@@ -139,7 +149,7 @@ async fn run(
         biased;
         error = denied => Err(agent_failure(error)),
         exit = relaying => exit.map_err(|status| agent_failure(to_error(&status, "agent"))),
-        () = forward_input(&mut connection, &streams, inputs) => return,
+        () = reading => return,
     };
     let status = final_status(outcome);
     let report = match protocol.version {
@@ -180,7 +190,7 @@ async fn open_streams(connection: &mut Connection, wanted: &[Purpose]) -> Option
 }
 
 /// Runs until the client disconnects.
-async fn forward_input(connection: &mut Connection, streams: &Streams, inputs: mpsc::Sender<Input>) {
+async fn forward_input(connection: &mut Connection, streams: &Streams, inputs: &mpsc::Sender<Input>) {
     let is = |purpose: Purpose, stream: u32| streams.get(&purpose) == Some(&stream);
     while let Some(event) = connection.next().await {
         let input = match event {

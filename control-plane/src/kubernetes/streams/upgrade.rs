@@ -154,11 +154,13 @@ impl Upgrade {
             let Ok(socket) = upgraded.await else { return };
             let (received, incoming) = mpsc::channel(1);
             let (outgoing, to_send) = mpsc::channel(QUEUE_MAX);
-            let running = task::spawn(session(Connection::new(protocol.framing, incoming, outgoing)));
+            let mut running = task::spawn(session(Connection::new(protocol.framing, incoming, outgoing)));
             match is_websocket {
                 true => transfer_messages(TokioIo::new(socket), protocol.encoding, memory, received, to_send).await,
                 false => transfer_bytes(TokioIo::new(socket), received, to_send).await,
             }
+            // The session may still be delivering the last input.
+            let _ = tokio::time::timeout(LINGER, &mut running).await;
             running.abort();
             drop(permit);
         });

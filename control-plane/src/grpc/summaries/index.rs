@@ -87,7 +87,7 @@ impl Application {
             updated_at: services.iter().map(|service| service.updated_at).max()?,
         };
         for (service, (_, condition)) in services.into_iter().zip(conditions) {
-            application.kubernetes_services += u32::from(service.kubernetes_owner().is_some());
+            application.kubernetes_services += u32::from(service.managing_owner().is_some());
             if condition != SummaryCondition::Inactive {
                 let counts = replica_counts(state, service);
                 add_replicas(&mut application.replicas, counts);

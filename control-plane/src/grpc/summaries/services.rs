@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use gantry_auth::resource::SERVICES;
 use gantry_model::object::Service;
-use gantry_model::resource::OwnerKind;
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::{ApiError, Name};
 use gantry_proto::Convert;
@@ -102,12 +101,9 @@ pub fn images(spec: &ServiceSpec) -> Vec<String> {
 
 /// Returns the owner as kubectl names it, such as `deployment/web`.
 pub fn kubernetes_object(service: &Service) -> Option<String> {
-    let owner = service.kubernetes_owner()?;
-    let OwnerKind::Generic(generic) = &owner.kind else {
-        return None;
-    };
-    let plural = generic.kind.as_str();
-    Some(format!("{}/{}", plural.strip_suffix('s').unwrap_or(plural), owner.name))
+    let object = service.managing_object()?;
+    let plural = object.kind.to_string();
+    Some(format!("{}/{}", plural.trim_end_matches('s'), object.name))
 }
 
 fn application(state: &State, namespace: &Name, application: &Application) -> ApplicationSummary {

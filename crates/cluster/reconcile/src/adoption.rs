@@ -13,7 +13,7 @@ use gantry_model::event::EventKind;
 use gantry_model::limits::truncate;
 use gantry_model::object::{Replica, RevisionRecord, Service, ServiceNetwork, SingleReplica, Slot};
 use gantry_model::phase::Phase;
-use gantry_model::resource::{OwnerKind, RecordMeta};
+use gantry_model::resource::RecordMeta;
 use gantry_model::spec::{
     Constraint, ConstraintKey, ConstraintOp, EndpointMode, LocalKind, Mode, PortMode, Replacement, ServiceSpec,
     VOLUME_SLOT,
@@ -29,19 +29,14 @@ const STEM_LENGTH_MAX: usize = 48;
 /// Maximum number of replicas that one plan releases. Each gets two copies of its spec.
 const RELEASES_MAX: usize = 8;
 
-/// The label that the selector of each ReplicaSet of a Deployment also requires.
-const LABEL_TEMPLATE_HASH: &str = "pod-template-hash";
-
 /// Whether a workload selects a replica that was made from `spec` and has these labels. One without a selector selects all.
 #[must_use]
 pub fn selects_replica(workload: &Service, spec: &ServiceSpec, labels: &BTreeMap<String, String>) -> bool {
     let Some(selector) = &workload.metadata.selector else {
         return true;
     };
-    let kind = workload.kubernetes_owner().map(|owner| &owner.kind);
-    let is_deployment = matches!(kind, Some(OwnerKind::Generic(generic)) if generic.kind.as_str() == "deployments");
-    let has_hash = labels.get(LABEL_TEMPLATE_HASH) == spec.template.labels.get(LABEL_TEMPLATE_HASH);
-    selector.matches(labels) && (has_hash || !is_deployment)
+    let revision_label = workload.metadata.revision_label.as_ref();
+    selector.matches(labels) && revision_label.is_none_or(|key| labels.get(key) == spec.template.labels.get(key))
 }
 
 /// Returns why a replica of the workload with this spec must stay in its slot, if it must.
@@ -323,10 +318,10 @@ pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: T
 fn dissolve(builder: &mut PlanBuilder<'_>, source: &Service, replica: &Replica) {
     builder.require_unchanged(Key::Service(source.id));
     builder.require_unchanged(Key::Replica(replica.id));
-    if let Some(key) = source.kubernetes_owner_key() {
+    if let Some(key) = source.managing_owner_key() {
         builder.push(Op::Delete(Key::Resource(key)));
         let mut metadata = Box::new(replica.metadata().clone());
-        metadata.origin = source.kubernetes_owner().cloned();
+        metadata.origin = source.managing_owner().cloned();
         let replica = replica.id;
         builder.push(Op::SetMetadata { replica, metadata });
     }

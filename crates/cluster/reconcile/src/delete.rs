@@ -3,7 +3,7 @@
 use gantry_model::event::EventKind;
 use gantry_model::object::{NodeStatus, Replica, Service, StopCause, StopReason};
 use gantry_model::phase::Desired;
-use gantry_model::resource::{Kind, OwnerKind};
+use gantry_model::resource::Kind;
 use gantry_model::{DurationMs, ObjectRef};
 use gantry_state::{Key, NewEvent, Op, State};
 
@@ -18,7 +18,7 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
     for run in cron::runs(builder.view.state, builder.service) {
         cron::delete(builder, &run);
     }
-    delete_kubernetes_owner(builder);
+    delete_managing_owner(builder);
     if adoption::release_survivors(builder) {
         return;
     }
@@ -65,18 +65,18 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
 /// Returns the finalizers of the object that a single replica appears as, if they keep its record, which has that object's last status.
 fn holding_finalizers<'a>(state: &'a State, service: &Service) -> Option<&'a [String]> {
     service.metadata.single_replica.as_ref()?;
-    let object = state.resource(&service.kubernetes_owner_key()?)?;
+    let object = state.resource(&service.managing_owner_key()?)?;
     let finalizers = object.metadata.finalizers.as_slice();
     // A finalizer without a domain is the cluster's own, and may wait for this service.
     let is_held = !finalizers.is_empty() && finalizers.iter().all(|finalizer| finalizer.contains('/'));
-    (is_held && object.metadata.uid == service.kubernetes_owner()?.uid).then_some(finalizers)
+    (is_held && object.metadata.uid == service.managing_owner()?.uid).then_some(finalizers)
 }
 
-/// Deletes the Kubernetes object that the service was made from, as after the TTL of a Job or `gantry service rm`.
-fn delete_kubernetes_owner(builder: &mut PlanBuilder<'_>) {
+/// Deletes the owner that defines the service, as after the TTL of a Job or `gantry service rm`.
+fn delete_managing_owner(builder: &mut PlanBuilder<'_>) {
     let state = builder.view.state;
     let service = builder.service;
-    let Some((owner, key)) = service.kubernetes_owner().zip(service.kubernetes_owner_key()) else {
+    let Some((owner, key)) = service.managing_owner().zip(service.managing_owner_key()) else {
         return;
     };
     let found = state.resource(&key);
@@ -161,7 +161,7 @@ fn delete_records(builder: &mut PlanBuilder<'_>) {
         builder.push(Op::Delete(Key::Revision(builder.service.id, number)));
     }
     builder.push(Op::Delete(Key::Service(builder.service.id)));
-    let source = kubernetes_object(builder.service);
+    let source = appears_as(builder.service);
     let message = source.as_ref().map(|source| format!("{}/{}", source.kind, source.name));
     let mut event = NewEvent::new(
         builder.service.reference(),
@@ -173,13 +173,9 @@ fn delete_records(builder: &mut PlanBuilder<'_>) {
 }
 
 /// Returns the object of a service, such as `pods/web`. The Kubernetes API lists the events of the deleted service for it.
-fn kubernetes_object(service: &Service) -> Option<ObjectRef> {
+fn appears_as(service: &Service) -> Option<ObjectRef> {
     if service.owner.is_some() && service.spec.behavior.outside_project {
         return Some(ObjectRef::new("jobs".into(), &service.name));
     }
-    let owner = service.kubernetes_owner()?;
-    let OwnerKind::Generic(generic) = &owner.kind else {
-        return None;
-    };
-    Some(ObjectRef::new(generic.kind.as_str().into(), &owner.name))
+    service.managing_object()
 }

@@ -22,7 +22,7 @@ pub fn replica_name(state: &State, replica: &Replica) -> String {
 pub(crate) fn pod_name(state: &State, replica: &Replica) -> Option<String> {
     let spec = &state.revision_of(replica.service, replica.revision)?.spec;
     // A submitted pod that is never restarted is a one-off too.
-    let is_copy = spec.is_one_off() && state.service(replica.service)?.kubernetes_owner().is_none();
+    let is_copy = spec.is_one_off() && state.service(replica.service)?.managing_owner().is_none();
     spec.template
         .identity
         .name(replica.id, replica.slot)

@@ -19,7 +19,7 @@ pub fn service_of<'a>(state: &'a State, resource: &ResourceType, key: &ObjectKey
     state.owned_by(uid).find_map(|dependent| {
         let Key::Service(id) = dependent else { return None };
         let service = state.service(*id)?;
-        let is_own = service.kubernetes_owner()?.uid == uid && service.namespace.as_str() == key.namespace;
+        let is_own = service.managing_owner()?.uid == uid && service.namespace.as_str() == key.namespace;
         is_own.then_some(service)
     })
 }
@@ -32,7 +32,7 @@ pub fn object_of(_state: &State, service: &Service) -> (&'static str, String, St
 }
 
 pub(crate) fn identity(service: &Service) -> (&'static str, &Name, Uid) {
-    let owned = service.kubernetes_owner().and_then(|owner| {
+    let owned = service.managing_owner().and_then(|owner| {
         let gantry_model::resource::OwnerKind::Generic(generic) = &owner.kind else {
             return None;
         };

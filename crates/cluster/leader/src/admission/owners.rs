@@ -174,7 +174,7 @@ pub fn disown(state: &State, dependent: &Key, owner: Uid, now: Timestamp) -> Opt
 /// Whether the service is that of a released replica. The labels of any other single replica are those of its stored object.
 #[must_use]
 pub fn is_released(service: &Service) -> bool {
-    service.metadata.single_replica.is_some() && service.kubernetes_owner().is_none()
+    service.metadata.single_replica.is_some() && service.managing_owner().is_none()
 }
 
 /// Returns the service that stands for a released replica, and so is deleted with the last owner of the replica.

@@ -33,7 +33,7 @@ pub(super) fn put_service(
         spec.template.all_mut().for_each(|container| range.fill(container));
     }
     let Some(existing) = find_writable(builder.state, namespace, name)? else {
-        return create_service(builder, namespace, name, spec, Vec::new());
+        return create_service(builder, namespace, name, spec, None);
     };
     // A manifest does not carry the restart generation. A client requests new replicas by naming the next one.
     let stored = existing.spec.restart_generation;
@@ -43,7 +43,7 @@ pub(super) fn put_service(
     update_service(builder, existing, spec, UpdateCause::Apply)
 }
 
-/// Creates or updates the service of a Kubernetes object. A template that a retained revision has returns to that revision.
+/// Creates or updates the service that `owner` defines. A template that a retained revision has returns to that revision.
 pub(super) fn put_workload(
     builder: &mut TransactionBuilder<'_>,
     namespace: &Name,
@@ -53,7 +53,7 @@ pub(super) fn put_workload(
 ) -> Result<(), ApiError> {
     let state = builder.state;
     let Some(stored) = find_writable(state, namespace, name)? else {
-        return create_service(builder, namespace, name, spec, vec![owner.clone()]);
+        return create_service(builder, namespace, name, spec, Some(owner));
     };
     let mut owned = stored.clone();
     let cause = workload::prepare_update(state, owner, &mut owned, &mut spec);
@@ -98,7 +98,7 @@ fn create_service(
     namespace: &Name,
     name: &Name,
     mut spec: ServiceSpec,
-    owners: Vec<OwnerReference>,
+    owner: Option<&OwnerReference>,
 ) -> Result<(), ApiError> {
     let object = format!("service {namespace}/{name}");
     let now = builder.env.now();
@@ -135,7 +135,9 @@ fn create_service(
         pull: pull.into(),
         ..Service::new(id, namespace.clone(), name.clone(), Arc::new(spec), now)
     };
-    service.metadata.owners.extend(owners);
+    if let Some(owner) = owner {
+        service.set_managing_owner(owner.clone());
+    }
     let revision = service.revision_record(UpdateCause::Apply.to_string());
     builder.ops.push(Op::put(Object::Revision(revision)));
     builder.ops.push(Op::put(service));

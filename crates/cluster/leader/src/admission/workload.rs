@@ -1,9 +1,9 @@
-//! The rules for services that are made from Kubernetes objects.
+//! The rules for services that an owner defines, such as a Deployment.
 //!
 //! **Invariant:** the containers of such a service change only together with the pod template that describes them.
 
 use gantry_model::object::Service;
-use gantry_model::resource::{OwnerKind, OwnerReference};
+use gantry_model::resource::OwnerReference;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::State;
@@ -17,9 +17,7 @@ pub(super) fn prepare_update(
     existing: &mut Service,
     spec: &mut ServiceSpec,
 ) -> UpdateCause {
-    if !existing.metadata.owners.contains(owner) {
-        existing.metadata.owners.push(owner.clone());
-    }
+    existing.set_managing_owner(owner.clone());
     spec.restart_generation = existing.spec.restart_generation;
     let retained = state.revisions_of(existing.id).map(|revision| &*revision.spec);
     // A pull belongs to the current revision, so an earlier one can be used only if neither needs one.
@@ -79,7 +77,8 @@ pub(super) fn reject_edit(service: &Service, cause: UpdateCause) -> Result<(), A
 pub(super) fn reject_new_pods(service: &Service) -> Result<(), ApiError> {
     reject_uncontrolled(service)?;
     let spec = &service.spec;
-    if spec.source.is_empty() || !spec.mode.is_job() || spec.cron.is_some() {
+    let has_object = service.managing_owner().is_some() || service.is_cron_run();
+    if !has_object || !spec.behavior.job_outcome_is_final || !spec.mode.is_job() || spec.cron.is_some() {
         return Ok(());
     }
     let error = ApiError::about(
@@ -92,13 +91,12 @@ pub(super) fn reject_new_pods(service: &Service) -> Result<(), ApiError> {
 
 /// Rejects a native operation on a service that stands for one pod, or for the pods that a deleted workload has left.
 pub(super) fn reject_uncontrolled(service: &Service) -> Result<(), ApiError> {
-    let is_orphan = !service.spec.source.is_empty() && !service.is_cron_run() && describe_owner(service).is_none();
     let (reason, hint) = if service.metadata.single_replica.is_some() {
         (
             "stands for a single Kubernetes pod",
             "change it with `kubectl edit pod`, or delete it with `kubectl delete pod`",
         )
-    } else if is_orphan {
+    } else if service.is_orphan() {
         (
             "has only the pods that a deleted Kubernetes workload has left",
             "create that workload again with `kubectl apply`, or remove the pods with `gantry service rm`",
@@ -124,9 +122,6 @@ pub(super) fn reject_deletion_of_all(service: &Service) -> Result<(), ApiError> 
 }
 
 fn describe_owner(service: &Service) -> Option<String> {
-    let owner = service.kubernetes_owner()?;
-    let OwnerKind::Generic(generic) = &owner.kind else {
-        return None;
-    };
-    Some(format!("{}/{}", generic.kind, owner.name))
+    let object = service.managing_object()?;
+    Some(format!("{}/{}", object.kind, object.name))
 }

@@ -343,7 +343,7 @@ pub fn objects() -> Vec<Object> {
             "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
             "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT },
             "suspension": "stopped",
-            "metadata": { "stop_timeout": 1_000 },
+            "metadata": { "stop_timeout": 1_000, "revision_label": "hash" },
             "created_at": AT, "updated_at": AT,
         }))),
         revision(1, ServiceSpec::default()),

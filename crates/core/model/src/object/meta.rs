@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{Node, Replica, RevisionRecord, Service};
 use crate::resource::{Kind, LABEL_SERVICE, ObjectMeta, OwnerKind, OwnerReference, RecordMeta, ResourceKey};
 use crate::spec::ServiceSpec;
-use crate::{Name, Uid};
+use crate::{Name, ObjectRef, Uid};
 
 impl Service {
     /// Returns the common metadata. The run of a cron job does not list the cron job, which deletes its runs itself.
@@ -57,26 +57,41 @@ impl Service {
         self.metadata.spec_changes += 1;
     }
 
-    /// Returns the Kubernetes object, such as a Deployment, that the service was made from.
+    /// Returns the owner that defines the service, such as a Deployment; see [`RecordMeta::managed_by`].
     #[must_use]
-    pub fn kubernetes_owner(&self) -> Option<&OwnerReference> {
-        if self.spec.source.is_empty() {
-            return None;
-        }
-        self.metadata.owners.iter().find(|owner| {
-            matches!(&owner.kind, OwnerKind::Generic(generic) if matches!(
-                (generic.group.as_str(), generic.kind.as_str()),
-                ("", "pods" | "replicationcontrollers")
-                    | ("apps", "deployments" | "replicasets" | "statefulsets" | "daemonsets")
-                    | ("batch", "jobs" | "cronjobs")
-            ))
-        })
+    pub fn managing_owner(&self) -> Option<&OwnerReference> {
+        let uid = self.metadata.managed_by?;
+        self.metadata.owners.iter().find(|owner| owner.uid == uid)
     }
 
-    /// Returns the key of the resource that stores [`Self::kubernetes_owner`].
+    /// Makes `owner` the one that defines the service.
+    pub fn set_managing_owner(&mut self, owner: OwnerReference) {
+        self.metadata.managed_by = Some(owner.uid);
+        if !self.metadata.owners.contains(&owner) {
+            self.metadata.owners.push(owner);
+        }
+    }
+
+    /// Returns whether the service has outlived the owner that defined it.
     #[must_use]
-    pub fn kubernetes_owner_key(&self) -> Option<ResourceKey> {
-        let owner = self.kubernetes_owner()?;
+    pub fn is_orphan(&self) -> bool {
+        self.metadata.managed_by.is_some() && self.managing_owner().is_none()
+    }
+
+    /// Returns the type and name of [`Self::managing_owner`], such as `deployments` and `web`.
+    #[must_use]
+    pub fn managing_object(&self) -> Option<ObjectRef> {
+        let owner = self.managing_owner()?;
+        let OwnerKind::Generic(generic) = &owner.kind else {
+            return None;
+        };
+        Some(ObjectRef::new(generic.kind.as_str().into(), &owner.name))
+    }
+
+    /// Returns the key of the resource that stores [`Self::managing_owner`].
+    #[must_use]
+    pub fn managing_owner_key(&self) -> Option<ResourceKey> {
+        let owner = self.managing_owner()?;
         let OwnerKind::Generic(generic) = &owner.kind else {
             return None;
         };

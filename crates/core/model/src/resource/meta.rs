@@ -60,6 +60,9 @@ pub struct RecordMeta {
     /// See [`ObjectMeta::owners`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub owners: Vec<OwnerReference>,
+    /// The owner that defines the service. Only a write of that owner may change the containers, and it is deleted with the service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub managed_by: Option<Uid>,
     /// See [`ObjectMeta::finalizers`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub finalizers: Vec<String>,
@@ -78,6 +81,9 @@ pub struct RecordMeta {
     /// A service with a selector releases the replicas whose labels stop matching it, and adopts matching ones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
+    /// The key of a label that names a revision. A selected replica must also have its template's value of this label.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision_label: Option<String>,
     /// The deletion of the service releases its replicas instead of stopping them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub orphans_replicas: bool,

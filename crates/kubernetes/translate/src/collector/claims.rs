@@ -22,7 +22,7 @@ pub(super) fn manage(state: &State, batch: &mut Batch<'_>) {
         .filter(|service| service.spec.stateful.is_some() && !service.deleting && service.spec.has_local_data());
     for service in sets {
         let namespace = service.namespace.as_str();
-        let owner = service.kubernetes_owner();
+        let owner = service.managing_owner();
         let Some(set) = owner.and_then(|owner| document::read(state, "StatefulSet", namespace, owner.name.as_str()))
         else {
             continue;

@@ -164,7 +164,7 @@ pub(super) fn warn(write: &mut Write<'_>, autoscaler: &Value) {
             "spec.scaleTargetRef is ignored: Gantry scales only {}",
             SCALED_KINDS.join(", ")
         ));
-    } else if service_of(write.state(), autoscaler).is_some_and(|service| service.kubernetes_owner().is_none()) {
+    } else if service_of(write.state(), autoscaler).is_some_and(|service| service.managing_owner().is_none()) {
         write.warn(
             "spec.scaleTargetRef is ignored: it is a Gantry service, so set x-gantry.autoscale in its Compose file",
         );
@@ -177,7 +177,7 @@ pub(super) fn status(state: &State, autoscaler: &Value) -> Value {
         let at = autoscaler.at("metadata.creationTimestamp");
         json!({"type": kind, "status": status, "lastTransitionTime": at, "reason": reason, "message": message})
     };
-    let Some(service) = service_of(state, autoscaler).filter(|service| service.kubernetes_owner().is_some()) else {
+    let Some(service) = service_of(state, autoscaler).filter(|service| service.managing_owner().is_some()) else {
         let unable = condition(
             "AbleToScale",
             false,

@@ -130,7 +130,7 @@ pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&
 pub fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), Status> {
     let state = write.state().clone();
     let service = state.service(id).filter(|service| !service.deleting);
-    let Some((service, owner)) = service.and_then(|service| Some((service, service.kubernetes_owner()?))) else {
+    let Some((service, owner)) = service.and_then(|service| Some((service, service.managing_owner()?))) else {
         return Ok(());
     };
     let (kind, name, _) = appearance::object_of(&state, service);

@@ -238,7 +238,7 @@ pub(super) fn carry_out(
         }
     }
     for service in users.into_iter().filter(|service| service.owner.is_none()) {
-        let Some(owner) = service.kubernetes_owner() else {
+        let Some(owner) = service.managing_owner() else {
             continue;
         };
         let (kind, name, _) = appearance::object_of(&state, service);

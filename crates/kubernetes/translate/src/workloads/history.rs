@@ -40,7 +40,7 @@ fn owner_kinds(resource: &ResourceType) -> &'static [&'static str] {
 
 /// Whether the revisions of a service appear as objects of a type.
 pub(super) fn has_history(state: &State, resource: &ResourceType, service: &Service) -> bool {
-    let has_owner = service.kubernetes_owner().is_some_and(|owner| state.has_uid(owner.uid));
+    let has_owner = service.managing_owner().is_some_and(|owner| state.has_uid(owner.uid));
     has_owner && owner_kinds(resource).contains(&identity(service).0)
 }
 

@@ -37,7 +37,7 @@ pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, expired_revisions
 
 /// Whether the service has outlived its object, which was deleted with the policy `Orphan`.
 pub(crate) fn is_orphan(service: &Service) -> bool {
-    !service.spec.source.is_empty() && !service.is_cron_run() && service.kubernetes_owner().is_none()
+    !service.spec.source.is_empty() && !service.is_cron_run() && service.managing_owner().is_none()
 }
 
 /// Returns the entry of an object that is found by its name. It is the same whether the object is stored or a view.

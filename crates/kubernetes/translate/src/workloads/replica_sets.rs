@@ -190,7 +190,12 @@ fn name_revisions(write: &mut Write<'_>, source: &Service, replicas: &[&Replica]
 fn hand_over(write: &mut Write<'_>, id: ServiceId, object: &Value) -> Result<(), Status> {
     let resource = ResourceType::named(object.text("kind"));
     let owner = document::stored(write.state(), resource, &ObjectKey::of(object)).map(document::as_owner);
-    edit_service(write, id, |service| service.metadata.owners = Vec::from_iter(owner))
+    edit_service(write, id, |service| {
+        service.metadata.owners.clear();
+        if let Some(owner) = owner {
+            service.set_managing_owner(owner);
+        }
+    })
 }
 
 /// Moves replicas to the service of a stored object.

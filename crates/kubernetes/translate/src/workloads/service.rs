@@ -83,6 +83,9 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
 
 /// Gives a service the selector of its workload, or the current labels and annotations of its pod.
 fn set_selection(service: &mut Service, resource: &ResourceType, object: &Value) {
+    // The selector of each ReplicaSet of a Deployment also requires the hash of its template.
+    let hash_label = template::hash_label(&resource.kind).filter(|_| resource.kind == "Deployment");
+    service.metadata.revision_label = hash_label.map(str::to_string);
     match resource.kind.as_str() {
         "Pod" => {
             let template = template::of_pods(&service.spec).unwrap_or_default();

@@ -170,7 +170,7 @@ pub(crate) fn may_get(write: &Write<'_>, namespace: &str, kind: DataKind, name: 
         || Authorizer::new(write.state().rbac()).allows(write.principal, &native)
 }
 
-pub(crate) const fn plural(kind: DataKind) -> &'static str {
+const fn plural(kind: DataKind) -> &'static str {
     match kind {
         DataKind::Config => "configmaps",
         DataKind::Secret => "secrets",

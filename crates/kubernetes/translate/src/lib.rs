@@ -30,7 +30,6 @@ mod policy;
 mod priority;
 mod provided;
 pub mod rbac;
-mod references;
 mod runtime_classes;
 mod storage;
 pub mod support;

@@ -30,11 +30,14 @@ use crate::drivers::volumes::metadata;
 /// After a freeze, the source lets the users run for this many times its duration.
 const RUN_TIME_FACTOR: u64 = 9;
 
+/// How long a reported error stands for later ones of its kind. Their figures and paths differ, and each new text is a log entry.
+const ERROR_LIFETIME: DurationMs = DurationMs::secs(60);
+
 impl Moves {
     /// Makes a copy at every interval. Fails when it is cancelled, or if the move cannot be recorded.
     pub(super) async fn replicate(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
         self.save(transfer, CopyState::Copying).await?;
-        let mut reported: Option<ApiError> = None;
+        let mut reported: Option<(ApiError, Timestamp)> = None;
         self.report_copy(transfer, None).await?;
         while !cancel.is_cancelled() {
             let started_at = self.shared.clock.now();
@@ -43,8 +46,13 @@ impl Moves {
             if let Some(error) = &error {
                 tracing::debug!(id = %transfer.id, %transfer, %error, "failed to update a standby copy");
             }
-            reported = error.map(|new| reported.filter(|old| is_same_failure(old, &new)).unwrap_or(new));
-            self.report_copy(transfer, reported.as_ref()).await?;
+            reported = error.map(|new| {
+                let stands = |(old, since): &(ApiError, Timestamp)| {
+                    old.code == new.code && old.hint == new.hint && started_at.since(*since) < ERROR_LIFETIME
+                };
+                reported.filter(stands).unwrap_or((new, started_at))
+            });
+            self.report_copy(transfer, reported.as_ref().map(|(error, _)| error)).await?;
             cancel
                 .run_until_cancelled(self.await_turn(transfer.id, started_at))
                 .await;
@@ -242,9 +250,4 @@ async fn confirmation(round: &Round<'_>, responses: &mut Streaming<Empty>) -> Re
         .await?;
     let missing = || ApiError::unavailable("source", "the source did not confirm the freeze");
     next.map(drop).ok_or_else(missing)
-}
-
-/// Compares errors without the figures and paths that follow the first colon, because each new text is a log entry.
-fn is_same_failure(first: &ApiError, other: &ApiError) -> bool {
-    first.code == other.code && first.reason.split(':').next() == other.reason.split(':').next()
 }

@@ -8,7 +8,7 @@ use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, Timestamp, plural};
 use gantry_proto::Convert;
-use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
+use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict, ReplicaReason};
 use gantry_reconcile::{Target, WatchStatus, converged, demand_of_new_slot, remaining, replica_name, request_for};
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
@@ -92,6 +92,7 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
         object: explanation.object,
         summary: explanation.summary,
         reasons,
+        replica_reason: explanation.replica_reason.map(|(replicas, reason)| ReplicaReason { replicas, reason }),
         hint: explanation.hint,
         replicas: replicas.map(Convert::to_proto).collect(),
         ..ExplainReply::default()
@@ -262,6 +263,7 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
             .cloned()
             .collect(),
         nodes: Vec::new(),
+        replica_reason: None,
         failure: gantry_reconcile::drain_failure(state, node.id, now).unwrap_or_default(),
     }
 }

@@ -38,6 +38,8 @@ pub struct Diagnosis {
     pub summary: String,
     /// Reasons, the most important first.
     pub reasons: Vec<String>,
+    /// Of a service's reasons, the first that is about replicas: their names, and the reason.
+    pub replica_reason: Option<(String, String)>,
     /// A suggested next step; empty if there is none.
     pub hint: String,
     /// The affected replicas.
@@ -177,7 +179,10 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     if let Some((_, hint)) = crate::deletion_blocker(state, service) {
         diagnosis.hint = hint;
     }
-    diagnosis.reasons.extend(by_reason.lines(state));
+    for (names, reason) in by_reason.named(state) {
+        diagnosis.reasons.push(format!("{names}: {reason}"));
+        diagnosis.replica_reason.get_or_insert((names, reason));
+    }
     diagnosis
 }
 
@@ -225,7 +230,8 @@ impl<'a> ReasonList<'a> {
         self.0.entry(reason).or_insert((place, Vec::new())).1.push(replica);
     }
 
-    fn lines(self, state: &State) -> impl Iterator<Item = String> {
+    /// Iterates over the names of the replicas that share a reason, and that reason.
+    fn named(self, state: &State) -> impl Iterator<Item = (String, String)> {
         let mut reasons = Vec::from_iter(self.0);
         reasons.sort_by_key(|(_, (place, _))| *place);
         reasons.into_iter().map(move |(reason, (_, mut replicas))| {
@@ -240,8 +246,8 @@ impl<'a> ReasonList<'a> {
             )
             .join(", ");
             match replicas.len().saturating_sub(REPLICAS_NAMED) {
-                0 => format!("{named}: {reason}"),
-                more => format!("{named} and {more} more: {reason}"),
+                0 => (named, reason),
+                more => (format!("{named} and {more} more"), reason),
             }
         })
     }
@@ -349,6 +355,7 @@ fn explain_replica(state: &State, replica: &Replica) -> Diagnosis {
         object: replica_object(state, replica),
         summary: summary(state, replica),
         reasons,
+        replica_reason: None,
         hint: fence.map_or_else(|| hint(state, replica), |(_, hint)| hint),
         replicas: vec![replica.id],
     }

@@ -317,7 +317,6 @@ impl Follower {
             let reason = timeout_reason(
                 self.goal,
                 timeout,
-                service.name.as_str(),
                 followed.summary(),
                 &explained,
             );
@@ -330,18 +329,14 @@ impl Follower {
 
 /// Describes a service at the timeout. The server's explanation adds only a replica's problem that `status` lacks, such
 /// as that its node is down.
-fn timeout_reason(goal: Goal, timeout: DurationMs, service: &str, status: &str, explained: &ExplainReply) -> String {
+fn timeout_reason(goal: Goal, timeout: DurationMs, status: &str, explained: &ExplainReply) -> String {
     if goal == Goal::Deleted {
         let separator = if explained.summary.is_empty() { "" } else { ": " };
         return format!("still exists after {timeout}{separator}{}", explained.summary);
     }
-    let replica_prefix = format!("{service}.");
-    let is_new = |reason: &&String| reason.split_once(": ").is_some_and(|(_, why)| !status.contains(why));
-    let of_replica = explained
-        .reasons
-        .iter()
-        .find(|reason| reason.starts_with(&replica_prefix));
-    let detail = of_replica.filter(is_new).map(|reason| format!("; {reason}"));
+    let of_replicas = explained.replica_reason.as_ref();
+    let new = of_replicas.filter(|shared| !status.contains(&shared.reason));
+    let detail = new.map(|shared| format!("; {}: {}", shared.replicas, shared.reason));
     format!(
         "did not reach its desired state within {timeout}: {status}{}",
         detail.unwrap_or_default()
@@ -395,10 +390,10 @@ mod tests {
     fn timeout_states_each_fact_once() {
         let explained = ExplainReply {
             summary: "being deleted".to_string(),
-            reasons: vec!["db.1, db.2: waiting for node alpha".to_string()],
+            replica_reason: Some(gantry_proto::api::ReplicaReason { replicas: "db.1, db.2".to_string(), reason: "waiting for node alpha".to_string() }),
             ..ExplainReply::default()
         };
-        let reason = |goal, status| timeout_reason(goal, DurationMs::secs(5), "db", status, &explained);
+        let reason = |goal, status| timeout_reason(goal, DurationMs::secs(5), status, &explained);
         assert_eq!(
             reason(Goal::Converged, "0/2 ready; db.1: waiting for node alpha"),
             "did not reach its desired state within 5s: 0/2 ready; db.1: waiting for node alpha"

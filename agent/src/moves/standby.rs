@@ -52,7 +52,8 @@ impl Moves {
                 };
                 reported.filter(stands).unwrap_or((new, started_at))
             });
-            self.report_copy(transfer, reported.as_ref().map(|(error, _)| error)).await?;
+            self.report_copy(transfer, reported.as_ref().map(|(error, _)| error))
+                .await?;
             cancel
                 .run_until_cancelled(self.await_turn(transfer.id, started_at))
                 .await;

@@ -92,7 +92,9 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
         object: explanation.object,
         summary: explanation.summary,
         reasons,
-        replica_reason: explanation.replica_reason.map(|(replicas, reason)| ReplicaReason { replicas, reason }),
+        replica_reason: explanation
+            .replica_reason
+            .map(|(replicas, reason)| ReplicaReason { replicas, reason }),
         hint: explanation.hint,
         replicas: replicas.map(Convert::to_proto).collect(),
         ..ExplainReply::default()

@@ -93,8 +93,10 @@ pub enum Cause {
     SharedVolume,
     /// Node-local data restricts the placement or the update order.
     LocalData,
-    /// A name or a port belongs to another object.
+    /// A name or an ingress port belongs to another object.
     Taken,
+    /// This setting of a service was refused, such as `ports` or `privileged`.
+    Setting(String),
     /// No virtual address is left.
     NoAddress,
 }

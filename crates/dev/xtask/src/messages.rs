@@ -28,7 +28,7 @@ const SEARCHES: [&str; 15] = [
     "endsWith",
 ];
 
-/// The ends of the paths of the files that may search, each with the text that it reads.
+/// The ends of the paths of the files that may search, each with the text that it reads. None is a message of Gantry.
 const ALLOWED: &[(&str, &str)] = &[
     ("rpc/src/status.rs", "the errors of tonic, h2 and rustls"),
     ("src/config_file.rs", "the errors of clap"),
@@ -38,14 +38,6 @@ const ALLOWED: &[(&str, &str)] = &[
     ("firewall/diagnosis.rs", "the output of nft"),
     ("datapath/src/program.rs", "the output of nft and iptables"),
     ("kubernetes/report.rs", "the field paths in the statuses of Kubernetes"),
-    // These only choose how an error is displayed.
-    ("moves/standby.rs", "an error, to log it once"),
-    ("operations/follow.rs", "an explanation, to omit a repetition"),
-    ("compose/src/text.rs", "an error, to find its line in a manifest"),
-    (
-        "deploy/Results.tsx",
-        "a hint, to name the console's field for variables",
-    ),
 ];
 
 /// Returns findings as `path:line: message`.

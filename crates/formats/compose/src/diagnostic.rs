@@ -53,6 +53,8 @@ pub(crate) struct Sink {
     found: RefCell<Vec<(Option<Position>, Diagnostic)>>,
     errors: Cell<usize>,
     is_lenient: bool,
+    /// Whether the manifest was sent as text, so that hints must not name files.
+    pub is_text: bool,
     has_deferred: Cell<bool>,
 }
 

@@ -34,6 +34,20 @@ impl Files for MemoryFiles {
     }
 }
 
+/// The files of a manifest that is sent as text, and the error of reading one.
+#[derive(Debug, thiserror::Error)]
+#[error("files are not available for a manifest that is sent as text")]
+pub(crate) struct NoFiles;
+
+/// The hint for whatever needs the project directory.
+pub(crate) const USE_CLI: &str = "run `gantry apply` in the project directory";
+
+impl Files for NoFiles {
+    fn read(&self, _: &Path) -> Result<Vec<u8>, io::Error> {
+        Err(io::Error::other(Self))
+    }
+}
+
 /// Resolves a path against a directory and removes `.` and `..`, without following symbolic links.
 pub fn resolve(path: impl AsRef<Path>, base: &Path) -> PathBuf {
     let mut resolved = PathBuf::new();

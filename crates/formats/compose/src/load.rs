@@ -84,7 +84,8 @@ pub(crate) fn load_inspecting(
     inspect: Inspect<'_>,
 ) -> LoadResult {
     let sink = Sink::new(sources.iter().map(|source| source.name.clone()).collect());
-    let sink = sink.lenient(options.lenient);
+    let mut sink = sink.lenient(options.lenient);
+    sink.is_text = options.is_text;
     let mut referenced = Sources::new(files, &sink, options);
     let project_paths = RefCell::default();
     let read = read(sources, options, &mut referenced, &project_paths, inspect);

@@ -3,21 +3,17 @@
 //! **Invariant:** no file is read, and whatever would need one is an error, also if the manifest declares the file optional.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use gantry_diagnostics::{Diagnostic, Severity, Source};
-use gantry_model::ApiError;
 use gantry_model::spec::is_docker_socket;
+use gantry_model::{ApiError, Cause};
 
 use crate::diagnostic::{Location, Sink};
-use crate::files::Files;
+use crate::files::{NoFiles, USE_CLI};
 use crate::load::{LoadResult, load_inspecting};
 use crate::options::Options;
 use crate::yaml::cursor::Cursor;
-
-const NEEDS_FILES: &str = "files are not available for a manifest that is sent as text";
-const USE_CLI: &str = "run `gantry apply` in the project directory";
 
 /// The top-level keys that declare objects, each with the word by which errors name such an object.
 const SECTIONS: [(&str, &str); 5] = [
@@ -38,14 +34,6 @@ struct Declaration {
     fields: BTreeMap<String, Location>,
 }
 
-struct NoFiles;
-
-impl Files for NoFiles {
-    fn read(&self, _: &Path) -> Result<Vec<u8>, io::Error> {
-        Err(io::Error::new(io::ErrorKind::Unsupported, NEEDS_FILES))
-    }
-}
-
 /// Loads a manifest without files. The application has no builds and no project-relative mounts. [`Options::base_dir`] is not used.
 #[must_use]
 pub fn load_text(source: Source, options: Options) -> (LoadResult, Declarations) {
@@ -59,13 +47,6 @@ pub fn load_text(source: Source, options: Options) -> (LoadResult, Declarations)
     let mut loaded = load_inspecting(&[source], &options, &NoFiles, &mut |root, _| {
         declarations = Declarations::of(&Cursor::root(root, &sink), &sink);
     });
-    for diagnostic in &mut loaded.diagnostics {
-        // The path that it names would be relative to a directory that does not exist.
-        if diagnostic.message.ends_with(NEEDS_FILES) {
-            diagnostic.message = NEEDS_FILES.to_string();
-            diagnostic.help = Some(USE_CLI.to_string());
-        }
-    }
     let errors = directory_errors(&loaded, &declarations);
     if !errors.is_empty() {
         loaded.diagnostics.extend(errors);
@@ -113,13 +94,16 @@ impl Declarations {
     }
 
     /// Converts an error of the cluster about the project `namespace`. It is located at the object that it names, and there at the
-    /// first field that its reason mentions.
+    /// field that its cause concerns.
     #[must_use]
     pub fn diagnostic(&self, namespace: &str, error: &ApiError) -> Diagnostic {
+        let key = match &error.details.cause {
+            Some(Cause::Setting(setting)) => Some(setting.as_str()),
+            Some(Cause::Quota | Cause::ReplicaQuota { .. } | Cause::LimitRequired) => Some("deploy"),
+            _ => None,
+        };
         let at = self.find(namespace, &error.object).map(|declaration| {
-            let words = error.reason.split([' ', ',', ':', '(', ')', '.']);
-            let mut keys = words.flat_map(|word| [word.to_string(), format!("{word}s")]);
-            let field = keys.find_map(|key| declaration.fields.get(&key));
+            let field = key.and_then(|key| declaration.fields.get(key));
             field.unwrap_or(&declaration.own).clone()
         });
         let message = format!("{}: {}", error.object, error.reason);
@@ -187,6 +171,13 @@ mod tests {
     }
 
     #[test]
+    fn the_hint_for_a_variable_names_no_file() {
+        let (loaded, _) = load("name: shop\nservices: {web: {image: 'a${TAG}'}}");
+        let help = loaded.diagnostics[0].help.as_deref();
+        assert_eq!(help, Some("set it under Compose options, or use ${TAG:-default}"));
+    }
+
+    #[test]
     fn a_project_without_a_name_is_asked_for_one() {
         let (loaded, _) = load("services: {web: {image: a}}");
         assert_eq!(loaded.diagnostics[0].message, "the project has no name");
@@ -205,8 +196,12 @@ mod tests {
         let (_, declarations) = load(
             "name: shop\nservices:\n  web:\n    image: a\n    ports: ['80:80']\nvolumes:\n  data:\n    external: true\n",
         );
+        let taken = ApiError::conflict("service shop/web", "any text").caused_by(Cause::Setting("ports".to_string()));
+        assert_eq!(
+            declarations.diagnostic("shop", &taken).span.map(|span| span.line),
+            Some(5)
+        );
         for (object, reason, line) in [
-            ("service shop/web", "port 80/tcp is already published", Some(5)),
             ("service shop/web", "is being deleted", Some(3)),
             ("volume shop_data", "not found", Some(7)),
             ("service shop2/web", "is being deleted", None),

@@ -85,6 +85,7 @@ const fn remedy(cause: &Cause) -> Option<&'static str> {
         | Cause::Overloaded
         | Cause::LostIdentity
         | Cause::StreamBroken
+        | Cause::Setting(_)
         | Cause::DockerfileLine(_) => return None,
         Cause::Autoscaled => "change its HorizontalPodAutoscaler",
         Cause::Quota | Cause::ReplicaQuota { .. } => {

@@ -32,7 +32,7 @@ export function Diagnostics(props: { diagnostics: ManifestDiagnostic[]; onReveal
               </strong>
               {hint && (
                 <p>
-                  <Prose text={hint.replace("in the environment or in .env", "under Compose options")} />
+                  <Prose text={hint} />
                 </p>
               )}
               <p className="place mono muted">

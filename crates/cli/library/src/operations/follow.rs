@@ -314,12 +314,7 @@ impl Follower {
                 ..ExplainRequest::default()
             };
             let explained = client.cluster().explain(&request).await.unwrap_or_default();
-            let reason = timeout_reason(
-                self.goal,
-                timeout,
-                followed.summary(),
-                &explained,
-            );
+            let reason = timeout_reason(self.goal, timeout, followed.summary(), &explained);
             let error = ApiError::new(ErrorCode::Timeout, service.object(), reason).hint(explained.hint);
             failure::print(&error);
         }
@@ -390,7 +385,10 @@ mod tests {
     fn timeout_states_each_fact_once() {
         let explained = ExplainReply {
             summary: "being deleted".to_string(),
-            replica_reason: Some(gantry_proto::api::ReplicaReason { replicas: "db.1, db.2".to_string(), reason: "waiting for node alpha".to_string() }),
+            replica_reason: Some(gantry_proto::api::ReplicaReason {
+                replicas: "db.1, db.2".to_string(),
+                reason: "waiting for node alpha".to_string(),
+            }),
             ..ExplainReply::default()
         };
         let reason = |goal, status| timeout_reason(goal, DurationMs::secs(5), status, &explained);

@@ -229,7 +229,9 @@ impl<'a> AddressAllocator<'a> {
     fn claim_port(&mut self, object: &str, id: ServiceId, key: PortKey) -> Result<(), ApiError> {
         if let Some(owner) = self.conflict(&key) {
             let reason = format!("port {}/{} is already published by {owner}", key.1, key.0);
-            return Err(ApiError::conflict(object, reason).hint("publish another port, or delete that service"));
+            return Err(ApiError::conflict(object, reason)
+                .caused_by(Cause::Setting("ports".to_string()))
+                .hint("publish another port, or delete that service"));
         }
         self.ports.insert(key, object.to_string());
         self.claimed.entry(id).or_default().push(key);

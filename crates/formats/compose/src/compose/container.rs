@@ -121,7 +121,7 @@ fn seccomp(at: &Cursor<'_>, file: &str, context: &Context<'_>) -> Option<String>
     let bytes = match context.files.read(&path) {
         Ok(bytes) => bytes,
         Err(error) => {
-            at.error(format!("failed to read '{}': {error}", path.display()));
+            at.error_reading(&path, error);
             return None;
         }
     };

@@ -128,7 +128,7 @@ fn file(at: &Cursor<'_>, context: &Context<'_>) -> Option<Vec<u8>> {
     match context.files.read(&path) {
         Ok(bytes) => Some(bytes),
         Err(error) => {
-            at.error(format!("failed to read '{}': {error}", path.display()));
+            at.error_reading(&path, error);
             None
         }
     }

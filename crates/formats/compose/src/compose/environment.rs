@@ -83,7 +83,7 @@ impl EnvFile {
                 Err(error) => at.error(format!("'{path}', {error}")),
             },
             Err(error) if !self.required && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
-            Err(error) => at.error(format!("failed to read '{path}': {error}")),
+            Err(error) => at.error_reading(&self.path, error),
         }
     }
 }

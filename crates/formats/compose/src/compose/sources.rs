@@ -110,7 +110,7 @@ impl<'s> Sources<'s> {
         let bytes = match self.files.read(path) {
             Ok(bytes) => bytes,
             Err(error) => {
-                at.error(format!("failed to read '{}': {error}", path.display()));
+                at.error_reading(path, error);
                 return None;
             }
         };

@@ -1,10 +1,12 @@
 //! A node together with its path from the root, so that every diagnostic has a position and a field path.
 
-use std::fmt;
+use std::path::Path;
+use std::{fmt, io};
 
 use super::support::{Key, Support, is_unset_if_empty};
 use super::tree::{Node, Value};
 use crate::diagnostic::{Position, Sink, Site};
+use crate::files::{NoFiles, USE_CLI};
 use crate::suggest::nearest;
 
 /// Maximum number of valid keys listed in a hint.
@@ -222,6 +224,15 @@ impl<'a> Cursor<'a> {
 
     pub fn error_with(&self, message: impl Into<String>, help: impl Into<String>) {
         self.report(&self.site(), message.into(), Some(help.into()));
+    }
+
+    /// Reports that the file which this node names cannot be read.
+    pub fn error_reading(&self, path: &Path, error: io::Error) {
+        match error.downcast::<NoFiles>() {
+            // The path would be relative to a directory that does not exist.
+            Ok(error) => self.error_with(error.to_string(), USE_CLI),
+            Err(error) => self.error(format!("failed to read '{}': {error}", path.display())),
+        }
     }
 
     /// Reports an error at the key, for problems with the whole field or with a value that must not be shown.

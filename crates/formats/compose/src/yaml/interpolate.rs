@@ -156,6 +156,9 @@ fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Si
         Ok(expanded) => {
             for warning in expanded.warnings {
                 let help = match &warning {
+                    ExpandWarning::Unset(name) if sink.is_text => {
+                        format!("set it under Compose options, or use ${{{name}:-default}}")
+                    }
                     ExpandWarning::Unset(name) => {
                         format!("set it in the environment or in .env, or use ${{{name}:-default}}")
                     }

@@ -16,11 +16,11 @@ mod termination;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gantry_model::limits::DURATION_MAX;
+use gantry_model::limits::{DURATION_MAX, truncate};
 use gantry_model::object::{Replica, Service, TemplateChanges};
 use gantry_model::resource::{PodSecurityLevel, Resource, image_namespace};
 use gantry_model::spec::Application;
-use gantry_model::{ApiError, ErrorCode, ImageReference, Name};
+use gantry_model::{ApiError, Cause, ErrorCode, ImageReference, Name};
 use gantry_state::{Claimant, Key, Object, Op, State, Transaction};
 use level::{configured_level, namespace_key};
 use pod_security::violations;
@@ -382,6 +382,9 @@ fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
         .hint("refer to the image by digest, or tag it outside gantry.local/"))
 }
 
+/// The length up to which the cause of a denial repeats a setting, which may contain a long path.
+const SETTING_BYTES_MAX: usize = 64;
+
 fn denied(namespace: &Name, object: String, level: PodSecurityLevel, violations: &[String]) -> ApiError {
     let reason = format!("violates Pod Security level {level}: {}", list(violations));
     let (relaxed, risk) = match level {
@@ -391,7 +394,10 @@ fn denied(namespace: &Name, object: String, level: PodSecurityLevel, violations:
             ", which makes the namespace's editors root on every node",
         ),
     };
-    ApiError::denied(object, reason).hint(format!(
+    let first = violations
+        .first()
+        .map_or("", |setting| truncate(setting, SETTING_BYTES_MAX));
+    ApiError::denied(object, reason).caused_by(Cause::Setting(first.to_string())).hint(format!(
         "change these settings, or ask an administrator to run `kubectl label --overwrite namespace {namespace} \
          pod-security.kubernetes.io/enforce={relaxed}` or `gantry namespace update {namespace} --pod-security {relaxed}`{risk}"
     ))

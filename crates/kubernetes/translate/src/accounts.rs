@@ -50,9 +50,6 @@ const RENEWAL_INTERVAL_MAX: DurationMs = DurationMs::secs(24 * 3600);
 /// The most that is added to a pod's grace period for the draining of its connections. Kubernetes always adds this much.
 const DRAIN_ALLOWANCE_MAX: DurationMs = DurationMs::secs(60);
 
-/// The longest grace period that counts for tokens. The author of a pod chooses its own, and a forced deletion may not shorten it.
-const GRACE_MAX: DurationMs = DurationMs::secs(3600);
-
 /// The end of something that has none.
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
@@ -237,7 +234,7 @@ fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
     let requested_at = replica.desired_since.get().filter(|_| replica.desired > Desired::Run)?;
     Some(
         requested_at
-            .after(grace.min(GRACE_MAX))
+            .after(grace)
             .after(drain.min(DRAIN_ALLOWANCE_MAX)),
     )
 }

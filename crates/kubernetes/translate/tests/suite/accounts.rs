@@ -120,24 +120,28 @@ fn a_token_ends_with_the_grace_period_of_its_pod_whatever_the_node_reports() {
 }
 
 #[test]
-fn a_long_grace_period_keeps_a_token_for_only_an_hour() {
-    let mut cluster = Cluster::new();
-    cluster.apply(
-        "Deployment/a",
-        "spec: {template: {spec: {terminationGracePeriodSeconds: 86400}}}",
-    );
-    let pod = cluster.pod("Ready");
-    let token = default_token(&cluster, &pod);
-    cluster.delay_stops(true);
-    cluster.delete(&format!("Pod/{pod}"));
-    cluster.skip(3600);
-    assert!(holder(&cluster, &token).is_some());
-    cluster.skip(60);
-    assert!(holder(&cluster, &token).is_none());
-    assert_eq!(
-        refusal(request(&cluster, &pod, &TokenProjection::AUTOMOUNTED)),
-        Some(ErrorCode::Denied)
-    );
+fn a_long_grace_period_keeps_a_token_until_it_ends_or_the_deletion_is_forced() {
+    for is_forced in [false, true] {
+        let mut cluster = Cluster::new();
+        cluster.apply("Deployment/a", "spec: {template: {spec: {terminationGracePeriodSeconds: 86400}}}");
+        let pod = cluster.pod("Ready");
+        let token = default_token(&cluster, &pod);
+        cluster.delay_stops(true);
+        cluster.delete(&format!("Pod/{pod}"));
+        cluster.skip(86_000);
+        assert!(holder(&cluster, &token).is_some());
+        if is_forced {
+            let forced = DeleteOptions {
+                grace_period_seconds: Some(0),
+                ..DeleteOptions::default()
+            };
+            cluster.try_delete(&format!("Pod/{pod}"), forced).unwrap();
+        } else {
+            cluster.skip(460);
+            assert_eq!(refusal(request(&cluster, &pod, &TokenProjection::AUTOMOUNTED)), Some(ErrorCode::Denied));
+        }
+        assert!(holder(&cluster, &token).is_none());
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::policy;
-use gantry_model::object::{ClusterRecord, Replica, Role};
+use gantry_model::object::{ClusterConfig, ClusterRecord, Replica, Role};
 use gantry_model::phase::Desired;
 use gantry_model::spec::TokenProjection;
 use gantry_model::{ApiError, DurationMs, NodeId, ReplicaId, Timestamp, TokenId};
@@ -306,19 +306,24 @@ pub fn issue_to_pod(
     })
 }
 
-/// Returns a token of a rendered ServiceAccount that is bound to a Secret; `None` if `current` is one that need not be renewed yet.
+/// Returns a token of a rendered ServiceAccount that is bound to a Secret; `None` if `current` is one that need not be replaced. It
+/// expires only in a cluster whose admin has lowered the maximum lifetime.
 pub(crate) fn renew_for_secret(
     cluster: &ClusterRecord,
     now: Timestamp,
     (account, secret): (&Value, &Value),
     current: &str,
 ) -> Option<String> {
-    let mut wanted = claims(account, json!([ISSUER]), now, now.after(cluster.config.max_token_ttl));
+    let maximum = cluster.config.max_token_ttl;
+    let mut wanted = claims(account, json!([ISSUER]), now, now.after(maximum));
+    if maximum >= ClusterConfig::default().max_token_ttl {
+        wanted.remove_at("exp");
+    }
     wanted[CLAIM_BINDING]["secret"] = json!({"name": secret.text("metadata.name"), "uid": secret.text("metadata.uid")});
     let is_fresh = |held: Value| {
-        let [issued, expiry] = ["iat", "exp"].map(|claim| held[claim].as_u64().unwrap_or(0));
-        let due = issued + expiry.saturating_sub(issued) * RENEWAL_PERCENT / 100;
-        held[CLAIM_BINDING] == wanted[CLAIM_BINDING] && now.millis() / 1000 <= due
+        let issued = held["iat"].as_u64().unwrap_or(0);
+        let due = held["exp"].as_u64().map(|expiry| issued + expiry.saturating_sub(issued) * RENEWAL_PERCENT / 100);
+        held[CLAIM_BINDING] == wanted[CLAIM_BINDING] && due.is_none_or(|due| now.millis() / 1000 <= due)
     };
     let held = AccountToken::parse(current).and_then(|token| token.verify(cluster));
     (!held.is_some_and(is_fresh)).then(|| account_token::sign(cluster, &wanted))

@@ -238,11 +238,18 @@ fn a_secret_holds_a_valid_token_of_its_account_until_either_is_deleted() {
         Some("system:serviceaccount:default:robot")
     );
     cluster.skip(366 * 24 * 3600);
-    let second = token(&cluster);
-    assert!(user(&cluster, &first).is_none() && user(&cluster, &second).is_some());
+    assert_eq!(token(&cluster).id(), first.id());
+    assert!(user(&cluster, &first).is_some());
+
+    let mut limited = cluster.state().cluster().unwrap().clone();
+    limited.config.max_token_ttl = DurationMs::secs(3600);
+    cluster.store([limited.into()]);
     cluster.delete(SECRET);
     cluster.apply(SECRET, YAML);
-    assert_eq!(user(&cluster, &second), None);
+    assert_eq!(user(&cluster, &first), None);
+    let second = token(&cluster);
+    cluster.skip(3600);
+    assert!(user(&cluster, &second).is_none() && user(&cluster, &token(&cluster)).is_some());
     cluster.delete("ServiceAccount/robot");
     assert_eq!(cluster.find(SECRET), None);
 

@@ -81,7 +81,6 @@ impl Credential {
             Self::Certificate(peer) => Some(Creator::Certificate {
                 role: peer.role,
                 id: peer.id.clone(),
-                not_after: peer.not_after,
             }),
             Self::Bearer(secret) => Some(Creator::Bearer(secret.id())),
             Self::Account(token) => Some(Creator::Account(token.clone())),
@@ -204,6 +203,6 @@ fn invalid_token() -> Status {
 }
 
 fn invalid_account_token() -> Status {
-    let reason = "is invalid, expired or for another audience, or its account, pod or creator no longer exists";
+    let reason = "is invalid, expired or for another audience, or its account or pod no longer exists, or its creator was revoked";
     status::unauthenticated(&ApiError::denied("service account token", reason))
 }

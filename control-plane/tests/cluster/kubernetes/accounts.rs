@@ -120,7 +120,7 @@ async fn a_token_has_the_roles_of_its_account_while_its_claims_hold() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_ends_with_every_credential_that_led_to_it() {
+async fn a_token_ends_with_the_revocation_of_the_user_who_led_to_it() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.admin();
     let minting = json!({"apiGroups": [""], "resources": ["serviceaccounts/token"], "verbs": ["create"]});

@@ -1,7 +1,7 @@
 //! Issues the tokens of service accounts, and decides whom a token authenticates. See `docs/kubernetes/access.md`.
 //!
-//! **Invariant:** a token is valid only while its account, the object that it is bound to and the credentials that led to it are
-//! valid in the given state.
+//! **Invariant:** a token is valid only while its account and the object that it is bound to exist in the given state, and the
+//! credential of the user who led to it is not revoked.
 
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_env::Env;
@@ -34,11 +34,8 @@ const CLAIM_BINDING: &str = "kubernetes.io";
 /// The claim with the id of the replica that a token was mounted into.
 const CLAIM_REPLICA: &str = "gantry/replica";
 
-/// The claim that lists the credential that requested a token, and those that led to that credential.
-const CLAIM_CREATORS: &str = "gantry/creators";
-
-/// Maximum length of that list. Every request checks each entry.
-const CREATORS_MAX: usize = 8;
+/// The claim with the credential of the user who requested a token, directly or through other tokens.
+const CLAIM_CREATOR: &str = "gantry/creator";
 
 /// The range of `expirationSeconds`, as in kube-apiserver.
 const LIFETIME_SECONDS: std::ops::RangeInclusive<i64> = 600..=1 << 32;
@@ -80,8 +77,6 @@ pub enum Creator {
         role: Role,
         /// The id of its identity.
         id: String,
-        /// When it expires.
-        not_after: Timestamp,
     },
     /// A user's bearer token.
     Bearer(TokenId),
@@ -132,9 +127,7 @@ pub fn principal(namespace: &str, name: &str) -> Principal {
 pub fn authenticate(state: &State, token: &AccountToken, now: Timestamp) -> Option<Holder> {
     let claims = token.verify(state.cluster()?)?;
     let mut holder = holder(state, &claims)?;
-    for creator in claims.items(CLAIM_CREATORS) {
-        holder.expires_at = holder.expires_at.min(creator_end(state, creator)?);
-    }
+    holder.expires_at = holder.expires_at.min(creator_end(state, &claims[CLAIM_CREATOR])?);
     (now < holder.expires_at).then_some(holder)
 }
 
@@ -184,22 +177,20 @@ fn holder(state: &State, claims: &Value) -> Option<Holder> {
     })
 }
 
-/// Returns when an entry of [`CLAIM_CREATORS`] ends; `None` if it was revoked.
+/// Returns until when the credential in [`CLAIM_CREATOR`] supports a token; `None` if it was revoked. The revocation of a certificate is
+/// stored for ever. A bearer token leaves no record, so nothing may outlast it.
 fn creator_end(state: &State, creator: &Value) -> Option<Timestamp> {
     if let Some(id) = creator["token"].as_str() {
         let token = state.access_token(id.parse().ok()?)?;
         return state.user(&token.user).map(|_| token.expires_at);
     }
     let Some(id) = creator["identity"].as_str() else {
-        return Some(holder(state, creator)?.expires_at);
+        return Some(NEVER);
     };
     if creator.text("role") == Role::User.as_str() {
         state.user(state.identity(id)?.user.as_ref()?)?;
     }
-    // The record has the renewals, but a restored state may lack the certificate itself.
-    let certified_until = Timestamp(creator["not_after"].as_u64()?);
-    let renewed_until = state.identity(id).map_or(certified_until, |record| record.expires_at);
-    (!state.is_revoked(id) && !state.is_lost_identity(id)).then_some(certified_until.max(renewed_until))
+    (!state.is_revoked(id) && !state.is_lost_identity(id)).then_some(NEVER)
 }
 
 fn live_replica(state: &State, id: ReplicaId) -> Option<&Replica> {
@@ -232,11 +223,7 @@ fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
         false => replica.drain_timeout(&spec.template).max(grace),
     };
     let requested_at = replica.desired_since.get().filter(|_| replica.desired > Desired::Run)?;
-    Some(
-        requested_at
-            .after(grace)
-            .after(drain.min(DRAIN_ALLOWANCE_MAX)),
-    )
+    Some(requested_at.after(grace).after(drain.min(DRAIN_ALLOWANCE_MAX)))
 }
 
 /// Stores an account that [is constant](is_constant), which gives it a uid of its own.
@@ -322,7 +309,9 @@ pub(crate) fn renew_for_secret(
     wanted[CLAIM_BINDING]["secret"] = json!({"name": secret.text("metadata.name"), "uid": secret.text("metadata.uid")});
     let is_fresh = |held: Value| {
         let issued = held["iat"].as_u64().unwrap_or(0);
-        let due = held["exp"].as_u64().map(|expiry| issued + expiry.saturating_sub(issued) * RENEWAL_PERCENT / 100);
+        let due = held["exp"]
+            .as_u64()
+            .map(|expiry| issued + expiry.saturating_sub(issued) * RENEWAL_PERCENT / 100);
         held[CLAIM_BINDING] == wanted[CLAIM_BINDING] && due.is_none_or(|due| now.millis() / 1000 <= due)
     };
     let held = AccountToken::parse(current).and_then(|token| token.verify(cluster));
@@ -333,7 +322,7 @@ pub(crate) fn renew_for_secret(
 /// the token may end sooner than was requested.
 ///
 /// # Errors
-/// Fails if the request is invalid, the object to bind the token to does not exist, or too many tokens have led to the creator.
+/// Fails if the request is invalid, the object to bind the token to does not exist, or the creator is no longer valid.
 pub fn issue(
     state: &State,
     env: &dyn Env,
@@ -353,30 +342,20 @@ pub fn issue(
     let cluster = state
         .cluster()
         .ok_or_else(|| Status::internal("the cluster has no CA"))?;
-    let creators = creators(cluster, creator);
-    let creators_end = creators.iter().map(|entry| creator_end(state, entry)).min().flatten();
     let now = env.now();
-    let forbidden = |why: &str| Status::forbidden(ResourceType::named("ServiceAccount"), &key.name, why);
-    let creators_end = creators_end.filter(|end| now < *end);
-    let creators_end = creators_end.ok_or_else(|| forbidden("the credential of the request is no longer valid"))?;
-    if creators.len() > CREATORS_MAX {
-        return Err(forbidden(&format!(
-            "a token cannot derive from more than {CREATORS_MAX} credentials: use one that fewer tokens have led to"
-        )));
-    }
+    let why = "the credential of the request is no longer valid";
+    let forbidden = || Status::forbidden(ResourceType::named("ServiceAccount"), &key.name, why);
+    let creator = creator_claim(cluster, creator).ok_or_else(forbidden)?;
+    let fixed_end = creator_end(state, &creator)
+        .filter(|end| now < *end)
+        .ok_or_else(forbidden)?;
     let requested_end = now.after(DurationMs::secs(lifetime.unsigned_abs()));
-    // A renewal extends a certificate, so its end does not shorten the token.
-    let fixed = creators.iter().filter(|entry| !entry.has("identity"));
-    let fixed_end = fixed
-        .filter_map(|entry| creator_end(state, entry))
-        .min()
-        .unwrap_or(NEVER);
     let expires_at = requested_end
         .min(now.after(cluster.config.max_token_ttl))
         .min(fixed_end);
     let mut claims = claims(account, request.at("spec.audiences").clone(), now, expires_at);
     claims.set("jti", uid::generate(env));
-    claims[CLAIM_CREATORS] = creators.into();
+    claims[CLAIM_CREATOR] = creator;
     if request.has("spec.boundObjectRef") {
         let (field, bound) = bind(state, &key, request.at("spec.boundObjectRef"))?;
         claims[CLAIM_BINDING].set(field, bound);
@@ -395,16 +374,10 @@ pub fn issue(
     if expires_at < requested_end {
         request.set("spec.expirationSeconds", expires_at.since(now).0 / 1000);
         let cause = match expires_at == fixed_end {
-            true => "together with the credential that requested it".to_string(),
+            true => "together with the bearer token that requested it".to_string(),
             false => format!("after the cluster's maximum of {}", cluster.config.max_token_ttl),
         };
         warnings.push(format!("the token expires at {expiry}, {cause}"));
-    }
-    if creators_end < expires_at {
-        let end = format_time(creators_end.millis());
-        warnings.push(format!(
-            "the token ends at {end}, unless the certificate that requested it is renewed"
-        ));
     }
     Ok(warnings)
 }
@@ -423,23 +396,12 @@ fn claims(account: &Value, audiences: Value, issued_at: Timestamp, expires_at: T
     claims
 }
 
-/// Returns the entries of [`CLAIM_CREATORS`]. That of an account's token has no expiry, so that a program can replace its own token.
-fn creators(cluster: &ClusterRecord, creator: &Creator) -> Vec<Value> {
+/// Returns the value of [`CLAIM_CREATOR`]. A token passes its own on, which is null for that of a pod or a Secret.
+fn creator_claim(cluster: &ClusterRecord, creator: &Creator) -> Option<Value> {
     match creator {
-        Creator::Certificate { role, id, not_after } => {
-            vec![json!({"identity": id, "role": role.as_str(), "not_after": not_after.millis()})]
-        }
-        Creator::Bearer(id) => vec![json!({"token": id.to_string()})],
-        Creator::Account(token) => {
-            // Without claims, the entry names no account, and so counts as revoked.
-            let claims = token.verify(cluster).unwrap_or_default();
-            let mut entries = claims.items(CLAIM_CREATORS).to_vec();
-            let entry = json!({CLAIM_BINDING: claims[CLAIM_BINDING], CLAIM_REPLICA: claims[CLAIM_REPLICA]});
-            if !entries.contains(&entry) {
-                entries.push(entry);
-            }
-            entries
-        }
+        Creator::Certificate { role, id } => Some(json!({"identity": id, "role": role.as_str()})),
+        Creator::Bearer(id) => Some(json!({"token": id.to_string()})),
+        Creator::Account(token) => Some(token.verify(cluster)?[CLAIM_CREATOR].clone()),
     }
 }
 

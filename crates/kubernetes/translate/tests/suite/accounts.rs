@@ -10,8 +10,7 @@ use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder, PodTo
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::object::{IdentityRecord, Role};
 use gantry_model::spec::TokenProjection;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, Timestamp};
-use gantry_state::{Op, State, Transaction};
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
 use serde_json::json;
 
 use crate::cluster::{Cluster, assert_refused};
@@ -123,7 +122,10 @@ fn a_token_ends_with_the_grace_period_of_its_pod_whatever_the_node_reports() {
 fn a_long_grace_period_keeps_a_token_until_it_ends_or_the_deletion_is_forced() {
     for is_forced in [false, true] {
         let mut cluster = Cluster::new();
-        cluster.apply("Deployment/a", "spec: {template: {spec: {terminationGracePeriodSeconds: 86400}}}");
+        cluster.apply(
+            "Deployment/a",
+            "spec: {template: {spec: {terminationGracePeriodSeconds: 86400}}}",
+        );
         let pod = cluster.pod("Ready");
         let token = default_token(&cluster, &pod);
         cluster.delay_stops(true);
@@ -138,7 +140,10 @@ fn a_long_grace_period_keeps_a_token_until_it_ends_or_the_deletion_is_forced() {
             cluster.try_delete(&format!("Pod/{pod}"), forced).unwrap();
         } else {
             cluster.skip(460);
-            assert_eq!(refusal(request(&cluster, &pod, &TokenProjection::AUTOMOUNTED)), Some(ErrorCode::Denied));
+            assert_eq!(
+                refusal(request(&cluster, &pod, &TokenProjection::AUTOMOUNTED)),
+                Some(ErrorCode::Denied)
+            );
         }
         assert!(holder(&cluster, &token).is_none());
     }
@@ -184,38 +189,43 @@ fn a_token_that_was_verified_ends_with_its_root() {
     assert!(token.verify(&record).is_none());
 }
 
-#[test]
-fn a_token_ends_with_the_certificate_of_its_creator_unless_that_is_renewed() {
-    let cluster = Cluster::new();
-    let hours = |count: u64| cluster.now().after(DurationMs::secs(count * 3600));
-    let creator = Creator::Certificate {
-        role: Role::Admin,
-        id: "laptop".to_string(),
-        not_after: hours(1),
-    };
+/// Requests a token of three hours for the account `default`.
+fn requested(cluster: &Cluster, creator: &Creator) -> AccountToken {
     let account = cluster.get("ServiceAccount/default");
     let mut request = json!({"spec": {"expirationSeconds": 3 * 3600}});
     let env = Seeded::new(1, cluster.now());
-    let warnings = accounts::issue(cluster.state(), &env, &account, &creator, &mut request).unwrap();
-    assert!(warnings.concat().contains("unless the certificate"), "{warnings:?}");
-    let token = AccountToken::parse(request.text("status.token")).unwrap();
-    let end = |state: &State| accounts::authenticate(state, &token, cluster.now()).unwrap().expires_at;
-    assert_eq!(end(cluster.state()), hours(1));
-    assert!(accounts::authenticate(cluster.state(), &token, hours(1)).is_none());
+    let warnings = accounts::issue(cluster.state(), &env, &account, creator, &mut request).expect("a token is issued");
+    assert!(warnings.is_empty(), "{warnings:?}");
+    AccountToken::parse(request.text("status.token")).expect("a token")
+}
 
-    let with_record = |expires_at: Timestamp| {
-        let record = IdentityRecord::new(Role::Admin, "laptop", "laptop", cluster.now(), expires_at);
-        let mut state = cluster.state().clone();
-        state.apply(
-            state.revision() + 1,
-            1,
-            &Transaction::new(cluster.now(), vec![Op::put(record)]),
-        );
-        state
+fn is_valid(cluster: &Cluster, token: &AccountToken) -> bool {
+    accounts::authenticate(cluster.state(), token, cluster.now()).is_some()
+}
+
+#[test]
+fn a_requested_token_outlasts_its_creator_unless_that_is_revoked() {
+    let mut cluster = Cluster::new();
+    cluster.apply("ServiceAccount/operator", "{}");
+    cluster.apply("Pod/a", "spec: {serviceAccountName: operator}");
+    let of_pod = AccountToken::parse(&default_token(&cluster, "a").text).unwrap();
+    let by_pod = requested(&cluster, &Creator::Account(of_pod));
+    let expires_at = cluster.now().after(DurationMs::secs(60));
+    let mut record = IdentityRecord::new(Role::Admin, "laptop", "laptop", cluster.now(), expires_at);
+    cluster.store([record.clone().into()]);
+    let creator = Creator::Certificate {
+        role: Role::Admin,
+        id: "laptop".to_string(),
     };
-    assert_eq!(end(&with_record(hours(0))), hours(1), "a restore has lost a renewal");
-    assert_eq!(end(&with_record(hours(2))), hours(2));
-    assert!(accounts::authenticate(&with_record(hours(9)), &token, hours(3)).is_none());
+    let by_admin = requested(&cluster, &creator);
+    cluster.delete("Pod/a");
+    cluster.delete("ServiceAccount/operator");
+    cluster.skip(3600);
+    assert!(is_valid(&cluster, &by_pod) && is_valid(&cluster, &by_admin));
+
+    record.revoked_at = Some(cluster.now());
+    cluster.store([record.into()]);
+    assert!(is_valid(&cluster, &by_pod) && !is_valid(&cluster, &by_admin));
 }
 
 #[test]

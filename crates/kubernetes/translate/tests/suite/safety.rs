@@ -7,7 +7,7 @@ use gantry_kube_translate::accounts::{self, AccountToken, Creator};
 use gantry_leader::admission::{policy, resources};
 use gantry_model::object::Role;
 use gantry_model::resource::{Resource, RoleBindingSpec, RoleRef, Spec, Subject};
-use gantry_model::{ApiError, Name, Timestamp};
+use gantry_model::{ApiError, Name};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, assert_refused};
@@ -136,7 +136,6 @@ fn a_finalizer_keeps_no_access_to_a_deleted_namespace() {
     let creator = Creator::Certificate {
         role: Role::Admin,
         id: "laptop".to_string(),
-        not_after: Timestamp(u64::MAX),
     };
     let mut request = json!({});
     accounts::issue(cluster.state(), &env, &account, &creator, &mut request).expect("a token is issued");

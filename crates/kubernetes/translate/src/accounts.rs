@@ -7,7 +7,6 @@ use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_leader::admission::policy;
 use gantry_model::object::{ClusterConfig, ClusterRecord, Replica, Role};
 use gantry_model::phase::Desired;
 use gantry_model::spec::TokenProjection;
@@ -155,10 +154,6 @@ fn holder(state: &State, claims: &Value) -> Option<Holder> {
         }
         None => None,
     };
-    // A finalizer can keep an account for ever. Pods may use their tokens while they stop.
-    if replica.is_none() && policy::is_terminating(state, namespace) {
-        return None;
-    }
     let expiry = claims["exp"].as_u64();
     let expiry = expiry.map_or(NEVER, |seconds| Timestamp(seconds.saturating_mul(1000)));
     let pod_end = replica.and_then(|replica| grace_end(state, replica));

@@ -167,9 +167,7 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
             let pods: Vec<Key> = services
                 .chain(submitted.into_iter().map(|entry| entry.source))
                 .collect();
-            // Grants do not wait, because an editor can keep a pod with a finalizer.
-            let is_due = |kind: &Kind| pods.is_empty() || matches!(kind, Kind::RoleBinding | Kind::Role);
-            let kinds = namespaces::CONTENTS.into_iter().filter(is_due);
+            let kinds = namespaces::CONTENTS.into_iter().filter(|_| pods.is_empty());
             let contents = kinds.flat_map(|kind| state.resources_in(kind, name.as_str()));
             Some(contents.map(key).chain(pods.iter().cloned()).collect())
         }

@@ -113,7 +113,7 @@ fn a_backup_hook_needs_the_permission_to_exec_wherever_it_can_run() {
 }
 
 #[test]
-fn a_finalizer_keeps_no_access_to_a_deleted_namespace() {
+fn a_deleted_namespace_keeps_its_grants_until_its_pods_are_gone_and_accepts_no_new_ones() {
     const KEEP: &str = "metadata: {finalizers: [example.com/keep]}";
     let mut cluster = Cluster::new();
     let env = Seeded::new(2, cluster.now());
@@ -128,7 +128,7 @@ fn a_finalizer_keeps_no_access_to_a_deleted_namespace() {
         policy::check_write(cluster.state(), &mut admitted.transaction, false)
     };
     cluster.apply("Namespace/shop", "{}");
-    cluster.apply("Deployment/shop/web", KEEP);
+    cluster.apply("Pod/shop/web", KEEP);
     cluster.apply("ServiceAccount/shop/robot", KEEP);
     let binding = "{roleRef: {kind: ClusterRole, name: edit}, subjects: [{kind: User, name: editor}]}";
     cluster.apply("RoleBinding/shop/editors", binding);
@@ -145,15 +145,15 @@ fn a_finalizer_keeps_no_access_to_a_deleted_namespace() {
     assert_eq!(bind_natively(&cluster), Ok(()));
 
     cluster.delete("Namespace/shop");
-    assert!(cluster.find("Deployment/shop/web").is_some());
-    assert_eq!(cluster.find("RoleBinding/shop/editors"), None);
-    assert!(!is_valid(&cluster));
+    assert!(cluster.find("RoleBinding/shop/editors").is_some());
+    assert!(is_valid(&cluster));
     let refusal = bind_natively(&cluster).expect_err("the namespace is being deleted");
     assert!(refusal.reason.contains("accepts no new objects"), "{refusal}");
 
-    for object in ["Deployment/shop/web", "ServiceAccount/shop/robot"] {
-        cluster.apply(object, "metadata: {finalizers: null}");
-    }
+    cluster.apply("Pod/shop/web", "metadata: {finalizers: null}");
+    assert_eq!(cluster.find("RoleBinding/shop/editors"), None);
+    assert!(!is_valid(&cluster));
+    cluster.apply("ServiceAccount/shop/robot", "metadata: {finalizers: null}");
     assert_eq!(cluster.find("Namespace/shop"), None);
 }
 

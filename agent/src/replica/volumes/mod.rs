@@ -105,7 +105,7 @@ pub(super) async fn check_host_paths(mounts: &[Mount]) -> Result<(), PrepareErro
         {
             let path = PathBuf::from(source);
             let checked = blocking(move || paths::check_host_path(&path, required)).await;
-            checked.map_err(|error| PrepareError::Unmounted(format!("host path {source}: {error}")))?;
+            checked.map_err(|error| PrepareError::Unmounted(format!("hostPath type check failed for {source}: {error}")))?;
         }
     }
     Ok(())
@@ -339,7 +339,8 @@ impl MountSteps {
         }
         let Some(subpath) = &steps.subpath else { return Ok(()) };
         if self.create_subpaths {
-            paths::create_subpath(&root, Path::new(subpath)).map_err(blocked)?;
+            let reason = |error| format!("failed to prepare the subPath of the mount at {target}: {error}");
+            paths::create_subpath(&root, Path::new(subpath)).map_err(|error| PrepareError::Blocked(reason(error)))?;
         } else {
             let retryable = false;
             check_subpath(&root, subpath).map_err(|reason| Failure { reason, retryable })?;

@@ -29,8 +29,20 @@ use crate::node::pod_tokens::Tokens;
 /// Total size of the variables and arguments of a container: what `execve(2)` accepts with the default stack limit.
 const PROCESS_BYTES_MAX: usize = 2 << 20;
 
-/// The files of a volume by path: mode and content.
-pub(super) type Files = BTreeMap<String, (u32, Bytes64)>;
+/// The mode of a token that has an owner or a group.
+const PRIVATE_MODE: u32 = 0o600;
+
+/// The files of a volume by path.
+pub(super) type Files = BTreeMap<String, FileEntry>;
+
+/// A file of a projected volume.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct FileEntry {
+    pub(super) mode: u32,
+    /// The user that owns it instead of root.
+    pub(super) owner: Option<u32>,
+    pub(super) content: Bytes64,
+}
 
 /// What a replica can refer to, at one moment.
 pub(super) struct Values<'a> {
@@ -155,10 +167,27 @@ impl<'a> Values<'a> {
     pub(super) fn files(&self, projection: &Projection) -> Result<Files, String> {
         let mut files = Files::new();
         for file in &projection.files {
-            let contents = self.contents(file)?.into_iter();
-            files.extend(contents.map(|(path, content)| (path.to_string(), (file.mode, content.into_owned()))));
+            let is_token = file.source.token().is_some();
+            let owner = self.common_user().filter(|_| is_token);
+            let is_private = is_token && (owner.is_some() || self.item.spec.template.fs_group.is_some());
+            let mode = if is_private { PRIVATE_MODE } else { file.mode };
+            for (path, content) in self.contents(file)? {
+                let content = content.into_owned();
+                files.insert(path.to_string(), FileEntry { mode, owner, content });
+            }
         }
         Ok(files)
+    }
+
+    /// Returns the numeric user that the specs of all containers name, if there is one. Ephemeral containers do not
+    /// count, so adding one changes no file.
+    fn common_user(&self) -> Option<u32> {
+        let added = self.item.pod.as_ref().map_or(&[][..], |pod| &pod.ephemeral_containers);
+        let containers = self.item.spec.template.all();
+        let containers = containers.filter(|container| added.iter().all(|other| other.name != container.name));
+        let mut users = containers.map(|container| container.spec.user.as_ref()?.user.parse::<u32>().ok());
+        let first = users.next().flatten()?;
+        users.all(|user| user == Some(first)).then_some(first)
     }
 
     /// Returns the paths and contents that an entry of a volume stands for.

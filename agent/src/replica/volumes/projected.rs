@@ -18,7 +18,7 @@ use nix::fcntl::{AT_FDCWD, OFlag, readlinkat, renameat};
 use nix::sys::stat::{Mode, fchmod};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::sys::statvfs::fstatvfs;
-use nix::unistd::{Gid, fchown, symlinkat};
+use nix::unistd::{Gid, Uid, fchown, symlinkat};
 
 use crate::replica::values::Files;
 
@@ -88,12 +88,13 @@ impl ProjectedVolume {
             set_owner(&new, 0o755)
         })?;
         let staging = open_directory(&self.0, STAGING)?;
-        for (path, (mode, content)) in files {
+        for (path, entry) in files {
             let path = Path::new(path);
             Resolve::NoSymlinks.ensure(&staging, path, Kind::File, |new| set_owner(&new, 0o755))?;
             let file = Resolve::NoSymlinks.open(&staging, path, OFlag::O_WRONLY | OFlag::O_TRUNC)?;
-            set_owner(&file, mode | group.map_or(0, |_| 0o440))?;
-            File::from(file).write_all(&content.0)?;
+            fchown(&file, entry.owner.map(Uid::from_raw), None)?;
+            set_owner(&file, entry.mode | group.map_or(0, |_| 0o440))?;
+            File::from(file).write_all(&entry.content.0)?;
         }
         Ok(())
     }

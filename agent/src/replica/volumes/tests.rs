@@ -10,10 +10,14 @@ use gantry_sys::tree::open_directory;
 use nix::fcntl::AT_FDCWD;
 
 use super::*;
-use crate::replica::values::Files;
+use crate::replica::values::{FileEntry, Files};
 
 fn files(entries: &[(&str, u32, &str)]) -> Files {
-    let file = |(path, mode, text): &(&str, u32, &str)| (path.to_string(), (*mode, Bytes64(text.as_bytes().to_vec())));
+    let file = |&(path, mode, text): &(&str, u32, &str)| {
+        let content = Bytes64(text.as_bytes().to_vec());
+        let owner = None;
+        (path.to_string(), FileEntry { mode, owner, content })
+    };
     entries.iter().map(file).collect()
 }
 

@@ -105,6 +105,8 @@ fn shell(cluster: &Kubernetes, pod: &str, script: &str) -> String {
 fn pod_gets_its_configuration_and_a_volume_follows_its_config_map() {
     let Some(cluster) = Kubernetes::start(1) else { return };
     let _ = cluster.apply(CONFIGURED).ok();
+    let access = "cd /var/run/secrets/kubernetes.io/serviceaccount && stat -L -c '%a %u %g' token ca.crt";
+    assert_eq!(shell(&cluster, "reader", access), "640 1000 2000\n644 0 2000\n");
     let script = "touch /scratch/new && test -e /host/passwd && echo $BOTH $PASSWORD $(cat /all/password) $(cat /all/labels) $(stat -c %g /scratch/new)";
     assert_eq!(
         shell(&cluster, "reader", script).trim(),

@@ -76,7 +76,7 @@ pub fn paths(context: &Arc<Context>) -> Router {
         sessions: streams::Sessions::default(),
     });
     let mut router = Router::new()
-        .route("/livez", get(|| async { "ok\n" }))
+        .route("/livez", get(|| async { "ok" }))
         .route("/version", get(|| async { discovery::version() }))
         .route("/version/", get(|| async { discovery::version() }));
     for path in [openid::CONFIGURATION_PATH, openid::KEYS_PATH] {

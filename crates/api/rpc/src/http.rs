@@ -39,13 +39,13 @@ where
         let readiness = ready();
         async move {
             match readiness.await {
-                Ok(()) => (StatusCode::OK, "ok\n".to_string()),
+                Ok(()) => (StatusCode::OK, "ok".to_string()),
                 Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
             }
         }
     };
     Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
+        .route("/healthz", get(|| async { "ok" }))
         .route("/readyz", get(readyz))
 }
 

@@ -1,11 +1,14 @@
 //! The representations of objects that a client can ask for. All are JSON.
 
+use axum::response::Response;
 use gantry_kube_objects::types::Access;
 use gantry_kube_objects::{Json, ResourceType, Status, table};
 use hyper::header::ACCEPT;
 use serde_json::{Value, json};
 
 use super::request::Request;
+use super::response;
+use super::route::Verb;
 
 const META_VERSION: &str = "meta.k8s.io/v1";
 
@@ -69,6 +72,23 @@ impl Format {
         });
         let message = "only the following media types are accepted: application/json";
         supported.ok_or_else(|| Status::new(406, "NotAcceptable", message))
+    }
+
+    /// Answers a `get` or `list` with objects that were computed for it, and so have no version.
+    pub fn respond(self, request: &Request, objects: Vec<Value>) -> Result<Response, Status> {
+        let resource = request.resource();
+        let now_ms = request.context.env.now().millis();
+        let mut objects = objects.into_iter();
+        if request.target.verb == Verb::Get {
+            let missing = || Status::not_found(resource, &request.target.name);
+            let object = objects.next().ok_or_else(missing)?;
+            return Ok(response::json(200, &self.single(resource, object, now_ms)));
+        }
+        let items: Value = objects.map(|object| self.item(resource, object, now_ms)).collect();
+        let (mut list, field) = self.list(resource);
+        list.set("metadata", json!({}));
+        list.set(field, items);
+        Ok(response::json(200, &list))
     }
 
     /// Returns one object, for a response or a watch event.

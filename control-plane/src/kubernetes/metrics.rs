@@ -22,8 +22,6 @@ use serde_json::{Value, json};
 use super::format::Format;
 use super::proxy::call_kubelet;
 use super::request::Request;
-use super::response;
-use super::route::Verb;
 use crate::context::{Context, Cost};
 
 /// Nodes that are measured at the same time. Each takes a second, the interval between an agent's samples.
@@ -65,20 +63,11 @@ pub async fn serve(request: &Request) -> Result<Response, Status> {
     let subjects = request.compute(Cost::of_caller(), || select(request, &state)).await?;
     let measured = measure(request, &state, &subjects).await;
     let now_ms = request.context.env.now().millis();
-    let mut objects = subjects.into_iter().filter_map(|subject| {
+    let objects = subjects.into_iter().filter_map(|subject| {
         let usage = measured.get(&subject.node)?;
         Some(render(resource, subject, usage, now_ms))
     });
-    if request.target.verb == Verb::Get {
-        let missing = || Status::not_found(resource, &request.target.name);
-        let object = objects.next().ok_or_else(missing)?;
-        return Ok(response::json(200, &format.single(resource, object, now_ms)));
-    }
-    let items: Value = objects.map(|object| format.item(resource, object, now_ms)).collect();
-    let (mut list, field) = format.list(resource);
-    list.set("metadata", json!({}));
-    list.set(field, items);
-    Ok(response::json(200, &list))
+    format.respond(request, objects.collect())
 }
 
 /// Returns the selected nodes, or the selected pods that run.

@@ -8,6 +8,7 @@ mod admission;
 mod aggregation;
 mod catalog;
 mod commit;
+mod components;
 mod compression;
 mod cursors;
 mod delete;
@@ -201,6 +202,7 @@ impl Api {
                 streams::serve(request, &self.sessions, admitted.until_denied(), http).await
             }
             (_, "proxy", _) => proxy::serve(request, &self.sessions, admitted.until_denied(), http).await,
+            (Access::Read, "", Verb::Get | Verb::List) if resource.group.is_empty() => components::serve(request).await,
             (Access::Read, "", Verb::Get | Verb::List) => metrics::serve(request).await,
             (_, "eviction", Verb::Create) => delete::evict(request, http.into_body()).await,
 

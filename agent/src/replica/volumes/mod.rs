@@ -105,7 +105,9 @@ pub(super) async fn check_host_paths(mounts: &[Mount]) -> Result<(), PrepareErro
         {
             let path = PathBuf::from(source);
             let checked = blocking(move || paths::check_host_path(&path, required)).await;
-            checked.map_err(|error| PrepareError::Unmounted(format!("hostPath type check failed for {source}: {error}")))?;
+            checked.map_err(|error| {
+                PrepareError::Unmounted(format!("hostPath type check failed for {source}: {error}"))
+            })?;
         }
     }
     Ok(())

@@ -81,6 +81,11 @@ async fn responses_follow_the_headers_of_the_request() {
     let table = [("accept", "application/json;as=Table;v=v1beta1;g=meta.k8s.io")];
     let rows = admin.http("GET", MAPS, &table, &Value::Null).await.expect(200);
     assert_eq!(rows["apiVersion"], "meta.k8s.io/v1beta1");
+    let components = admin.read("/api/v1/componentstatuses").await.expect(200);
+    assert_eq!(components["items"][2].text("metadata.name"), "scheduler");
+    let scheduler = "/api/v1/componentstatuses/scheduler";
+    let rows = admin.http("GET", scheduler, &table, &Value::Null).await.expect(200);
+    assert_eq!(rows["rows"][0]["cells"], json!(["scheduler", "Healthy", "ok", ""]));
     let whoami = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
     admin.http("POST", whoami, &table, &json!({})).await.expect(406);
     let other = [

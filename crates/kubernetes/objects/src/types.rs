@@ -43,6 +43,7 @@ pub enum Access {
 /// Columns: API version, kind, plural, flags (`n` namespaced, `a` in the category `all`, `r` read-only, `c` a review), short names and
 /// subresources. Source: the discovery documents of kube-apiserver 1.34.
 const BUILT_IN: &str = "
+v1 ComponentStatus componentstatuses r cs -
 v1 ConfigMap configmaps n cm -
 v1 Endpoints endpoints n ep -
 v1 Event events n ev -

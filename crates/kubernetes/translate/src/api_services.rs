@@ -108,7 +108,7 @@ impl Handler for ApiServices {
 /// Returns whether another server may serve a built-in type instead. That is so for the metrics, which metrics-server provides.
 #[must_use]
 pub fn is_replaceable(resource: &ResourceType) -> bool {
-    resource.access == Access::Read
+    resource.access == Access::Read && !resource.group.is_empty()
 }
 
 /// Returns the APIService that passes an API version to another server.

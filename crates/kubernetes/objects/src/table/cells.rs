@@ -15,6 +15,7 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
     let name = row.name();
     let age = row.age();
     Some(match kind {
+        "ComponentStatus" => json!([name, "Healthy", "ok", ""]),
         "ConfigMap" => json!([name, row.count("data") + row.count("binaryData"), age]),
         "Secret" => json!([name, row.text("type"), row.count("data"), age]),
         "ServiceAccount" => json!([name, row.count("secrets"), age]),

@@ -13,6 +13,7 @@ use crate::{Json, ResourceType, convert};
 /// The columns of each kind. A column is `NAME[:TYPE]`, and a leading `+` means that only `-o wide` shows it. Source: kube-apiserver
 /// 1.34. Other kinds have the columns `DEFAULT`.
 const COLUMNS: &str = "
+ComponentStatus Name|Status|Message|Error
 ConfigMap Name|Data|Age
 Endpoints Name|Endpoints|Age
 Event Last Seen|Type|Reason|Object|+Subobject|+Source|Message|+First Seen|+Count|+Name

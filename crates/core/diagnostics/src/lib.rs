@@ -3,6 +3,7 @@
 //! **Invariant:** the crate is pure and knows no file format.
 
 mod render;
+pub mod suggest;
 
 use serde::{Deserialize, Serialize};
 

@@ -21,7 +21,6 @@ mod files;
 pub mod limits;
 mod load;
 mod options;
-mod suggest;
 mod text;
 mod words;
 mod yaml;

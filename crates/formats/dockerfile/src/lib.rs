@@ -30,7 +30,6 @@ mod parse;
 mod paths;
 pub mod plan;
 mod redact;
-mod suggest;
 
 pub use config::Config;
 pub use diagnostic::{Diagnostic, Rule, Severity, Span};

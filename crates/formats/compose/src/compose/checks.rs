@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_diagnostics::suggest::nearest;
 use gantry_model::Name;
 use gantry_model::spec::{DependencyCondition, HealthTest, RestartCondition};
 
 use super::ParsedService;
 use crate::diagnostic::{Sink, Site};
-use crate::suggest::nearest;
 
 /// Runs all checks and applies the defaults that follow from dependencies.
 pub(crate) fn across_services(services: &mut [ParsedService], inactive: &BTreeSet<Name>, sink: &Sink) {

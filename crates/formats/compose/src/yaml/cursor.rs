@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::{fmt, io};
 
+use gantry_diagnostics::suggest::nearest;
+
 use super::support::{Key, Support, is_unset_if_empty};
 use super::tree::{Node, Value};
 use crate::diagnostic::{Position, Sink, Site};
 use crate::files::{NoFiles, USE_CLI};
-use crate::suggest::nearest;
 
 /// Maximum number of valid keys listed in a hint.
 const LISTED_MAX: usize = 20;

@@ -1,10 +1,11 @@
 //! Instruction flags and their validation.
 
+use gantry_diagnostics::suggest::nearest;
+
 use super::lines::LogicalLine;
 use super::words::Flag;
 use crate::ast::Word;
 use crate::diagnostic::Diagnostic;
-use crate::suggest::nearest;
 
 /// The value type of a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

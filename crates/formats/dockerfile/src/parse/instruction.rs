@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use gantry_diagnostics::suggest::did_you_mean;
+
 use super::arguments::{self, Body};
 use super::flags::Flags;
 use super::heredoc;
@@ -9,7 +11,6 @@ use super::lines::{Lines, LogicalLine};
 use super::words;
 use crate::ast::{Heredoc, Instruction};
 use crate::diagnostic::{Diagnostic, Span};
-use crate::suggest::did_you_mean;
 
 /// All instructions.
 pub(crate) const KEYWORDS: &[&str] = &[

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_diagnostics::suggest::{did_you_mean, nearest};
 use gantry_image_spec::Platform;
 use gantry_model::ImageReference;
 
@@ -12,7 +13,6 @@ use crate::diagnostic::{Diagnostic, Rule};
 use crate::expand::{Expansion, Lexer, expand};
 use crate::lint::Lints;
 use crate::options::PlanOptions;
-use crate::suggest::{did_you_mean, nearest};
 
 /// The empty base image.
 pub(crate) const SCRATCH: &str = "scratch";

@@ -18,6 +18,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use gantry_diagnostics::suggest::{did_you_mean, nearest};
 use gantry_image_spec::Platform;
 use gantry_model::ImageReference;
 
@@ -28,7 +29,6 @@ use crate::lint::Lints;
 pub use crate::operation::StageId;
 use crate::operation::{Source, Step};
 use crate::options::PlanOptions;
-use crate::suggest::{did_you_mean, nearest};
 use arguments::Globals;
 
 /// The stages of a Dockerfile, and which of them the target needs.

@@ -1,5 +1,6 @@
 //! `RUN --mount=type=…`.
 
+use gantry_diagnostics::suggest::did_you_mean;
 use gantry_model::ByteSize;
 
 use super::resolve::Resolver;
@@ -7,7 +8,6 @@ use crate::ast::Word;
 use crate::diagnostic::Diagnostic;
 use crate::operation::{Mount, Sharing, Source};
 use crate::paths::{absolute, file_name};
-use crate::suggest::did_you_mean;
 
 const KEYS: &[&str] = &[
     "type",

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use gantry_diagnostics::suggest::nearest;
+
 use super::arguments::{Values, proxies};
 use super::title::{Titles, describe, is_numbered};
 use super::{Base, Graph, Inherited, ResolvedStage, Stage, StageId};
@@ -16,7 +18,6 @@ use crate::lint::Lints;
 use crate::operation::{CreateDir, History, Network, Operation, Run, Script, Security, Source, Step};
 use crate::parse::{marker, parse_trigger};
 use crate::paths::absolute;
-use crate::suggest::nearest;
 
 /// Directory in which here-document scripts are mounted.
 const SCRIPT_DIR: &str = "/dev/pipes";

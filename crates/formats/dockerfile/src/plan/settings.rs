@@ -1,5 +1,6 @@
 //! Instructions that only change the configuration.
 
+use gantry_diagnostics::suggest::nearest;
 use gantry_image_spec::HealthcheckConfig;
 use gantry_model::signal;
 
@@ -10,7 +11,6 @@ use crate::diagnostic::{Diagnostic, Rule, Span};
 use crate::expand::Lexer;
 use crate::history;
 use crate::operation::Operation;
-use crate::suggest::nearest;
 
 /// Words that suggest a variable holds a secret, followed by words that override that guess.
 const SECRET_WORDS: &[&str] = &[

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use gantry_diagnostics::suggest::did_you_mean;
 use gantry_model::ImageReference;
 
 use super::base::{SCRATCH, is_named};
@@ -10,7 +11,6 @@ use super::{Base, PlanContext, Stage};
 use crate::ast::{Instruction, Kind};
 use crate::diagnostic::{Diagnostic, Span};
 use crate::operation::Source;
-use crate::suggest::did_you_mean;
 
 impl PlanContext {
     /// Collects the stage's sources, including those of `ONBUILD` triggers in its base stage.

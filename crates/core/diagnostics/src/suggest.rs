@@ -5,14 +5,15 @@ const WORD_LENGTH_MAX: usize = 64;
 
 /// Returns the candidate with the smallest case-insensitive edit distance, if that is small relative to the word's
 /// length.
-pub(crate) fn nearest<'c>(word: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
+pub fn nearest<'c>(word: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
     if word.len() > WORD_LENGTH_MAX {
         return None;
     }
     let allowed = (word.chars().count() / 3).clamp(1, 3);
-    let near = |candidate: &&str| candidate.len() <= WORD_LENGTH_MAX && !candidate.is_empty();
+    let word = word.to_ascii_lowercase();
+    let near = |candidate: &&str| candidate.len() <= WORD_LENGTH_MAX && candidate.len().abs_diff(word.len()) <= 4 * allowed;
     let edits = candidates.into_iter().filter(near).map(|candidate| {
-        let edits = strsim::osa_distance(&word.to_ascii_lowercase(), &candidate.to_ascii_lowercase());
+        let edits = strsim::osa_distance(&word, &candidate.to_ascii_lowercase());
         (edits, candidate)
     });
     let few = edits.filter(|(edits, candidate)| *edits <= allowed && *edits < candidate.len());
@@ -20,7 +21,7 @@ pub(crate) fn nearest<'c>(word: &str, candidates: impl IntoIterator<Item = &'c s
 }
 
 /// `did you mean 'X'?` for the nearest of the candidates.
-pub(crate) fn did_you_mean<'c>(word: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<String> {
+pub fn did_you_mean<'c>(word: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<String> {
     nearest(word, candidates).map(|candidate| format!("did you mean '{candidate}'?"))
 }
 
@@ -30,13 +31,15 @@ mod tests {
 
     #[test]
     fn suggests_the_nearest_word() {
-        let known = ["RUN", "COPY", "WORKDIR", "ENTRYPOINT", "from"];
+        let known = ["RUN", "COPY", "WORKDIR", "ENTRYPOINT", "from", "ports", "environment"];
         for (word, expected) in [
             ("RNU", Some("RUN")),
             ("copi", Some("COPY")),
             ("WROKDIR", Some("WORKDIR")),
             ("Entripoint", Some("ENTRYPOINT")),
             ("form", Some("from")),
+            ("port", Some("ports")),
+            ("enviroment", Some("environment")),
             ("kubectl", None),
             ("", None),
         ] {

@@ -41,19 +41,6 @@ pub struct Span {
     pub end_column: u32,
 }
 
-impl Span {
-    /// Returns the span from the start of `self` to the end of `other`.
-    #[must_use]
-    pub const fn to(self, other: Self) -> Self {
-        Self {
-            line: self.line,
-            column: self.column,
-            end_line: other.end_line,
-            end_column: other.end_column,
-        }
-    }
-}
-
 /// A message about a location in a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnostic {

@@ -63,15 +63,6 @@ impl History {
         self.operations[call].failed = true;
     }
 
-    /// Returns the number of calls recorded for a register.
-    #[must_use]
-    pub fn calls_of(&self, register: usize) -> usize {
-        self.operations
-            .iter()
-            .filter(|operation| operation.register == register)
-            .count()
-    }
-
     /// Returns a register whose history is not linearizable, if there is one.
     #[must_use]
     pub fn find_violation(&self) -> Option<(usize, Vec<Operation>)> {

@@ -25,7 +25,7 @@ mod text;
 mod words;
 mod yaml;
 
-pub use compose::canonical::{Model, ModelOptions, Variable};
+pub use compose::canonical::{Model, ModelOptions, Variable, escape_dollars};
 pub use compose::{ImageSource, WatchAction, WatchRule, directory_name};
 pub use diagnostic::Location;
 pub use discover::{DiscoverError, Discovered, Invocation, discover};

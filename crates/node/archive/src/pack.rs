@@ -18,32 +18,13 @@ pub enum Packing {
     Exact,
 }
 
-impl<'a> Entry<'a> {
-    /// Returns an empty member that belongs to root and has no time.
-    #[must_use]
-    pub const fn new(path: &'a [u8], kind: Kind, mode: u32) -> Self {
-        Self {
-            path,
-            kind,
-            link: b"",
-            mode,
-            uid: 0,
-            gid: 0,
-            mtime: 0,
-            size: 0,
-            xattrs: &[],
-            segments: None,
-        }
-    }
-}
-
 impl<W: Write> TarWriter<W> {
     /// Writes a regular file with mode 0644.
     pub fn append_file(&mut self, path: &str, mtime: i64, size: u64, content: impl Read) -> io::Result<()> {
         self.begin(&Entry {
             mtime,
             size,
-            ..Entry::new(path.as_bytes(), Kind::File, 0o644)
+            ..Entry::plain(path.as_bytes(), Kind::File, 0o644)
         })?;
         self.copy(content, size)
     }
@@ -65,7 +46,7 @@ impl<W: Write> TarWriter<W> {
             uid: metadata.uid(),
             gid: metadata.gid(),
             mtime: if packing == Packing::Exact { metadata.mtime() } else { 0 },
-            ..Entry::new(&name, kind, metadata.mode())
+            ..Entry::plain(&name, kind, metadata.mode())
         };
         if kind != Kind::File {
             return self.begin(&entry);

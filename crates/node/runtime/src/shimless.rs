@@ -5,7 +5,6 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use gantry_model::Timestamp;
 use gantry_shim::{START_SOCKET_FILE, STATE_FILE, StateRecord, start_held, start_ticks};
 use gantry_sys::Errno;
 use gantry_sys::process::{pidfd_open, pidfd_send_signal};
@@ -53,12 +52,6 @@ impl ShimlessContainer {
     #[must_use]
     pub fn pid(&self) -> u32 {
         u32::try_from(self.state.pid).unwrap_or(0)
-    }
-
-    /// Returns when the container was launched.
-    #[must_use]
-    pub fn created_at(&self) -> Timestamp {
-        Timestamp(self.state.started_at_ms)
     }
 
     /// Returns the container's status. Safe against PID reuse.

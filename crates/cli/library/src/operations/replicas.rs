@@ -28,17 +28,17 @@ pub struct ReplicaArgs {
 }
 
 /// Prints the selected replicas, or only their IDs.
-pub async fn show(global: &Global, desired_name: &ReplicaArgs, is_quiet: bool) -> Outcome {
+pub async fn show(global: &Global, args: &ReplicaArgs, is_quiet: bool) -> Outcome {
     let client = Client::open(global).await?;
-    let replicas = replicas(global, &client, desired_name).await?;
+    let replicas = replicas(global, &client, args).await?;
     if is_quiet {
         return Ok(output::emit(&replicas.first_column())?);
     }
     let namespace = global.namespace();
-    let may_be_unknown = replicas.rows.is_empty() && desired_name.services.is_empty() && !namespace.is_empty();
+    let may_be_unknown = replicas.rows.is_empty() && args.services.is_empty() && !namespace.is_empty();
     let if_empty = if may_be_unknown && client.services(&namespace).await?.is_empty() {
         format!("no services found in namespace {namespace}; list namespaces with `gantry namespace ls`")
-    } else if desired_name.all {
+    } else if args.all {
         "no replicas found".to_string()
     } else {
         "no running replicas; use -a to show exited ones".to_string()

@@ -121,7 +121,7 @@ fn document(namespace: &str, name: &str, args: &CreateArgs) -> Result<(Source, O
         service["networks"] = attached;
     }
     document["services"][name] = service;
-    escape(&mut document);
+    gantry_compose::escape_dollars(&mut document);
     let source = Source {
         name: "options of `gantry service create`".to_string(),
         text: format!("{document:#}\n"),
@@ -132,16 +132,6 @@ fn document(namespace: &str, name: &str, args: &CreateArgs) -> Result<(Source, O
         ..Options::default()
     };
     Ok((source, options))
-}
-
-/// Protects all values from interpolation.
-fn escape(value: &mut Value) {
-    match value {
-        Value::String(text) => *text = text.replace('$', "$$"),
-        Value::Array(items) => items.iter_mut().for_each(escape),
-        Value::Object(entries) => entries.values_mut().for_each(escape),
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
 }
 
 #[cfg(test)]

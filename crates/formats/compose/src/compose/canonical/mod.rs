@@ -269,7 +269,8 @@ fn extensions(root: &Cursor<'_>, context: &Context<'_>) -> Map<String, Value> {
     extensions
 }
 
-fn escape_dollars(value: &mut Value) {
+/// Protects all values from interpolation.
+pub fn escape_dollars(value: &mut Value) {
     match value {
         Value::String(text) => *text = text.replace('$', "$$"),
         Value::Array(items) => items.iter_mut().for_each(escape_dollars),

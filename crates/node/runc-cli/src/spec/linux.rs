@@ -12,49 +12,42 @@ use super::{Resources, or_default};
 #[serde(rename_all = "camelCase")]
 pub struct Linux {
     /// The namespaces to create or join.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub namespaces: Vec<Namespace>,
     /// User ID mappings of a new user namespace.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub uid_mappings: Vec<IdMapping>,
     /// Group ID mappings of a new user namespace.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub gid_mappings: Vec<IdMapping>,
     /// Offsets of the `monotonic` and `boottime` clocks in a new time namespace.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub time_offsets: BTreeMap<String, TimeOffset>,
     /// Device nodes in `/dev`.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub devices: Vec<DeviceNode>,
     /// The path of the container's cgroup.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgroups_path: Option<String>,
     /// Resource limits.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<Resources>,
     /// Cache and memory bandwidth allocation.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub intel_rdt: Option<IntelRdt>,
     /// Kernel parameters.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub sysctl: BTreeMap<String, String>,
     /// The seccomp filter.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seccomp: Option<Seccomp>,
     /// The mount propagation of the root file system.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rootfs_propagation: Option<String>,
     /// Paths that are hidden from the container.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub masked_paths: Vec<PathBuf>,
     /// Paths that are read-only in the container.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub readonly_paths: Vec<PathBuf>,
     /// SELinux label of the container's mounts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mount_label: Option<String>,
     /// Execution domain.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub personality: Option<Personality>,
 }
 
@@ -70,7 +63,6 @@ pub struct Namespace {
     #[serde(rename = "type")]
     pub kind: NamespaceKind,
     /// An existing namespace to join. If absent, a new one is created.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<PathBuf>,
 }
 
@@ -137,13 +129,10 @@ pub struct DeviceNode {
     #[serde(default)]
     pub minor: i64,
     /// Mode bits.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_mode: Option<u32>,
     /// Owner.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<u32>,
     /// Group.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gid: Option<u32>,
 }
 
@@ -153,6 +142,6 @@ pub struct Personality {
     /// `LINUX` or `LINUX32`.
     pub domain: String,
     /// None are defined.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub flags: Vec<String>,
 }

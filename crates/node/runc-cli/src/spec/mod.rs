@@ -28,28 +28,22 @@ pub struct Spec {
     #[serde(default)]
     pub oci_version: String,
     /// The root file system.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root: Option<Root>,
     /// The mounts, in the order in which they are performed.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub mounts: Vec<Mount>,
     /// The init process. A container without one can be created but not started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<Process>,
     /// The container's host name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
     /// The container's NIS domain name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domainname: Option<String>,
     /// Lifecycle hooks.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hooks: Option<Hooks>,
     /// Arbitrary metadata.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     pub annotations: BTreeMap<String, String>,
     /// Linux-specific settings.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub linux: Option<Linux>,
 }
 
@@ -84,19 +78,18 @@ pub struct Mount {
     /// The absolute path in the container.
     pub destination: PathBuf,
     /// The file system type.
-    #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "type")]
     pub kind: Option<String>,
     /// The mount source.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
     /// Flags and data, as for mount(8).
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub options: Vec<String>,
     /// User ID mappings of an idmapped mount.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub uid_mappings: Vec<IdMapping>,
     /// Group ID mappings of an idmapped mount.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub gid_mappings: Vec<IdMapping>,
 }
 
@@ -117,7 +110,6 @@ pub struct Process {
     #[serde(default)]
     pub terminal: bool,
     /// The terminal's size.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console_size: Option<ConsoleSize>,
     /// The user to run as.
     #[serde(default)]
@@ -132,31 +124,25 @@ pub struct Process {
     #[serde(default)]
     pub cwd: PathBuf,
     /// The capability sets.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capabilities: Option<Capabilities>,
     /// Resource limits.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub rlimits: Vec<Rlimit>,
     /// Prevent the process from gaining new privileges.
     #[serde(default)]
     pub no_new_privileges: bool,
     /// Name of an AppArmor profile.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub apparmor_profile: Option<String>,
     /// The OOM score adjustment, −1000 to 1000.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oom_score_adj: Option<i32>,
     /// CPU scheduling settings.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<Scheduler>,
     /// SELinux label.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selinux_label: Option<String>,
     /// I/O scheduling settings.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub io_priority: Option<IoPriority>,
     /// The CPU affinity of exec processes.
-    #[serde(default, rename = "execCPUAffinity", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "execCPUAffinity")]
     pub exec_cpu_affinity: Option<serde_json::Value>,
 }
 
@@ -180,10 +166,9 @@ pub struct User {
     #[serde(default)]
     pub gid: u32,
     /// The file mode creation mask.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub umask: Option<u32>,
     /// Supplementary groups.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub additional_gids: Vec<u32>,
 }
 
@@ -191,19 +176,19 @@ pub struct User {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Capabilities {
     /// The bounding set.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub bounding: Vec<String>,
     /// The effective set.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub effective: Vec<String>,
     /// The inheritable set.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub inheritable: Vec<String>,
     /// The permitted set.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub permitted: Vec<String>,
     /// The ambient set.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub ambient: Vec<String>,
 }
 
@@ -260,22 +245,22 @@ pub struct IoPriority {
 #[serde(rename_all = "camelCase")]
 pub struct Hooks {
     /// See the specification.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub prestart: Vec<Hook>,
     /// See the specification.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub create_runtime: Vec<Hook>,
     /// See the specification.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub create_container: Vec<Hook>,
     /// See the specification.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub start_container: Vec<Hook>,
     /// See the specification.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub poststart: Vec<Hook>,
     /// See the specification.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub poststop: Vec<Hook>,
 }
 
@@ -285,12 +270,11 @@ pub struct Hook {
     /// The absolute path on the host.
     pub path: PathBuf,
     /// The arguments, starting with the program name.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub args: Vec<String>,
     /// The environment variables.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub env: Vec<String>,
     /// The timeout in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<i64>,
 }

@@ -11,36 +11,27 @@ use super::or_default;
 #[serde(rename_all = "camelCase")]
 pub struct Resources {
     /// Device access rules, applied in order.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub devices: Vec<DeviceRuleSpec>,
     /// Memory.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
     /// CPU.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Cpu>,
     /// Processes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pids: Option<Pids>,
     /// Block I/O.
-    #[serde(
-        default,
-        rename = "blockIO",
-        alias = "blkio",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(rename = "blockIO", alias = "blkio")]
     pub block_io: Option<BlockIo>,
     /// Huge pages.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub hugepage_limits: Vec<HugePageLimit>,
     /// Classification of outgoing traffic.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<NetworkMarks>,
     /// RDMA resources, by device.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub rdma: BTreeMap<String, Rdma>,
     /// Raw cgroup v2 files.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub unified: BTreeMap<String, String>,
 }
 
@@ -50,16 +41,13 @@ pub struct DeviceRuleSpec {
     /// Whether to allow or deny access.
     pub allow: bool,
     /// `a`, `c` or `b`; all when absent.
-    #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "type")]
     pub kind: Option<String>,
     /// Major number; all when absent or −1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub major: Option<i64>,
     /// Minor number; all when absent or −1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub minor: Option<i64>,
     /// Letters `r`, `w`, `m`; all when absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access: Option<String>,
 }
 
@@ -68,31 +56,24 @@ pub struct DeviceRuleSpec {
 #[serde(rename_all = "camelCase")]
 pub struct Memory {
     /// Hard limit.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<i64>,
     /// Soft limit.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservation: Option<i64>,
     /// Limit of memory plus swap.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swap: Option<i64>,
     /// Deprecated and no longer supported by the kernel.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<i64>,
     /// TCP buffers.
-    #[serde(default, rename = "kernelTCP", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "kernelTCP")]
     pub kernel_tcp: Option<i64>,
     /// 0 to 100.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swappiness: Option<u64>,
     /// Pause processes instead of OOM-killing them.
-    #[serde(default, rename = "disableOOMKiller", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "disableOOMKiller")]
     pub disable_oom_killer: Option<bool>,
     /// Hierarchical accounting, which is always on in current kernels.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub use_hierarchy: Option<bool>,
     /// Reject a limit below the current usage.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_before_update: Option<bool>,
 }
 
@@ -101,31 +82,22 @@ pub struct Memory {
 #[serde(rename_all = "camelCase")]
 pub struct Cpu {
     /// CPU shares (relative weight).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shares: Option<u64>,
     /// CFS quota per period; −1 means unlimited.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<i64>,
     /// The maximum unused quota that can accumulate.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub burst: Option<u64>,
     /// CFS period.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub period: Option<u64>,
     /// Real-time runtime per real-time period.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub realtime_runtime: Option<i64>,
     /// Real-time period.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub realtime_period: Option<u64>,
     /// The CPUs to use.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpus: Option<String>,
     /// Memory nodes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mems: Option<String>,
     /// If 1, run only when the CPU is otherwise idle.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle: Option<i64>,
 }
 
@@ -133,7 +105,6 @@ pub struct Cpu {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Pids {
     /// 0 or less means unlimited.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<i64>,
 }
 
@@ -142,35 +113,23 @@ pub struct Pids {
 #[serde(rename_all = "camelCase")]
 pub struct BlockIo {
     /// 10 to 1000.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
     /// For the CFQ scheduler, which has been removed from the kernel.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaf_weight: Option<u16>,
     /// Weights per device.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub weight_device: Vec<WeightDevice>,
     /// Bytes per second.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub throttle_read_bps_device: Vec<ThrottleDevice>,
     /// Bytes per second.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub throttle_write_bps_device: Vec<ThrottleDevice>,
     /// Reads per second.
-    #[serde(
-        default,
-        rename = "throttleReadIOPSDevice",
-        deserialize_with = "or_default",
-        skip_serializing_if = "Vec::is_empty"
-    )]
+    #[serde(default, rename = "throttleReadIOPSDevice", deserialize_with = "or_default")]
     pub throttle_read_iops_device: Vec<ThrottleDevice>,
     /// Writes per second.
-    #[serde(
-        default,
-        rename = "throttleWriteIOPSDevice",
-        deserialize_with = "or_default",
-        skip_serializing_if = "Vec::is_empty"
-    )]
+    #[serde(default, rename = "throttleWriteIOPSDevice", deserialize_with = "or_default")]
     pub throttle_write_iops_device: Vec<ThrottleDevice>,
 }
 
@@ -183,10 +142,8 @@ pub struct WeightDevice {
     /// Minor number.
     pub minor: u32,
     /// 10 to 1000.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
     /// For the CFQ scheduler, which has been removed from the kernel.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaf_weight: Option<u16>,
 }
 
@@ -216,10 +173,10 @@ pub struct HugePageLimit {
 #[serde(rename_all = "camelCase")]
 pub struct NetworkMarks {
     /// The traffic control class ID.
-    #[serde(default, rename = "classID", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "classID")]
     pub class_id: Option<u32>,
     /// Priorities per interface.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub priorities: Vec<InterfacePriority>,
 }
 
@@ -237,9 +194,7 @@ pub struct InterfacePriority {
 #[serde(rename_all = "camelCase")]
 pub struct Rdma {
     /// Handles.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hca_handles: Option<u32>,
     /// Objects.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hca_objects: Option<u32>,
 }

@@ -78,7 +78,11 @@ mod tests {
         let spec: Spec = serde_json::from_value(document()).expect("valid");
         assert_eq!(spec.mounts.len(), 7);
         let again = serde_json::to_value(&spec).expect("encodes");
-        for path in ["/linux/maskedPaths", "/linux/resources/devices/0/access", "/process/capabilities/bounding"] {
+        for path in [
+            "/linux/maskedPaths",
+            "/linux/resources/devices/0/access",
+            "/process/capabilities/bounding",
+        ] {
             assert_eq!(again.pointer(path), document().pointer(path), "{path}");
         }
         assert_eq!(serde_json::from_value::<Spec>(again).expect("valid"), spec);

@@ -91,7 +91,11 @@ fn append_tree(layer: &mut TarWriter<impl Write>, content: &Content<'_>) -> io::
         let name: PathBuf = Path::new(PROJECT_CONTENT).iter().chain(below).collect();
         let appended = match metadata {
             Some(metadata) => append(layer, &name, &path, &metadata, content.keeps_times),
-            None => layer.begin(&Entry::plain(name.as_os_str().as_encoded_bytes(), Kind::Directory, 0o755)),
+            None => layer.begin(&Entry::plain(
+                name.as_os_str().as_encoded_bytes(),
+                Kind::Directory,
+                0o755,
+            )),
         };
         appended.map_err(|error| with_path(&path, &error))?;
     }

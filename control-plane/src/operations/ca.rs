@@ -9,7 +9,7 @@ use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, Role};
 use gantry_model::resource::{Kind, Spec};
 use gantry_model::{ApiError, ObjectKind, ObjectRef, Timestamp};
-use gantry_pki::{CaDigest, CertificateAuthority};
+use gantry_pki::{CaDigest, CertificateAuthority, account_token};
 use gantry_proto::Convert;
 use gantry_proto::api::rotate_ca_request::Step;
 use gantry_proto::api::{CaStatus, PendingIdentity, RotateCaRequest};
@@ -115,7 +115,12 @@ fn retire(cluster: &mut ClusterRecord, status: &CaStatus, request: &RotateCaRequ
         let reason = format!("these identities still depend on the old root: {}", some_of(blocking));
         return Err(conflict(reason).hint("see `gantry cluster ca status`"));
     }
-    cluster.root = rotation.root;
+    let retired = std::mem::replace(&mut cluster.root, rotation.root);
+    if request.keep_account_tokens {
+        cluster.keys.retired_token_keys.push(account_token::public_key(&retired));
+    } else {
+        cluster.keys.retired_token_keys.clear();
+    }
     let message = "retired the old root, and revoked all join tokens";
     if status.pending.is_empty() {
         return Ok(message.to_string());

@@ -12,6 +12,7 @@ use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, UnparsedPublicKey,
 };
 use data_encoding::BASE64URL_NOPAD;
+use gantry_model::Bytes64;
 use gantry_model::object::{ClusterRecord, RootCertificate};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -52,19 +53,22 @@ impl AccountToken {
         })
     }
 
-    /// Returns the claims if a trusted root of the cluster has signed them.
+    /// Returns the claims if a trusted root of the cluster has signed them, or a retired one whose tokens were kept.
     #[must_use]
     pub fn verify(&self, cluster: &ClusterRecord) -> Option<Value> {
-        let is_signer = |root: &&RootCertificate| {
-            if let Some(known) = self.signer.get() {
-                return *known == fingerprint(root);
-            }
-            let key = signing_key(root);
-            let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.public_key().as_ref());
+        let is_signed_by = |key: &Bytes64| {
+            let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.0.as_slice());
             public.verify(self.signed.as_bytes(), &self.signature).is_ok()
         };
-        let signer = cluster.roots().find(is_signer)?;
-        self.signer.get_or_init(|| fingerprint(signer));
+        let is_signer = |root: &&RootCertificate| match self.signer.get() {
+            Some(known) => *known == fingerprint(root),
+            None => is_signed_by(&public_key(root)),
+        };
+        if let Some(signer) = cluster.roots().find(is_signer) {
+            self.signer.get_or_init(|| fingerprint(signer));
+        } else if !cluster.keys.retired_token_keys.iter().any(is_signed_by) {
+            return None;
+        }
         let claims = BASE64URL_NOPAD.decode(self.signed.split_once('.')?.1.as_bytes()).ok()?;
         serde_json::from_slice(&claims).ok()
     }
@@ -93,7 +97,7 @@ impl fmt::Debug for AccountToken {
 #[must_use]
 pub fn sign(cluster: &ClusterRecord, claims: &Value) -> String {
     let key = signing_key(cluster.roots().last().unwrap_or(&cluster.root));
-    let header = format!(r#"{{"alg":"{ALGORITHM}","kid":"{}"}}"#, key_id(&key));
+    let header = format!(r#"{{"alg":"{ALGORITHM}","kid":"{}"}}"#, key_id(key.public_key().as_ref()));
     let [header, claims] = [header, claims.to_string()].map(|part| BASE64URL_NOPAD.encode(part.as_bytes()));
     let signed = format!("{header}.{claims}");
     let signature = key.sign(&SystemRandom::new(), signed.as_bytes());
@@ -104,13 +108,20 @@ pub fn sign(cluster: &ClusterRecord, claims: &Value) -> String {
 /// Returns the public keys that verify tokens, as a JWK Set (RFC 7517).
 #[must_use]
 pub fn public_keys(cluster: &ClusterRecord) -> Value {
-    let keys = cluster.roots().map(signing_key).map(|key| {
+    let retired = cluster.keys.retired_token_keys.iter().cloned();
+    let keys = cluster.roots().map(public_key).chain(retired).map(|key| {
         // An uncompressed point is a tag and two coordinates of 32 bytes.
-        let (x, y) = key.public_key().as_ref()[1..].split_at(32);
+        let (x, y) = key.0[1..].split_at(32);
         let [x, y] = [x, y].map(|coordinate| BASE64URL_NOPAD.encode(coordinate));
-        json!({"use": "sig", "kty": "EC", "kid": key_id(&key), "crv": "P-256", "alg": ALGORITHM, "x": x, "y": y})
+        json!({"use": "sig", "kty": "EC", "kid": key_id(&key.0), "crv": "P-256", "alg": ALGORITHM, "x": x, "y": y})
     });
     json!({"keys": keys.collect::<Value>()})
+}
+
+/// Returns the key that verifies the tokens of a root.
+#[must_use]
+pub fn public_key(root: &RootCertificate) -> Bytes64 {
+    Bytes64(signing_key(root).public_key().as_ref().to_vec())
 }
 
 fn signing_key(root: &RootCertificate) -> EcdsaKeyPair {
@@ -128,6 +139,6 @@ fn fingerprint(root: &RootCertificate) -> [u8; 32] {
     Sha256::digest(root.key_pem.as_bytes()).into()
 }
 
-fn key_id(key: &EcdsaKeyPair) -> String {
-    BASE64URL_NOPAD.encode(&Sha256::digest(key.public_key().as_ref())[..12])
+fn key_id(public_key: &[u8]) -> String {
+    BASE64URL_NOPAD.encode(&Sha256::digest(public_key)[..12])
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::Role;
-use crate::{ApiError, Timestamp};
+use crate::{ApiError, Bytes64, Timestamp};
 
 /// The prefix by which users and secret scanners recognise an unlock key.
 const UNLOCK_KEY_PREFIX: &str = "GNTRYKEY-1-";
@@ -25,6 +25,9 @@ pub struct ClusterKeys {
     pub ca_generation: u64,
     /// The CA rotation in progress.
     pub ca_rotation: Option<CaRotation>,
+    /// The public keys of retired roots whose service account tokens stay valid.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub retired_token_keys: Vec<Bytes64>,
 }
 
 impl ClusterKeys {

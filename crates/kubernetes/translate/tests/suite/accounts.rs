@@ -11,6 +11,7 @@ use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::object::{IdentityRecord, Role};
 use gantry_model::spec::TokenProjection;
 use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
+use gantry_pki::account_token;
 use serde_json::json;
 
 use crate::cluster::{Cluster, assert_refused};
@@ -178,15 +179,19 @@ fn a_token_ends_with_its_account_but_not_with_a_change_of_it() {
 }
 
 #[test]
-fn a_token_that_was_verified_ends_with_its_root() {
+fn a_token_that_was_verified_ends_with_its_root_unless_its_key_is_kept() {
     let mut cluster = Cluster::new();
     cluster.apply("Pod/a", "{}");
     let token = AccountToken::parse(&default_token(&cluster, "a").text).unwrap();
     let mut record = cluster.state().cluster().unwrap().clone();
     assert!(token.verify(&record).is_some());
     assert!(token.verify(&record).is_some());
+    let key = account_token::public_key(&record.root);
     record.root.key_pem.push('x');
     assert!(token.verify(&record).is_none());
+    record.keys.retired_token_keys.push(key);
+    assert!(token.verify(&record).is_some());
+    assert_eq!(account_token::public_keys(&record).items("keys").len(), 2);
 }
 
 /// Requests a token of three hours for the account `default`.

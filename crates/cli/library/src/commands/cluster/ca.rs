@@ -40,6 +40,9 @@ pub struct RotateArgs {
     /// Do not wait for nodes that are down or for other contexts; they lose access and must join again
     #[arg(long)]
     force: bool,
+    /// Keep the tokens of service accounts valid; only if the old key has not leaked, since it can still sign them
+    #[arg(long)]
+    keep_account_tokens: bool,
     /// Maximum time to wait for members and contexts to renew their certificates
     #[arg(long, value_name = "DURATION", default_value = "2m")]
     timeout: DurationMs,
@@ -113,6 +116,7 @@ async fn step(client: &Client, args: &RotateArgs, step: Step, new_root: &str) ->
         new_root: new_root.to_string(),
         ca_installed: args.ca_installed,
         force: args.force,
+        keep_account_tokens: args.keep_account_tokens,
     };
     client.keys().rotate_ca(&request).await
 }

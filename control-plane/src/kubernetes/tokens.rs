@@ -7,6 +7,7 @@ use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, Status, decode};
+use gantry_kube_translate::Write;
 use gantry_kube_translate::accounts::{self, AccountToken, Creator, ISSUER};
 use gantry_model::Timestamp;
 use gantry_state::State;
@@ -14,7 +15,7 @@ use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
 use super::admission::Admission;
-use super::commit::{Commit, Outcome};
+use super::commit::Commit;
 use super::input::{is_dry_run, set_type};
 use super::request::{Request, cost_of, read_body};
 use super::response;
@@ -28,7 +29,7 @@ pub async fn create(request: &Request, creator: Option<Creator>, body: Body) -> 
     let why = "a console session cannot request a token: use a certificate or a bearer token";
     let creator = creator.ok_or_else(|| Status::forbidden(request.resource(), &request.target.name, why))?;
     let bytes = read_body(body).await?;
-    let state = request.linearizable().await?;
+    let mut state = request.linearizable().await?;
     let parse = || {
         let mut asked = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
         set_type(&mut asked, API_VERSION, KIND)?;
@@ -46,7 +47,7 @@ pub async fn create(request: &Request, creator: Option<Creator>, body: Body) -> 
         asked.set("metadata.namespace", request.target.namespace.as_str());
         admission.admit(&mut asked).await?;
     }
-    if accounts::is_constant(&account.value) && !is_dry_run {
+    if accounts::stored_at(&state, &key).is_none() && !is_dry_run {
         let commit = Commit {
             request,
             old: Some(&account),
@@ -54,10 +55,10 @@ pub async fn create(request: &Request, creator: Option<Creator>, body: Body) -> 
             is_dry_run,
             cost: cost_of(&bytes),
         };
-        account = match commit.run(|write| accounts::store(write, &account.value)).await? {
-            Outcome::Done(Some(stored)) => stored,
-            Outcome::Done(None) | Outcome::Stale => request.find(&request.linearizable().await?, &key)?,
-        };
+        let store = |write: &mut Write<'_>| accounts::store_default(write, &key.namespace).map(|()| None);
+        commit.run(store).await?;
+        state = request.linearizable().await?;
+        account = request.find(&state, &key)?;
     }
     let issue = || {
         accounts::issue(

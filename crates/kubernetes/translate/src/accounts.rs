@@ -16,13 +16,11 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use crate::pod::TOKEN_LIFETIME_DEFAULT;
-use crate::provided::keep_creation_time;
+use crate::provided::SERVICE_ACCOUNTS;
 use crate::rbac::SERVICE_ACCOUNT_PREFIX;
 use crate::workloads::pods;
-use crate::{Object, ObjectKey, Write, document, operations, uid};
+use crate::{ObjectKey, Write, document, operations, uid};
 pub use gantry_pki::account_token::AccountToken;
-
-pub use crate::provided::is_constant;
 
 /// The issuer of all tokens, and the audience of those that the API accepts.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
@@ -35,6 +33,10 @@ const CLAIM_REPLICA: &str = "gantry/replica";
 
 /// The claim with the credential of the user who requested a token, directly or through other tokens.
 const CLAIM_CREATOR: &str = "gantry/creator";
+
+/// The claim with the time at which the account of a requested token was stored. The uid of a constant account returns with its
+/// namespace, and must not bring back a token.
+const CLAIM_STORED_AT: &str = "gantry/stored";
 
 /// The range of `expirationSeconds`, as in kube-apiserver.
 const LIFETIME_SECONDS: std::ops::RangeInclusive<i64> = 600..=1 << 32;
@@ -136,13 +138,14 @@ fn holder(state: &State, claims: &Value) -> Option<Holder> {
     let namespace = binding.text("namespace");
     let bound = |kind: &str, field: &str| {
         let object = find(state, kind, namespace, binding[field].text("name"))?;
-        let claimed_uid = binding[field].text("uid");
-        // The constant account gets another uid when it is first stored, which must not affect the pods that run as it.
-        let is_stored_since = kind == "ServiceAccount" && uid::parse(claimed_uid).is_none() && is_first(state, &object);
         let uid = object.text("metadata.uid");
-        (claimed_uid == uid || is_stored_since).then(|| uid.to_string())
+        (binding[field].text("uid") == uid).then(|| uid.to_string())
     };
     let uid = bound("ServiceAccount", "serviceaccount")?;
+    let account = ObjectKey::new(namespace, binding.text("serviceaccount.name"));
+    if claims[CLAIM_STORED_AT].as_u64().is_some_and(|at| stored_at(state, &account) != Some(Timestamp(at))) {
+        return None;
+    }
     if binding.has("secret") {
         bound("Secret", "secret")?;
     }
@@ -221,23 +224,19 @@ fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
     Some(requested_at.after(grace).after(drain.min(DRAIN_ALLOWANCE_MAX)))
 }
 
-/// Stores an account that [is constant](is_constant), which gives it a uid of its own.
+/// Returns when an account was stored; `None` for a `default` that is still a constant. Call [`store_default`] before [`issue`] then.
+#[must_use]
+pub fn stored_at(state: &State, account: &ObjectKey) -> Option<Timestamp> {
+    let stored = document::stored(state, ResourceType::named("ServiceAccount"), account)?;
+    Some(stored.metadata.created_at)
+}
+
+/// Stores the account `default` of a namespace as it is.
 ///
 /// # Errors
 /// Fails if the cluster cannot store it.
-pub fn store(write: &mut Write<'_>, account: &Value) -> Result<Option<Object>, Status> {
-    let resource = ResourceType::named("ServiceAccount");
-    let key = ObjectKey::of(account);
-    document::put(write, resource, account)?;
-    keep_creation_time(write, &key)?;
-    Ok(operations::get(write.state(), resource, &key))
-}
-
-/// Returns whether a rendered ServiceAccount is or was constant, rather than the successor of a deleted one.
-fn is_first(state: &State, account: &Value) -> bool {
-    let stored = document::stored(state, ResourceType::named("ServiceAccount"), &ObjectKey::of(account));
-    let created_at = state.cluster().map(|cluster| cluster.created_at);
-    stored.is_none_or(|stored| Some(stored.metadata.created_at) == created_at)
+pub fn store_default(write: &mut Write<'_>, namespace: &str) -> Result<(), Status> {
+    SERVICE_ACCOUNTS.keep(write, ResourceType::named("ServiceAccount"), namespace)
 }
 
 /// Issues a token for a volume of a pod on `node`.
@@ -351,6 +350,7 @@ pub fn issue(
     let mut claims = claims(account, request.at("spec.audiences").clone(), now, expires_at);
     claims.set("jti", uid::generate(env));
     claims[CLAIM_CREATOR] = creator;
+    claims[CLAIM_STORED_AT] = stored_at(state, &key).map(|at| at.0).into();
     if request.has("spec.boundObjectRef") {
         let (field, bound) = bind(state, &key, request.at("spec.boundObjectRef"))?;
         claims[CLAIM_BINDING].set(field, bound);

@@ -3,9 +3,8 @@
 //! It has no `client-ca-file`: a server that trusted the cluster CA would accept the certificates of revoked users.
 
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::resource::Kind;
 use gantry_pki::FrontProxy;
-use gantry_state::{Change, Key, State, Table};
+use gantry_state::{Change, Key, State};
 use serde_json::{Value, json};
 
 use crate::provided::CONFIG_MAPS;
@@ -28,11 +27,7 @@ pub(crate) struct ConfigMaps;
 
 impl Handler for ConfigMaps {
     fn sources(&self) -> &'static [Source] {
-        &[
-            Source::Resources(Kind::Config),
-            Source::Resources(Kind::Namespace),
-            Source::Table(Table::Cluster),
-        ]
+        CONFIG_MAPS.sources()
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {

@@ -41,21 +41,25 @@ pub(crate) const FINALIZER: &str = "kubernetes";
 const LABEL_NAME: &str = "kubernetes.io/metadata.name";
 const LABEL_ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
+/// What the existence of a namespace and of the objects that it is provided with depends on.
+pub(crate) const SOURCES: &[Source] = &[
+    Source::Table(Table::Cluster),
+    Source::Table(Table::Service),
+    Source::Resources(Kind::Namespace),
+    Source::Resources(Kind::Generic),
+    Source::Resources(Kind::Route),
+    Source::Resources(Kind::Frontend),
+    Source::Resources(Kind::Config),
+    Source::Resources(Kind::Secret),
+    Source::Resources(Kind::RoleBinding),
+    Source::Resources(Kind::Role),
+];
+
 pub(crate) struct Namespaces;
 
 impl Handler for Namespaces {
     fn sources(&self) -> &'static [Source] {
-        &[
-            Source::Table(Table::Service),
-            Source::Resources(Kind::Namespace),
-            Source::Resources(Kind::Generic),
-            Source::Resources(Kind::Route),
-            Source::Resources(Kind::Frontend),
-            Source::Resources(Kind::Config),
-            Source::Resources(Kind::Secret),
-            Source::Resources(Kind::RoleBinding),
-            Source::Resources(Kind::Role),
-        ]
+        SOURCES
     }
 
     fn find(&self, state: &State, _: &ResourceType, key: &ObjectKey) -> Option<Entry> {
@@ -102,14 +106,7 @@ impl Handler for Namespaces {
     }
 
     fn affected(&self, _: &State, after: &State, _: &ResourceType, change: &Change) -> Vec<Entry> {
-        let name = match (&change.key, change.before.as_deref().or(change.after.as_deref())) {
-            (Key::Resource(key), _) if key.kind == Kind::Namespace => return vec![entry(&key.name)],
-            (Key::Resource(key), _) if !key.namespace.is_empty() => key.namespace.as_str(),
-            (_, Some(Record::Service(service))) => service.namespace.as_str(),
-            _ => return Vec::new(),
-        };
-        let is_update = change.before.is_some() && change.after.is_some();
-        Vec::from_iter((!is_update || policy::is_terminating(after, name)).then(|| entry(name)))
+        Vec::from_iter(changed_by(after, change).map(entry))
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
@@ -178,6 +175,18 @@ impl Handler for Namespaces {
         document::add_finalizer(write, &key(name), FINALIZER)?;
         document::delete(write, resource, old, &DeleteOptions::default())
     }
+}
+
+/// Returns the namespace that a change may have created, changed or deleted.
+pub(crate) fn changed_by<'a>(after: &State, change: &'a Change) -> Option<&'a str> {
+    let name = match (&change.key, change.before.as_deref().or(change.after.as_deref())) {
+        (Key::Resource(key), _) if key.kind == Kind::Namespace => return Some(key.name.as_str()),
+        (Key::Resource(key), _) if !key.namespace.is_empty() => key.namespace.as_str(),
+        (_, Some(Record::Service(service))) => service.namespace.as_str(),
+        _ => return None,
+    };
+    let is_update = change.before.is_some() && change.after.is_some();
+    (!is_update || policy::is_terminating(after, name)).then_some(name)
 }
 
 /// Reports that the volumes of Compose services outlive their namespace.

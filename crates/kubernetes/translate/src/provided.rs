@@ -1,11 +1,13 @@
 //! The objects that every namespace has: the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`.
 //!
-//! A namespace that a client creates stores both. In any other, each is a constant until a client writes it, so that they keep no
-//! implicit namespace in existence. Deleting one replaces it by a new one, as the controllers of Kubernetes do.
+//! A namespace that a client creates stores both. In any other, each is a constant until it is written or needed, so that they keep no
+//! implicit namespace in existence. Storing a constant changes neither its uid nor its age. Deleting one replaces it by a new one, as
+//! the controllers of Kubernetes do.
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::resource::{Kind, Resource};
-use gantry_state::{Change, Key, Op, State};
+use gantry_model::spec::{DataKind, ServiceSpec};
+use gantry_state::{Change, Key, State};
 use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, namespaces, uid};
@@ -14,19 +16,16 @@ use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write
 pub(crate) struct Provided {
     stored: &'static dyn Handler,
     name: &'static str,
-    sources: &'static [Source],
 }
 
 pub(crate) static SERVICE_ACCOUNTS: Provided = Provided {
     stored: &crate::handler::Stored,
     name: "default",
-    sources: &[Source::Resources(Kind::Generic), Source::Resources(Kind::Namespace)],
 };
 
 pub(crate) static CONFIG_MAPS: Provided = Provided {
     stored: &crate::data::ConfigMaps,
     name: ROOT_CA,
-    sources: &[Source::Resources(Kind::Config), Source::Resources(Kind::Namespace)],
 };
 
 const ROOT_CA: &str = "kube-root-ca.crt";
@@ -41,41 +40,40 @@ impl Provided {
         key.name == self.name && namespaces::exists(state, &key.namespace) && !is_deleted()
     }
 
-    /// Stores the object, unless it is stored already.
-    fn create(&self, write: &mut Write<'_>, resource: &ResourceType, namespace: &str) -> Result<(), Status> {
+    /// Stores the object with this uid, or with a new one if that is empty, unless it is stored already.
+    fn store(&self, write: &mut Write<'_>, resource: &ResourceType, namespace: &str, uid: &str) -> Result<(), Status> {
         let key = ObjectKey::new(namespace, self.name);
         match self.constant(write.state(), resource, &key) {
-            Some(object) if document::stored(write.state(), resource, &key).is_none() => {
+            Some(mut object) if document::stored(write.state(), resource, &key).is_none() => {
+                object.value.set("metadata.uid", uid);
                 self.stored.put(write, Put::create(resource, &object.value))
             }
             _ => Ok(()),
         }
     }
 
-    fn constant(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
-        let mut object = self.without_data(state, resource, key)?;
-        if self.name == ROOT_CA {
-            object.value.set("data", root_ca(state));
-        }
-        Some(object)
+    /// Stores the object if it is still a constant.
+    pub(crate) fn keep(&self, write: &mut Write<'_>, resource: &ResourceType, namespace: &str) -> Result<(), Status> {
+        self.store(write, resource, namespace, &uid::of_provided(namespace, self.name))
     }
 
-    fn without_data(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
+    fn constant(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
         self.is_provided(state, key).then(|| {
-            let id = namespace(state, key).map_or(0, |metadata| metadata.uid.0);
-            let uid = uid::of_view(id, &format!("{}/{}", key.namespace, key.name));
-            Object::constant(
-                state,
-                resource,
-                json!({"name": key.name, "namespace": key.namespace, "uid": uid}),
-            )
+            let uid = uid::of_provided(&key.namespace, &key.name);
+            let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": uid});
+            let mut object = Object::constant(state, resource, metadata);
+            if self.name == ROOT_CA {
+                object.value.set("data", root_ca(state));
+                object.version = object.version.max(state.modified(&Key::Cluster));
+            }
+            object
         })
     }
 }
 
 impl Handler for Provided {
     fn sources(&self) -> &'static [Source] {
-        self.sources
+        namespaces::SOURCES
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
@@ -96,24 +94,38 @@ impl Handler for Provided {
     }
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let stored = self.stored.render(state, resource, entry);
-        stored.or_else(|| self.constant(state, resource, &entry.key))
+        let Some(mut object) = self.stored.render(state, resource, entry) else {
+            return self.constant(state, resource, &entry.key);
+        };
+        if entry.key.name == self.name && object.value.text("metadata.uid") == uid::of_provided(&entry.key.namespace, self.name) {
+            let since = Object::constant(state, resource, json!({})).value;
+            object.value.set("metadata.creationTimestamp", since.text("metadata.creationTimestamp"));
+            // Watchers get no event for storing alone, so the version that they have must not conflict.
+            let same = self.constant(state, resource, &entry.key).filter(|constant| constant.value == object.value);
+            object.written = same.map_or(object.written, |constant| constant.written);
+        }
+        Some(object)
     }
 
     fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
-        match &change.key {
-            Key::Resource(key) if key.kind == Kind::Namespace => vec![self.entry(resource, &key.name)],
-            _ => self.stored.affected(before, after, resource, change),
+        let mut entries = self.stored.affected(before, after, resource, change);
+        if change.key == Key::Cluster && self.name == ROOT_CA && root_ca(before) != root_ca(after) {
+            entries.extend(namespaces::names(after).iter().map(|name| self.entry(resource, name)));
         }
+        let key = namespaces::changed_by(after, change).map(|name| ObjectKey::new(name, self.name));
+        let key = key.filter(|key| self.is_provided(before, key) != self.is_provided(after, key));
+        entries.extend(key.map(|key| document::entry(resource, key)));
+        entries
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
-        let Put { old, new, .. } = put;
         self.stored.put(write, put)?;
-        if self.name != ROOT_CA && old.is_some_and(is_constant) {
-            keep_creation_time(write, &ObjectKey::of(new))?;
+        // Removing the last finalizer completes a deletion, which must not bring back the constant.
+        let key = ObjectKey::of(put.new);
+        match key.name == self.name {
+            true => self.store(write, put.resource, &key.namespace, ""),
+            false => Ok(()),
         }
-        Ok(())
     }
 
     fn delete(
@@ -129,7 +141,7 @@ impl Handler for Provided {
         }
         // Its successor has another uid, which revokes its tokens and ends the wait of `kubectl delete`.
         match key.name == self.name {
-            true => self.create(write, resource, &key.namespace),
+            true => self.store(write, resource, &key.namespace, ""),
             false => Ok(()),
         }
     }
@@ -137,8 +149,17 @@ impl Handler for Provided {
 
 /// Stores the objects of a namespace that has just been created.
 pub(crate) fn create_all(write: &mut Write<'_>, namespace: &str) -> Result<(), Status> {
-    SERVICE_ACCOUNTS.create(write, ResourceType::named("ServiceAccount"), namespace)?;
-    CONFIG_MAPS.create(write, ResourceType::named("ConfigMap"), namespace)
+    SERVICE_ACCOUNTS.store(write, ResourceType::named("ServiceAccount"), namespace, "")?;
+    CONFIG_MAPS.store(write, ResourceType::named("ConfigMap"), namespace, "")
+}
+
+/// Stores `kube-root-ca.crt` if a spec refers to it, because nodes receive only stored configs.
+pub(crate) fn keep_referenced(write: &mut Write<'_>, namespace: &str, spec: &ServiceSpec) -> Result<(), Status> {
+    let mut references = spec.template.references();
+    if references.any(|reference| reference.kind == DataKind::Config && reference.name == ROOT_CA) {
+        CONFIG_MAPS.keep(write, ResourceType::named("ConfigMap"), namespace)?;
+    }
+    Ok(())
 }
 
 /// Iterates over the stored `kube-root-ca.crt` that a client or a rotation of the CA has made wrong.
@@ -175,21 +196,4 @@ fn namespace<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a gantry_model::
 
 fn root_ca(state: &State) -> Value {
     json!({"ca.crt": state.cluster().map(|cluster| cluster.trusted_pem()).unwrap_or_default()})
-}
-
-/// Returns whether a rendered ServiceAccount is the constant `default`. Its uid returns after a deletion, so no requested token may be bound to it.
-#[must_use]
-pub fn is_constant(account: &Value) -> bool {
-    uid::parse(account.text("metadata.uid")).is_none()
-}
-
-/// Gives an account that has just ceased to be constant the creation time that it had, by which its tokens recognize it.
-pub(crate) fn keep_creation_time(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Status> {
-    let stored = document::stored(write.state(), ResourceType::named("ServiceAccount"), key).cloned();
-    let created_at = write.state().cluster().map(|cluster| cluster.created_at);
-    let Some((mut account, created_at)) = stored.zip(created_at) else {
-        return Ok(());
-    };
-    account.metadata.created_at = created_at;
-    write.add_ops(vec![Op::put(account)])
 }

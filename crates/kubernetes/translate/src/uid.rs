@@ -33,6 +33,12 @@ pub fn of_storable_view(id: u64, variant: &str) -> String {
     object_uid(derive(id, variant), STORED)
 }
 
+/// Returns the uid of an object that a namespace has without storing it. The object keeps it when it is stored.
+#[must_use]
+pub fn of_provided(namespace: &str, name: &str) -> String {
+    of_storable_view(0, &format!("{namespace}/{name}"))
+}
+
 fn derive(id: u64, variant: &str) -> u64 {
     let mut hasher = fnv::FnvHasher::default();
     hasher.write(&id.to_le_bytes());

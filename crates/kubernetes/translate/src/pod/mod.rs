@@ -81,6 +81,7 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
     runtime_classes::reserve_overhead(classed.template.at("spec"), &mut translation.spec);
     placement::apply(write, &classed, &mut translation.spec)?;
     network::attach(input, &mut translation.spec)?;
+    crate::provided::keep_referenced(write, input.namespace.as_str(), &translation.spec)?;
     Ok(translation.spec)
 }
 

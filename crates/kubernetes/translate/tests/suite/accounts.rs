@@ -4,14 +4,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_env::Seeded;
-use gantry_kube_objects::Json;
-use gantry_kube_translate::DeleteOptions;
+use gantry_kube_objects::{Json, ResourceType};
 use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder, PodToken};
 use gantry_kube_translate::workloads::pods::replica_named;
+use gantry_kube_translate::{DeleteOptions, ObjectKey, document, operations};
 use gantry_model::object::{IdentityRecord, Role};
+use gantry_model::resource::{DataObject, Resource, Spec};
 use gantry_model::spec::TokenProjection;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Name, NodeId};
 use gantry_pki::account_token;
+use gantry_state::{Key, Op, Transaction};
 use serde_json::json;
 
 use crate::cluster::{Cluster, assert_refused};
@@ -284,8 +286,83 @@ fn a_new_namespace_stores_its_account_and_its_root_certificate_which_is_correcte
     const ROOT_CA: &str = "ConfigMap/shop/kube-root-ca.crt";
     let mut cluster = Cluster::new();
     cluster.apply("Namespace/shop", "{}");
-    assert!(!accounts::is_constant(&cluster.get("ServiceAccount/shop/default")));
+    assert!(accounts::stored_at(cluster.state(), &ObjectKey::new("shop", "default")).is_some());
     let original = cluster.get(ROOT_CA);
     cluster.apply(ROOT_CA, "data: {ca.crt: other, more: text}");
     assert_eq!(cluster.get(ROOT_CA), original);
+}
+
+#[test]
+fn a_provided_object_keeps_its_uid_and_age_when_it_is_stored() {
+    let mut cluster = Cluster::new();
+    cluster.skip(60);
+    let objects = ["ServiceAccount/default", "ConfigMap/kube-root-ca.crt"];
+    let before = objects.map(|object| cluster.get(object));
+    let owner = json!({"apiVersion": "v1", "kind": "ServiceAccount", "name": "default", "uid": before[0].text("metadata.uid")});
+    cluster.apply("Secret/owned", &json!({"metadata": {"ownerReferences": [owner]}}).to_string());
+    assert!(cluster.find("Secret/owned").is_some());
+
+    let variable = "{name: CA, valueFrom: {configMapKeyRef: {name: kube-root-ca.crt, key: ca.crt}}}";
+    cluster.apply("Pod/a", &format!("spec: {{containers: [{{name: main, env: [{variable}]}}]}}"));
+    assert!(document::read(cluster.state(), "ConfigMap", "default", "kube-root-ca.crt").is_some());
+    cluster.apply(objects[0], "metadata: {labels: {team: shop}}");
+    for (object, before) in objects.into_iter().zip(before) {
+        for path in ["metadata.uid", "metadata.creationTimestamp"] {
+            assert_eq!(cluster.get(object).at(path), before.at(path), "{object}");
+        }
+    }
+}
+
+#[test]
+fn the_token_of_a_pod_does_not_return_after_the_finalizer_of_its_account() {
+    const ACCOUNT: &str = "ServiceAccount/default";
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", "{}");
+    let token = default_token(&cluster, "a");
+    cluster.apply(ACCOUNT, "metadata: {finalizers: [example.com/keep]}");
+    cluster.delete(ACCOUNT);
+    cluster.apply(ACCOUNT, "metadata: {finalizers: null}");
+    assert!(holder(&cluster, &token).is_none());
+    assert!(holder(&cluster, &default_token(&cluster, "a")).is_some());
+}
+
+#[test]
+fn a_requested_token_does_not_return_with_the_uid_of_a_provided_account() {
+    let mut cluster = Cluster::new();
+    cluster.apply("ServiceAccount/default", "metadata: {labels: {team: shop}}");
+    let creator = Creator::Certificate {
+        role: Role::Admin,
+        id: "laptop".to_string(),
+    };
+    let token = requested(&cluster, &creator);
+    assert!(is_valid(&cluster, &token));
+    let resource = ResourceType::named("ServiceAccount");
+    let key = ObjectKey::new("default", "default");
+    let removal = vec![Op::Delete(Key::Resource(document::key_of(resource, &key)))];
+    let mut state = cluster.state().clone();
+    state.apply(state.revision() + 1, 1, &Transaction::new(cluster.now(), removal));
+    let constant = operations::get(&state, resource, &key).unwrap().value;
+    assert_eq!(constant.at("metadata.uid"), cluster.get("ServiceAccount/default").at("metadata.uid"));
+    assert!(accounts::authenticate(&state, &token, cluster.now()).is_none());
+}
+
+#[test]
+fn watches_see_the_provided_objects_of_a_native_namespace_and_a_new_root() {
+    let cluster = Cluster::new();
+    let resource = ResourceType::named("ConfigMap");
+    let before = cluster.state();
+    let affected = |op: Op| {
+        let mut after = before.clone();
+        let (_, changes) = after.apply_or_reject(before.revision() + 1, 1, &Transaction::new(cluster.now(), vec![op]));
+        let handler = operations::handler_of(resource);
+        let entries = changes.iter().flat_map(|change| handler.affected(before, &after, resource, change));
+        let roots = entries.filter(|entry| entry.key.name == "kube-root-ca.crt");
+        roots.map(|entry| entry.key.namespace).collect::<Vec<_>>()
+    };
+    let name = |text: &str| Name::new(text).expect("a valid name");
+    let secret = Resource::new(Some(name("shop")), name("key"), Spec::Secret(DataObject::default()));
+    assert_eq!(affected(Op::put(secret)), ["shop"]);
+    let mut record = before.cluster().unwrap().clone();
+    record.root.certificate_pem.push('x');
+    assert_eq!(affected(Op::put(record)), ["default", "kube-public", "kube-system"]);
 }

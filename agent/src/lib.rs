@@ -427,6 +427,15 @@ impl Agent {
         );
         tasks.spawn_until_cancelled(persist);
         let servers = self.service.diagnostics.servers.clone();
+        let certify = identity::certify_server_address(
+            credentials.clone(),
+            shared.disk.identity(),
+            servers.clone(),
+            self.node_info.address.clone(),
+            session.opened(),
+        );
+        // A task that ends would stop the agent.
+        tasks.spawn_until_cancelled(certify.then(|()| std::future::pending()));
         let token = self.token.clone();
         let scope = tasks.scope.clone();
         tasks.spawn(async move {

@@ -20,7 +20,7 @@ use gantry_proto::api::enrollment_server::Enrollment;
 use gantry_proto::api::{EnrollReply, EnrollRequest, KeyPolicy, RenewRequest, SyncTrustReply};
 use gantry_rpc::status::{from_error, revoked, token_command};
 use gantry_rpc::task;
-use gantry_rpc::{Caller, RetryPolicy, require};
+use gantry_rpc::{Caller, Remote, RetryPolicy, require};
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 use tonic::{Request, Response, Status};
 
@@ -107,14 +107,29 @@ impl EnrollmentService {
 
     /// Returns the addresses for the certificate of a caller that has connected from `source`. An agent gets that one, which Prometheus
     /// verifies on the kubelet's port. It gets none with which it could pose as the API, unless it is on the machine of a server.
-    fn proven_hosts(&self, role: Role, source: &str) -> Vec<String> {
+    ///
+    /// A proxy on that machine gives every caller its address, so `node` must be found listening there. A joining agent is not yet.
+    async fn proven_hosts(&self, role: Role, source: &str, node: Option<NodeId>) -> Vec<String> {
         let members = self.context.raft.members();
         let is_server = members.servers.iter().any(|server| host_of(&server.address) == source);
         let is_shared = source.parse::<IpAddr>().ok().is_none_or(|address| {
             address.is_loopback() || address == API_ADDRESS || self.hosts.iter().any(|host| host == source)
         });
-        let is_proven = role == Role::Agent && (is_server || !is_shared);
+        let is_proven = match node {
+            _ if role != Role::Agent => false,
+            Some(node) if is_server => self.listens_at(node, source).await,
+            Some(_) | None => !is_server && !is_shared,
+        };
         is_proven.then(|| source.to_string()).into_iter().collect()
+    }
+
+    /// Returns whether a node advertises an address on this host, and its agent answers there.
+    async fn listens_at(&self, id: NodeId, host: &str) -> bool {
+        let advertised = self.context.raft.shared_state().node(id).map(|node| node.address.clone());
+        match advertised.filter(|address| host_of(address) == host) {
+            Some(address) => self.context.channels.probe(&address, Remote::Agent(id)).await.is_ok(),
+            None => false,
+        }
     }
 
     /// `audit` describes the call, and names the token once that is verified.
@@ -125,7 +140,7 @@ impl EnrollmentService {
         let record = self.verify(&state, &token)?;
         audit.user = format!("system:bootstrap:{}", record.role);
         audit.credential = token.id.to_string();
-        let hosts = self.proven_hosts(record.role, &audit.source);
+        let hosts = self.proven_hosts(record.role, &audit.source, None).await;
         let join = Join {
             audit,
             token: &token,
@@ -388,7 +403,8 @@ impl Enrollment for EnrollmentService {
             role: peer.role,
             id: peer.id.clone(),
         };
-        let hosts = self.proven_hosts(peer.role, &source_of(&request));
+        let source = source_of(&request);
+        let hosts = self.proven_hosts(peer.role, &source, peer.id.parse().ok()).await;
         self.certify(subject, &hosts, &request.get_ref().csr_der)
             .await
             .map(Response::new)

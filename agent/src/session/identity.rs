@@ -1,10 +1,12 @@
 //! The agent's identity: loaded from disk, or issued by the cluster in exchange for a join token.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use gantry_env::{Backoff, Env, System};
 use gantry_model::object::Role;
+use gantry_model::system_ports::host_of;
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_pki::{Identity, RetrySecret};
 use gantry_proto::api::EnrollReply;
@@ -16,6 +18,7 @@ use gantry_rpc::{
     CONNECT_TIMEOUT, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, enroll_again, enroll_with_secret,
     renewal,
 };
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
@@ -145,6 +148,29 @@ pub(crate) async fn renew_certificate(
     tokio::select! {
         () = renewal::run(credentials.clone(), &dir, renew, env, shutdown) => {}
         () = rejoin_and_follow_ca => {}
+    }
+}
+
+/// Adds the node's address to its certificate if that is also a server's. The servers grant it only once they find this agent
+/// listening at the address that it has registered, so this waits for the first of the `sessions`.
+pub(crate) async fn certify_server_address(
+    credentials: Credentials,
+    dir: PathBuf,
+    servers: ServerPool,
+    advertised: String,
+    mut sessions: watch::Receiver<u64>,
+) {
+    let host = host_of(&advertised);
+    if sessions.wait_for(|count| *count > 0).await.is_err() {
+        return;
+    }
+    let names = credentials.identity().names().unwrap_or_default();
+    let is_shared = host.parse::<IpAddr>().is_ok() && servers.addresses().iter().any(|server| host_of(server) == host);
+    if is_shared && names.iter().all(|name| name != host) {
+        let renew = |csr_der: Vec<u8>| servers.renew(csr_der);
+        if let Err(error) = renewal::renew_once(&credentials, &dir, &renew).await {
+            tracing::warn!(%error, "failed to add this machine's address to the certificate; the next renewal adds it");
+        }
     }
 }
 

@@ -2,16 +2,18 @@
 
 use gantry_env::System;
 use gantry_model::ErrorCode;
-use gantry_pki::RetrySecret;
+use gantry_pki::{KeyRequest, RetrySecret};
 use gantry_proto::api::resource::Spec;
 use gantry_proto::api::{CreateJoinTokenRequest, Kind, MemberRole, TokenType};
 use gantry_proto::api::{
     EventsRequest, ExecInput, ExecStart, ExplainRequest, FindReplicasRequest, LogsRequest, WatchEvent, WatchRequest,
     exec_input,
 };
-use gantry_rpc::{RetryPolicy, enroll_with_secret};
+use gantry_rpc::renewal::Authority;
+use gantry_rpc::{Credentials, RetryPolicy, ServerPool, enroll_with_secret};
 use tonic::{Code, Status, Streaming};
 
+use crate::agent::FakeAgent;
 use crate::client::{Client, binding, code, is_denial, strings, user};
 use crate::servers::{Cluster, DEADLINE};
 use crate::services::{application, with_agents};
@@ -92,6 +94,23 @@ async fn single_use_token_enrolls_one_machine_which_can_repeat_its_join() {
     }
     let repeated = join(winner, (winner + 1) % 3).await.expect("the join can be repeated");
     assert_eq!(repeated.identity.id, *id);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_gets_the_address_of_a_server_only_if_it_listens_there() {
+    let cluster = Cluster::start(1).await;
+    let servers = vec![cluster.servers[0].address.to_string()];
+    // Like one behind a proxy, it connects from the server's address and advertises it, but does not listen there.
+    let agent = FakeAgent::start(servers.clone(), &cluster.report.agent_token, "remote").await;
+    agent.until(|received| received.complete_sets > 0).await;
+    let pool = ServerPool::new(servers, Credentials::new(agent.identity.clone()).expect("usable credentials"));
+    let request = KeyRequest::generate().expect("a key");
+    let reply = pool.renew(request.csr_der.clone()).await.expect("renewed");
+    let renewed = request.into_identity(&reply.certificate_pem, &reply.ca_pem).expect("an identity");
+    for identity in [&agent.identity, &renewed] {
+        let names = identity.names().expect("a certificate");
+        assert!(!names.contains(&cluster.servers[0].address.ip().to_string()), "{names:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,6 +15,14 @@ impl Authorizer<'_> {
     pub fn check_escalation(&self, principal: &Principal, written: &Resource) -> Result<(), ApiError> {
         let namespace = written.metadata.namespace.as_ref();
         let scope = Scope::of(namespace.map_or("", Name::as_str));
+        if matches!(written.kind(), Kind::Role | Kind::RoleBinding) && !written.metadata.finalizers.is_empty() {
+            let everywhere = Attributes {
+                scope: Scope::Cluster,
+                ..Attributes::of_key(verb::UPDATE, &written.key())
+            };
+            let allowed = self.authorize(principal, &everywhere);
+            allowed.map_err(|denial| denial.hint("a finalizer would delay the revocation of a grant"))?;
+        }
         match &written.spec {
             Spec::Role(role) => {
                 let escalate = Attributes::of_key(verb::ESCALATE, &written.key());

@@ -256,6 +256,17 @@ fn bindings_apply_to_groups_but_never_to_nodes_or_anonymous_callers() {
 }
 
 #[test]
+fn a_finalizer_on_a_binding_needs_the_permission_in_all_namespaces() {
+    let mut held = bind("team", "view");
+    held.metadata.finalizers.push("keep".to_string());
+    for (namespace, is_allowed) in [("team", false), ("", true)] {
+        let policy = [bind(namespace, "admin")];
+        let checked = Authorizer::new(&policy).check_escalation(&alice(), &held);
+        assert_eq!(checked.is_ok(), is_allowed, "{checked:?}");
+    }
+}
+
+#[test]
 fn a_user_can_grant_only_what_they_have() {
     let may_write =
         |policy: &[Resource], written: Resource| Authorizer::new(policy).check_escalation(&alice(), &written).is_ok();

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use gantry_auth::verb::{BIND, ESCALATE};
+use gantry_auth::verb::{BIND, ESCALATE, PATCH, UPDATE};
 use gantry_auth::{Authorizer, DEFAULT_ROLES, default_role};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::Name;
@@ -95,6 +95,7 @@ impl Handler for Roles {
         let Put { resource, new, .. } = put;
         let key = ObjectKey::of(new);
         check_not_built_in(resource, &key)?;
+        check_finalizers(write, put)?;
         let spec = Spec::Role(parse_role(new));
         check_escalation(write, resource, &key, &spec, (ESCALATE, &resource.plural, &key.name))?;
         document::put_as(write, resource, new.clone(), spec)
@@ -157,13 +158,14 @@ impl Handler for Bindings {
             RoleRef::Role(_) => "roles",
             RoleRef::ClusterRole(_) => "clusterroles",
         };
+        check_finalizers(write, put)?;
         let subjects = parse_subjects(new);
         let spec = Spec::RoleBinding(RoleBindingSpec { role, subjects });
         check_escalation(write, resource, &key, &spec, (BIND, plural, new.text("roleRef.name")))?;
         document::put_as(write, resource, new.clone(), spec)
     }
 
-    /// Nothing may delay the revocation of a grant, or outlive it.
+    /// No dependent may delay the revocation of a grant, or outlive it.
     fn delete(
         &self,
         write: &mut Write<'_>,
@@ -173,6 +175,19 @@ impl Handler for Bindings {
     ) -> Result<(), Status> {
         document::delete(write, resource, old, &DeleteOptions::default())
     }
+}
+
+/// A finalizer delays the revocation of a grant, so only a caller who may write such objects in all namespaces can add one.
+fn check_finalizers(write: &Write<'_>, put: Put<'_>) -> Result<(), Status> {
+    let known = put.old.map(|old| old.items("metadata.finalizers")).unwrap_or_default();
+    let is_added = put.new.items("metadata.finalizers").iter().any(|finalizer| !known.contains(finalizer));
+    let plural = put.resource.plural.as_str();
+    let name = put.new.text("metadata.name");
+    if !is_added || [UPDATE, PATCH].iter().any(|verb| write.allows(verb, (GROUP, plural), "", name)) {
+        return Ok(());
+    }
+    let why = format!("adding a finalizer needs the permission to update {plural} in all namespaces");
+    Err(Status::forbidden(put.resource, name, why))
 }
 
 /// Checks that the caller has every permission that it grants, or the exemption: a verb on a resource with a name.

@@ -145,7 +145,7 @@ pub fn delete_and_orphan(state: &State, env: &dyn Env, key: &ResourceKey, versio
     Ok(admitted)
 }
 
-/// Returns whether the kind is a credential or a grant. These have no finalizers and cannot orphan their dependents.
+/// Returns whether the kind is a credential or a grant. These cannot orphan their dependents.
 const fn grants_access(kind: Kind) -> bool {
     matches!(kind, Kind::User | Kind::AccessToken | Kind::Role | Kind::RoleBinding)
 }
@@ -480,15 +480,11 @@ mod tests {
     }
 
     #[test]
-    fn a_binding_cannot_have_finalizers() {
-        let (state, env) = stored(&[binding("a", &["alice"])]);
-        let [existing, new] = ["a", "b"].map(|text| {
-            let mut held = binding(text, &["alice"]);
-            held.metadata.finalizers.push("keep".to_string());
-            held
-        });
-        assert_eq!(code(update(&state, &env, &existing, 0)), Some(ErrorCode::Invalid));
-        assert_eq!(code(create(&state, &env, &new)), Some(ErrorCode::Invalid));
+    fn a_user_cannot_have_finalizers() {
+        let mut held = alice();
+        held.metadata.finalizers.push("keep".to_string());
+        let (state, env) = stored(&[alice()]);
+        assert_eq!(code(update(&state, &env, &held, 0)), Some(ErrorCode::Invalid));
     }
 
     #[test]

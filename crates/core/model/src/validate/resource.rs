@@ -185,9 +185,8 @@ fn check_for_kind(at: Field<'_>, metadata: &ObjectMeta, kind: Kind) {
     ) {
         at.key("name").length(metadata.name.as_str().len(), NAME_LENGTH_MAX);
     }
-    // No user may delay the revocation of a credential or a grant.
-    let grants_access = matches!(kind, Kind::User | Kind::AccessToken | Kind::Role | Kind::RoleBinding);
-    if grants_access && !metadata.finalizers.is_empty() {
+    // No user may delay the revocation of a credential.
+    if matches!(kind, Kind::User | Kind::AccessToken) && !metadata.finalizers.is_empty() {
         at.key("finalizers").reject("must be empty for this kind");
     }
     if kind == Kind::User && !metadata.owners.is_empty() {

@@ -158,6 +158,28 @@ fn a_deleted_namespace_keeps_its_grants_until_its_pods_are_gone_and_accepts_no_n
 }
 
 #[test]
+fn only_a_cluster_wide_writer_keeps_a_binding_with_a_finalizer() {
+    const BINDING: &str = "RoleBinding/shop/alice";
+    const KEEP: &str = "metadata: {finalizers: [example.com/keep]}";
+    let mut cluster = Cluster::new();
+    cluster.apply("Namespace/shop", "{}");
+    cluster.apply(BINDING, "{roleRef: {kind: ClusterRole, name: admin}, subjects: [{kind: User, name: alice}]}");
+    let alice = Principal {
+        name: "alice".to_string(),
+        groups: vec![GROUP_AUTHENTICATED.to_string()],
+    };
+    let admin = std::mem::replace(&mut cluster.principal, alice);
+    assert_refused(cluster.try_apply(BINDING, KEEP), 403, "in all namespaces");
+    let alice = std::mem::replace(&mut cluster.principal, admin);
+    cluster.apply(BINDING, KEEP);
+    cluster.delete("Namespace/shop");
+    assert!(cluster.get(BINDING).has("metadata.deletionTimestamp"));
+    cluster.principal = alice;
+    cluster.apply(BINDING, "metadata: {finalizers: null}");
+    assert_eq!(cluster.find("Namespace/shop"), None);
+}
+
+#[test]
 fn a_stateful_set_cannot_take_the_claim_names_of_another() {
     let mut cluster = Cluster::new();
     cluster.apply("StatefulSet/node-tool", &stateful_set("data", &json!({})));

@@ -125,7 +125,12 @@ impl EnrollmentService {
 
     /// Returns whether a node advertises an address on this host, and its agent answers there.
     async fn listens_at(&self, id: NodeId, host: &str) -> bool {
-        let advertised = self.context.raft.shared_state().node(id).map(|node| node.address.clone());
+        let advertised = self
+            .context
+            .raft
+            .shared_state()
+            .node(id)
+            .map(|node| node.address.clone());
         match advertised.filter(|address| host_of(address) == host) {
             Some(address) => self.context.channels.probe(&address, Remote::Agent(id)).await.is_ok(),
             None => false,
@@ -234,6 +239,10 @@ impl EnrollmentService {
     pub async fn certify(&self, subject: Subject, hosts: &[String], csr_der: &[u8]) -> Result<EnrollReply, ApiError> {
         let state = self.context.raft.linearizable().await?;
         let cluster = self.context.cluster(&state)?;
+        if state.identity(&subject.id).is_some_and(|record| record.is_final) {
+            let error = ApiError::denied(format!("identity {}", subject.id), "cannot be renewed");
+            return Err(error.hint("create another CertificateSigningRequest"));
+        }
         if subject.role == Role::Agent {
             let known = subject.id.parse().ok().and_then(|id| state.node(id));
             known

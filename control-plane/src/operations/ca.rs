@@ -117,7 +117,10 @@ fn retire(cluster: &mut ClusterRecord, status: &CaStatus, request: &RotateCaRequ
     }
     let retired = std::mem::replace(&mut cluster.root, rotation.root);
     if request.keep_account_tokens {
-        cluster.keys.retired_token_keys.push(account_token::public_key(&retired));
+        cluster
+            .keys
+            .retired_token_keys
+            .push(account_token::public_key(&retired));
     } else {
         cluster.keys.retired_token_keys.clear();
     }

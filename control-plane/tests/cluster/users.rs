@@ -103,13 +103,21 @@ async fn an_agent_gets_the_address_of_a_server_only_if_it_listens_there() {
     // Like one behind a proxy, it connects from the server's address and advertises it, but does not listen there.
     let agent = FakeAgent::start(servers.clone(), &cluster.report.agent_token, "remote").await;
     agent.until(|received| received.complete_sets > 0).await;
-    let pool = ServerPool::new(servers, Credentials::new(agent.identity.clone()).expect("usable credentials"));
+    let pool = ServerPool::new(
+        servers,
+        Credentials::new(agent.identity.clone()).expect("usable credentials"),
+    );
     let request = KeyRequest::generate().expect("a key");
     let reply = pool.renew(request.csr_der.clone()).await.expect("renewed");
-    let renewed = request.into_identity(&reply.certificate_pem, &reply.ca_pem).expect("an identity");
+    let renewed = request
+        .into_identity(&reply.certificate_pem, &reply.ca_pem)
+        .expect("an identity");
     for identity in [&agent.identity, &renewed] {
         let names = identity.names().expect("a certificate");
-        assert!(!names.contains(&cluster.servers[0].address.ip().to_string()), "{names:?}");
+        assert!(
+            !names.contains(&cluster.servers[0].address.ip().to_string()),
+            "{names:?}"
+        );
     }
 }
 

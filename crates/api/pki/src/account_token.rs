@@ -97,7 +97,10 @@ impl fmt::Debug for AccountToken {
 #[must_use]
 pub fn sign(cluster: &ClusterRecord, claims: &Value) -> String {
     let key = signing_key(cluster.roots().last().unwrap_or(&cluster.root));
-    let header = format!(r#"{{"alg":"{ALGORITHM}","kid":"{}"}}"#, key_id(key.public_key().as_ref()));
+    let header = format!(
+        r#"{{"alg":"{ALGORITHM}","kid":"{}"}}"#,
+        key_id(key.public_key().as_ref())
+    );
     let [header, claims] = [header, claims.to_string()].map(|part| BASE64URL_NOPAD.encode(part.as_bytes()));
     let signed = format!("{header}.{claims}");
     let signature = key.sign(&SystemRandom::new(), signed.as_bytes());

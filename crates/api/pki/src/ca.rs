@@ -8,7 +8,8 @@ use gantry_model::object::{CaRotation, ClusterRecord, Role, RootCertificate};
 use gantry_model::{DurationMs, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_RSA_SHA256, SanType,
+    SerialNumber,
 };
 use rustls_pki_types::{CertificateSigningRequestDer, ServerName};
 
@@ -168,7 +169,7 @@ impl CertificateAuthority {
     /// Signs the public key of a CSR and ignores the rest of the request.
     ///
     /// # Errors
-    /// Fails if the CSR is malformed, is not signed by its own key, or its key is not ECDSA P-256.
+    /// Fails if the CSR is malformed, is not signed by its own key, or its key is not ECDSA P-256. That of a user may also be RSA.
     pub fn sign(
         &self,
         csr_der: &[u8],
@@ -193,7 +194,8 @@ impl CertificateAuthority {
     ) -> Result<String, PkiError> {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(csr_der))
             .map_err(PkiError::Request)?;
-        if request.public_key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
+        let algorithm = request.public_key.algorithm();
+        if algorithm != &PKCS_ECDSA_P256_SHA256 && (subject.role != Role::User || algorithm != &PKCS_RSA_SHA256) {
             return Err(PkiError::RequestKey);
         }
         let sign_error = |source| PkiError::Sign {

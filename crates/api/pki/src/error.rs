@@ -25,7 +25,7 @@ pub enum PkiError {
     #[error("invalid certificate request: {0}")]
     Request(rcgen::Error),
     /// The key of a CSR uses an unsupported algorithm.
-    #[error("invalid certificate request: the key is not ECDSA P-256")]
+    #[error("invalid certificate request: the key is not ECDSA P-256, or for a user RSA with SHA-256")]
     RequestKey,
     /// A requested host name is invalid or reserved for members.
     #[error("invalid host name or address '{0}' for a certificate")]

@@ -8,6 +8,7 @@
 pub mod account_token;
 mod base32;
 mod ca;
+mod client_request;
 mod continuity;
 mod error;
 mod front_proxy;
@@ -22,6 +23,7 @@ mod retry_secret;
 mod token;
 
 pub use ca::{CA_LIFETIME, CLOCK_SKEW_MAX, CertificateAuthority, Subject, Validity, is_host_name};
+pub use client_request::ClientRequest;
 pub use continuity::endorser;
 pub use error::PkiError;
 pub use front_proxy::FrontProxy;

@@ -143,7 +143,10 @@ fn holder(state: &State, claims: &Value) -> Option<Holder> {
     };
     let uid = bound("ServiceAccount", "serviceaccount")?;
     let account = ObjectKey::new(namespace, binding.text("serviceaccount.name"));
-    if claims[CLAIM_STORED_AT].as_u64().is_some_and(|at| stored_at(state, &account) != Some(Timestamp(at))) {
+    if claims[CLAIM_STORED_AT]
+        .as_u64()
+        .is_some_and(|at| stored_at(state, &account) != Some(Timestamp(at)))
+    {
         return None;
     }
     if binding.has("secret") {

@@ -1,6 +1,6 @@
-//! CertificateSigningRequests, which external signers such as cert-manager fulfil. See `docs/kubernetes/access.md`.
-//!
-//! **Invariant:** the cluster's CA signs none. Each of its certificates belongs to a stored identity, which is what can be revoked.
+//! CertificateSigningRequests, which the cluster or an external signer such as cert-manager fulfils. See `docs/kubernetes/access.md`.
+
+mod client_signer;
 
 use gantry_kube_objects::json::{format_time, parse_time};
 use gantry_kube_objects::{Json, ResourceType, Status};
@@ -11,9 +11,8 @@ use crate::{Handler, Put, Write, document};
 
 const GROUP: &str = "certificates.k8s.io";
 
-/// The signers that kube-controller-manager implements.
-const BUILT_IN_SIGNERS: [&str; 3] = [
-    "kubernetes.io/kube-apiserver-client",
+/// The signers of the kubelet's certificates. An agent gets its own when it joins.
+const KUBELET_SIGNERS: [&str; 2] = [
     "kubernetes.io/kube-apiserver-client-kubelet",
     "kubernetes.io/kubelet-serving",
 ];
@@ -50,12 +49,23 @@ impl Handler for SigningRequests {
         }
         let mut conditions = new.items("status.conditions").to_vec();
         let is_due = has_condition(new, "Approved") && !has_outcome(new);
-        if is_due && BUILT_IN_SIGNERS.contains(&new.text("spec.signerName")) {
-            let message = "Gantry has no built-in signer: give a user a certificate with `gantry user add`, or name another signer";
-            write.warn(message);
-            conditions.push(
-                json!({"type": "Failed", "status": "True", "reason": "SignerNotImplemented", "message": message}),
-            );
+        let failure = match new.text("spec.signerName") {
+            client_signer::NAME if is_due => match client_signer::sign(write, resource, new)? {
+                Ok(certificate) => {
+                    stored.set("status.certificate", certificate);
+                    None
+                }
+                Err(error) => Some(("SignerValidationFailure", error.to_string())),
+            },
+            signer if is_due && KUBELET_SIGNERS.contains(&signer) => Some((
+                "SignerNotImplemented",
+                "a node gets its certificate when its agent joins".to_string(),
+            )),
+            _ => None,
+        };
+        if let Some((reason, message)) = failure {
+            write.warn(message.as_str());
+            conditions.push(json!({"type": "Failed", "status": "True", "reason": reason, "message": message}));
         }
         let now = format_time(write.env.now().millis());
         for condition in &mut conditions {

@@ -97,11 +97,17 @@ impl Handler for Provided {
         let Some(mut object) = self.stored.render(state, resource, entry) else {
             return self.constant(state, resource, &entry.key);
         };
-        if entry.key.name == self.name && object.value.text("metadata.uid") == uid::of_provided(&entry.key.namespace, self.name) {
+        if entry.key.name == self.name
+            && object.value.text("metadata.uid") == uid::of_provided(&entry.key.namespace, self.name)
+        {
             let since = Object::constant(state, resource, json!({})).value;
-            object.value.set("metadata.creationTimestamp", since.text("metadata.creationTimestamp"));
+            object
+                .value
+                .set("metadata.creationTimestamp", since.text("metadata.creationTimestamp"));
             // Watchers get no event for storing alone, so the version that they have must not conflict.
-            let same = self.constant(state, resource, &entry.key).filter(|constant| constant.value == object.value);
+            let same = self
+                .constant(state, resource, &entry.key)
+                .filter(|constant| constant.value == object.value);
             object.written = same.map_or(object.written, |constant| constant.written);
         }
         Some(object)

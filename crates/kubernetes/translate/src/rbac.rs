@@ -180,10 +180,18 @@ impl Handler for Bindings {
 /// A finalizer delays the revocation of a grant, so only a caller who may write such objects in all namespaces can add one.
 fn check_finalizers(write: &Write<'_>, put: Put<'_>) -> Result<(), Status> {
     let known = put.old.map(|old| old.items("metadata.finalizers")).unwrap_or_default();
-    let is_added = put.new.items("metadata.finalizers").iter().any(|finalizer| !known.contains(finalizer));
+    let is_added = put
+        .new
+        .items("metadata.finalizers")
+        .iter()
+        .any(|finalizer| !known.contains(finalizer));
     let plural = put.resource.plural.as_str();
     let name = put.new.text("metadata.name");
-    if !is_added || [UPDATE, PATCH].iter().any(|verb| write.allows(verb, (GROUP, plural), "", name)) {
+    if !is_added
+        || [UPDATE, PATCH]
+            .iter()
+            .any(|verb| write.allows(verb, (GROUP, plural), "", name))
+    {
         return Ok(());
     }
     let why = format!("adding a finalizer needs the permission to update {plural} in all namespaces");

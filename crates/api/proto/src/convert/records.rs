@@ -65,7 +65,7 @@ message! { TokenRecord => api::TokenRecord {
 } except { secret_sha256: String::new(), retry_sha256: None } }
 message! { IdentityRecord => api::IdentityRecord {
     id, role, name, issued_at as issued_at_ms, expires_at as expires_at_ms, revoked_at as revoked_at_ms, leaving, user,
-} except { renewed_by: None } }
+} except { renewed_by: None, is_final: false } }
 
 enumeration! { RegistryAction => api::RegistryAction { Pull, Push, Delete } }
 message! { RegistryToken => api::RegistryToken {

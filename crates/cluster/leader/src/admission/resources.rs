@@ -322,7 +322,9 @@ pub(super) fn metadata_size(resource: &Resource) -> usize {
         + metadata.document.0.len()
 }
 
-fn user_ref(user: &Resource) -> UserRef {
+/// Returns what a credential of a stored user refers to it by.
+#[must_use]
+pub fn user_ref(user: &Resource) -> UserRef {
     UserRef {
         name: user.metadata.name.clone(),
         uid: user.metadata.uid,

@@ -291,6 +291,7 @@ fn cluster() -> ClusterRecord {
     };
     cluster.keys = record(json!({
         "data_key_generation": 1, "unlock_key": UnlockKey::from_bytes([1; 32]), "ca_generation": 1,
+        "retired_token_keys": ["a2V5"],
         "ca_rotation": { "root": root, "cross_signed_pem": "certificate", "started_at": AT, "signs_members": true },
     }));
     cluster.config.election_timeout = Some(DurationMs::secs(1));

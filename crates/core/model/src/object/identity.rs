@@ -39,6 +39,9 @@ pub struct IdentityRecord {
     /// The digest of the last new root of a CA rotation from which it has stored a certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewed_by: Option<String>,
+    /// Its certificate was approved for one lifetime, and cannot be renewed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_final: bool,
 }
 
 impl IdentityRecord {
@@ -55,6 +58,7 @@ impl IdentityRecord {
             leaving: false,
             user: None,
             renewed_by: None,
+            is_final: false,
         }
     }
 

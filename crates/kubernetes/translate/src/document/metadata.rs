@@ -165,7 +165,8 @@ pub(crate) fn track_owner(state: &State, namespace: Option<&Name>, owner: &Value
     // The kind of an owner that is gone no longer matters. The view of a revision exists without being stored.
     if !state.has_uid(uid) {
         let provided = uid::of_provided(namespace.map_or("", Name::as_str), name.as_str());
-        let may_be_view = matches!(owner.text("kind"), "ReplicaSet" | "ControllerRevision") || owner.text("uid") == provided;
+        let may_be_view =
+            matches!(owner.text("kind"), "ReplicaSet" | "ControllerRevision") || owner.text("uid") == provided;
         return reference(OwnerKind::Service, name).filter(|_| !may_be_view);
     }
     let namespaces = [namespace.map_or("", Name::as_str), ""];

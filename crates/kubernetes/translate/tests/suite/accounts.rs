@@ -298,12 +298,19 @@ fn a_provided_object_keeps_its_uid_and_age_when_it_is_stored() {
     cluster.skip(60);
     let objects = ["ServiceAccount/default", "ConfigMap/kube-root-ca.crt"];
     let before = objects.map(|object| cluster.get(object));
-    let owner = json!({"apiVersion": "v1", "kind": "ServiceAccount", "name": "default", "uid": before[0].text("metadata.uid")});
-    cluster.apply("Secret/owned", &json!({"metadata": {"ownerReferences": [owner]}}).to_string());
+    let owner =
+        json!({"apiVersion": "v1", "kind": "ServiceAccount", "name": "default", "uid": before[0].text("metadata.uid")});
+    cluster.apply(
+        "Secret/owned",
+        &json!({"metadata": {"ownerReferences": [owner]}}).to_string(),
+    );
     assert!(cluster.find("Secret/owned").is_some());
 
     let variable = "{name: CA, valueFrom: {configMapKeyRef: {name: kube-root-ca.crt, key: ca.crt}}}";
-    cluster.apply("Pod/a", &format!("spec: {{containers: [{{name: main, env: [{variable}]}}]}}"));
+    cluster.apply(
+        "Pod/a",
+        &format!("spec: {{containers: [{{name: main, env: [{variable}]}}]}}"),
+    );
     assert!(document::read(cluster.state(), "ConfigMap", "default", "kube-root-ca.crt").is_some());
     cluster.apply(objects[0], "metadata: {labels: {team: shop}}");
     for (object, before) in objects.into_iter().zip(before) {
@@ -342,7 +349,10 @@ fn a_requested_token_does_not_return_with_the_uid_of_a_provided_account() {
     let mut state = cluster.state().clone();
     state.apply(state.revision() + 1, 1, &Transaction::new(cluster.now(), removal));
     let constant = operations::get(&state, resource, &key).unwrap().value;
-    assert_eq!(constant.at("metadata.uid"), cluster.get("ServiceAccount/default").at("metadata.uid"));
+    assert_eq!(
+        constant.at("metadata.uid"),
+        cluster.get("ServiceAccount/default").at("metadata.uid")
+    );
     assert!(accounts::authenticate(&state, &token, cluster.now()).is_none());
 }
 
@@ -355,7 +365,9 @@ fn watches_see_the_provided_objects_of_a_native_namespace_and_a_new_root() {
         let mut after = before.clone();
         let (_, changes) = after.apply_or_reject(before.revision() + 1, 1, &Transaction::new(cluster.now(), vec![op]));
         let handler = operations::handler_of(resource);
-        let entries = changes.iter().flat_map(|change| handler.affected(before, &after, resource, change));
+        let entries = changes
+            .iter()
+            .flat_map(|change| handler.affected(before, &after, resource, change));
         let roots = entries.filter(|entry| entry.key.name == "kube-root-ca.crt");
         roots.map(|entry| entry.key.namespace).collect::<Vec<_>>()
     };

@@ -163,7 +163,10 @@ fn only_a_cluster_wide_writer_keeps_a_binding_with_a_finalizer() {
     const KEEP: &str = "metadata: {finalizers: [example.com/keep]}";
     let mut cluster = Cluster::new();
     cluster.apply("Namespace/shop", "{}");
-    cluster.apply(BINDING, "{roleRef: {kind: ClusterRole, name: admin}, subjects: [{kind: User, name: alice}]}");
+    cluster.apply(
+        BINDING,
+        "{roleRef: {kind: ClusterRole, name: admin}, subjects: [{kind: User, name: alice}]}",
+    );
     let alice = Principal {
         name: "alice".to_string(),
         groups: vec![GROUP_AUTHENTICATED.to_string()],

@@ -187,6 +187,8 @@ impl State {
         if let Some(actor) = actor {
             self.history.set_actor(events_before, actor);
         }
+        self.record_scaling(&changes, at);
+        self.archive_replaced(&changes, at);
         changes
     }
 

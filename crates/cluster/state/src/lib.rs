@@ -13,6 +13,7 @@
 mod accessors;
 mod allocation_index;
 mod apply;
+mod archive;
 mod audit;
 mod backups;
 mod budgets;
@@ -35,6 +36,7 @@ mod registry;
 mod replica_labels;
 mod resources;
 mod rewind;
+mod scaling_events;
 mod snapshot;
 mod tables;
 mod transaction;
@@ -46,6 +48,7 @@ mod volumes;
 use std::sync::Arc;
 
 use audit::AuditLog;
+use archive::Archive;
 use history::History;
 use index::Indexes;
 use tables::Tables;
@@ -72,6 +75,7 @@ pub struct State {
     revision: u64,
     objects: Tables,
     history: History,
+    archive: Archive,
     audit: AuditLog,
     /// Shared as a whole, because a request clones the state several times and each index has a reference count.
     indexes: Arc<Indexes>,

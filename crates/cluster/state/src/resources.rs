@@ -1,6 +1,6 @@
 //! Read accessors for resources.
 
-use gantry_model::event::Event;
+use gantry_model::Timestamp;
 use gantry_model::object::Service;
 use gantry_model::resource::{
     AccessTokenSpec, ClusterNetwork, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec,
@@ -123,18 +123,17 @@ impl State {
     ///
     /// A namespace can exist before its resource is stored, so it is at least as old as its oldest service.
     #[must_use]
-    pub fn predates_namespace(&self, event: &Event) -> bool {
-        let name = event.object.namespace.as_str();
+    pub fn predates_namespace(&self, name: &str, at: Timestamp) -> bool {
         if name.is_empty() || Self::BUILT_IN_NAMESPACES.contains(&name) {
             return false;
         }
         let Some(stored) = self.resource(&ResourceKey::new(Kind::Namespace, "", name)) else {
             return false;
         };
-        event.at < stored.metadata.created_at
+        at < stored.metadata.created_at
             && self
                 .services_in(&stored.metadata.name)
-                .all(|service| event.at < service.created_at)
+                .all(|service| at < service.created_at)
     }
 
     /// The user that a credential belongs to; `None` once that user is deleted, even if the name is in use again.

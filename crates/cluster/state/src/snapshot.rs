@@ -8,6 +8,7 @@ use gantry_model::audit::AuditRecord;
 use gantry_model::event::Event;
 use serde::{Deserialize, Serialize};
 
+use crate::archive::{Archive, Version};
 use crate::audit::AuditLog;
 use crate::history::History;
 use crate::intern::ExplanationInterner;
@@ -38,6 +39,8 @@ struct Snapshot {
     events_recorded: u64,
     objects: Vec<(u64, Arc<Object>)>,
     events: Vec<Event>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    archive: Vec<Version>,
     #[serde(default)]
     audit_recorded: u64,
     #[serde(default)]
@@ -56,6 +59,7 @@ impl Serialize for State {
                 .map(|stored| (stored.modified, stored.object.clone()))
                 .collect(),
             events: self.events().collect(),
+            archive: self.archive.versions(),
             audit_recorded: self.audit.recorded(),
             audit: self.audit.records(),
         }
@@ -74,6 +78,7 @@ impl<'de> Deserialize<'de> for State {
         let mut state = Self {
             revision: snapshot.revision,
             history: History::from_events(snapshot.events, snapshot.events_recorded),
+            archive: Archive::from_versions(snapshot.archive),
             audit: AuditLog::from_records(snapshot.audit, snapshot.audit_recorded),
             ..Self::default()
         };

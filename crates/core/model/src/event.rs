@@ -70,6 +70,7 @@ pub enum EventKind {
     PreStopFailed,
     // A service.
     Started,
+    Scaled,
     Autoscaled,
     Adopted,
     Released,

@@ -1,6 +1,8 @@
-//! Events: views of the cluster's event history and of the current status of pods, and those that clients have created.
+//! Events: views of the cluster's event history and of the recent statuses of pods, and those that clients have created.
 
 mod subject;
+
+use std::collections::BTreeSet;
 
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, ResourceType, Status};
@@ -66,9 +68,8 @@ impl Handler for Events {
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
         let view = recorded(state, key).and_then(|(event, replica)| entry(state, &event, replica));
-        let replica = replica_of(key).and_then(|id| state.replica(id));
-        let current = replica.and_then(|replica| current_entries(state, replica).find(|entry| entry.key == *key));
-        view.or(current).or_else(|| document::find(state, resource, key))
+        let of_pod = replica_of(key).and_then(|id| pod_entries(state, id).into_iter().find(|entry| entry.key == *key));
+        view.or(of_pod).or_else(|| document::find(state, resource, key))
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
@@ -77,9 +78,11 @@ impl Handler for Events {
         let oldest = state.events().next().map(|event| event.at);
         let replicas = state
             .replicas()
-            .filter(|replica| !replica.is_ready() || Some(replica.observed.at) >= oldest)
+            .filter(|replica| !replica.is_ready() || Some(replica.observed.at) >= oldest || state.had_outage(replica))
+            .chain(state.archived_replicas())
             .filter(|replica| namespace.is_none_or(|namespace| replica.namespace.as_str() == namespace));
-        entries.extend(replicas.flat_map(|replica| current_entries(state, replica)));
+        let ids: BTreeSet<ReplicaId> = replicas.map(|replica| replica.id).collect();
+        entries.extend(ids.into_iter().flat_map(|id| pod_entries(state, id)));
         entries.retain(|entry| namespace.is_none_or(|namespace| entry.key.namespace == namespace));
         entries.extend(document::list(state, resource, namespace));
         entries
@@ -106,8 +109,7 @@ impl Handler for Events {
         };
         let mut entries = Vec::new();
         for state in [before, after] {
-            let replicas = ids.iter().filter_map(|id| state.replica(*id));
-            entries.extend(replicas.flat_map(|replica| current_entries(state, replica)));
+            entries.extend(ids.iter().flat_map(|id| pod_entries(state, *id)));
         }
         entries
     }
@@ -203,21 +205,36 @@ fn recorded<'a>(state: &'a State, key: &ObjectKey) -> Option<(Event, Option<&'a 
 
 /// Returns the entry of an event of the history. `replica` is that of a change of phase.
 fn entry(state: &State, event: &Event, replica: Option<&Replica>) -> Option<Entry> {
-    let current = event.object.replica.and_then(|replica| state.replica(replica.id));
-    // The events of its containers say more, for as long as the replica has a record.
+    let pod = event.object.replica.and_then(|replica| state.last_version(replica.id));
+    let current = pod.as_ref().map(|(_, replica)| *replica);
+    let is_native = subject::is_of_native_service(state, event);
+    // The events of a pod's containers and of a workload's controller are more specific.
     let is_replaced = match event.kind {
         EventKind::Preparing | EventKind::Starting => true,
         EventKind::Running => current.is_some(),
         EventKind::Stopped => current.is_some_and(|current| forced_stop(current).is_none()),
+        EventKind::Created
+        | EventKind::Updated
+        | EventKind::Deleting
+        | EventKind::Deleted
+        | EventKind::RolloutStarted
+        | EventKind::RolloutStage
+        | EventKind::RolloutResumed
+        | EventKind::RolloutCompleted => event.object.service_name().is_some() && !is_native,
         _ => false,
     };
-    if is_replaced || state.predates_namespace(event) {
+    let has_expired = event.object.replica.is_some() && pod.is_none() && !is_native;
+    if is_replaced || has_expired || state.predates_namespace(&event.object.namespace, event.at) {
         return None;
     }
     let namespace = subject::namespace(&event.object)?;
     let suffix = format!("{:014x}", event.sequence);
+    let name = match &pod {
+        Some((state, current)) => name(state, Some(*current), &suffix),
+        None => name(state, replica, &suffix),
+    };
     Some(Entry {
-        key: ObjectKey::new(namespace, name(state, current.or(replica), &suffix)),
+        key: ObjectKey::new(namespace, name),
         source: Key::Cluster,
     })
 }
@@ -228,7 +245,7 @@ fn tag(event: &PodEvent) -> String {
     format!("{position}-{:02}", event.reason as u8)
 }
 
-fn current_name(state: &State, replica: &Replica, event: &PodEvent) -> String {
+fn pod_event_name(state: &State, replica: &Replica, event: &PodEvent) -> String {
     name(state, Some(replica), &format!("{}.{}", tag(event), replica.id))
 }
 
@@ -239,18 +256,39 @@ fn replica_of(key: &ObjectKey) -> Option<ReplicaId> {
     id.parse().ok().filter(|_| is_tag)
 }
 
-fn current_entries<'a>(state: &'a State, replica: &'a Replica) -> impl Iterator<Item = Entry> + use<'a> {
-    pod_events::of(state, replica).into_iter().map(move |event| Entry {
-        key: ObjectKey::new(replica.namespace.as_str(), current_name(state, replica, &event)),
-        source: Key::Replica(replica.id),
-    })
+fn pod_entries(state: &State, id: ReplicaId) -> Vec<Entry> {
+    let Some((context, replica)) = state.last_version(id) else {
+        return Vec::new();
+    };
+    let entry = |event: PodEvent| Entry {
+        key: ObjectKey::new(replica.namespace.as_str(), pod_event_name(&context, replica, &event)),
+        source: Key::Replica(id),
+    };
+    recent_events(state, id).into_iter().map(entry).collect()
+}
+
+/// Returns the events of a pod's last status, and those of its recent problems.
+fn recent_events(state: &State, id: ReplicaId) -> Vec<PodEvent> {
+    let Some((context, replica)) = state.last_version(id) else {
+        return Vec::new();
+    };
+    if state.replica(id).is_none() && state.predates_namespace(replica.namespace.as_str(), replica.created_at) {
+        return Vec::new();
+    }
+    let mut events = pod_events::of(&context, replica);
+    for (context, earlier) in state.problem_versions(id) {
+        events.extend(pod_events::of(&context, earlier));
+    }
+    let mut tags = BTreeSet::new();
+    events.retain(|event| tags.insert(tag(event)));
+    events
 }
 
 fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut Subjects<'_>) -> Option<Object> {
     let key = &entry.key;
     let view = match entry.source {
         Key::Cluster => recorded(state, key).map(|(event, replica)| recorded_view(state, subjects, &event, replica))?,
-        Key::Replica(id) => current_view(state, state.replica(id)?, key)?,
+        Key::Replica(id) => pod_view(state, id, key)?,
         _ => return document::render(state, resource, entry),
     };
     let first_at = format_time(view.first_at.0);
@@ -283,9 +321,11 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut 
     })
 }
 
-fn current_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<View> {
-    let mut all = pod_events::of(state, replica).into_iter();
-    let event = all.find(|event| current_name(state, replica, event) == key.name)?;
+fn pod_view(state: &State, id: ReplicaId, key: &ObjectKey) -> Option<View> {
+    let mut all = recent_events(state, id).into_iter();
+    let (context, replica) = state.last_version(id)?;
+    let state: &State = &context;
+    let event = all.find(|event| pod_event_name(state, replica, event) == key.name)?;
     let mut involved = match &event.controller {
         Some((kind, name, uid)) => subject::reference(kind, replica.namespace.as_str(), name, uid.clone()),
         None => subject::pod(state, replica),
@@ -339,6 +379,7 @@ fn recorded_view(state: &State, subjects: &mut Subjects<'_>, event: &Event, repl
         EventKind::Pause => "cordoned".to_string(),
         EventKind::Active => "uncordoned".to_string(),
         EventKind::Deleted => "deleted".to_string(),
+        EventKind::Scaled => event.message.replacen('s', "S", 1),
         _ => ended.map_or_else(|| event.message.clone(), messages::outcome),
     };
     let message = if message.is_empty() {
@@ -347,7 +388,7 @@ fn recorded_view(state: &State, subjects: &mut Subjects<'_>, event: &Event, repl
         message
     };
     let (involved, mut message) = subjects.resolve(event, replica, message);
-    let current = event.object.replica.and_then(|replica| state.replica(replica.id));
+    let current = event.object.replica.and_then(|replica| Some(state.last_version(replica.id)?.1));
     let node = replica.or(current).and_then(|replica| replica.node);
     if event.kind == EventKind::Assigned
         && involved.text("kind") == "Pod"
@@ -387,6 +428,7 @@ fn standard_reason(event: &Event) -> Option<(&'static str, &'static str)> {
         EventKind::PreStopFailed => ("FailedPreStopHook", KUBELET),
         EventKind::Pulling => ("Pulling", KUBELET),
         EventKind::Pulled => ("Pulled", KUBELET),
+        EventKind::Scaled => ("ScalingReplicaSet", "deployment-controller"),
         EventKind::Autoscaled => ("SuccessfulRescale", "horizontal-pod-autoscaler"),
         EventKind::CreationRefused => ("FailedCreate", "replicaset-controller"),
         EventKind::JobCompleted => ("Completed", "job-controller"),

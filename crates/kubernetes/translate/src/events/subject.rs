@@ -1,13 +1,12 @@
 //! Finds the object that an event of the history is listed for. The history names services and slots, which may be gone or reused.
 //!
-//! **Invariant:** an event is never listed for a pod that it is not about. If the pod is unknown, it is listed for the workload.
+//! **Invariant:** an event is never listed for a pod that it is not about. The events of a pod expire with its archived version.
 
 use std::collections::BTreeMap;
 
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::event::{Event, EventKind};
-use gantry_model::object::{Replica, Service, Slot};
-use gantry_model::spec::PodNaming;
+use gantry_model::object::{Replica, Service};
 use gantry_model::{Name, ObjectKind, ObjectRef, Text};
 use gantry_state::State;
 use serde_json::{Value, json};
@@ -22,6 +21,17 @@ pub(super) fn namespace(object: &ObjectRef) -> Option<&str> {
         ObjectKind::Node => Some("default"),
         _ => object.service_name().map(|_| object.namespace.as_str()),
     }
+}
+
+/// Returns whether an event is about an existing service whose replicas have no pod names of their own, such as one of Compose.
+pub(super) fn is_of_native_service(state: &State, event: &Event) -> bool {
+    named_service(state, &event.object)
+        .is_some_and(|service| service.spec.template.identity.naming.is_none() && service.created_at <= event.at)
+}
+
+fn named_service<'a>(state: &'a State, object: &ObjectRef) -> Option<&'a Service> {
+    let namespace = Name::new(object.namespace.as_str()).ok()?;
+    state.service_named(&namespace, &Name::new(object.name.as_str()).ok()?)
 }
 
 /// Returns the reference to a replica's pod.
@@ -59,31 +69,30 @@ impl<'a> Subjects<'a> {
             // kubectl describes a node with the events whose uid is its name.
             return (reference("Node", "", &object.name, object.name.to_string()), message);
         }
-        if let Some(replica) = object.replica.and_then(|replica| state.replica(replica.id)) {
+        if let Some((context, replica)) = object.replica.and_then(|replica| state.last_version(replica.id)) {
+            return (pod(&context, replica), message);
+        }
+        if let Some(replica) = replica {
             return (pod(state, replica), message);
         }
-        let names = Name::new(namespace).ok().zip(Name::new(object.name.as_str()).ok());
-        let named = names.and_then(|(namespace, name)| state.service_named(&namespace, &name));
+        let message = match object.replica {
+            Some(_) => format!("{object}: {message}"),
+            None => message,
+        };
+        let named = named_service(state, object);
         let deletion = match named {
             Some(service) if service.created_at < event.at => None,
             _ => self.deletion(event),
         };
         if let Some(service) = named.filter(|_| deletion.is_none()) {
-            return of_service(state, service, object, replica, message);
+            let (kind, name, uid) = appearance::object_of(state, service);
+            return (reference(kind, namespace, &name, uid), message);
         }
         let Some((kind, name)) = deletion.and_then(Option::as_deref).and_then(workload) else {
             let involved = reference("Namespace", "", namespace, String::new());
             return (involved, format!("{object}: {message}"));
         };
-        let prefix = if object.replica.is_some() && kind != "Pod" {
-            "a pod: "
-        } else {
-            ""
-        };
-        (
-            reference(kind, namespace, name, String::new()),
-            format!("{prefix}{message}"),
-        )
+        (reference(kind, namespace, name, String::new()), message)
     }
 
     /// Returns the workload of the first deletion of an event's service, at or after that event.
@@ -116,29 +125,4 @@ pub(super) fn reference(kind: &str, namespace: &str, name: &str, uid: String) ->
     reference.set_or_omit("namespace", namespace);
     reference.set_or_omit("uid", uid);
     reference
-}
-
-/// Resolves an event of a service, or of one of its replicas that no longer exists.
-fn of_service(
-    state: &State,
-    service: &Service,
-    object: &ObjectRef,
-    replica: Option<&Replica>,
-    message: String,
-) -> (Value, String) {
-    let naming = service.spec.template.identity.naming.as_ref();
-    // The name of a pod is in its revision, which may have been deleted.
-    if let Some(replica) = replica.filter(|replica| naming.is_none() || pods::spec_of(state, replica).is_some()) {
-        return (pod(state, replica), message);
-    }
-    let message = match (naming, object.replica.map(|replica| replica.slot)) {
-        (Some(PodNaming::Fixed(_)), _) | (_, None) => message,
-        (None, _) => format!("{object}: {message}"),
-        (Some(naming @ PodNaming::Ordinal { prefix, .. }), Some(slot @ Slot::Index(_))) => {
-            format!("{prefix}-{}: {message}", naming.index(slot).unwrap_or_default())
-        }
-        (Some(_), _) => format!("a pod: {message}"),
-    };
-    let (kind, name, uid) = appearance::object_of(state, service);
-    (reference(kind, service.namespace.as_str(), &name, uid), message)
 }

@@ -1,4 +1,4 @@
-//! The events that follow from the current status of a pod: its creation and deletion, the latest start and the stop of each container,
+//! The events that follow from one status of a pod: its creation and deletion, the latest start and the stop of each container,
 //! and what keeps the pod from running or from being ready. The event history has only the changes of a replica's phase.
 
 use gantry_model::Timestamp;

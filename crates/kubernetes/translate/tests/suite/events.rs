@@ -29,7 +29,7 @@ fn assert_warning(cluster: &Cluster, texts: &[&str]) {
 }
 
 #[test]
-fn a_container_that_does_not_run_has_a_reason_and_a_warning_until_it_does() {
+fn a_container_that_does_not_run_has_a_reason_and_a_warning_that_outlasts_the_problem() {
     for (reason, message, restarts, exit, waiting, event) in [
         (
             Some(StateReason::ConfigError),
@@ -88,6 +88,9 @@ fn a_container_that_does_not_run_has_a_reason_and_a_warning_until_it_does() {
         );
         assert_warning(&cluster, &[&format!("Pod/a {event}")]);
         cluster.set_ready("a", true);
+        assert_warning(&cluster, &[&format!("Pod/a {event}")]);
+        cluster.skip(3601);
+        cluster.apply("ConfigMap/later", "{}");
         assert!(!cluster.events("Warning").concat().contains(event));
     }
 }
@@ -263,8 +266,13 @@ fn a_controller_has_events_for_the_pods_that_it_creates_and_deletes() {
     cluster.delay_stops(true);
     cluster.apply("StatefulSet/db", "spec: {replicas: 1}");
     cluster.wait(5);
+    cluster.delay_stops(false);
+    cluster.delete("StatefulSet/db");
+    cluster.wait(5);
+    assert_eq!(cluster.state().replicas().count(), 0);
     let events = cluster.events("Normal");
     for expected in [
+        "Pod/db-1 Scheduled: Successfully assigned default/db-1 to n1",
         "StatefulSet/db SuccessfulCreate: create Pod db-0 in StatefulSet db successful",
         "StatefulSet/db SuccessfulDelete: delete Pod db-1 in StatefulSet db successful",
     ] {
@@ -310,4 +318,47 @@ fn a_recreated_namespace_has_no_events_of_its_predecessor() {
     assert!(!has_events(&cluster));
     cluster.apply("Deployment/shop/web", "{}");
     assert!(has_events(&cluster));
+}
+
+#[test]
+fn a_deployment_has_an_event_for_each_change_of_the_size_of_a_replica_set() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Deployment/web", "{}");
+    cluster.wait(5);
+    let old = cluster.names("ReplicaSet").remove(0);
+    cluster.scale("Deployment/web", 2);
+    cluster.delete(&format!("Pod/{}", cluster.pod("Ready")));
+    cluster.wait(5);
+    cluster.apply(
+        "Deployment/web",
+        "spec: {template: {spec: {containers: [{name: main, image: 'app:v2'}]}}}",
+    );
+    cluster.wait(30);
+    let new = cluster.names("ReplicaSet").into_iter().find(|name| *name != old);
+    let new = new.expect("a second ReplicaSet");
+    let mut events = cluster.events("Normal");
+    events.retain(|line| line.starts_with("Deployment/web "));
+    let expected = [
+        ("up", &old, 0, 1),
+        ("up", &old, 1, 2),
+        ("up", &new, 0, 1),
+        ("down", &old, 2, 1),
+        ("up", &new, 1, 2),
+        ("down", &old, 1, 0),
+    ]
+    .map(|(direction, set, from, to)| {
+        format!("Deployment/web ScalingReplicaSet: Scaled {direction} replica set {set} from {from} to {to}")
+    });
+    assert_eq!(events, expected);
+}
+
+#[test]
+fn a_failure_to_schedule_stays_an_event_after_the_pod_has_a_node() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Node/n1", "spec: {unschedulable: true}");
+    cluster.apply("Pod/a", "{}");
+    cluster.apply("Node/n1", "spec: {unschedulable: false}");
+    cluster.wait(5);
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    assert_warning(&cluster, &["Pod/a FailedScheduling: 0/1 nodes are available"]);
 }

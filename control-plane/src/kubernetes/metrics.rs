@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::response::Response;
 use futures::{StreamExt, stream};
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::selector::{FieldSelector, parse_labels};
+use gantry_kube_objects::selector::{FieldSelector, LabelSelector, parse_labels};
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::operations;
 use gantry_kube_translate::workloads::pods::replica_named;
@@ -61,13 +61,27 @@ pub async fn serve(request: &Request) -> Result<Response, Status> {
     let resource = request.resource();
     let state = request.linearizable().await?;
     let subjects = request.compute(Cost::of_caller(), || select(request, &state)).await?;
-    let measured = measure(request, &state, &subjects).await;
+    let (measured, warnings) = measure(&request.context, &state, &subjects).await;
+    request.warn(warnings);
     let now_ms = request.context.env.now().millis();
     let objects = subjects.into_iter().filter_map(|subject| {
         let usage = measured.get(&subject.node)?;
         Some(render(resource, subject, usage, now_ms))
     });
     format.respond(request, objects.collect())
+}
+
+/// Returns the list of the `PodMetrics` of the selected pods of a namespace.
+pub async fn of_pods(context: &Context, state: &State, namespace: &str, labels: &LabelSelector) -> Value {
+    let is_selected = |pod: &Value| labels.matches_json(pod.at("metadata.labels"));
+    let subjects = subjects(state, ResourceType::named("Pod"), (namespace, ""), &is_selected);
+    let (measured, _) = measure(context, state, &subjects).await;
+    let now_ms = context.env.now().millis();
+    let items = subjects.into_iter().filter_map(|subject| {
+        let usage = measured.get(&subject.node)?;
+        Some(render(ResourceType::named("PodMetrics"), subject, usage, now_ms))
+    });
+    json!({"items": items.collect::<Value>()})
 }
 
 /// Returns the selected nodes, or the selected pods that run.
@@ -77,13 +91,26 @@ fn select(request: &Request, state: &State) -> Result<Vec<Subject>, Status> {
     let resource = ResourceType::named(if is_pod { "Pod" } else { "Node" });
     let labels = parse_labels(request.query.text("labelSelector"))?;
     let fields = FieldSelector::parse(resource, request.query.text("fieldSelector"))?;
-    let namespace = Some(target.namespace.as_str()).filter(|namespace| !namespace.is_empty());
+    let is_selected = |object: &Value| labels.matches_json(object.at("metadata.labels")) && fields.matches(object);
+    let names = (target.namespace.as_str(), target.name.as_str());
+    Ok(subjects(state, resource, names, &is_selected))
+}
+
+/// An empty namespace or name stands for all.
+fn subjects(
+    state: &State,
+    resource: &ResourceType,
+    (namespace, name): (&str, &str),
+    is_selected: &dyn Fn(&Value) -> bool,
+) -> Vec<Subject> {
+    let is_pod = resource.is_namespaced;
+    let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
     let mut entries = operations::list(state, resource, namespace);
-    entries.retain(|entry| target.name.is_empty() || entry.key.name == target.name);
+    entries.retain(|entry| name.is_empty() || entry.key.name == name);
     let nodes: BTreeMap<&str, NodeId> = state.nodes().map(|node| (node.name.as_str(), node.id)).collect();
     let subjects = entries.into_iter().filter_map(|entry| {
         let object = operations::get(state, resource, &entry.key)?.value;
-        (labels.matches_json(object.at("metadata.labels")) && fields.matches(&object)).then_some(())?;
+        is_selected(&object).then_some(())?;
         let mut metadata = json!({"name": entry.key.name});
         metadata.set_or_omit("namespace", entry.key.namespace.as_str());
         metadata.set_or_omit("labels", object.at("metadata.labels").clone());
@@ -99,7 +126,7 @@ fn select(request: &Request, state: &State) -> Result<Vec<Subject>, Status> {
             containers,
         })
     });
-    Ok(subjects.collect())
+    subjects.collect()
 }
 
 fn running(state: &State, replica: &Replica) -> Vec<Container> {
@@ -118,8 +145,8 @@ fn running(state: &State, replica: &Replica) -> Vec<Container> {
     containers.collect()
 }
 
-/// Measures the nodes of the subjects, and warns about those that do not answer.
-async fn measure(request: &Request, state: &State, subjects: &[Subject]) -> BTreeMap<NodeId, Measured> {
+/// Measures the nodes of the subjects, and returns a warning for each that does not answer.
+async fn measure(context: &Context, state: &State, subjects: &[Subject]) -> (BTreeMap<NodeId, Measured>, Vec<String>) {
     let mut wanted: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
     for subject in subjects {
         let references = subject.containers.iter().map(|container| container.reference.clone());
@@ -127,24 +154,28 @@ async fn measure(request: &Request, state: &State, subjects: &[Subject]) -> BTre
     }
     let mut sampling = Vec::new();
     for (id, containers) in wanted {
-        sampling.extend(state.node(id).map(|node| measure_node(request, node, containers)));
+        sampling.extend(state.node(id).map(|node| measure_node(context, node, containers)));
     }
     let mut results = stream::iter(sampling).buffer_unordered(NODES_CONCURRENT_MAX);
     let mut measured = BTreeMap::new();
+    let mut warnings = Vec::new();
     while let Some(result) = results.next().await {
-        measured.extend(result);
+        match result {
+            Ok((node, usage)) => drop(measured.insert(node, usage)),
+            Err(warning) => warnings.push(warning),
+        }
     }
-    measured
+    (measured, warnings)
 }
 
-async fn measure_node(request: &Request, node: &Node, containers: Vec<String>) -> Option<(NodeId, Measured)> {
+async fn measure_node(context: &Context, node: &Node, containers: Vec<String>) -> Result<(NodeId, Measured), String> {
     let sampling = async {
         match containers.is_empty() {
-            true => sample_node(&request.context, node)
+            true => sample_node(context, node)
                 .await
                 .map_err(|status| status.message),
             false => {
-                let sampled = sample(&request.context, node, containers).await;
+                let sampled = sample(context, node, containers).await;
                 sampled.map_err(|status| status.message().to_string())
             }
         }
@@ -152,13 +183,12 @@ async fn measure_node(request: &Request, node: &Node, containers: Vec<String>) -
     let reason = match node.status {
         NodeStatus::Down => "the node is down".to_string(),
         NodeStatus::Ready => match tokio::time::timeout(NODE_TIMEOUT, sampling).await {
-            Ok(Ok(measured)) => return Some((node.id, measured)),
+            Ok(Ok(measured)) => return Ok((node.id, measured)),
             Ok(Err(reason)) => reason,
             Err(_) => "the node does not respond".to_string(),
         },
     };
-    request.warn([format!("metrics from node {} are missing: {reason}", node.name)]);
-    None
+    Err(format!("metrics from node {} are missing: {reason}", node.name))
 }
 
 /// Measures the whole machine.

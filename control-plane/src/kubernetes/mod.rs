@@ -6,6 +6,7 @@
 
 mod admission;
 mod aggregation;
+mod autoscalers;
 mod catalog;
 mod commit;
 mod components;
@@ -46,6 +47,7 @@ use gantry_rpc::Caller;
 
 use self::aggregation::ResourceLists;
 pub use self::aggregation::check_api_services;
+pub use self::autoscalers::poll_autoscalers;
 use self::catalog::Catalog;
 use self::cursors::Cursors;
 use self::hub::Hubs;

@@ -31,11 +31,11 @@ use crate::webhook_client::{connect_to_service, verifier};
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a server may take for its list of resources, as in kube-apiserver.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a server may take for a request of the cluster itself, as for its list of resources in kube-apiserver.
+const GET_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum size of that list.
-const DISCOVERY_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of the response.
+const GET_BYTES_MAX: usize = 4 << 20;
 
 /// Returns a TLS connection to the server of an APIService, or 503.
 pub async fn connect(context: &Context, service: &Value) -> Result<Box<dyn Connection>, Status> {
@@ -78,22 +78,27 @@ pub fn prepare(http: &mut HttpRequest, service: &Value, user: &Value) -> Result<
 
 /// Returns the `APIResourceList` of an APIService.
 pub async fn resource_list(context: &Context, service: &Value) -> Result<Value, Status> {
-    let fetched = timeout(DISCOVERY_TIMEOUT, fetch(context, service).boxed()).await;
+    get(context, service, "system:kube-aggregator", "").await
+}
+
+/// Returns the document at a path below the API version of an APIService. The request has all permissions, and the name `user`.
+pub async fn get(context: &Context, service: &Value, user: &str, rest: &str) -> Result<Value, Status> {
+    let fetched = timeout(GET_TIMEOUT, fetch(context, service, user, rest).boxed()).await;
     fetched.unwrap_or_else(|_| {
         Err(unavailable(
             service,
-            format!("no response within {DISCOVERY_TIMEOUT:?}"),
+            format!("no response within {GET_TIMEOUT:?}"),
         ))
     })
 }
 
-async fn fetch(context: &Context, service: &Value) -> Result<Value, Status> {
-    let path = format!("/apis/{}/{}", service.text("spec.group"), service.text("spec.version"));
+async fn fetch(context: &Context, service: &Value, user: &str, rest: &str) -> Result<Value, Status> {
+    let path = format!("/apis/{}/{}{rest}", service.text("spec.group"), service.text("spec.version"));
     let request = hyper::Request::get(path.as_str()).header(ACCEPT, "application/json");
     let mut request = request
         .body(Body::empty())
         .map_err(|error| unavailable(service, error))?;
-    let user = json!({"username": "system:kube-aggregator", "groups": [GROUP_MASTERS]});
+    let user = json!({"username": user, "groups": [GROUP_MASTERS]});
     prepare(&mut request, service, &user)?;
     let connection = connect(context, service).await?;
     // The connection ends when the response is dropped.
@@ -104,7 +109,7 @@ async fn fetch(context: &Context, service: &Value) -> Result<Value, Status> {
             format!("{path} has the status {}", response.status()),
         ));
     }
-    let body = axum::body::to_bytes(response.into_body(), DISCOVERY_BYTES_MAX).await;
+    let body = axum::body::to_bytes(response.into_body(), GET_BYTES_MAX).await;
     let body = body.map_err(|error| unavailable(service, error))?;
     Ok(decode::json(&body)
         .map_err(|status| unavailable(service, status))?

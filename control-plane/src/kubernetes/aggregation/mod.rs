@@ -17,6 +17,7 @@ use hyper::header::{CONTENT_SECURITY_POLICY, SET_COOKIE};
 use serde_json::Value;
 
 pub use self::availability::check_api_services;
+pub use self::backend::get;
 pub use self::resource_lists::ResourceLists;
 use super::proxy;
 use super::response::cluster_error;

@@ -9,7 +9,7 @@
 //! Out of scope: collecting and expiring metrics (`leader`).
 
 use gantry_model::object::{Replica, Service};
-use gantry_model::spec::{Autoscale, CronSpec, Mode, ScaleTarget, Usage};
+use gantry_model::spec::{Autoscale, CronSpec, Mode, ScaleTarget, ScalingBehavior, Usage};
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use gantry_state::State;
 
@@ -76,15 +76,9 @@ impl ScaleHistory {
         let (min, max, since) = bounds(autoscale, clocks.now);
         let recommendation = if autoscale.uses_metrics() {
             let mut recommendation = by_load(state, service, autoscale, current, load);
-            match &autoscale.behavior {
-                Some(behavior) => {
-                    recommendation.replicas =
-                        self.pace
-                            .limit(behavior, current, recommendation.replicas, clocks.monotonic);
-                    recommendation
-                }
-                None => self.stabilise(recommendation, current, clocks.monotonic),
-            }
+            let behavior = autoscale.behavior.as_ref();
+            recommendation.replicas = self.pace(behavior, current, recommendation.replicas, clocks.monotonic);
+            recommendation
         } else {
             Recommendation {
                 replicas: min,
@@ -95,12 +89,8 @@ impl ScaleHistory {
         if within == current {
             return None;
         }
-        if autoscale.behavior.is_some() && autoscale.uses_metrics() {
-            self.pace.record(current, within, clocks.monotonic);
-        }
-        if within > current {
-            self.raised_at = Some(clocks.monotonic);
-        }
+        let has_behavior = autoscale.behavior.is_some() && autoscale.uses_metrics();
+        self.record(has_behavior, current, within, clocks.monotonic);
         let reason = match (
             within == recommendation.replicas && autoscale.uses_metrics(),
             within == min,
@@ -119,19 +109,30 @@ impl ScaleHistory {
         })
     }
 
-    fn stabilise(&mut self, recommendation: Recommendation, current: u32, now: DurationMs) -> Recommendation {
+    /// Records that the count has changed.
+    pub fn record(&mut self, has_behavior: bool, from: u32, to: u32, now: DurationMs) {
+        if has_behavior {
+            self.pace.record(from, to, now);
+        }
+        if to > from {
+            self.raised_at = Some(now);
+        }
+    }
+
+    /// Records a recommended count, and returns how far towards it the count may go now.
+    pub fn pace(&mut self, behavior: Option<&ScalingBehavior>, current: u32, recommended: u32, now: DurationMs) -> u32 {
+        if let Some(behavior) = behavior {
+            return self.pace.limit(behavior, current, recommended, now);
+        }
         if self.recommendations.is_empty() {
             self.recommendations.push((now, current));
         }
         self.recommendations
             .retain(|(at, _)| now.saturating_sub(*at) < SCALE_DOWN_WINDOW);
-        self.recommendations.push((now, recommendation.replicas));
-        if recommendation.replicas < current {
+        self.recommendations.push((now, recommended));
+        if recommended < current {
             let most = self.recommendations.iter().map(|(_, replicas)| *replicas).max();
-            return Recommendation {
-                replicas: most.unwrap_or(recommendation.replicas).min(current),
-                ..recommendation
-            };
+            return most.unwrap_or(recommended).min(current);
         }
         let raised = self
             .raised_at
@@ -141,10 +142,7 @@ impl ScaleHistory {
         } else {
             current.saturating_mul(2).max(current.saturating_add(SCALE_UP_MAX))
         };
-        Recommendation {
-            replicas: recommendation.replicas.min(most),
-            ..recommendation
-        }
+        recommended.min(most)
     }
 }
 
@@ -237,6 +235,29 @@ fn desired(
         .filter(|replica| replica.is_active() && !replica.held);
     let (serving, waiting): (Vec<&Replica>, Vec<&Replica>) = own.partition(|replica| replica.is_endpoint());
     let samples: Vec<u64> = serving.iter().filter_map(|replica| used(replica.id)).collect();
+    let behavior = service.spec.autoscale.as_ref()?.behavior.as_ref();
+    let others = (serving.len() - samples.len(), waiting.len());
+    count_for_average(behavior, current, target, &samples, others)
+}
+
+/// Returns whether a value is so close to its target that the count stays.
+#[must_use]
+pub fn is_within_tolerance(behavior: Option<&ScalingBehavior>, value: u64, target: u64) -> bool {
+    let rules = behavior.map(|behavior| if value > target { &behavior.up } else { &behavior.down });
+    let tolerance = rules.and_then(|rules| rules.tolerance_permille);
+    (value.saturating_mul(1000) / target.max(1)).abs_diff(1000) <= tolerance.unwrap_or(SCALE_TOLERANCE_PERMILLE)
+}
+
+/// Returns the count at which the average of the samples meets a target, and that average as a percentage of it; `None` without
+/// samples. `unknown` serving replicas have no sample, and `waiting` ones do not serve yet.
+#[must_use]
+pub fn count_for_average(
+    behavior: Option<&ScalingBehavior>,
+    current: u32,
+    target: u64,
+    samples: &[u64],
+    (unknown, waiting): (usize, usize),
+) -> Option<(u32, u64)> {
     if samples.is_empty() || target == 0 {
         return None;
     }
@@ -244,26 +265,17 @@ fn desired(
     let known = samples.len() as u64;
     let permille = |sum: u64, count: u64| sum.saturating_mul(1000) / count.saturating_mul(target).max(1);
     let ratio = permille(sum, known);
-    let unknown = serving.len() as u64 - known;
+    let unknown = unknown as u64;
     let more = ratio > 1000;
     // Replicas without metrics count as idle when scaling up, and as on target when scaling down.
     let (sum, count) = if more {
-        (sum, known + unknown + waiting.len() as u64)
+        (sum, known + unknown + waiting as u64)
     } else {
         (sum.saturating_add(unknown.saturating_mul(target)), known + unknown)
     };
     let filled = permille(sum, count);
     let percent = ratio / 10;
-    let behavior = service
-        .spec
-        .autoscale
-        .as_ref()
-        .and_then(|autoscale| autoscale.behavior.as_ref());
-    let rules = behavior.map(|behavior| if more { &behavior.up } else { &behavior.down });
-    let tolerance = rules
-        .and_then(|rules| rules.tolerance_permille)
-        .unwrap_or(SCALE_TOLERANCE_PERMILLE);
-    if filled.abs_diff(1000) <= tolerance || (filled > 1000) != more {
+    if is_within_tolerance(behavior, sum, count.saturating_mul(target)) || (filled > 1000) != more {
         return Some((current, percent));
     }
     let recommended = u32::try_from(sum.div_ceil(target)).unwrap_or(u32::MAX);

@@ -27,6 +27,7 @@ mod object;
 pub mod operations;
 pub mod pod;
 mod policy;
+pub mod polled_autoscalers;
 mod priority;
 mod provided;
 pub mod rbac;

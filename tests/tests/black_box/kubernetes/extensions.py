@@ -34,6 +34,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if self.path == f"/apis/{version}":
             resource = {"name": "callers", "singularName": "caller", "namespaced": False, "kind": "Caller", "verbs": ["get"]}
             self.respond({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": [resource]})
+        elif self.path == "/apis/external.metrics.k8s.io/v1beta1/namespaces/default/queue?labelSelector=name%3Dmail":
+            self.respond({"kind": "ExternalMetricValueList", "items": [{"metricName": "queue", "value": "30"}]})
+        elif self.path == "/apis/external.metrics.k8s.io/v1beta1":
+            resource = {"name": "queue", "singularName": "", "namespaced": True, "kind": "ExternalMetricValueList", "verbs": ["get"]}
+            self.respond({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": self.path[6:], "resources": [resource]})
         else:
             self.respond({"kind": "Caller", "apiVersion": version, "metadata": {"name": "me"}, "user": self.headers["x-remote-user"]})
 

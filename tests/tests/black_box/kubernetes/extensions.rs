@@ -1,4 +1,4 @@
-//! A conversion webhook, an aggregated API server and OpenAPI v2, as kubectl uses them.
+//! A conversion webhook, an aggregated API server, an autoscaler that reads it, and OpenAPI v2, as kubectl uses them.
 
 use gantry_tests::{Kubernetes, until};
 use serde_json::json;
@@ -8,6 +8,24 @@ use super::webhooks::assert_contains;
 const CERTIFICATES: &str = "
 openssl ecparam -name prime256v1 -genkey -noout -out key.pem
 openssl req -x509 -key key.pem -subj /CN=own -addext subjectAltName=IP:127.0.0.1,DNS:remote.default.svc -out own.pem
+";
+
+const AUTOSCALED: &str = "
+apiVersion: example.com/v1
+kind: Pool
+metadata: {name: mail}
+spec: {size: 1}
+status: {size: 1, selector: app=mail}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {name: mail}
+spec:
+  scaleTargetRef: {apiVersion: example.com/v1, kind: Pool, name: mail}
+  maxReplicas: 5
+  metrics:
+    - type: External
+      external: {metric: {name: queue, selector: {matchLabels: {name: mail}}}, target: {type: AverageValue, averageValue: 10}}
 ";
 
 #[test]
@@ -34,6 +52,8 @@ fn custom_resources_are_converted_and_requests_reach_an_aggregated_server() {
         .apply(&include_str!("extensions.yaml").replace("BUNDLE", bundle.trim()))
         .ok();
 
+    let _ = cluster.apply(AUTOSCALED).ok();
+
     // kubectl validates the items of a `List` itself, against OpenAPI v2.
     let mut list = json!({"apiVersion": "v1", "kind": "List", "items": [
         {"apiVersion": "example.com/v1", "kind": "Target", "metadata": {"name": "a"}, "address": "FIRST:1"},
@@ -57,4 +77,12 @@ fn custom_resources_are_converted_and_requests_reach_an_aggregated_server() {
     let user = kubectl("get callers me --as=alice --as-group=system:masters -o jsonpath={.user}").ok();
     assert_eq!(user.trim(), "alice");
     assert_contains(&kubectl("get callers me --as=alice").fails_with(1), "Forbidden");
+
+    let _ = kubectl("wait hpa/mail --for=jsonpath={.status.desiredReplicas}=3").ok();
+    let pool = kubectl("get pools mail -o jsonpath={.spec.size},{.metadata.generation}").ok();
+    assert_eq!(pool.trim(), "3,2");
+    assert_contains(
+        &kubectl("describe hpa mail").ok(),
+        "New size: 3; reason: External metric queue above target",
+    );
 }

@@ -1,8 +1,9 @@
-//! HorizontalPodAutoscalers as the autoscaling settings of their targets.
+//! HorizontalPodAutoscalers as the autoscaling settings of their targets. For the others, see `polled_autoscalers`.
 
 pub(super) mod usage;
 
 use gantry_kube_objects::quantity::Quantity;
+use gantry_kube_objects::types::split_api_version;
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::object::Service;
 use gantry_model::spec::{
@@ -17,13 +18,13 @@ use super::{SCALED_KINDS, active, count};
 use crate::input::amount;
 use crate::{ObjectKey, Write, appearance};
 
-pub(super) const KIND: &str = "HorizontalPodAutoscaler";
+pub(crate) const KIND: &str = "HorizontalPodAutoscaler";
 
 /// As in Kubernetes, a target that is scaled to 0 is left alone, and one without usable metrics is only kept within the bounds.
 pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &str), spec: &mut ServiceSpec) {
     spec.autoscale = None;
     let mut all = active(write.state(), KIND, namespace);
-    all.retain(|other| target_of(other) == target);
+    all.retain(|other| built_in_target(other) == Some(target));
     let (
         Some(autoscaler),
         Mode::Replicated {
@@ -40,17 +41,15 @@ pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &
             target.1
         ));
     }
-    let min = count(autoscaler.at("spec.minReplicas")).unwrap_or(1);
-    let max = count(autoscaler.at("spec.maxReplicas")).unwrap_or(min).max(min);
+    let (min, max) = bounds(autoscaler);
+    spec.mode = Mode::Replicated {
+        replicas: replicas.clamp(min, max),
+    };
+    if is_polled(autoscaler) {
+        return;
+    }
     let (cpu, cpu_containers) = usage(autoscaler, "cpu", spec).unzip();
     let (memory, memory_containers) = usage(autoscaler, "memory", spec).unzip();
-    let behavior = autoscaler.has("spec.behavior").then(|| ScalingBehavior {
-        up: scaling_rules(autoscaler.at("spec.behavior.scaleUp"), DurationMs::ZERO),
-        down: scaling_rules(
-            autoscaler.at("spec.behavior.scaleDown"),
-            gantry_reconcile::SCALE_DOWN_WINDOW,
-        ),
-    });
     let settings = Autoscale {
         min,
         max,
@@ -58,11 +57,8 @@ pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &
         memory: memory.map(|each| ScaleTarget::Each(ByteSize(each))),
         cpu_containers: cpu_containers.unwrap_or_default(),
         memory_containers: memory_containers.unwrap_or_default(),
-        behavior,
+        behavior: behavior(autoscaler),
         ..Autoscale::default()
-    };
-    spec.mode = Mode::Replicated {
-        replicas: replicas.clamp(min, max),
     };
     if settings.uses_metrics() {
         spec.autoscale = Some(Box::new(settings));
@@ -72,6 +68,28 @@ pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &
 }
 
 const NO_METRIC: &str = "it needs a CPU or memory metric, and for a utilization the pods need a request";
+
+/// Whether the autoscaler has a metric or a target that the settings of a service cannot express.
+pub(crate) fn is_polled(autoscaler: &Value) -> bool {
+    let mut metrics = autoscaler.items("spec.metrics").iter();
+    built_in_target(autoscaler).is_none() || !metrics.all(|metric| is_measured(autoscaler, metric))
+}
+
+/// Returns the minimum and the maximum count.
+pub(crate) fn bounds(autoscaler: &Value) -> (u32, u32) {
+    let min = count(autoscaler.at("spec.minReplicas")).unwrap_or(1);
+    (min, count(autoscaler.at("spec.maxReplicas")).unwrap_or(min).max(min))
+}
+
+pub(crate) fn behavior(autoscaler: &Value) -> Option<ScalingBehavior> {
+    autoscaler.has("spec.behavior").then(|| ScalingBehavior {
+        up: scaling_rules(autoscaler.at("spec.behavior.scaleUp"), DurationMs::ZERO),
+        down: scaling_rules(
+            autoscaler.at("spec.behavior.scaleDown"),
+            gantry_reconcile::SCALE_DOWN_WINDOW,
+        ),
+    })
+}
 
 fn scaling_rules(rules: &Value, default_window: DurationMs) -> ScalingRules {
     let seconds = |value: &Value| count(value).map(|seconds| DurationMs::secs(seconds.into()));
@@ -96,12 +114,19 @@ fn scaling_rules(rules: &Value, default_window: DurationMs) -> ScalingRules {
     }
 }
 
-/// Returns the `resource` or `containerResource` of a metric.
-fn source(metric: &Value) -> &Value {
+/// Returns the field of a metric that describes its source.
+pub(crate) fn source_field(metric: &Value) -> &'static str {
     match metric.text("type") {
-        "ContainerResource" => metric.at("containerResource"),
-        _ => metric.at("resource"),
+        "ContainerResource" => "containerResource",
+        "External" => "external",
+        "Object" => "object",
+        "Pods" => "pods",
+        _ => "resource",
     }
+}
+
+fn source(metric: &Value) -> &Value {
+    metric.at(source_field(metric))
 }
 
 /// Whether a metric has the source that is measured for its resource: that of the first metric of the resource.
@@ -122,7 +147,7 @@ fn containers<'a>(spec: &'a ServiceSpec, source: &'a Value) -> impl Iterator<Ite
 }
 
 /// Returns what a utilization refers to: the requests of a source's containers.
-fn requested(spec: &ServiceSpec, source: &Value) -> u64 {
+pub(crate) fn requested(spec: &ServiceSpec, source: &Value) -> u64 {
     let requests = containers(spec, source).map(|container| match source.text("name") {
         "cpu" => container.resources.cpu_reservation.0,
         _ => container.resources.memory_reservation.0,
@@ -150,21 +175,9 @@ fn usage(autoscaler: &Value, resource: &str, spec: &ServiceSpec) -> Option<(u64,
     targets.min()
 }
 
-/// Warns of the metrics and targets that are not implemented.
+/// Warns of a target that has its own autoscaling settings.
 pub(super) fn warn(write: &mut Write<'_>, autoscaler: &Value) {
-    for (index, metric) in autoscaler.items("spec.metrics").iter().enumerate() {
-        if !is_measured(autoscaler, metric) {
-            write.warn(format!(
-                "spec.metrics[{index}] is ignored: Gantry measures only CPU and memory, each of the whole pod or of one container"
-            ));
-        }
-    }
-    if !SCALED_KINDS.contains(&target_of(autoscaler).0) {
-        write.warn(format!(
-            "spec.scaleTargetRef is ignored: Gantry scales only {}",
-            SCALED_KINDS.join(", ")
-        ));
-    } else if service_of(write.state(), autoscaler).is_some_and(|service| service.managing_owner().is_none()) {
+    if service_of(write.state(), autoscaler).is_some_and(|service| service.managing_owner().is_none()) {
         write.warn(
             "spec.scaleTargetRef is ignored: it is a Gantry service, so set x-gantry.autoscale in its Compose file",
         );
@@ -172,6 +185,12 @@ pub(super) fn warn(write: &mut Write<'_>, autoscaler: &Value) {
 }
 
 pub(super) fn status(state: &State, autoscaler: &Value) -> Value {
+    if is_polled(autoscaler) {
+        return match autoscaler.has("status.conditions") {
+            true => autoscaler.at("status").clone(),
+            false => json!({"desiredReplicas": 0, "currentMetrics": null}),
+        };
+    }
     let condition = |kind: &str, holds: bool, reason: &str, message: &str| {
         let status = if holds { "True" } else { "False" };
         let at = autoscaler.at("metadata.creationTimestamp");
@@ -214,15 +233,28 @@ pub(super) fn status(state: &State, autoscaler: &Value) -> Value {
     json!({"currentReplicas": current, "desiredReplicas": desired, "currentMetrics": metrics, "conditions": conditions})
 }
 
-fn target_of(autoscaler: &Value) -> (&str, &str) {
+pub(crate) fn target_of(autoscaler: &Value) -> (&str, &str) {
     (
         autoscaler.text("spec.scaleTargetRef.kind"),
         autoscaler.text("spec.scaleTargetRef.name"),
     )
 }
 
-pub(super) fn service_of<'a>(state: &'a State, autoscaler: &Value) -> Option<&'a Service> {
-    let (kind, name) = Some(target_of(autoscaler)).filter(|(kind, _)| SCALED_KINDS.contains(kind))?;
+/// Returns the kind and name of the target, unless that is a custom resource, whose kind may be that of a built-in one.
+fn built_in_target(autoscaler: &Value) -> Option<(&str, &str)> {
+    let (group, _) = split_api_version(autoscaler.text("spec.scaleTargetRef.apiVersion"));
+    Some(target_of(autoscaler)).filter(|(kind, _)| SCALED_KINDS.contains(kind) && !group.contains('.'))
+}
+
+/// Whether a reference is to an object of a type. One without a group may be to any built-in type.
+pub(crate) fn refers_to(reference: &Value, resource: &ResourceType) -> bool {
+    let (group, _) = split_api_version(reference.text("apiVersion"));
+    let is_in_group = group == resource.group || (!group.contains('.') && resource.definition.is_none());
+    is_in_group && reference.text("kind") == resource.kind
+}
+
+pub(crate) fn service_of<'a>(state: &'a State, autoscaler: &Value) -> Option<&'a Service> {
+    let (kind, name) = built_in_target(autoscaler)?;
     appearance::service_of(
         state,
         ResourceType::named(kind),

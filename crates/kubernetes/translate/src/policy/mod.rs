@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** a write of an autoscaler or budget changes only those settings of a service, so it replaces no pod.
 
-mod autoscaler;
+pub(crate) mod autoscaler;
 mod budget;
 mod limits;
 mod quota;
@@ -145,7 +145,7 @@ pub fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), Status> {
 }
 
 /// Returns the objects of a kind that are not being deleted.
-fn active(state: &State, kind: &str, namespace: &str) -> Vec<Value> {
+pub(crate) fn active(state: &State, kind: &str, namespace: &str) -> Vec<Value> {
     let mut all = document::read_all(state, kind, Some(namespace));
     all.retain(|object| !object.has("metadata.deletionTimestamp"));
     all
@@ -157,6 +157,6 @@ fn services<'a>(state: &'a State, namespace: &'a str) -> impl Iterator<Item = &'
 }
 
 /// Reads a number that is not negative, saturating.
-fn count(value: &Value) -> Option<u32> {
+pub(crate) fn count(value: &Value) -> Option<u32> {
     Some(u32::try_from(value.as_u64()?).unwrap_or(u32::MAX))
 }

@@ -1,9 +1,11 @@
 //! HorizontalPodAutoscalers.
 
-use gantry_kube_objects::Json;
+use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_translate::polled_autoscalers::{self, Evaluation, MetricQuery};
 use gantry_model::spec::{ScaleTarget, Usage};
-use gantry_model::{ByteSize, MilliCpu};
-use serde_json::json;
+use gantry_model::{ByteSize, DurationMs, MilliCpu};
+use gantry_reconcile::ScaleHistory;
+use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 
@@ -113,4 +115,68 @@ fn a_target_is_for_all_containers_or_for_the_one_that_it_names() {
         &format!("spec: {{metrics: [{{type: ContainerResource, containerResource: {source}}}]}}"),
     );
     assert_eq!(target(&cluster), Some((Some(ScaleTarget::Each(MilliCpu(50))), 1)));
+}
+
+/// Gives the autoscaler these metrics and no scale-down window. Returns it with the scale of its target, which has 3 pods.
+fn polled(cluster: &mut Cluster, metrics: &str) -> (Value, Value) {
+    let pace = "{stabilizationWindowSeconds: 0, policies: [{type: Pods, value: 9, periodSeconds: 1}]}";
+    let spec = format!("minReplicas: 1, maxReplicas: 8, behavior: {{scaleUp: {pace}, scaleDown: {pace}}}");
+    cluster.apply(AUTOSCALER, &format!("spec: {{{spec}, metrics: [{metrics}]}}"));
+    cluster.scale("Deployment/web", 3);
+    let app = cluster.list("Pod")[0]["metadata"]["labels"]["app"].text("").to_string();
+    let status = json!({"replicas": 3, "selector": format!("app={app}")});
+    let scale = json!({"metadata": {"namespace": "default"}, "spec": {"replicas": 3}, "status": status});
+    (polled_autoscalers::all(cluster.state()).remove(0), scale)
+}
+
+#[test]
+fn each_type_of_metric_yields_a_count_and_a_missing_one_prevents_only_a_scale_in() {
+    let queue = "{type: External, external: {metric: {name: queue}, target: {type: AverageValue, averageValue: 10}}}";
+    let total = "{type: External, external: {metric: {name: queue}, target: {type: Value, value: 10}}}";
+    let each = "{type: Pods, pods: {metric: {name: rate}, target: {type: AverageValue, averageValue: 10}}}";
+    let cpu = "{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 50}}}";
+    let cases: [(&[_], &[_], u32); 9] = [
+        (&[queue], &[Some(15)], 5),
+        (&[queue], &[Some(10)], 3),
+        (&[queue], &[Some(90)], 8),
+        (&[queue], &[Some(0)], 1),
+        (&[total], &[Some(5)], 5),
+        (&[each], &[Some(20)], 6),
+        (&[queue, cpu], &[Some(0), Some(200)], 6),
+        (&[queue, each], &[Some(0), None], 3),
+        (&[queue, each], &[Some(15), None], 5),
+    ];
+    for (metrics, values, expected) in cases {
+        let mut cluster = autoscaled();
+        let (autoscaler, scale) = polled(&mut cluster, &metrics.join(", "));
+        let response = |value: &Option<u32>| -> Result<Value, String> {
+            let value = value.ok_or("no server")?;
+            let item = |pod: String| {
+                let containers = json!([{"name": "main", "usage": {"cpu": format!("{value}m")}}]);
+                json!({"value": value.to_string(), "describedObject": {"name": pod}, "metadata": {"name": pod}, "containers": containers})
+            };
+            Ok(json!({"items": cluster.names("Pod").into_iter().map(item).collect::<Value>()}))
+        };
+        let responses: Vec<_> = values.iter().map(response).collect();
+        let mut history = ScaleHistory::default();
+        let objects = (&autoscaler, &scale);
+        let evaluation = Evaluation::of(cluster.state(), objects, &responses, &mut history, DurationMs::ZERO);
+        assert_eq!(evaluation.desired, expected, "{metrics:?} {values:?}");
+    }
+}
+
+#[test]
+fn the_metric_of_an_object_is_requested_by_its_resource_and_never_outside_the_namespace() {
+    let metric = "{type: Object, object: {describedObject: {apiVersion: networking.k8s.io/v1, kind: Ingress, name: site}, \
+                  metric: {name: rate, selector: {matchLabels: {verb: GET}}}, target: {type: Value, value: 10}}}";
+    let (mut autoscaler, scale) = polled(&mut autoscaled(), metric);
+    let expected = MetricQuery::Remote {
+        group: "custom.metrics.k8s.io",
+        segments: ["ingresses.networking.k8s.io", "site", "rate"].map(String::from).into(),
+        parameters: vec![("metricLabelSelector", "verb=GET".to_string())],
+    };
+    let types = ResourceType::built_in();
+    assert_eq!(polled_autoscalers::queries(&autoscaler, &scale, types), [Ok(expected)]);
+    autoscaler["spec"]["metrics"][0].set("object.describedObject.name", "../../other");
+    assert!(polled_autoscalers::queries(&autoscaler, &scale, types)[0].is_err());
 }

@@ -13,7 +13,7 @@ use gantry_model::{ByteSize, ServiceId};
 use gantry_state::{State, Transaction};
 use serde_json::{Value, json};
 
-use super::{KIND, is_measured, requested, service_of, source};
+use super::{KIND, is_measured, is_polled, requested, service_of, source};
 use crate::policy::active;
 use crate::{ObjectKey, Write, document};
 
@@ -38,7 +38,8 @@ pub fn record_usage(state: &State, env: &dyn Env, measured: &[(ServiceId, Option
         .collect();
     let autoscalers = namespaces
         .into_iter()
-        .flat_map(|namespace| active(state, KIND, namespace));
+        .flat_map(|namespace| active(state, KIND, namespace))
+        .filter(|autoscaler| !is_polled(autoscaler));
     let changed = autoscalers.filter_map(|mut autoscaler| {
         let usage = measured.get(&service_of(state, &autoscaler)?.id)?;
         let mib = ByteSize::mib(1).0;

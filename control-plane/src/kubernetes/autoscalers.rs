@@ -97,7 +97,8 @@ async fn evaluate(
     // In the version in which it is stored, the object needs no conversion.
     let find = |resource: &&ResourceType| {
         let object = operations::get(&state, resource, &key)?.value;
-        (object.text("apiVersion") == resource.api_version()).then(|| ((*resource).clone(), scale::of(resource, &object)))
+        (object.text("apiVersion") == resource.api_version())
+            .then(|| ((*resource).clone(), scale::of(resource, &object)))
     };
     let found = polled_autoscalers::target_types(&state, autoscaler, types)?
         .iter()
@@ -114,7 +115,12 @@ async fn evaluate(
     let mut evaluation = Evaluation::of(&state, (autoscaler, &scale), &responses, history, now);
     if evaluation.desired != evaluation.current {
         match rescale(context, &resource, &scale, evaluation.desired).boxed().await {
-            Ok(()) => history.record(autoscaler.has("spec.behavior"), evaluation.current, evaluation.desired, now),
+            Ok(()) => history.record(
+                autoscaler.has("spec.behavior"),
+                evaluation.current,
+                evaluation.desired,
+                now,
+            ),
             Err(error) => evaluation.fail(&error.reason),
         }
     }

@@ -171,9 +171,7 @@ async fn measure(context: &Context, state: &State, subjects: &[Subject]) -> (BTr
 async fn measure_node(context: &Context, node: &Node, containers: Vec<String>) -> Result<(NodeId, Measured), String> {
     let sampling = async {
         match containers.is_empty() {
-            true => sample_node(context, node)
-                .await
-                .map_err(|status| status.message),
+            true => sample_node(context, node).await.map_err(|status| status.message),
             false => {
                 let sampled = sample(context, node, containers).await;
                 sampled.map_err(|status| status.message().to_string())

@@ -47,7 +47,9 @@ fn first_batch(state: &State, request: &EventsRequest, reads_all: bool) -> Event
             break;
         }
         batch.last_sequence = event.sequence;
-        if is_within(&event.object, &request.namespace) && (reads_all || !state.predates_namespace(&event.object.namespace, event.at)) {
+        if is_within(&event.object, &request.namespace)
+            && (reads_all || !state.predates_namespace(&event.object.namespace, event.at))
+        {
             let message: api::Event = event.to_proto();
             bytes += message.encoded_len();
             batch.events.push(message);

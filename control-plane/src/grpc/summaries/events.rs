@@ -42,7 +42,10 @@ fn readable(reader: &Reader<'_>, namespace: &str) -> impl Iterator<Item = Event>
         .rev()
         .filter(move |event| match event.object.namespace.as_str() {
             "" => !namespaces.is_partial(),
-            namespace => namespaces.contains(namespace) && (reads_all || !state.predates_namespace(&event.object.namespace, event.at)),
+            namespace => {
+                namespaces.contains(namespace)
+                    && (reads_all || !state.predates_namespace(&event.object.namespace, event.at))
+            }
         })
 }
 

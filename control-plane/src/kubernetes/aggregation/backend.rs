@@ -84,16 +84,15 @@ pub async fn resource_list(context: &Context, service: &Value) -> Result<Value, 
 /// Returns the document at a path below the API version of an APIService. The request has all permissions, and the name `user`.
 pub async fn get(context: &Context, service: &Value, user: &str, rest: &str) -> Result<Value, Status> {
     let fetched = timeout(GET_TIMEOUT, fetch(context, service, user, rest).boxed()).await;
-    fetched.unwrap_or_else(|_| {
-        Err(unavailable(
-            service,
-            format!("no response within {GET_TIMEOUT:?}"),
-        ))
-    })
+    fetched.unwrap_or_else(|_| Err(unavailable(service, format!("no response within {GET_TIMEOUT:?}"))))
 }
 
 async fn fetch(context: &Context, service: &Value, user: &str, rest: &str) -> Result<Value, Status> {
-    let path = format!("/apis/{}/{}{rest}", service.text("spec.group"), service.text("spec.version"));
+    let path = format!(
+        "/apis/{}/{}{rest}",
+        service.text("spec.group"),
+        service.text("spec.version")
+    );
     let request = hyper::Request::get(path.as_str()).header(ACCEPT, "application/json");
     let mut request = request
         .body(Body::empty())

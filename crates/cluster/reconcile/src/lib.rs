@@ -90,7 +90,8 @@ mod window;
 pub use adoption::{adopter, outlives_service, release, release_obstacle, selects_replica, transfer};
 pub use autoscale::{
     Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks, ScaleHistory,
-    Scaling, count_for_average, is_within_tolerance};
+    Scaling, count_for_average, is_within_tolerance,
+};
 pub use backoff::{BACKOFF_FIRST, BACKOFF_MAX};
 pub use blocker::blocked;
 pub use budget::{disrupted_budget_members, drain_blocker, eviction_blocker};

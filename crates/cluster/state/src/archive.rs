@@ -245,7 +245,11 @@ fn problem_of(replica: &Replica) -> Option<Cause> {
     }
     if replica.node.is_none() {
         let is_blocked = replica.explanation.as_ref()?.blocker().is_some();
-        return Some(if is_blocked { Cause::Blocked } else { Cause::Unschedulable });
+        return Some(if is_blocked {
+            Cause::Blocked
+        } else {
+            Cause::Unschedulable
+        });
     }
     let cause = |reason: Option<StateReason>, has_message: bool, has_exited: bool| match reason {
         Some(StateReason::MountError) => Some(Cause::MountError),

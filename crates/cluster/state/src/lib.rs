@@ -47,8 +47,8 @@ mod volumes;
 
 use std::sync::Arc;
 
-use audit::AuditLog;
 use archive::Archive;
+use audit::AuditLog;
 use history::History;
 use index::Indexes;
 use tables::Tables;

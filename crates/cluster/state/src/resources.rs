@@ -1,11 +1,10 @@
 //! Read accessors for resources.
 
-use gantry_model::Timestamp;
 use gantry_model::object::Service;
 use gantry_model::resource::{
     AccessTokenSpec, ClusterNetwork, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec,
 };
-use gantry_model::{DataId, Name, ServiceId, TokenId};
+use gantry_model::{DataId, Name, ServiceId, Timestamp, TokenId};
 
 use crate::{Key, State, Stored};
 
@@ -119,7 +118,7 @@ impl State {
         Some(spec)
     }
 
-    /// Returns whether an event is older than its namespace, and so may be that of a deleted one with the same name.
+    /// Returns whether a time precedes a namespace, so that its events may be those of a deleted one with the same name.
     ///
     /// A namespace can exist before its resource is stored, so it is at least as old as its oldest service.
     #[must_use]
@@ -157,7 +156,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::{Timestamp, Uid};
+    use gantry_model::Uid;
 
     use super::*;
     use crate::{Op, Table, Transaction};

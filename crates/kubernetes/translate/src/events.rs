@@ -388,7 +388,10 @@ fn recorded_view(state: &State, subjects: &mut Subjects<'_>, event: &Event, repl
         message
     };
     let (involved, mut message) = subjects.resolve(event, replica, message);
-    let current = event.object.replica.and_then(|replica| Some(state.last_version(replica.id)?.1));
+    let current = event
+        .object
+        .replica
+        .and_then(|replica| Some(state.last_version(replica.id)?.1));
     let node = replica.or(current).and_then(|replica| replica.node);
     if event.kind == EventKind::Assigned
         && involved.text("kind") == "Pod"

@@ -91,7 +91,11 @@ fn object_path(object: &Value, metric: String, types: &[ResourceType]) -> Result
     }
     let resource = types.iter().find(|resource| refers_to(object, resource));
     let resource = resource.ok_or_else(|| format!("the kind {:?} is not served", object.text("kind")))?;
-    Ok(vec![resource.qualified_plural(), object.text("name").to_string(), metric])
+    Ok(vec![
+        resource.qualified_plural(),
+        object.text("name").to_string(),
+        metric,
+    ])
 }
 
 impl Target<'_> {

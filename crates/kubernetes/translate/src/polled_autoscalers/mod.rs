@@ -128,7 +128,12 @@ impl Evaluation {
             ..Self::default()
         };
         if current == 0 {
-            let disabled = condition("ScalingActive", false, "ScalingDisabled", "the target is scaled to zero");
+            let disabled = condition(
+                "ScalingActive",
+                false,
+                "ScalingDisabled",
+                "the target is scaled to zero",
+            );
             evaluation.conditions.push(disabled);
             return evaluation;
         }
@@ -158,7 +163,12 @@ impl Evaluation {
     }
 
     /// Returns the highest count that a metric calls for, unless a missing one might call for more.
-    fn recommend(&mut self, target: &Target<'_>, metrics: &[Value], responses: &[Result<Value, String>]) -> Option<u32> {
+    fn recommend(
+        &mut self,
+        target: &Target<'_>,
+        metrics: &[Value],
+        responses: &[Result<Value, String>],
+    ) -> Option<u32> {
         let mut highest: Option<(u32, String)> = None;
         let mut failure = None;
         for (metric, response) in metrics.iter().zip(responses) {

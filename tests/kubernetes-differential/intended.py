@@ -6,10 +6,8 @@ MANAGED = r"metadata\.managedFields"
 
 # A reason, and patterns for the lines that `run` would print.
 DIFFERENCES = {
-    "Pods get no token volume, default tolerations or priority in their spec": [
-        r" Pod .*: body\.spec\.(tolerations|priority|preemptionPolicy|volumes|(initC|c)ontainers\[\d\]\.volumeMounts): kubernetes "
-        r'(0|"PreemptLowerPriority"|.*(node\.kubernetes\.io/|kube-api-access-))',
-        r" Pod apply: further cause \.spec\.tolerations: ",
+    "Pods get no token volume in their spec": [
+        r" Pod .*: body\.spec\.(volumes|(initC|c)ontainers\[\d\]\.volumeMounts): kubernetes .*kube-api-access-",
     ],
     "Gantry rejects what it cannot carry out": [
         r"code: kubernetes 20\d, gantry 422 .*gantry: .*(Gantry|invalid image reference|no port with this name|emptyDir\.medium|no node"

@@ -7,6 +7,7 @@ use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status, custom, managed, strategy, validate};
+use gantry_kube_translate::workloads::pods;
 use gantry_kube_translate::{Object, ObjectKey, document, operations, uid};
 use gantry_state::State;
 use serde_json::Value;
@@ -126,6 +127,7 @@ async fn admit(
     } else {
         Operation::Create
     };
+    pods::admit(state, resource, live, new)?;
     let Some(admission) = Admission::of(request, state, operation, &target.name, input.is_dry_run) else {
         return request.compute(cost, || prepare(request, state, live, new)).await;
     };
@@ -145,6 +147,7 @@ async fn admit(
     } else {
         mutated
     };
+    pods::admit(state, resource, live, new)?;
     request
         .compute(Cost::High, || prepare(request, state, live, new))
         .await?;

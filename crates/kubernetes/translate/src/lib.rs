@@ -34,6 +34,7 @@ pub mod rbac;
 mod runtime_classes;
 mod storage;
 pub mod support;
+mod tolerations;
 pub mod uid;
 pub mod version;
 pub mod workloads;

@@ -14,6 +14,11 @@ const BUILT_IN: [(&str, i64); 2] = [
     ("system-node-critical", 2_000_001_000),
 ];
 
+/// The fields of a pod that follow from its class.
+pub(crate) const DERIVED_FIELDS: [&str; 2] = ["spec.priority", "spec.preemptionPolicy"];
+
+const DEFAULT_POLICY: &str = "PreemptLowerPriority";
+
 /// The handler of PriorityClasses.
 pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
     names: &[BUILT_IN[0].0, BUILT_IN[1].0],
@@ -45,15 +50,38 @@ pub(crate) fn apply(class: &Value, placement: &mut Placement) {
 
 /// Shows the priority that a pod has from its class.
 pub(crate) fn show(pod: &mut Value, placement: &Placement) {
-    if placement.priority != 0 {
-        pod.set("spec.priority", placement.priority);
+    if !placement.priority_class.is_empty() {
+        pod.set("spec.priorityClassName", placement.priority_class.as_str());
     }
+    pod.set("spec.priority", placement.priority);
+    let policy = if placement.never_preempts { "Never" } else { DEFAULT_POLICY };
+    pod.set("spec.preemptionPolicy", policy);
+}
+
+/// Gives a new pod the name, priority and preemption policy of its class, or returns why it is rejected.
+pub(crate) fn admit(state: &State, pod: &mut Value) -> Result<(), String> {
+    let name = pod.text("spec.priorityClassName");
+    let mut placement = Placement::default();
+    match class(state, name) {
+        Some(class) => apply(&class, &mut placement),
+        None if name.is_empty() => {}
+        None => return Err(format!("no PriorityClass with name {name} was found")),
+    }
+    let requested = DERIVED_FIELDS.map(|path| pod.at(path).clone());
+    show(pod, &placement);
+    for (path, value) in DERIVED_FIELDS.into_iter().zip(requested) {
+        let derived = pod.at(path);
+        if !value.is_null() && value != *derived {
+            return Err(format!("{path} is {value}, but must be omitted or be {derived}, as in the pod's PriorityClass"));
+        }
+    }
+    Ok(())
 }
 
 fn system_class(state: &State, resource: &ResourceType, name: &str) -> Object {
     let mut object = Object::constant(state, resource, json!({"name": name, "uid": uid::of_view(0, name)}));
     let value = BUILT_IN.iter().find(|(own, _)| *own == name).map(|(_, value)| *value);
     object.value.set("value", value);
-    object.value.set("preemptionPolicy", "PreemptLowerPriority");
+    object.value.set("preemptionPolicy", DEFAULT_POLICY);
     object
 }

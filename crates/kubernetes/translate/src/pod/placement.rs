@@ -106,6 +106,7 @@ impl Rules<'_> {
     /// A pod with a node name bypasses the scheduler of Kubernetes, and with it `NoSchedule` taints and cordons. A DaemonSet tolerates cordons.
     fn tolerations(&mut self, pod: &Value) {
         let all = pod.items("tolerations").iter();
+        let all = all.filter(|toleration| !crate::tolerations::is_default(toleration));
         let lasting = all.filter(|toleration| {
             toleration
                 .integer("tolerationSeconds")

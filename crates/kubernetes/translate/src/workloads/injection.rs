@@ -86,6 +86,10 @@ fn first_pod(state: &State, workload: &Value, existing: Option<&Service>, templa
         pod.set_or_omit(path, template.at(path).clone());
     }
     complete(state, &mut pod);
+    if workload.text("kind") == "DaemonSet" {
+        crate::tolerations::add_for_daemon(pod.at_mut("spec"));
+    }
+    crate::tolerations::add_defaults(pod.at_mut("spec"));
     pod
 }
 

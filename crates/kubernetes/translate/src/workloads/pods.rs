@@ -17,7 +17,7 @@ use gantry_kube_objects::{Json, ResourceType, Status, defaults};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::Kind;
-use gantry_model::spec::{LABEL_COMPLETION_INDEX, PodNaming, ServiceSpec, pod_uid};
+use gantry_model::spec::{LABEL_COMPLETION_INDEX, Mode, PodNaming, ServiceSpec, pod_uid};
 use gantry_model::{Name, ServiceId, Timestamp};
 use gantry_reconcile::outlives_service;
 use gantry_state::{Change, Key, Object as Record, State, Table};
@@ -68,6 +68,25 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
         state.replicas_of(service.id).filter(may_match)
     });
     state.replica(current(state, replicas.chain(adopted).filter(is_named))?.id)
+}
+
+/// Adds the default tolerations and the priority to a Pod that a client writes. `old` is the pod that it replaces.
+///
+/// # Errors
+/// Fails with 403 if the class of a new pod is missing, or has another priority or preemption policy.
+pub fn admit(state: &State, resource: &ResourceType, old: Option<&Value>, new: &mut Value) -> Result<(), Status> {
+    if resource.built_in_kind() != "Pod" || !new.at("spec").is_object() {
+        return Ok(());
+    }
+    crate::tolerations::add_defaults(new.at_mut("spec"));
+    let Some(old) = old else {
+        let admitted = crate::priority::admit(state, new);
+        return admitted.map_err(|why| Status::forbidden(resource, new.text("metadata.name"), why));
+    };
+    for path in crate::priority::DERIVED_FIELDS.into_iter().filter(|path| old.has(path)) {
+        new.set_default(path, old.at(path).clone());
+    }
+    Ok(())
 }
 
 /// Returns the name of a replica's pod.
@@ -344,7 +363,6 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
         );
     }
     crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
-    crate::priority::show(&mut object.value, &spec_of(state, replica)?.placement);
     with_status(state, replica, object)
 }
 
@@ -438,6 +456,10 @@ pub(crate) fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
     defaults::apply(ResourceType::named("Pod"), &mut pod);
     crate::policy::show_defaults(&mut pod, spec);
     crate::priority::show(&mut pod, &spec.placement);
+    if spec.mode == Mode::Global {
+        crate::tolerations::add_for_daemon(pod.at_mut("spec"));
+    }
+    crate::tolerations::add_defaults(pod.at_mut("spec"));
     pod
 }
 

@@ -1,8 +1,9 @@
 //! Scheduling, preemption and DaemonSets.
 
 use gantry_kube_objects::Json;
+use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, condition};
+use crate::cluster::{Cluster, assert_refused, condition};
 
 const AGENT: &str = "DaemonSet/agent";
 
@@ -217,6 +218,29 @@ fn a_class_that_never_preempts_waits() {
     cluster.apply("Pod/a", &format!("spec: {{{}}}", needing(1, "p1")));
     cluster.apply("Pod/b", &format!("spec: {{{}}}", needing(1, "patient")));
     assert_eq!(cluster.named_pods(), "a v1 Ready, b v1 Pending");
+}
+
+#[test]
+fn a_pod_shows_its_priority_and_the_default_tolerations() {
+    let mut cluster = Cluster::new();
+    let shown = |pod: &Value| json!([pod["spec"]["priorityClassName"], pod["spec"]["priority"], pod["spec"]["preemptionPolicy"]]);
+    cluster.apply("Pod/a", "{}");
+    assert_eq!(shown(&cluster.get("Pod/a")), json!([null, 0, "PreemptLowerPriority"]));
+    assert_refused(cluster.try_apply("Pod/b", "spec: {priority: 5}"), 403, "spec.priority is 5");
+    cluster.apply("Pod/a", "spec: {priority: null, tolerations: null}");
+    assert_eq!(cluster.get("Pod/a").items("spec.tolerations").len(), 2);
+    cluster.delete("Pod/a");
+
+    cluster.apply("PriorityClass/patient", "{value: 9, preemptionPolicy: Never, globalDefault: true}");
+    for (object, count, seconds) in [("Pod/a", 2, Some(300)), ("Job/a", 2, Some(300)), ("DaemonSet/a", 6, None)] {
+        cluster.apply(object, "{}");
+        let pod = cluster.list("Pod").remove(0);
+        let tolerations = pod.items("spec.tolerations");
+        assert_eq!(shown(&pod), json!(["patient", 9, "Never"]), "{object}");
+        assert_eq!(tolerations[1].text("key"), "node.kubernetes.io/unreachable", "{object}");
+        assert_eq!((tolerations.len(), tolerations[1].integer("tolerationSeconds")), (count, seconds), "{object}");
+        cluster.delete(object);
+    }
 }
 
 const SPREAD: &str =

@@ -7,6 +7,7 @@ use gantry_auth::GROUP_MASTERS;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::{Json, ResourceType, Status, decode, defaults, patch, strategy, validate};
+use gantry_kube_translate::workloads::pods;
 use gantry_kube_translate::{DeleteOptions, ObjectKey, Propagation, Write, operations, status_of, uid};
 use gantry_leader::admission::{Decision, policy};
 use serde_json::{Value, json};
@@ -30,6 +31,7 @@ impl Cluster {
         let mut new = patch::strategic(schemas.root(), &base, &decode::yaml(yaml.as_bytes())?.value)?;
         assert_eq!(normalize(schemas.root(), &mut new)?, [""; 0], "unknown fields");
         defaults::apply(resource, &mut new);
+        pods::admit(&self.state, resource, old.as_ref(), &mut new)?;
         strategy::prepare(resource, subresource, old.as_ref(), &mut new);
         let errors = validate::validate(resource, subresource, old.as_ref(), &new);
         if !errors.is_empty() {

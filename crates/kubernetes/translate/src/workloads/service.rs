@@ -17,6 +17,9 @@ use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, status_of};
 /// Length of the part of an object's name in a derived name, which also has two hyphens and a uid of 13 characters.
 const STEM_LENGTH_MAX: usize = 48;
 
+/// With a hyphen and a hash, a longer name of a StatefulSet is not a valid label value.
+const STATEFUL_SET_NAME_MAX: usize = 52;
+
 /// Creates or updates the service of a stored object.
 pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value) -> Result<(), Status> {
     let state = write.state().clone();
@@ -38,6 +41,12 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     else {
         return Ok(());
     };
+    if resource.kind == "StatefulSet" && key.name.len() > STATEFUL_SET_NAME_MAX {
+        write.warn(format!(
+            "metadata.name: it gets no pods, because their label controller-revision-hash has room for only {STATEFUL_SET_NAME_MAX} characters of it"
+        ));
+        return Ok(());
+    }
     let existing = service_of(&state, resource, &key).or_else(|| adoptable(&state, resource, &key));
     // The object of a service that is being deleted is about to follow it.
     if existing.map_or(is_held, |service| service.deleting) {

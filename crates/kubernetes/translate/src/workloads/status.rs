@@ -244,15 +244,9 @@ impl Progress<'_> {
     fn stateful_set(&self) -> Value {
         let service = self.service;
         let counts = self.counts;
-        let label = |spec: &gantry_model::spec::ServiceSpec| {
-            let key = template::hash_label("StatefulSet")?;
-            spec.template.labels.get(key).cloned()
-        };
         let updated = if self.is_current() { counts.updated } else { 0 };
-        let rollout = service.rollout.as_ref().filter(|_| self.is_rolling());
-        let from = rollout.and_then(|rollout| self.state.revision_of(service.id, rollout.from));
-        let update = label(&service.spec);
-        let current = label(from.map_or(&service.spec, |revision| &revision.spec));
+        let update = template::revision_name(&service.spec).cloned();
+        let current = template::current_revision(self.state, service).cloned();
         let mut status = json!({"replicas": counts.active, "availableReplicas": self.available(), "collisionCount": 0});
         status.set_or_omit("readyReplicas", counts.ready);
         let old = counts.active.saturating_sub(updated);

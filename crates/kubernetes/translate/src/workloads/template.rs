@@ -27,6 +27,9 @@ pub(super) const LABEL_REVISION: &str = "gantry.kubernetes.revision";
 pub(super) const LABEL_NAME: &str = "gantry.kubernetes.revision-name";
 pub(super) const LABEL_UID: &str = "gantry.kubernetes.revision-uid";
 
+/// The label of a spec with the `currentRevision` of a StatefulSet that has the strategy `OnDelete`.
+pub(super) const LABEL_CURRENT: &str = "gantry.kubernetes.current-revision";
+
 /// The label of a spec that is no longer part of the history. Ended replicas may still refer to it.
 pub(super) const LABEL_DELETED: &str = "gantry.kubernetes.revision-deleted";
 
@@ -52,6 +55,19 @@ pub(super) fn hash_label(kind: &str) -> Option<&'static str> {
 /// Returns the hash of a revision's template. The label of a StatefulSet has its name before the hash.
 pub(super) fn hash_of<'a>(kind: &str, spec: &'a ServiceSpec) -> Option<&'a str> {
     spec.template.labels.get(hash_label(kind)?)?.rsplit('-').next()
+}
+
+/// Returns the name of the revision of a StatefulSet's spec.
+pub(super) fn revision_name(spec: &ServiceSpec) -> Option<&String> {
+    spec.template.labels.get(hash_label("StatefulSet")?)
+}
+
+/// Returns the `currentRevision` of a StatefulSet. Only a rolling update advances it, when it completes.
+pub(super) fn current_revision<'a>(state: &'a State, service: &'a Service) -> Option<&'a String> {
+    let rollout = service.rollout.as_ref().filter(|rollout| rollout.is_open());
+    let from = rollout.and_then(|rollout| state.revision_of(service.id, rollout.from));
+    let spec = from.map_or(&service.spec, |revision| &revision.spec);
+    service.spec.labels.get(LABEL_CURRENT).or_else(|| revision_name(spec))
 }
 
 /// Returns the submitted template that a spec was made from, with the hash label.

@@ -158,15 +158,17 @@ fn a_pod_that_its_named_node_has_no_room_for_is_recreated() {
     assert_eq!(cluster.named_pods(), "db-0 v1 Ready");
 }
 
-/// Differs: in Kubernetes, `currentRevision` stays the old one.
 #[test]
-fn on_delete_completes_when_all_pods_have_been_replaced() {
+fn on_delete_keeps_the_current_revision() {
     let mut cluster = running("spec: {replicas: 2, updateStrategy: {type: OnDelete}}");
     cluster.set_image(DB, "v2");
     cluster.delete("Pod/db-0");
     assert_eq!(cluster.named_pods(), "db-0 v2 Ready, db-1 v1 Ready");
     assert!(!is_current(&cluster));
     cluster.delete("Pod/db-1");
+    assert!(!is_current(&cluster));
+    assert_eq!(cluster.get(DB).integer("status.currentReplicas"), None);
+    cluster.apply(DB, "spec: {updateStrategy: {type: RollingUpdate}}");
     assert!(is_current(&cluster));
 }
 
@@ -220,11 +222,12 @@ fn the_first_ordinal_cannot_be_changed() {
     );
 }
 
-/// Differs: Kubernetes accepts the set, but creates no pods.
 #[test]
-fn a_name_of_more_than_52_characters_gets_pods() {
+fn a_name_of_more_than_52_characters_gets_no_pods() {
     let mut cluster = Cluster::new();
-    let name = "a".repeat(60);
+    cluster.apply(&format!("StatefulSet/{}", "b".repeat(53)), "{}");
+    cluster.assert_warned("it gets no pods");
+    let name = "a".repeat(52);
     cluster.apply(&format!("StatefulSet/{name}"), "{}");
     assert_eq!(cluster.named_pods(), format!("{name}-0 v1 Ready"));
 }

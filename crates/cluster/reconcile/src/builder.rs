@@ -22,7 +22,7 @@ use crate::desired::was_scaled_in;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::resource_quotas::{Allowance, Refusal, lock_quota};
 use crate::revisions::runnable_revisions;
-use crate::{copies, depends, exclusive, pod_claims, predecessor, strategy, volumes};
+use crate::{copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, strategy, volumes};
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
 const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -203,7 +203,7 @@ impl<'a> PlanBuilder<'a> {
                 at: self.view.now,
                 ..Observed::default()
             },
-            explanation: self.gate_of_slot(slot, revision),
+            explanation: scheduling_gates::explain(spec, &[]).or_else(|| self.gate_of_slot(slot, revision)),
             created_at,
             assigned_at: Default::default(),
             desired_since: Default::default(),

@@ -74,6 +74,7 @@ mod revisions;
 mod rollback;
 mod rollout;
 mod scaling_behavior;
+mod scheduling_gates;
 mod service;
 mod slot;
 mod stage;

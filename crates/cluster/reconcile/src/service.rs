@@ -11,7 +11,7 @@ use crate::by_slot::ReplicasBySlot;
 use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
 use crate::{
-    adoption, cron, delete, drain, eviction, exposure, fence, job, placement_status, reap, replicated, stage, suspend,
+    adoption, cron, delete, drain, eviction, exposure, fence, job, placement_status, reap, replicated, scheduling_gates, stage, suspend,
 };
 
 /// Interval at which a service that takes part in an adoption is checked again.
@@ -98,7 +98,8 @@ fn place_pending(builder: &mut PlanBuilder<'_>) {
         {
             continue;
         }
-        let explanation = builder.gate_of_slot(replica.slot, replica.revision);
+        let gated = scheduling_gates::explain(builder.spec_of(replica.revision), &replica.metadata().removed_gates);
+        let explanation = gated.or_else(|| builder.gate_of_slot(replica.slot, replica.revision));
         if explanation.is_none() {
             builder.place(replica);
         } else if replica.explanation != explanation {

@@ -45,6 +45,8 @@ pub enum WaitReason {
     Claim,
     /// The removal or the renaming of a volume.
     Volume,
+    /// The removal of its scheduling gates.
+    Gated,
 }
 
 /// The progress of what a replica needs before it is scheduled, in order of severity.
@@ -76,7 +78,7 @@ impl Explanation {
         match self.reason.as_ref()? {
             WaitReason::Unschedulable | WaitReason::Pinned { .. } => None,
             WaitReason::Service(blocker) | WaitReason::Image(blocker) => Some(*blocker),
-            WaitReason::Claim | WaitReason::Volume => Some(Blocker::Pending),
+            WaitReason::Claim | WaitReason::Volume | WaitReason::Gated => Some(Blocker::Pending),
         }
     }
 

@@ -35,6 +35,7 @@ oneof! { explain::WaitReason => api::WaitReason, kind: api::wait_reason::Kind {
     Image(image),
     Claim,
     Volume,
+    Gated,
 } }
 
 enumeration! { explain::Blocker => api::Blocker { Pending, Promotion, Failed } }
@@ -66,7 +67,7 @@ message! { object::Replica => api::Replica }
 message! { object::ReplicaExtra => api::ReplicaExtra }
 message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions } except {
     annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), stop_timeout: None,
-    origin: None, changes: Default::default(), document: Default::default(), version: 0,
+    removed_gates: Vec::new(), origin: None, changes: Default::default(), document: Default::default(), version: 0,
 } }
 message! { object::MapDiff => api::MapDiff }
 message! { object::ReplicaCondition => api::ReplicaCondition }

@@ -30,6 +30,9 @@ pub struct ReplicaMetadata {
     /// Conditions besides those that follow from its status.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<ReplicaCondition>,
+    /// The [scheduling gates](crate::spec::Placement::scheduling_gates) of its template that no longer hold it back.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed_gates: Vec<String>,
     /// The object that it stood for until a workload adopted it. The replica keeps the name and uid of that object.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<OwnerReference>,

@@ -53,6 +53,9 @@ pub struct Placement {
     /// Whether replicas wait for capacity instead of preempting those of lower priority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub never_preempts: bool,
+    /// A new replica is not placed until a client has removed each of these gates from it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub scheduling_gates: Vec<String>,
     /// Whether paused nodes accept new replicas too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_cordon: bool,

@@ -38,11 +38,8 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     rules.pod_affinity(pod, "affinity.podAntiAffinity", ServiceAffinityRule::AntiAffinity);
     rules.spread(pod);
     rules.tolerations(pod);
-    if input.resource.kind != "Pod" && !pod.items("schedulingGates").is_empty() {
-        let why =
-            "the gates of a workload's pods cannot be removed in Gantry: suspend the workload or scale it to 0 instead";
-        rules.reject("schedulingGates", pod.at("schedulingGates"), why);
-    }
+    let gates = pod.items("schedulingGates").iter();
+    rules.placement.scheduling_gates = gates.map(|gate| gate.text("name").to_string()).collect();
     let name = pod.text("priorityClassName");
     match priority::class(write.state(), name) {
         Some(class) => priority::apply(&class, rules.placement),

@@ -226,7 +226,9 @@ impl Pod<'_> {
         let observed = &self.replica.observed;
         let Some(assigned_at) = replica.assigned_at.get().filter(|_| replica.node.is_some()) else {
             let conditions = replica.explanation.iter().map(|why| {
-                let reason = if why.blocker().is_some() {
+                let reason = if why.reason == Some(gantry_model::explain::WaitReason::Gated) {
+                    "SchedulingGated"
+                } else if why.blocker().is_some() {
                     "Waiting"
                 } else {
                     "Unschedulable"

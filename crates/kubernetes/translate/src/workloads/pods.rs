@@ -275,7 +275,7 @@ impl Handler for Pods {
             let submitted = in_place::without_changes(write.state(), new);
             put_document(write, resource, "", &submitted)?;
             service::put(write, resource, &submitted)?;
-        } else if is_changed("spec") && !is_in_place {
+        } else if !is_in_place && old.map(scheduling::spec_without_gates) != Some(scheduling::spec_without_gates(new)) {
             let why = "the spec of a pod that was not submitted itself cannot be changed in Gantry: change its template instead";
             return Err(Status::forbidden(resource, &key.name, why));
         }
@@ -429,6 +429,7 @@ fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<
     }
     add_ordinal(&mut pod, state, replica, name);
     metadata::show(&mut pod, replica);
+    scheduling::hide_removed_gates(&mut pod, replica);
     let object = Object::new(pod, 0);
     with_status(state, replica, object)
 }

@@ -322,6 +322,21 @@ fn a_gated_pod_can_be_narrowed_and_is_scheduled_without_its_gates() {
 }
 
 #[test]
+fn each_pod_of_a_workload_waits_for_its_own_gates() {
+    let mut cluster = Cluster::new();
+    let gates = "schedulingGates: [{name: example.com/a}, {name: example.com/b}]";
+    cluster.apply("Deployment/web", &format!("spec: {{replicas: 2, template: {{spec: {{{gates}}}}}}}"));
+    let pod = format!("Pod/{}", cluster.pod("Pending"));
+    cluster.apply(&pod, "spec: {schedulingGates: [{name: example.com/a, $patch: delete}]}");
+    assert_eq!(cluster.get(&pod)["spec"]["schedulingGates"], json!([{"name": "example.com/b"}]));
+    assert_eq!(condition(&cluster.get(&pod), "PodScheduled"), "False SchedulingGated");
+    cluster.apply(&pod, "spec: {schedulingGates: null}");
+    assert_eq!(cluster.pods(), "1 v1 Pending, 1 v1 Ready");
+    cluster.delete(&pod);
+    assert_eq!(cluster.pods(), "2 v1 Pending");
+}
+
+#[test]
 fn a_preempted_pod_with_a_finalizer_shows_why() {
     let mut cluster = with_dongles(1, 1);
     let yaml = format!(

@@ -336,6 +336,7 @@ impl<'a> Checker<'a> {
             alternatives: _,
             label_spread: _,
             never_preempts: _,
+            scheduling_gates: _,
             ignores_cordon: _,
             shared_budgets: _,
         } = placement;

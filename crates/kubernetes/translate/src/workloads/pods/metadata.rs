@@ -119,6 +119,7 @@ impl Update<'_> {
         own.labels = diff("metadata.labels");
         own.annotations = diff("metadata.annotations");
         own.finalizers = self.new.strings("metadata.finalizers");
+        own.removed_gates = super::scheduling::removed_gates(self.new, spec);
 
         // The selector decides whether the workload controls the pod, so the reference to it is not stored.
         let workload = template.items("metadata.ownerReferences").first();

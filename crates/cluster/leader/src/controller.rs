@@ -731,6 +731,7 @@ impl Controller {
         let mut plan = self.quarantine.plan(&view, service, fault, &mut || ids(service));
         let mut records: BTreeSet<ServiceId> = plan.ops.iter().filter_map(service_record).collect();
         records.extend(disrupted_budget_members(&self.state, service, &plan.ops));
+        records.append(&mut plan.namesakes);
         let is_claimed = |condition: &Precondition| is_exclusive(condition) && transaction.require.contains(condition);
         if !records.is_disjoint(written) || plan.require.iter().any(is_claimed) {
             return None;

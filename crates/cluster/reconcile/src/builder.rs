@@ -19,6 +19,7 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 use crate::budget::{self, Budget, Disruption};
 use crate::by_slot::ReplicasBySlot;
 use crate::desired::was_scaled_in;
+use crate::name_allocator::NameAllocator;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::resource_quotas::{Allowance, Refusal, lock_quota};
 use crate::revisions::runnable_revisions;
@@ -71,6 +72,7 @@ pub(crate) struct PlanBuilder<'a> {
     /// The current revision's spec, cached because nearly every replica needs it.
     current_spec: &'a Arc<ServiceSpec>,
     ids: &'a mut dyn FnMut() -> ReplicaId,
+    names: NameAllocator,
     plan: ServicePlan,
 }
 
@@ -112,6 +114,7 @@ impl<'a> PlanBuilder<'a> {
                 .collect(),
             current_spec: stored_spec(view, service, service.revision),
             ids,
+            names: NameAllocator::default(),
             plan: ServicePlan {
                 wake_at,
                 ..ServicePlan::default()
@@ -187,7 +190,8 @@ impl<'a> PlanBuilder<'a> {
             self.require_unchanged_service();
         }
         let created_at = self.next_created_at(slot);
-        let id = (self.ids)();
+        let random = (self.ids)();
+        let id = self.names.allocate(self.view.state, (self.service, &spec.template.identity), slot, random);
         let replica = Replica {
             id,
             service: self.service.id,
@@ -477,6 +481,7 @@ impl<'a> PlanBuilder<'a> {
             self.require_unchanged_service();
             self.push(Op::put(changed));
         }
+        self.plan.namesakes = self.names.namesakes;
         self.plan
     }
 

@@ -55,6 +55,7 @@ mod job_slot;
 mod joins;
 mod move_group;
 pub mod moves;
+mod name_allocator;
 mod names;
 mod overlap;
 mod peak_usage;

@@ -71,6 +71,9 @@ pub struct ServicePlan {
     pub wake_at: Option<Timestamp>,
     /// Whether a ResourceQuota or a LimitRange has refused a replica. Reconcile again when they or the namespace's usage change.
     pub awaits_quota: bool,
+    /// The services that could generate the same names as its new replicas have, if there are several. Of two plans that list one
+    /// service, the second must be computed from a state that has the first.
+    pub namesakes: BTreeSet<gantry_model::ServiceId>,
 }
 
 impl ServicePlan {

@@ -14,7 +14,7 @@ use crate::image_quota::ImageUsage;
 use crate::owner_index::OwnerIndex;
 use crate::replica_labels::ReplicaLabelIndex;
 use crate::trie::reserve_size_class;
-use crate::{ClusterCounts, Object, Trie};
+use crate::{ClusterCounts, Object, Trie, generated_names};
 
 type Counts = OrdMap<String, u64>;
 type DataName = (DataKind, Name, Name);
@@ -49,6 +49,8 @@ pub(crate) struct Indexes {
     pub(crate) adoptable: OrdSet<(Name, ServiceId)>,
     /// Adopted replicas by the namespace and name of the object that they stood for.
     pub(crate) origins: OrdSet<(Name, Name, ReplicaId)>,
+    /// The revisions whose replicas have generated names.
+    pub(crate) name_stems: OrdSet<generated_names::StemEntry>,
     pub(crate) owners: OwnerIndex,
     pub(crate) replica_labels: ReplicaLabelIndex,
     pub(crate) nodes_ready: Trie<()>,
@@ -109,7 +111,12 @@ impl Indexes {
                     set(index, (service.namespace.clone(), service.id), is_present);
                 }
             }
-            Object::Revision(revision) => count_images(&mut self.revision_images, &revision.spec, is_present),
+            Object::Revision(revision) => {
+                count_images(&mut self.revision_images, &revision.spec, is_present);
+                if let Some(entry) = generated_names::entry(revision) {
+                    set(&mut self.name_stems, entry, is_present);
+                }
+            }
             Object::Node(node) => {
                 set(&mut self.node_by_name, (node.name.clone(), node.id), is_present);
                 if is_present && node.status == NodeStatus::Ready {

@@ -22,6 +22,7 @@ mod counts;
 mod data;
 mod encoding;
 mod frontends;
+mod generated_names;
 mod history;
 mod image_quota;
 mod index;

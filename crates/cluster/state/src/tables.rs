@@ -151,7 +151,16 @@ impl Tables {
 
     /// The replicas of a service whose ids have its service bits, in order of id.
     pub(crate) fn clustered_replicas_of(&self, service: ServiceId) -> impl Iterator<Item = &Replica> {
-        let [first, last] = [0, u64::MAX].map(|id| ReplicaId(id).with_service_bits(service).locality_key());
+        self.clustered_replicas_in(service, ReplicaId(0)..=ReplicaId(u64::MAX))
+    }
+
+    /// Like [`Self::clustered_replicas_of`], within a range of ids whose service bits are ignored.
+    pub(crate) fn clustered_replicas_in(
+        &self,
+        service: ServiceId,
+        ids: std::ops::RangeInclusive<ReplicaId>,
+    ) -> impl Iterator<Item = &Replica> {
+        let [first, last] = [ids.start(), ids.end()].map(|id| id.with_service_bits(service).locality_key());
         self.prefetch(ReplicaId::from_locality_key(first));
         let clustered = self
             .replicas

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::generated_name;
 use crate::boxed_or_default::static_default;
 use crate::slot::Slot;
 use crate::{NAME_LENGTH_MAX, ReplicaId};
@@ -41,6 +42,15 @@ impl Identity {
         matches!(self.naming, Some(PodNaming::Ordinal { .. } | PodNaming::Fixed(_)))
     }
 
+    /// Returns the prefix of the names, if they are generated.
+    #[must_use]
+    pub fn generated_prefix(&self) -> Option<&str> {
+        match self.naming.as_ref()? {
+            PodNaming::Generated { prefix } | PodNaming::Indexed { prefix } => Some(prefix),
+            PodNaming::Ordinal { .. } | PodNaming::Fixed(_) => None,
+        }
+    }
+
     /// Returns the name of a replica, if it has a naming.
     #[must_use]
     pub fn name(&self, replica: ReplicaId, slot: Slot) -> Option<String> {
@@ -61,11 +71,11 @@ impl Identity {
     }
 }
 
-/// How the name of a pod follows from its replica. A name with an id has at most 63 characters, and so may have only part of the prefix.
+/// How the name of a pod follows from its replica. A [generated name](generated_name) has at most 63 characters, and so may have only part of the prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum PodNaming {
-    /// `PREFIX-ID`, with the replica's id.
+    /// `PREFIX-SUFFIX`, whose suffix follows from the replica's id.
     Generated {
         /// Without the hyphen.
         prefix: String,
@@ -77,7 +87,7 @@ pub enum PodNaming {
         /// The ordinal of the first slot.
         start: u32,
     },
-    /// `PREFIX-INDEX-ID`, with the index of the slot and the replica's id. The host name is `PREFIX-INDEX`.
+    /// `PREFIX-INDEX-SUFFIX`, with the index of the slot. The host name is `PREFIX-INDEX`.
     Indexed {
         /// Without the hyphen.
         prefix: String,
@@ -92,10 +102,8 @@ impl PodNaming {
     pub fn pod_name(&self, replica: ReplicaId, slot: Slot) -> String {
         match (self, self.index(slot)) {
             (Self::Ordinal { prefix, .. }, Some(ordinal)) => format!("{prefix}-{ordinal}"),
-            (Self::Indexed { prefix }, Some(index)) => generated_name(prefix, &format!("{index}-{replica}")),
-            (Self::Generated { prefix } | Self::Ordinal { prefix, .. } | Self::Indexed { prefix }, _) => {
-                generated_name(prefix, &replica.to_string())
-            }
+            (Self::Indexed { prefix }, index) => generated_name::format(prefix, index, replica),
+            (Self::Generated { prefix } | Self::Ordinal { prefix, .. }, _) => generated_name::format(prefix, None, replica),
             (Self::Fixed(name), _) => name.clone(),
         }
     }
@@ -127,12 +135,6 @@ impl PodNaming {
         };
         Some(u64::from(start) + u64::from(slot.index()?))
     }
-}
-
-/// Shortens the prefix so that the name fits a DNS label, as `generateName` does in Kubernetes. The suffix makes the name unique.
-fn generated_name(prefix: &str, suffix: &str) -> String {
-    let prefix = crate::limits::truncate(prefix, NAME_LENGTH_MAX.saturating_sub(suffix.len() + 1));
-    format!("{}-{suffix}", prefix.trim_end_matches(['-', '.']))
 }
 
 /// Returns the `metadata.uid` of a replica's pod: its id in the form of a UUID.
@@ -169,23 +171,5 @@ mod tests {
         assert_eq!(host_name(PodNaming::Ordinal { prefix, start: 5 }), "db-6");
         let prefix = "a".repeat(62);
         assert_eq!(host_name(PodNaming::Ordinal { prefix, start: 0 }), "a".repeat(62));
-    }
-
-    #[test]
-    fn a_generated_name_keeps_its_id_and_fits_a_dns_label() {
-        let id = ReplicaId(u64::MAX);
-        let name = |naming: PodNaming| naming.pod_name(id, Slot::Index(13));
-        let prefix = "a".repeat(60);
-        let indexed = name(PodNaming::Indexed { prefix: prefix.clone() });
-        assert_eq!(indexed, format!("{}-12-{id}", "a".repeat(46)));
-        assert_eq!(
-            name(PodNaming::Generated { prefix }),
-            format!("{}-{id}", "a".repeat(49))
-        );
-        let prefix = format!("{}.b", "a".repeat(48));
-        assert_eq!(
-            name(PodNaming::Generated { prefix }),
-            format!("{}-{id}", "a".repeat(48))
-        );
     }
 }

@@ -10,6 +10,7 @@ mod container;
 mod cron;
 mod docker_socket;
 mod environment;
+pub mod generated_name;
 mod health;
 mod identity;
 mod image_layout;

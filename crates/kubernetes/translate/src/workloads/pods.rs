@@ -1,6 +1,6 @@
 //! Pods: views of replicas, and submitted pods, each of which owns a service with one replica.
 //!
-//! A generated name ends with the replica's id. The name of a submitted pod or of an ordinal is shared by successive replicas, and
+//! A generated name follows from the replica's id. The name of a submitted pod or of an ordinal is shared by successive replicas, and
 //! stands for the one that may still run. A submitted pod that a workload adopts becomes a view, and keeps its name and uid.
 
 mod encoding;
@@ -49,6 +49,10 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
         .filter(|replica| replica.namespace.as_str() == namespace)
         .filter(is_named)
     {
+        return Some(replica);
+    }
+    let generated = Name::new(namespace).ok().and_then(|namespace| state.replica_generated_as(&namespace, pod_name));
+    if let Some(replica) = generated.filter(is_named) {
         return Some(replica);
     }
     let names = Name::new(namespace).ok().zip(Name::long(pod_name).ok());

@@ -1,5 +1,11 @@
 //! Deployments, ReplicaSets and ReplicationControllers.
 
+use gantry_env::Seeded;
+use gantry_kube_translate::workloads::pods::{name_of, replica_named};
+use gantry_leader::admission;
+use gantry_model::ReplicaId;
+use gantry_reconcile::{NoAcks, View, reconcile};
+use gantry_state::Transaction;
 use gantry_kube_objects::Json;
 use gantry_kube_translate::{DeleteOptions, Propagation};
 
@@ -284,5 +290,31 @@ fn a_new_template_of_a_replica_set_applies_only_to_new_pods() {
         cluster.scale(object, 3);
         assert_eq!(cluster.pods(), "1 v1 Ready, 2 v2 Ready");
         assert_eq!(cluster.get(object)["status"]["readyReplicas"], 3);
+    }
+}
+
+#[test]
+fn generated_names_end_with_five_characters_and_are_unique_whatever_ids_are_drawn() {
+    let mut cluster = Cluster::new();
+    cluster.apply("ReplicaSet/web", "{}");
+    let mut state = cluster.state().clone();
+    let existing = state.replicas().next().expect("a replica").id;
+    let service = state.services().next().expect("a service").clone();
+    let env = Seeded::new(2, cluster.now());
+    let scaled = admission::scale(&state, &env, &service, 4).expect("it can be scaled");
+    state.apply(state.revision() + 1, 1, &scaled.transaction);
+    let view = View {
+        state: &state,
+        now: cluster.now(),
+        acks: &NoAcks,
+    };
+    // The next id after this one has the name of the existing replica.
+    let plan = reconcile(&view, service.id, &mut || ReplicaId((existing.0 - (1 << 40)) ^ (1 << 20)));
+    state.apply(state.revision() + 1, 1, &Transaction::new(cluster.now(), plan.ops));
+    assert_eq!(state.replicas().count(), 4);
+    for replica in state.replicas() {
+        let name = name_of(&state, replica);
+        assert_eq!(name.strip_prefix("web-").map(str::len), Some(5));
+        assert_eq!(replica_named(&state, "default", &name), Some(replica));
     }
 }

@@ -127,6 +127,13 @@ impl<'a> PlanBuilder<'a> {
         exclusive::is_exclusive(&self.service.spec)
     }
 
+    /// Whether a replica whose node fails or evicts it is replaced.
+    pub(crate) fn recovers_replicas(&self) -> bool {
+        let service = self.service;
+        let has_workload = service.metadata.single_replica.is_none() && !service.is_orphan();
+        has_workload || !service.spec.behavior.needs_workload_to_recover
+    }
+
     /// The replicas of a slot, oldest first.
     pub(crate) fn slot(&self, slot: Slot) -> &'a [&'a Replica] {
         self.by_slot.slot(slot)
@@ -173,6 +180,9 @@ impl<'a> PlanBuilder<'a> {
     /// Creates a replica of `revision` in `slot`, to be placed immediately unless dependencies block it. Does nothing if the limits of
     /// the namespace refuse it.
     pub(crate) fn create(&mut self, slot: Slot, revision: u32) {
+        if !self.recovers_replicas() && self.slot(slot).last().is_some_and(|last| last.is_stopped_by_node()) {
+            return;
+        }
         if self.refusal(slot, revision).is_some() {
             self.plan.awaits_quota = true;
             return;

@@ -4,19 +4,20 @@
 
 use gantry_model::event::EventKind;
 use gantry_model::object::{Replica, StopCause, StopReason};
+use gantry_model::phase::Phase;
 
 use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::placement_status::{node_is_live, taint_eviction};
 
 /// Carries out the `NoExecute` taints that are due, and requeues the service for the others. The successor of a pinned replica waits for
-/// its node. Returns whether the service is now being deleted, as a single replica is once it is preempted or evicted by a taint.
+/// its node. Returns whether the service is now being deleted, as a single replica is once it is preempted, evicted by a taint or lost.
 pub(crate) fn evict(builder: &mut PlanBuilder<'_>) -> bool {
     let is_single = builder.service.metadata.single_replica.is_some();
     for replica in builder.replicas() {
         let reason = match replica.desired_reason.cause() {
             Some(StopCause::Preempted | StopCause::Tainted) => Some(replica.desired_reason.clone()),
-            _ => evict_tainted(builder, replica),
+            _ => loss(builder, replica).or_else(|| evict_tainted(builder, replica)),
         };
         if let Some(reason) = reason.filter(|_| is_single) {
             builder.record(EventKind::Deleting, reason.to_string());
@@ -25,6 +26,19 @@ pub(crate) fn evict(builder: &mut PlanBuilder<'_>) -> bool {
         }
     }
     false
+}
+
+/// Returns why the latest replica of a slot has ended with its node, unless it is replaced. One that its node has evicted stays while an
+/// object shows that.
+fn loss(builder: &PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
+    if builder.recovers_replicas() || builder.slot(replica.slot).last()?.id != replica.id {
+        return None;
+    }
+    if replica.is_stopped_by_node() && builder.service.managing_owner().is_none() {
+        return Some(replica.observed.message.to_string().into());
+    }
+    let is_removed = replica.observed.phase == Phase::Lost && builder.view.state.node(replica.node?).is_none();
+    (is_removed || replica.desired_reason.is(StopCause::NodeDown)).then(|| replica.desired_reason.clone())
 }
 
 /// Stops a replica that cannot move if a taint evicts it now, and returns the reason.
@@ -37,7 +51,7 @@ fn evict_tainted(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<Sto
         return None;
     }
     let is_pinned = spec.behavior.evicts_pinned_replicas && replica.slot.index().is_some() && spec.is_pinned();
-    let cannot_move = is_pinned || builder.service.metadata.single_replica.is_some();
+    let cannot_move = is_pinned || builder.service.metadata.single_replica.is_some() || builder.service.is_orphan();
     if !cannot_move || !node_is_live(builder.view, replica) || !builder.may_disrupt(replica, Disruption::Eviction) {
         return None;
     }

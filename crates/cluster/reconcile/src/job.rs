@@ -81,7 +81,8 @@ fn running_count(builder: &PlanBuilder<'_>) -> usize {
     builder.replicas().filter(|replica| occupies(builder, replica)).count()
 }
 
-fn stop_misplaced(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
+/// Stops the replicas that are outdated or may not stay on their nodes.
+pub(crate) fn stop_misplaced(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
     // If no other node could run it, let an unreachable replica finish.
     let elsewhere = builder.view.state.nodes().any(Node::is_schedulable) && !builder.is_exclusive();
     for replica in builder.replicas() {

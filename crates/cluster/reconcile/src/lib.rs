@@ -57,6 +57,7 @@ mod move_group;
 pub mod moves;
 mod name_allocator;
 mod names;
+mod orphans;
 mod overlap;
 mod peak_usage;
 mod placement_status;

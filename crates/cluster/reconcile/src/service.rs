@@ -11,7 +11,7 @@ use crate::by_slot::ReplicasBySlot;
 use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
 use crate::{
-    adoption, cron, delete, drain, eviction, exposure, fence, job, placement_status, reap, replicated, scheduling_gates, stage, suspend,
+    adoption, cron, delete, drain, eviction, exposure, fence, job, orphans, placement_status, reap, replicated, scheduling_gates, stage, suspend,
 };
 
 /// Interval at which a service that takes part in an adoption is checked again.
@@ -50,7 +50,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         exposure::release_networks(&mut builder);
         return builder.finish_plan();
     }
-    if crate::renumber::keep_best(&mut builder, &wanted) {
+    if !service.is_orphan() && crate::renumber::keep_best(&mut builder, &wanted) {
         return builder.finish_plan();
     }
     placement_status::stop_for_moves(&mut builder);
@@ -58,6 +58,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         return builder.finish_plan();
     }
     match service.spec.mode {
+        _ if service.is_orphan() => orphans::advance(&mut builder, &wanted),
         Mode::Replicated { .. } | Mode::Global => replicated::reconcile_slots(&mut builder, &wanted),
         Mode::ReplicatedJob { .. } | Mode::GlobalJob if let Some(cron) = &service.spec.cron => {
             cron::run(&mut builder, cron);

@@ -89,6 +89,7 @@ fn classify<'a>(builder: &PlanBuilder<'_>, replicas: &[&'a Replica], goal: Goal)
             stale: goal.replaces(replica),
         };
         match placement_status(builder, replica) {
+            PlacementStatus::Unreachable(_) if !builder.recovers_replicas() => classified.current.push(replica),
             PlacementStatus::Unreachable(reason) => classified.unreachable.push(old_replica(reason)),
             // A replica that is also relocating is replaced under the rollout's rules.
             PlacementStatus::MustMigrate(_) | PlacementStatus::Valid

@@ -175,6 +175,12 @@ impl Replica {
         }
     }
 
+    /// Returns whether its node has stopped the replica by itself, as under pressure or without a lease.
+    #[must_use]
+    pub fn is_stopped_by_node(&self) -> bool {
+        self.desired == Desired::Run && self.observed.phase == Phase::Stopped
+    }
+
     /// Returns whether the replica is desired to run and has not terminated.
     #[must_use]
     pub fn is_active(&self) -> bool {

@@ -22,6 +22,8 @@ pub struct Behavior {
     pub temporary_anonymous_volumes: bool,
     /// A slot never has two running replicas. Without a lease, it waits until its unreachable node returns or is removed.
     pub unique_slots: bool,
+    /// A replica that has no workload is not replaced if its node fails or evicts it. It is deleted once it is known to be lost.
+    pub needs_workload_to_recover: bool,
     /// A `NoExecute` taint also stops the replicas that are pinned to the node.
     pub evicts_pinned_replicas: bool,
     /// A replica stays on a node that no longer satisfies its constraints.

@@ -205,6 +205,7 @@ fn behavior(input: &Input<'_>) -> Behavior {
         pod_network_member: true,
         claimed_volumes: true,
         temporary_anonymous_volumes: true,
+        needs_workload_to_recover: true,
         evicts_pinned_replicas: true,
         constraints_only_at_placement: input.resource.kind != "DaemonSet",
         zero_surge_stops_first: true,

@@ -5,13 +5,13 @@ use gantry_leader::admission::{self, Decision, DeleteScope, owners, suspend};
 use gantry_model::limits::truncate;
 use gantry_model::object::{MapDiff, Service, SingleReplica, Suspension};
 use gantry_model::resource::{LabelSelector, Resource};
-use gantry_model::spec::Mode;
+use gantry_model::spec::{Mode, PodNaming};
 use gantry_model::{ApiError, Name, ServiceId};
 use gantry_state::{Key, Op, State};
 use serde_json::Value;
 
 use super::spec::{self, Workload};
-use super::{cron_runs, is_orphan, job_spec, service_of, template};
+use super::{cron_runs, job_spec, service_of, template};
 use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, status_of};
 
 /// Length of the part of an object's name in a derived name, which also has two hyphens and a uid of 13 characters.
@@ -47,7 +47,7 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
         ));
         return Ok(());
     }
-    let existing = service_of(&state, resource, &key).or_else(|| adoptable(&state, resource, &key));
+    let existing = service_of(&state, resource, &key).or_else(|| adoptable(&state, resource, &key, object));
     // The object of a service that is being deleted is about to follow it.
     if existing.map_or(is_held, |service| service.deleting) {
         return Ok(());
@@ -109,10 +109,7 @@ fn set_selection(service: &mut Service, resource: &ResourceType, object: &Value)
             service.metadata.single_replica = Some(single);
         }
         "CronJob" => {}
-        "ReplicationController" => {
-            service.metadata.selector = Some(LabelSelector::from_map(&object.string_map("spec.selector")));
-        }
-        _ => service.metadata.selector = LabelSelector::from_json(object.at("spec.selector")).ok(),
+        _ => service.metadata.selector = selector_of(resource, object),
     }
 }
 
@@ -244,19 +241,37 @@ fn free_name(state: &State, namespace: &Name, stored: &Resource) -> Name {
     own.unwrap_or_else(|| Name::new(format!("{}{uid}", stem(name))).expect("a prefix of a name and an id are a name"))
 }
 
-/// Returns the service that an earlier object of this name and kind has orphaned, as when a StatefulSet is recreated to change an
-/// immutable field. A Job adopts nothing, because it would count as having run.
-fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey) -> Option<&'a Service> {
-    let is_alike = |service: &Service| match (resource.kind.as_str(), service.spec.mode) {
-        ("StatefulSet", Mode::Replicated { .. }) => service.spec.stateful.is_some(),
-        ("ReplicaSet" | "ReplicationController", Mode::Replicated { .. }) => service.spec.stateful.is_none(),
-        ("DaemonSet", Mode::Global) => true,
-        _ => false,
+/// Returns a service that an earlier workload has orphaned, and whose pods `object` takes over: a StatefulSet by their names, and others
+/// by their labels. A Job adopts nothing, because it would count as having run.
+fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey, object: &Value) -> Option<&'a Service> {
+    let is_free = |service: &&Service| service.is_orphan() && !service.deleting;
+    let is_global = match resource.kind.as_str() {
+        "StatefulSet" => {
+            let has_name = |service: &&Service| {
+                let naming = &service.spec.template.identity.naming;
+                matches!(naming, Some(PodNaming::Ordinal { prefix, .. }) if *prefix == key.name)
+            };
+            return named_after(state, &key.namespace, &key.name).filter(is_free).find(has_name);
+        }
+        "DaemonSet" => true,
+        "ReplicaSet" | "ReplicationController" => false,
+        _ => return None,
     };
-    // A stem of full length may be that of another name.
-    let is_certain = |service: &Service| key.name.len() < STEM_LENGTH_MAX || service.name.as_str() == key.name;
-    let mut candidates = named_after(state, &key.namespace, &key.name);
-    candidates.find(|service| is_orphan(service) && !service.deleting && is_alike(service) && is_certain(service))
+    let selector = selector_of(resource, object)?;
+    let is_selected = |service: &&Service| {
+        let spec = &service.spec;
+        let is_alike = !spec.mode.is_job() && spec.stateful.is_none() && (spec.mode == Mode::Global) == is_global;
+        let mut active = state.replicas_of(service.id).filter(|replica| replica.is_active());
+        is_alike && active.all(|replica| selector.matches(&state.replica_labels(replica)))
+    };
+    super::services(state, Some(&key.namespace)).filter(is_free).find(is_selected)
+}
+
+fn selector_of(resource: &ResourceType, workload: &Value) -> Option<LabelSelector> {
+    match resource.kind.as_str() {
+        "ReplicationController" => Some(LabelSelector::from_map(&workload.string_map("spec.selector"))),
+        _ => LabelSelector::from_json(workload.at("spec.selector")).ok(),
+    }
 }
 
 fn add(

@@ -261,3 +261,53 @@ fn the_pod_of_a_workload_stops_with_the_shortest_requested_grace_period() {
         assert_eq!(cluster.get(&pod)["metadata"]["deletionGracePeriodSeconds"], shown);
     }
 }
+
+#[test]
+fn the_orphans_of_any_workload_are_not_replaced_and_their_service_ends_with_them() {
+    for object in ["StatefulSet/web", "DaemonSet/web", "Job/web"] {
+        let mut cluster = Cluster::with_nodes(2);
+        let fields = match object {
+            "StatefulSet/web" => "replicas: 2",
+            "Job/web" => "parallelism: 2",
+            _ => "",
+        };
+        cluster.apply(object, &format!("spec: {{{fields}}}"));
+        delete_with(&mut cluster, object, Propagation::Orphan);
+        assert_eq!(cluster.pods(), "2 v1 Ready", "{object}");
+        cluster.delete(&format!("Pod/{}", cluster.pod("Ready")));
+        cluster.wait(30);
+        assert_eq!(cluster.pods(), "1 v1 Ready", "{object}");
+        let node = cluster.list("Pod")[0].text("spec.nodeName").to_string();
+        cluster.disconnect(&node);
+        cluster.remove_node(&node);
+        cluster.wait(2);
+        assert_eq!(cluster.state().services().count(), 0, "{object}");
+    }
+}
+
+#[test]
+fn an_orphaned_rollout_halts_and_a_new_stateful_set_completes_the_pods() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.scale("StatefulSet/db", 3);
+    cluster.delay_stops(true);
+    cluster.set_image("StatefulSet/db", "v2");
+    delete_with(&mut cluster, "StatefulSet/db", Propagation::Orphan);
+    cluster.delay_stops(false);
+    assert_eq!(cluster.named_pods(), "db-0 v1 Ready, db-1 v1 Ready");
+    let node = cluster.get("Pod/db-0").text("spec.nodeName").to_string();
+    cluster.drain(&node);
+    assert_eq!(cluster.named_pods(), "db-0 v1 Ready, db-1 v1 Ready");
+    cluster.scale("StatefulSet/db", 3);
+    assert_eq!(cluster.pods(), "3 v1 Ready");
+}
+
+#[test]
+fn a_daemon_set_of_another_name_adopts_the_orphans_that_it_selects() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("DaemonSet/web", "{}");
+    delete_with(&mut cluster, "DaemonSet/web", Propagation::Orphan);
+    let selects_web = "spec: {selector: {matchLabels: {app: web}}, template: {metadata: {labels: {app: web}}}}";
+    cluster.apply("DaemonSet/other", selects_web);
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+    assert!(cluster.list("Pod").iter().all(|pod| owner_names(pod) == ["other"]));
+}

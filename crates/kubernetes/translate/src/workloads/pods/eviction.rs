@@ -55,13 +55,7 @@ pub(super) fn stop(
     if replica.desired > Desired::Run || service.deleting {
         return Ok(());
     }
-    if is_orphan(service) && replica.is_active() {
-        let name = &service.name;
-        write.warn(format!(
-            "this pod is replaced although it has no owner: `gantry service rm {name}` deletes all of them"
-        ));
-    }
-    let op = if options.is_eviction && should_relocate(&state, service, replica) {
+    let op = if options.is_eviction && !is_orphan(service) && should_relocate(&state, service, replica) {
         Op::Relocate {
             replica: replica.id,
             reason: Some("its pod was evicted".to_string()),

@@ -152,6 +152,7 @@ pub(crate) fn release_survivors(builder: &mut PlanBuilder<'_>) -> bool {
             labels: replica.metadata().labels.clone(),
             annotations: replica.metadata().annotations.clone(),
             is_adoptable: true,
+            ..SingleReplica::default()
         };
         let id = builder.fresh_service_id();
         let spec: &ServiceSpec = builder.spec_of(replica.revision);
@@ -314,13 +315,20 @@ pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: T
     transaction
 }
 
-/// Deletes the service of an adopted replica, and the object that it was made from. The replica takes over the name and uid of that.
+/// Deletes the service of an adopted replica, and the object that it was made from. The replica takes over the name, uid, owners and
+/// finalizers of that.
 fn dissolve(builder: &mut PlanBuilder<'_>, source: &Service, replica: &Replica) {
     builder.require_unchanged(Key::Service(source.id));
     builder.require_unchanged(Key::Replica(replica.id));
     if let Some(key) = source.managing_owner_key() {
-        builder.push(Op::Delete(Key::Resource(key)));
         let mut metadata = Box::new(replica.metadata().clone());
+        if let Some((object, single)) = builder.view.state.resource(&key).zip(source.metadata.single_replica.as_ref()) {
+            builder.require_unchanged(Key::Resource(key.clone()));
+            metadata.owners.clone_from(&object.metadata.owners);
+            metadata.finalizers.clone_from(&object.metadata.finalizers);
+            metadata.document.clone_from(&single.document);
+        }
+        builder.push(Op::Delete(Key::Resource(key)));
         metadata.origin = source.managing_owner().cloned();
         let replica = replica.id;
         builder.push(Op::SetMetadata { replica, metadata });

@@ -54,6 +54,7 @@ pub fn set_metadata(
         labels: requested.labels.clone(),
         annotations: requested.annotations.clone(),
         is_adoptable: !has_controller,
+        ..SingleReplica::default()
     };
     if requested != *stored {
         decision.transaction.require.push(Precondition::MetadataUnchanged {

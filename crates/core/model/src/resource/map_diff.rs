@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::Bytes64;
+
 /// How a replica's labels or annotations differ from those of its template.
 ///
 /// ```
@@ -72,4 +74,7 @@ pub struct SingleReplica {
     pub annotations: MapDiff,
     /// Whether a workload may adopt the replica, because nothing else controls it.
     pub is_adoptable: bool,
+    /// The [document](crate::object::ReplicaMetadata::document) that the replica gets when its adoption deletes the object that it stood for.
+    #[serde(skip_serializing_if = "Bytes64::is_empty")]
+    pub document: Bytes64,
 }

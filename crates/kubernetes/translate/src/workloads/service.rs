@@ -6,9 +6,9 @@ use gantry_model::limits::truncate;
 use gantry_model::object::{MapDiff, Service, SingleReplica, Suspension};
 use gantry_model::resource::{LabelSelector, Resource};
 use gantry_model::spec::{Mode, PodNaming};
-use gantry_model::{ApiError, Name, ServiceId};
+use gantry_model::{ApiError, Bytes64, Name, ServiceId};
 use gantry_state::{Key, Op, State};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::spec::{self, Workload};
 use super::{cron_runs, job_spec, service_of, template};
@@ -99,12 +99,15 @@ fn set_selection(service: &mut Service, resource: &ResourceType, object: &Value)
         "Pod" => {
             let template = template::of_pods(&service.spec).unwrap_or_default();
             let annotations = template.string_map("metadata.annotations");
+            let owners = object.items("metadata.ownerReferences");
             let single = SingleReplica {
                 labels: MapDiff::between(&service.spec.template.labels, &object.string_map("metadata.labels")),
                 annotations: MapDiff::between(&annotations, &object.string_map("metadata.annotations")),
-                // An adoption deletes the document, which holds these.
-                is_adoptable: object.items("metadata.ownerReferences").is_empty()
-                    && object.items("metadata.finalizers").is_empty(),
+                is_adoptable: !owners.iter().any(|owner| owner.is_true("controller")),
+                document: match owners {
+                    [] => Bytes64::default(),
+                    _ => Bytes64(json!({"ownerReferences": owners}).to_string().into_bytes()),
+                },
             };
             service.metadata.single_replica = Some(single);
         }

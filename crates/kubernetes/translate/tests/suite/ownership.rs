@@ -311,3 +311,16 @@ fn a_daemon_set_of_another_name_adopts_the_orphans_that_it_selects() {
     assert_eq!(cluster.pods(), "2 v1 Ready");
     assert!(cluster.list("Pod").iter().all(|pod| owner_names(pod) == ["other"]));
 }
+
+#[test]
+fn an_adopted_pod_keeps_its_owners_and_finalizers() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/early", "metadata: {labels: {app: web}, finalizers: [example.com/keep]}");
+    let patch = cluster.create_owner();
+    cluster.apply("Pod/early", &patch);
+    cluster.apply("ReplicaSet/web", "{}");
+    assert_eq!(cluster.named_pods(), "early v1 Ready");
+    let pod = cluster.get("Pod/early");
+    assert_eq!(owner_names(&pod), ["web", "owner"]);
+    assert_eq!(pod.strings("metadata.finalizers"), ["example.com/keep"]);
+}

@@ -322,7 +322,12 @@ fn dissolve(builder: &mut PlanBuilder<'_>, source: &Service, replica: &Replica) 
     builder.require_unchanged(Key::Replica(replica.id));
     if let Some(key) = source.managing_owner_key() {
         let mut metadata = Box::new(replica.metadata().clone());
-        if let Some((object, single)) = builder.view.state.resource(&key).zip(source.metadata.single_replica.as_ref()) {
+        if let Some((object, single)) = builder
+            .view
+            .state
+            .resource(&key)
+            .zip(source.metadata.single_replica.as_ref())
+        {
             builder.require_unchanged(Key::Resource(key.clone()));
             metadata.owners.clone_from(&object.metadata.owners);
             metadata.finalizers.clone_from(&object.metadata.finalizers);

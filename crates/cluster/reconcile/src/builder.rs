@@ -201,7 +201,9 @@ impl<'a> PlanBuilder<'a> {
         }
         let created_at = self.next_created_at(slot);
         let random = (self.ids)();
-        let id = self.names.allocate(self.view.state, (self.service, &spec.template.identity), slot, random);
+        let id = self
+            .names
+            .allocate(self.view.state, (self.service, &spec.template.identity), slot, random);
         let replica = Replica {
             id,
             service: self.service.id,

@@ -36,7 +36,8 @@ pub(crate) fn runs(state: &State, service: &Service) -> Vec<Service> {
 
 /// Starts the run that is due and deletes old runs.
 pub(crate) fn run(builder: &mut PlanBuilder<'_>, cron: &CronSpec) {
-    let runs = runs(builder.view.state, builder.service);
+    let mut runs = runs(builder.view.state, builder.service);
+    runs.retain(|run| run.metadata.deleted_at.is_none());
     record_last_success(builder, &runs);
     reap(builder, cron, &runs);
     if cron.suspend {
@@ -266,15 +267,49 @@ fn reap(builder: &mut PlanBuilder<'_>, cron: &CronSpec, runs: &[Service]) {
     }
 }
 
-/// Marks a run for deletion.
-pub(crate) fn delete(builder: &mut PlanBuilder<'_>, run: &Service) {
+/// Marks a run for deletion. One with finalizers continues until they are gone; see [`finish_deletion`].
+fn delete(builder: &mut PlanBuilder<'_>, run: &Service) {
     builder.require_unchanged(Key::Service(run.id));
     let mut run = run.clone();
-    run.deleting = true;
+    if run.metadata.finalizers.is_empty() || builder.service.deleting {
+        run.deleting = true;
+    } else {
+        run.metadata.deleted_at = Some(builder.view.now);
+    }
     run.metadata.stop_timeout = builder
         .service
         .metadata
         .stop_timeout
         .filter(|_| builder.service.deleting);
     builder.push(Op::put(run));
+}
+
+/// Deletes the runs of a cron job that is being deleted. One that has another owner is left to that.
+pub(crate) fn delete_all(builder: &mut PlanBuilder<'_>) {
+    let state = builder.view.state;
+    let id = builder.service.id;
+    for mut run in runs(state, builder.service) {
+        if run
+            .metadata
+            .owners
+            .iter()
+            .any(|owner| owner.uid.0 != id.0 && state.has_uid(owner.uid))
+        {
+            run.owner = None;
+            builder.require_unchanged(Key::Service(run.id));
+            builder.push(Op::put(run));
+        } else {
+            delete(builder, &run);
+        }
+    }
+}
+
+/// Starts to delete a run whose deletion has waited for its finalizers, if they are gone. Returns whether it does.
+pub(crate) fn finish_deletion(builder: &mut PlanBuilder<'_>) -> bool {
+    let run = builder.service;
+    let is_due = run.is_cron_run() && run.metadata.deleted_at.is_some() && run.metadata.finalizers.is_empty();
+    if is_due {
+        builder.edit_service().deleting = true;
+    }
+    is_due
 }

@@ -15,9 +15,7 @@ const ROLLOUT_POLL: DurationMs = DurationMs::secs(1);
 
 /// Removes all replicas, then the service. Waits for dependants that are being deleted or updated with it.
 pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
-    for run in cron::runs(builder.view.state, builder.service) {
-        cron::delete(builder, &run);
-    }
+    cron::delete_all(builder);
     delete_managing_owner(builder);
     if adoption::release_survivors(builder) {
         return;

@@ -8,10 +8,16 @@ use gantry_model::spec::ServiceSpec;
 /// Explains which gates of `spec` hold back a replica from which the `removed` ones are gone, if any.
 pub(crate) fn explain(spec: &ServiceSpec, removed: &[String]) -> Option<Arc<Explanation>> {
     let gates = spec.placement.scheduling_gates.iter();
-    let remaining: Vec<&str> = gates.filter(|gate| !removed.contains(gate)).map(String::as_str).collect();
+    let remaining: Vec<&str> = gates
+        .filter(|gate| !removed.contains(gate))
+        .map(String::as_str)
+        .collect();
     if remaining.is_empty() {
         return None;
     }
-    let summary = format!("waiting for its scheduling gates to be removed: {}", remaining.join(", "));
+    let summary = format!(
+        "waiting for its scheduling gates to be removed: {}",
+        remaining.join(", ")
+    );
     Some(Arc::new(Explanation::new(WaitReason::Gated, summary, "")))
 }

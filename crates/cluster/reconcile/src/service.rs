@@ -11,7 +11,8 @@ use crate::by_slot::ReplicasBySlot;
 use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
 use crate::{
-    adoption, cron, delete, drain, eviction, exposure, fence, job, orphans, placement_status, reap, replicated, scheduling_gates, stage, suspend,
+    adoption, cron, delete, drain, eviction, exposure, fence, job, orphans, placement_status, reap, replicated,
+    scheduling_gates, stage, suspend,
 };
 
 /// Interval at which a service that takes part in an adoption is checked again.
@@ -29,6 +30,9 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
     let mut builder = PlanBuilder::new(view, service, &by_slot, ids);
     if service.deleting {
         delete::delete(&mut builder);
+        return builder.finish_plan();
+    }
+    if cron::finish_deletion(&mut builder) {
         return builder.finish_plan();
     }
     // Replicas on removed nodes are first marked lost. The next plan replaces them.

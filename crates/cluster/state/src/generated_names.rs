@@ -34,7 +34,10 @@ impl State {
             self.indexes.name_stems.range(range)
         });
         let services = entries.filter_map(|(_, id, _)| self.service(*id));
-        services.filter(|service| service.namespace == *namespace).map(|service| service.id).collect()
+        services
+            .filter(|service| service.namespace == *namespace)
+            .map(|service| service.id)
+            .collect()
     }
 
     /// Returns the replica of a namespace for which this name was generated.

@@ -52,5 +52,6 @@ pub(crate) fn kind_by_mode(service: &Service) -> &'static str {
 
 /// Whether the service appears as an object of its own name.
 pub(crate) fn is_view(service: &Service) -> bool {
-    !service.deleting && (service.spec.source.is_empty() || service.is_cron_run())
+    let is_held = service.is_cron_run() && !service.metadata.finalizers.is_empty();
+    (is_held || !service.deleting) && (service.spec.source.is_empty() || service.is_cron_run())
 }

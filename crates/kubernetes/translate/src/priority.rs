@@ -54,7 +54,11 @@ pub(crate) fn show(pod: &mut Value, placement: &Placement) {
         pod.set("spec.priorityClassName", placement.priority_class.as_str());
     }
     pod.set("spec.priority", placement.priority);
-    let policy = if placement.never_preempts { "Never" } else { DEFAULT_POLICY };
+    let policy = if placement.never_preempts {
+        "Never"
+    } else {
+        DEFAULT_POLICY
+    };
     pod.set("spec.preemptionPolicy", policy);
 }
 
@@ -72,7 +76,9 @@ pub(crate) fn admit(state: &State, pod: &mut Value) -> Result<(), String> {
     for (path, value) in DERIVED_FIELDS.into_iter().zip(requested) {
         let derived = pod.at(path);
         if !value.is_null() && value != *derived {
-            return Err(format!("{path} is {value}, but must be omitted or be {derived}, as in the pod's PriorityClass"));
+            return Err(format!(
+                "{path} is {value}, but must be omitted or be {derived}, as in the pod's PriorityClass"
+            ));
         }
     }
     Ok(())

@@ -40,7 +40,11 @@ pub(crate) fn add_for_daemon(pod: &mut Value) {
     let mut tolerations = pod.items("tolerations").to_vec();
     for (key, effect) in failures.into_iter().chain(conditions) {
         let added = json!({"key": key, "operator": "Exists", "effect": effect});
-        let is_same = |own: &Value| ["key", "operator", "effect"].iter().all(|field| own.at(field) == added.at(field));
+        let is_same = |own: &Value| {
+            ["key", "operator", "effect"]
+                .iter()
+                .all(|field| own.at(field) == added.at(field))
+        };
         match tolerations.iter().position(is_same) {
             Some(index) => tolerations[index] = added,
             None => tolerations.push(added),

@@ -60,7 +60,9 @@ pub fn parse(name: &str) -> Option<(Vec<&str>, RangeInclusive<ReplicaId>)> {
         Some(number * RADIX + digit as u64)
     })?;
     let prefix = base.strip_suffix('-').unwrap_or(base);
-    let indexed = prefix.rsplit_once('-').filter(|(_, index)| index.parse::<u32>().is_ok());
+    let indexed = prefix
+        .rsplit_once('-')
+        .filter(|(_, index)| index.parse::<u32>().is_ok());
     let mut stems = vec![stem(prefix)];
     stems.extend(indexed.map(|(prefix, _)| stem(prefix)));
     stems.dedup();
@@ -77,7 +79,10 @@ mod tests {
         let long = "a".repeat(60);
         assert_eq!(format("web", None, ReplicaId(1 << FREE_BITS)), "web-cbbbb");
         assert_eq!(format(&long, None, ReplicaId(0)), format!("{}bbbbb", "a".repeat(58)));
-        assert_eq!(format(&long, Some(12), ReplicaId(0)), format!("{}-12-bbbbb", "a".repeat(54)));
+        assert_eq!(
+            format(&long, Some(12), ReplicaId(0)),
+            format!("{}-12-bbbbb", "a".repeat(54))
+        );
     }
 
     #[test]

@@ -4,27 +4,25 @@ use std::sync::Arc;
 
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::object::{RevisionRecord, Service, Suspension};
+use gantry_leader::admission::owners;
+use gantry_model::object::{JobEndReason, JobOutcome, RevisionRecord, Service, Suspension};
+use gantry_model::resource::{ObjectMeta, OwnerReference};
 use gantry_model::spec::ServiceSpec;
-use gantry_state::{Key, Object, Op};
+use gantry_model::{ApiError, Timestamp};
+use gantry_state::{Key, Object, Op, State};
 use serde_json::Value;
 
-use super::job_spec::{LABEL_JOB, is_suspended, run_labels};
-use super::job_status;
+use super::job_spec::{LABEL_JOB, is_managed_elsewhere, is_suspended, run_labels};
 use super::spec::Workload;
-use crate::{Write, status_of};
+use super::{job_status, object_of, service, written_status};
+use crate::{Write, document, status_of, uid};
 
 const ANNOTATION_SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
 /// The fields that a run gets from its CronJob for good.
-const FIXED: [&str; 6] = [
-    "metadata.ownerReferences",
-    "metadata.finalizers",
-    "spec.completions",
-    "spec.template",
-    "spec.selector",
-    "spec.managedBy",
-];
+const FIXED: [&str; 4] = ["spec.completions", "spec.template", "spec.selector", "spec.managedBy"];
+
+const OWNERS: &str = "metadata.ownerReferences";
 
 /// Adds what a run has from the template of its CronJob, and from later writes, to the view of its service.
 pub(super) fn show(job: &mut Value, service: &Service) {
@@ -50,6 +48,17 @@ pub(super) fn show(job: &mut Value, service: &Service) {
         spec.set(field, job.at("spec").at(field).clone());
     }
     job.set("spec", spec);
+    job.set_or_omit("status", stored.at("status").clone());
+    if let Some(deleted_at) = service.metadata.deleted_at {
+        job.set("metadata.deletionTimestamp", format_time(deleted_at.0));
+    }
+    // The garbage collector removes the owners that are gone.
+    let is_kept = |owner: &&Value| {
+        uid::parse(owner.text("uid")).is_none_or(|uid| service.metadata.owners.iter().any(|tracked| tracked.uid == uid))
+    };
+    let mut owners = job.items(OWNERS).to_vec();
+    owners.extend(stored.items("owners").iter().filter(is_kept).cloned());
+    job.set_or_omit(OWNERS, owners);
 }
 
 /// Whether a service is the run of a CronJob, and not of a Compose file's cron job.
@@ -57,7 +66,7 @@ pub(super) fn is_writable(service: &Service) -> bool {
     service.is_cron_run() && !service.spec.source.is_empty()
 }
 
-/// Stores the labels, annotations and limits of a run, and suspends or resumes it.
+/// Stores the metadata, limits and written status of a run, and suspends or resumes it.
 pub(super) fn update(
     write: &mut Write<'_>,
     resource: &ResourceType,
@@ -84,17 +93,32 @@ pub(super) fn update(
         let why = "without completions, the parallelism of the Job of a CronJob cannot be raised: change the CronJob";
         return Err(Status::forbidden(resource, name, why));
     }
-    spec.labels = run_labels(new);
+    let mut updated = run.clone();
+    let mut stored = match is_managed_elsewhere(new) {
+        true => new.clone(),
+        false => written_status::to_document(new),
+    };
+    stored.set_or_omit(OWNERS, set_owners(write.state(), &mut updated, new));
+    updated.metadata.finalizers = new.strings("metadata.finalizers");
+    check_metadata(write.state(), run, &updated).map_err(|error| status_of(resource, name, &error))?;
+    spec.labels = run_labels(&stored);
     spec.validate()
         .map_err(|found| status_of(resource, name, &found.into_error(run.object())))?;
-    let mut updated = run.clone();
-    updated.set_spec(Arc::new(spec));
+    if old.at("spec") == new.at("spec") {
+        updated.spec = Arc::new(spec);
+    } else {
+        updated.set_spec(Arc::new(spec));
+    }
     let now = write.env.now();
-    if run.suspension.is_some() && !is_suspended(new) && run.job.ended.is_none() {
+    let is_idle = is_suspended(new) || is_managed_elsewhere(new);
+    if run.suspension.is_some() && !is_idle && run.job.ended.is_none() {
         updated.job.started_at = run.job.started_at.and(Some(now));
         updated.job.resumed_at = Some(now);
     }
-    updated.suspension = is_suspended(new).then_some(Suspension::Stopped);
+    if is_managed_elsewhere(new) && run.job.ended.is_none() {
+        updated.job.ended = reported_outcome(new, now).map(Box::new);
+    }
+    updated.suspension = is_idle.then_some(Suspension::Stopped);
     updated.updated_at = now;
     let revision = write
         .state()
@@ -108,11 +132,65 @@ pub(super) fn update(
     write.add_ops(revision.into_iter().chain([Op::put(updated)]).collect())
 }
 
+/// Gives a run the owners of its Job, and returns the references to those other than its CronJob.
+fn set_owners(state: &State, run: &mut Service, job: &Value) -> Vec<Value> {
+    let cron_job = run.owner.and_then(|id| state.service(id));
+    let own_uid = cron_job.map(|cron_job| object_of(state, cron_job).2);
+    let mut others = job.items(OWNERS).to_vec();
+    others.retain(|owner| own_uid.as_deref() != Some(owner.text("uid")));
+    let cron_job = cron_job.filter(|_| others.len() < job.items(OWNERS).len());
+    let track = |owner| document::track_owner(state, Some(&run.namespace), owner);
+    let mut tracked: Vec<OwnerReference> = others.iter().filter_map(track).collect();
+    // The garbage collector would otherwise delete the run with the last of the others.
+    if !tracked.is_empty() {
+        tracked.extend(cron_job.map(Service::owner_reference));
+    }
+    run.owner = cron_job.map(|cron_job| cron_job.id);
+    run.metadata.owners = tracked;
+    others
+}
+
+/// Checks the owners and finalizers of a run. Its labels are checked with its spec.
+fn check_metadata(state: &State, run: &Service, updated: &Service) -> Result<(), ApiError> {
+    let [before, after] = [run, updated].map(|version| ObjectMeta {
+        labels: Default::default(),
+        ..version.object_meta()
+    });
+    after.validate().map_err(|found| found.into_error(run.object()))?;
+    owners::check(state, &run.object(), Some(&before), &after)
+}
+
+/// Returns the outcome that another controller has written to the status of a Job.
+fn reported_outcome(job: &Value, now: Timestamp) -> Option<JobOutcome> {
+    let mut conditions = job.items("status.conditions").iter();
+    let end = conditions.find(|condition| {
+        matches!(condition.text("type"), "Complete" | "Failed") && condition.text("status") == "True"
+    })?;
+    Some(JobOutcome {
+        at: now,
+        reason: JobEndReason::default(),
+        failure: (end.text("type") == "Failed").then(|| "its controller has reported a failure".to_string()),
+        stopped_at: Some(now),
+    })
+}
+
+/// Deletes a run. One with finalizers continues until the reconciler finds that they are gone.
+pub(super) fn delete(write: &mut Write<'_>, resource: &ResourceType, run: &Service) -> Result<(), Status> {
+    if run.metadata.finalizers.is_empty() || !is_writable(run) {
+        return service::delete(write, resource, run, None);
+    }
+    let mut run = run.clone();
+    run.metadata.deleted_at.get_or_insert(write.env.now());
+    write.depend_on(Key::Service(run.id));
+    write.add_ops(vec![Op::put(run)])
+}
+
 /// Lets the runs of a CronJob outlive it.
 pub(super) fn orphan(write: &mut Write<'_>, cron_job: &Service) -> Result<(), Status> {
     let runs: Vec<Service> = job_status::runs(write.state(), cron_job).cloned().collect();
     for mut run in runs {
         run.owner = None;
+        run.metadata.owners.retain(|owner| owner.uid.0 != cron_job.id.0);
         write.depend_on(Key::Service(run.id));
         write.add_ops(vec![Op::put(run)])?;
     }

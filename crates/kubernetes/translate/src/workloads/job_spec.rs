@@ -89,10 +89,6 @@ impl Workload<'_> {
     fn cron_job(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
         let settings = self.object.at("spec");
         let job = settings.at("jobTemplate");
-        if is_managed_elsewhere(job) {
-            let why = "Gantry runs the Jobs of a CronJob itself: create such Jobs directly";
-            return Err(self.invalid("spec.jobTemplate.spec.managedBy", why));
-        }
         let mut cron = CronSpec::with_defaults(self.schedule(write)?);
         if settings.has("timeZone") {
             cron.time_zone = settings.text("timeZone").to_string();
@@ -110,7 +106,7 @@ impl Workload<'_> {
         cron.history_failed = limit("failedJobsHistoryLimit", cron.history_failed);
         cron.suspend = settings.is_true("suspend");
         cron.catches_up = true;
-        cron.suspends_runs = is_suspended(job);
+        cron.suspends_runs = is_suspended(job) || is_managed_elsewhere(job);
         let mut spec = self.job(write, "spec.jobTemplate.spec")?;
         spec.cron = Some(Box::new(cron));
         spec.labels = run_labels(job);
@@ -151,6 +147,8 @@ pub(super) fn is_managed_elsewhere(job: &Value) -> bool {
 pub(super) fn run_labels(job: &Value) -> BTreeMap<String, String> {
     let mut rest = json!({"annotations": job.at("metadata.annotations"), "spec": job.at("spec")});
     rest.remove_at("spec.template");
+    rest.set_or_omit("owners", job.at("metadata.ownerReferences").clone());
+    rest.set_or_omit("status", job.at("status").clone());
     let mut labels = job.string_map("metadata.labels");
     labels.insert(LABEL_JOB.to_string(), rest.to_string());
     labels

@@ -96,7 +96,7 @@ impl Handler for Workloads {
         if let (Some(service), None) = (&existing, document::stored(write.state(), resource, &key)) {
             return match subresource {
                 "scale" => service::scale(write, resource, service, new),
-                "" if cron_runs::is_writable(service) => {
+                "" | "status" if cron_runs::is_writable(service) => {
                     cron_runs::update(write, resource, service, old.unwrap_or(new), new)
                 }
                 _ => Err(views::read_only(resource, service)),
@@ -155,7 +155,7 @@ impl Handler for Workloads {
             .filter(|_| !is_stored)
             .cloned()
         {
-            Some(run) if run.is_cron_run() => service::delete(write, resource, &run, None),
+            Some(run) if run.is_cron_run() => cron_runs::delete(write, resource, &run),
             Some(service) => Err(views::read_only(resource, &service)),
             None => service::delete_with_object(write, resource, old, options),
         }
@@ -171,7 +171,8 @@ fn show_native_changes(object: &mut Value, resource: &ResourceType, service: &Se
     }
     if let Some(cron) = &spec.cron {
         object.set("spec.suspend", cron.suspend);
-    } else if kind == "Job" && object.integer("spec.parallelism") != Some(0) {
+    } else if kind == "Job" && object.integer("spec.parallelism") != Some(0) && !job_spec::is_managed_elsewhere(object)
+    {
         object.set("spec.suspend", service.suspension == Some(Suspension::Stopped));
     }
     // The view of a CronJob's run already has its template, with the labels of that run.

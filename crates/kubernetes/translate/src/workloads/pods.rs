@@ -51,7 +51,9 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
     {
         return Some(replica);
     }
-    let generated = Name::new(namespace).ok().and_then(|namespace| state.replica_generated_as(&namespace, pod_name));
+    let generated = Name::new(namespace)
+        .ok()
+        .and_then(|namespace| state.replica_generated_as(&namespace, pod_name));
     if let Some(replica) = generated.filter(is_named) {
         return Some(replica);
     }

@@ -254,7 +254,9 @@ fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey, 
                 let naming = &service.spec.template.identity.naming;
                 matches!(naming, Some(PodNaming::Ordinal { prefix, .. }) if *prefix == key.name)
             };
-            return named_after(state, &key.namespace, &key.name).filter(is_free).find(has_name);
+            return named_after(state, &key.namespace, &key.name)
+                .filter(is_free)
+                .find(has_name);
         }
         "DaemonSet" => true,
         "ReplicaSet" | "ReplicationController" => false,
@@ -267,7 +269,9 @@ fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey, 
         let mut active = state.replicas_of(service.id).filter(|replica| replica.is_active());
         is_alike && active.all(|replica| selector.matches(&state.replica_labels(replica)))
     };
-    super::services(state, Some(&key.namespace)).filter(is_free).find(is_selected)
+    super::services(state, Some(&key.namespace))
+        .filter(is_free)
+        .find(is_selected)
 }
 
 fn selector_of(resource: &ResourceType, workload: &Value) -> Option<LabelSelector> {

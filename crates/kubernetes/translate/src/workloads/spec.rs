@@ -119,9 +119,12 @@ impl Workload<'_> {
             None => {}
         }
         if kind == "StatefulSet" && settings.text("updateStrategy.type") == "OnDelete" {
-            let earlier = self.existing.and_then(|service| template::current_revision(write.state(), service));
+            let earlier = self
+                .existing
+                .and_then(|service| template::current_revision(write.state(), service));
             let current = earlier.or_else(|| template::revision_name(&spec)).cloned();
-            spec.labels.extend(current.map(|name| (template::LABEL_CURRENT.to_string(), name)));
+            spec.labels
+                .extend(current.map(|name| (template::LABEL_CURRENT.to_string(), name)));
         }
         Ok(spec)
     }

@@ -15,7 +15,6 @@ use crate::{Object, document};
 /// Returns the error for a change of a view.
 pub(super) fn read_only(resource: &ResourceType, service: &Service) -> Status {
     let why = match service.is_cron_run() {
-        true if cron_runs::is_writable(service) => "the status of the Job of a CronJob cannot be written",
         true => "it is a run of a Compose file's cron job, which can only be deleted",
         false => {
             "it is a Gantry service, which kubectl can only scale: change its Compose file, or use `gantry service`"

@@ -3,7 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_kube_translate::{DeleteOptions, Propagation};
 
-use crate::cluster::{Cluster, assert_refused};
+use crate::cluster::{Cluster, assert_refused, condition};
 
 const REPORT: &str = "CronJob/report";
 const HOUR: u64 = 3600;
@@ -172,6 +172,40 @@ fn the_job_of_a_cron_job_has_its_template_can_be_changed_and_can_outlive_it() {
     assert_eq!(pod.text("spec.hostname"), "report-29924101-0");
     cluster.delete(job);
     assert_eq!(cluster.pods(), "");
+}
+
+#[test]
+fn the_job_of_a_cron_job_can_have_finalizers_conditions_and_other_owners() {
+    let job = "Job/report-29924101";
+    let mut cluster = scheduled("* * * * *", "");
+    cluster.skip(60);
+    let status = "status: {conditions: [{type: Checked, status: 'True', reason: Done}]}";
+    assert_eq!(cluster.try_patch(job, "status", status), Ok(()));
+    let patch = cluster.create_owner();
+    cluster.apply(job, &patch);
+    cluster.apply(job, "metadata: {finalizers: [example.com/keep]}");
+    assert_eq!(cluster.get(job).items("metadata.ownerReferences").len(), 2);
+    cluster.delete(REPORT);
+    assert_eq!(cluster.get(job)["metadata"]["ownerReferences"][0]["name"], "owner");
+    assert_eq!(condition(&cluster.get(job), "Checked"), "True Done");
+    cluster.delete(job);
+    assert!(cluster.get(job).has("metadata.deletionTimestamp"));
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    cluster.apply(job, "metadata: {finalizers: null}");
+    assert_eq!(cluster.state().services().count(), 0);
+}
+
+#[test]
+fn another_controller_runs_the_jobs_of_a_cron_job() {
+    let template = "concurrencyPolicy: Forbid, jobTemplate: {spec: {managedBy: example.com/queue}}";
+    let mut cluster = scheduled("* * * * *", template);
+    cluster.wait(120);
+    assert_eq!(cluster.names("Job"), ["report-29924101"]);
+    assert_eq!(cluster.pods(), "");
+    let status = "status: {succeeded: 1, conditions: [{type: Complete, status: 'True'}]}";
+    assert_eq!(cluster.try_patch("Job/report-29924101", "status", status), Ok(()));
+    assert_eq!(cluster.get("Job/report-29924101")["status"]["succeeded"], 1);
+    assert_eq!(cluster.names("Job"), ["report-29924101", "report-29924102"]);
 }
 
 #[test]

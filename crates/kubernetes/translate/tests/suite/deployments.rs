@@ -1,13 +1,13 @@
 //! Deployments, ReplicaSets and ReplicationControllers.
 
 use gantry_env::Seeded;
+use gantry_kube_objects::Json;
 use gantry_kube_translate::workloads::pods::{name_of, replica_named};
+use gantry_kube_translate::{DeleteOptions, Propagation};
 use gantry_leader::admission;
 use gantry_model::ReplicaId;
 use gantry_reconcile::{NoAcks, View, reconcile};
 use gantry_state::Transaction;
-use gantry_kube_objects::Json;
-use gantry_kube_translate::{DeleteOptions, Propagation};
 
 use crate::cluster::{Cluster, condition};
 
@@ -309,7 +309,9 @@ fn generated_names_end_with_five_characters_and_are_unique_whatever_ids_are_draw
         acks: &NoAcks,
     };
     // The next id after this one has the name of the existing replica.
-    let plan = reconcile(&view, service.id, &mut || ReplicaId((existing.0 - (1 << 40)) ^ (1 << 20)));
+    let plan = reconcile(&view, service.id, &mut || {
+        ReplicaId((existing.0 - (1 << 40)) ^ (1 << 20))
+    });
     state.apply(state.revision() + 1, 1, &Transaction::new(cluster.now(), plan.ops));
     assert_eq!(state.replicas().count(), 4);
     for replica in state.replicas() {

@@ -145,16 +145,27 @@ fn a_no_execute_taint_evicts_a_pod_with_a_claim_until_it_is_removed() {
 
 #[test]
 fn a_pod_without_a_workload_is_deleted_with_its_node() {
-    for (object, yaml) in [("Pod/a", "{}"), ("Pod/a", "spec: {restartPolicy: OnFailure}"), ("ReplicaSet/a", "{}")] {
+    for (object, yaml) in [
+        ("Pod/a", "{}"),
+        ("Pod/a", "spec: {restartPolicy: OnFailure}"),
+        ("ReplicaSet/a", "{}"),
+    ] {
         let (mut cluster, node) = with_pod(object, yaml);
         if object == "ReplicaSet/a" {
-            cluster.apply(&format!("Pod/{}", cluster.pod("Ready")), "metadata: {labels: {app: debug}}");
+            cluster.apply(
+                &format!("Pod/{}", cluster.pod("Ready")),
+                "metadata: {labels: {app: debug}}",
+            );
             cluster.delete(object);
         }
         cluster.disconnect(&node);
         assert_eq!(cluster.pods(), "1 v1 Running", "{object}: {yaml}");
         cluster.remove_node(&node);
         cluster.wait(2);
-        assert_eq!((cluster.pods().as_str(), cluster.state().services().count()), ("", 0), "{object}: {yaml}");
+        assert_eq!(
+            (cluster.pods().as_str(), cluster.state().services().count()),
+            ("", 0),
+            "{object}: {yaml}"
+        );
     }
 }

@@ -315,7 +315,10 @@ fn a_daemon_set_of_another_name_adopts_the_orphans_that_it_selects() {
 #[test]
 fn an_adopted_pod_keeps_its_owners_and_finalizers() {
     let mut cluster = Cluster::new();
-    cluster.apply("Pod/early", "metadata: {labels: {app: web}, finalizers: [example.com/keep]}");
+    cluster.apply(
+        "Pod/early",
+        "metadata: {labels: {app: web}, finalizers: [example.com/keep]}",
+    );
     let patch = cluster.create_owner();
     cluster.apply("Pod/early", &patch);
     cluster.apply("ReplicaSet/web", "{}");

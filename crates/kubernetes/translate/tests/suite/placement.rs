@@ -223,22 +223,43 @@ fn a_class_that_never_preempts_waits() {
 #[test]
 fn a_pod_shows_its_priority_and_the_default_tolerations() {
     let mut cluster = Cluster::new();
-    let shown = |pod: &Value| json!([pod["spec"]["priorityClassName"], pod["spec"]["priority"], pod["spec"]["preemptionPolicy"]]);
+    let shown = |pod: &Value| {
+        json!([
+            pod["spec"]["priorityClassName"],
+            pod["spec"]["priority"],
+            pod["spec"]["preemptionPolicy"]
+        ])
+    };
     cluster.apply("Pod/a", "{}");
     assert_eq!(shown(&cluster.get("Pod/a")), json!([null, 0, "PreemptLowerPriority"]));
-    assert_refused(cluster.try_apply("Pod/b", "spec: {priority: 5}"), 403, "spec.priority is 5");
+    assert_refused(
+        cluster.try_apply("Pod/b", "spec: {priority: 5}"),
+        403,
+        "spec.priority is 5",
+    );
     cluster.apply("Pod/a", "spec: {priority: null, tolerations: null}");
     assert_eq!(cluster.get("Pod/a").items("spec.tolerations").len(), 2);
     cluster.delete("Pod/a");
 
-    cluster.apply("PriorityClass/patient", "{value: 9, preemptionPolicy: Never, globalDefault: true}");
-    for (object, count, seconds) in [("Pod/a", 2, Some(300)), ("Job/a", 2, Some(300)), ("DaemonSet/a", 6, None)] {
+    cluster.apply(
+        "PriorityClass/patient",
+        "{value: 9, preemptionPolicy: Never, globalDefault: true}",
+    );
+    for (object, count, seconds) in [
+        ("Pod/a", 2, Some(300)),
+        ("Job/a", 2, Some(300)),
+        ("DaemonSet/a", 6, None),
+    ] {
         cluster.apply(object, "{}");
         let pod = cluster.list("Pod").remove(0);
         let tolerations = pod.items("spec.tolerations");
         assert_eq!(shown(&pod), json!(["patient", 9, "Never"]), "{object}");
         assert_eq!(tolerations[1].text("key"), "node.kubernetes.io/unreachable", "{object}");
-        assert_eq!((tolerations.len(), tolerations[1].integer("tolerationSeconds")), (count, seconds), "{object}");
+        assert_eq!(
+            (tolerations.len(), tolerations[1].integer("tolerationSeconds")),
+            (count, seconds),
+            "{object}"
+        );
         cluster.delete(object);
     }
 }
@@ -325,10 +346,16 @@ fn a_gated_pod_can_be_narrowed_and_is_scheduled_without_its_gates() {
 fn each_pod_of_a_workload_waits_for_its_own_gates() {
     let mut cluster = Cluster::new();
     let gates = "schedulingGates: [{name: example.com/a}, {name: example.com/b}]";
-    cluster.apply("Deployment/web", &format!("spec: {{replicas: 2, template: {{spec: {{{gates}}}}}}}"));
+    cluster.apply(
+        "Deployment/web",
+        &format!("spec: {{replicas: 2, template: {{spec: {{{gates}}}}}}}"),
+    );
     let pod = format!("Pod/{}", cluster.pod("Pending"));
     cluster.apply(&pod, "spec: {schedulingGates: [{name: example.com/a, $patch: delete}]}");
-    assert_eq!(cluster.get(&pod)["spec"]["schedulingGates"], json!([{"name": "example.com/b"}]));
+    assert_eq!(
+        cluster.get(&pod)["spec"]["schedulingGates"],
+        json!([{"name": "example.com/b"}])
+    );
     assert_eq!(condition(&cluster.get(&pod), "PodScheduled"), "False SchedulingGated");
     cluster.apply(&pod, "spec: {schedulingGates: null}");
     assert_eq!(cluster.pods(), "1 v1 Pending, 1 v1 Ready");

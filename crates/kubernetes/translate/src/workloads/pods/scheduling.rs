@@ -13,11 +13,7 @@ const GATES: &str = "spec.schedulingGates";
 
 /// Shows that a pod without a replica waits for its scheduling gates, if it has any.
 pub(super) fn show_gates(pod: &mut Value) {
-    let gates: Vec<&str> = pod
-        .items(GATES)
-        .iter()
-        .map(|gate| gate.text("name"))
-        .collect();
+    let gates: Vec<&str> = pod.items(GATES).iter().map(|gate| gate.text("name")).collect();
     if gates.is_empty() {
         return;
     }

@@ -21,7 +21,7 @@ use crate::by_slot::ReplicasBySlot;
 use crate::desired::was_scaled_in;
 use crate::name_allocator::NameAllocator;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
-use crate::resource_quotas::{Allowance, Refusal, lock_quota};
+use crate::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
 use crate::revisions::runnable_revisions;
 use crate::{copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, strategy, volumes};
 
@@ -243,6 +243,9 @@ impl<'a> PlanBuilder<'a> {
         let state = self.view.state;
         let namespace = &self.service.namespace;
         let spec = self.spec_of(revision);
+        if let Err(missing) = check_required(state, namespace, spec) {
+            return Some(missing);
+        }
         let allowance = self.allowance.get_or_insert_with(|| Allowance::of(state, namespace));
         // Limits that are newer than a revision must not keep its replicas from being replaced.
         let mut earlier = self.by_slot.slot(slot).iter();

@@ -115,7 +115,8 @@ pub use names::replica_name;
 pub use peak_usage::{live_specs, peak_total, replicas_max, sum_over_services};
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
 pub use resource_quotas::{
-    Refusal, check_specified, is_limit, limit_ranges, lock_quota, quota_usage, replica_quotas, resource_quotas,
+    Refusal, check_account, check_specified, is_limit, limit_ranges, lock_quota, quota_usage, replica_quotas,
+    resource_quotas,
 };
 pub use retry::{Retry, completed, retry};
 pub use revisions::runnable_revisions;

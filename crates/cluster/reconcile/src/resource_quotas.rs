@@ -17,6 +17,7 @@ use crate::peak_usage::{peak_total, sum_over_services};
 
 const QUOTAS: &str = "resourcequotas";
 const RANGES: &str = "limitranges";
+const ACCOUNTS: &str = "serviceaccounts";
 
 /// The room that a namespace has for further replicas.
 pub(crate) struct Allowance<'a> {
@@ -40,6 +41,8 @@ pub enum Refusal {
     NoRoom(String),
     /// Its spec has to change.
     Spec(String),
+    /// An object that it needs does not exist.
+    Missing(String),
 }
 
 impl<'a> Allowance<'a> {
@@ -121,6 +124,7 @@ impl Refusal {
                 "delete or scale down something in the namespace, or ask an administrator to raise the quota"
             }
             Self::Spec(_) => "change the resources of the containers; `kubectl describe namespace` shows what applies",
+            Self::Missing(_) => "create it",
         }
     }
 }
@@ -128,9 +132,38 @@ impl Refusal {
 /// The words of kube-apiserver, which clients match.
 impl fmt::Display for Refusal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::NoRoom(reason) | Self::Spec(reason)) = self;
+        let (Self::NoRoom(reason) | Self::Spec(reason) | Self::Missing(reason)) = self;
         formatter.write_str(reason)
     }
+}
+
+/// Checks that a namespace has the service account of a replica. Every namespace has `default`.
+///
+/// # Errors
+/// Names the account.
+pub fn check_account(state: &State, namespace: &str, account: Option<&str>) -> Result<(), Refusal> {
+    let Some(name) = account.filter(|name| *name != "default") else {
+        return Ok(());
+    };
+    let generic = GenericType {
+        group: "".into(),
+        kind: ACCOUNTS.into(),
+    };
+    match state.resource(&ResourceKey::new(Kind::Generic, namespace, name).with_type(Some(generic))) {
+        Some(_) => Ok(()),
+        None => Err(Refusal::Missing(format!(
+            "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
+        ))),
+    }
+}
+
+/// Checks that the objects exist without which a spec gets no replicas.
+pub(crate) fn check_required(state: &State, namespace: &Name, spec: &ServiceSpec) -> Result<(), Refusal> {
+    check_account(
+        state,
+        namespace.as_str(),
+        spec.template.identity.service_account.as_deref(),
+    )
 }
 
 /// Checks that a spec has every request and limit that the quota `name` needs to count it.
@@ -237,11 +270,12 @@ pub fn limit_ranges(state: &State, namespace: &Name) -> Vec<ResourceRange> {
     ranges.flatten().collect()
 }
 
-/// Returns whether a key is that of a ResourceQuota or a LimitRange.
+/// Returns whether a key is that of an object that decides whether replicas are refused: a ResourceQuota, a LimitRange or a ServiceAccount.
 #[must_use]
 pub fn is_limit(key: &ResourceKey) -> bool {
     let generic = key.generic_type.as_ref();
-    generic.is_some_and(|generic| generic.group.is_empty() && [QUOTAS, RANGES].contains(&generic.kind.as_str()))
+    generic
+        .is_some_and(|generic| generic.group.is_empty() && [QUOTAS, RANGES, ACCOUNTS].contains(&generic.kind.as_str()))
 }
 
 fn active<'a>(state: &'a State, namespace: &Name, plural: &str) -> impl Iterator<Item = &'a Resource> + use<'a> {

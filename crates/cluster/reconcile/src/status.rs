@@ -12,7 +12,7 @@ use gantry_state::State;
 
 use crate::deadlines::{self, Deadline};
 use crate::names::{display_name, warning};
-use crate::resource_quotas::Allowance;
+use crate::resource_quotas::{Allowance, check_required};
 use crate::strategy;
 use crate::tally::Tally;
 use crate::verdict::{Verdict, is_migrating, rollout_cause, verdict};
@@ -82,7 +82,10 @@ fn refusal(state: &State, service: &Service, tally: &Tally<'_>) -> Option<String
     if counts.updated >= wanted || counts.active as usize >= wanted as usize + surge {
         return None;
     }
-    let refusal = Allowance::of(state, &service.namespace).check(spec).err()?;
+    let required = check_required(state, &service.namespace, spec);
+    let refusal = required
+        .and_then(|()| Allowance::of(state, &service.namespace).check(spec))
+        .err()?;
     Some(format!("{refusal} ({})", refusal.hint()))
 }
 

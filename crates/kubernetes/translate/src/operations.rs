@@ -110,6 +110,7 @@ pub fn put(
     crate::storage::authorize(write, resource, old, new)?;
     let mut new = unversioned(new);
     if old.is_none() {
+        crate::workloads::required::admit_pod(write.state(), resource, &new)?;
         crate::runtime_classes::admit_pod(write.state(), resource, &mut new)?;
     }
     if old.is_none_or(|old| unversioned(old) != new) {
@@ -120,6 +121,9 @@ pub fn put(
             new: &new,
         };
         handler.put(write, put)?;
+    }
+    if resource.built_in_kind() == "ServiceAccount" {
+        crate::workloads::required::follow_account(write, old, &new)?;
     }
     if old.is_none() && resource.built_in_kind() == "Namespace" {
         crate::provided::create_all(write, &key.name)?;

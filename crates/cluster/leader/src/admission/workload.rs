@@ -30,7 +30,12 @@ pub(super) fn prepare_update(
     for ((_, digest), (_, pinned)) in spec.images_mut().zip(known.images()) {
         digest.clone_from(pinned);
     }
+    // The secrets may be those of a service account, which can change without the template.
+    let secrets = std::mem::take(&mut spec.image_pull.secrets);
     spec.image_pull = known.image_pull.clone();
+    if spec.image_pull.secrets != secrets {
+        spec.image_pull.secrets = secrets;
+    }
     spec.placement.image_volumes = known.placement.image_volumes;
     UpdateCause::Update
 }

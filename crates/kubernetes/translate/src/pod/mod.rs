@@ -55,11 +55,6 @@ const ANNOTATION_DRAIN_TIMEOUT: &str = "gantry.io/drain-timeout";
 pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec, Status> {
     let name = service_account(input.template.at("spec"));
     let account = document::read(write.state(), "ServiceAccount", input.namespace.as_str(), name);
-    if account.is_none() && name != "default" {
-        write.warn(format!(
-            "ServiceAccount {name:?} does not exist: apply this object again after creating it"
-        ));
-    }
     crate::storage::check_templates(write, input)?;
     let classed = runtime_classes::complete_template(write.state(), input)?;
     let classed = Input {

@@ -14,6 +14,7 @@ pub(crate) mod pod_events;
 mod pod_status;
 pub mod pods;
 mod replica_sets;
+pub(crate) mod required;
 mod revisions;
 mod service;
 mod spec;

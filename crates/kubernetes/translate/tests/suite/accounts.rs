@@ -16,7 +16,7 @@ use gantry_pki::account_token;
 use gantry_state::{Key, Op, Transaction};
 use serde_json::json;
 
-use crate::cluster::{Cluster, assert_refused};
+use crate::cluster::{Cluster, assert_refused, condition};
 
 const VAULT: &str = "spec: {volumes: [{name: vault, projected: {sources: [{serviceAccountToken: \
                      {path: token, audience: vault, expirationSeconds: 600}}]}}], \
@@ -158,14 +158,16 @@ fn a_token_ends_with_its_account_but_not_with_a_change_of_it() {
         let mut cluster = Cluster::new();
         let account = format!("ServiceAccount/{name}");
         cluster.skip(1);
-        cluster.apply("Pod/a", &format!("spec: {{serviceAccountName: {name}}}"));
+        let pod = format!("spec: {{serviceAccountName: {name}}}");
         if name != "default" {
-            assert_eq!(
-                refusal(request(&cluster, "a", &TokenProjection::AUTOMOUNTED)),
-                Some(ErrorCode::NotFound)
+            assert_refused(
+                cluster.try_apply("Pod/a", &pod),
+                403,
+                "serviceaccount \"reader\" not found",
             );
             cluster.apply(&account, "{}");
         }
+        cluster.apply("Pod/a", &pod);
         let token = default_token(&cluster, "a");
         cluster.apply(&account, "metadata: {labels: {team: shop}}");
         assert_eq!(
@@ -377,4 +379,27 @@ fn watches_see_the_provided_objects_of_a_native_namespace_and_a_new_root() {
     let mut record = before.cluster().unwrap().clone();
     record.root.certificate_pem.push('x');
     assert_eq!(affected(Op::put(record)), ["default", "kube-public", "kube-system"]);
+}
+
+#[test]
+fn a_workload_gets_pods_once_its_account_exists_and_follows_its_pull_secrets() {
+    for workload in ["Deployment/web", "Job/web"] {
+        let mut cluster = Cluster::new();
+        cluster.apply(workload, "spec: {template: {spec: {serviceAccountName: robot}}}");
+        assert_eq!(cluster.names("Pod"), [""; 0]);
+        if workload == "Deployment/web" {
+            assert_eq!(condition(&cluster.get(workload), "ReplicaFailure"), "True FailedCreate");
+        }
+        cluster.apply("ServiceAccount/robot", "automountServiceAccountToken: false");
+        let pod = cluster.pod("Ready");
+        assert_eq!(
+            refusal(request(&cluster, &pod, &TokenProjection::AUTOMOUNTED)),
+            Some(ErrorCode::Denied)
+        );
+
+        cluster.apply("ServiceAccount/robot", "imagePullSecrets: [{name: login}]");
+        assert_eq!(cluster.names("Pod"), [pod]);
+        let service = cluster.state().services().next().unwrap();
+        assert_eq!(service.spec.image_pull.secrets, [Name::new("login").unwrap()]);
+    }
 }

@@ -1,0 +1,95 @@
+//! The service account that pods need, and that their settings come from. Until it exists, the reconciler creates none for a workload.
+//!
+//! **Invariant:** a write of an account replaces no pod, and does not fail because of a workload.
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_leader::admission;
+use gantry_model::object::Service;
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ApiError, Name};
+use gantry_reconcile::check_account;
+use gantry_state::State;
+use serde_json::Value;
+
+use super::{identity, service, services, template};
+use crate::pod::service_account;
+use crate::{ObjectKey, Write, operations, status_of};
+
+/// The fields of an account that its pods get.
+const SETTINGS: [&str; 2] = ["automountServiceAccountToken", "imagePullSecrets"];
+
+/// Checks that the account of a new Pod exists.
+pub(crate) fn admit_pod(state: &State, resource: &ResourceType, pod: &Value) -> Result<(), Status> {
+    if resource.built_in_kind() != "Pod" {
+        return Ok(());
+    }
+    let checked = check_account(
+        state,
+        pod.text("metadata.namespace"),
+        Some(service_account(pod.at("spec"))),
+    );
+    checked.map_err(|refusal| Status::forbidden(resource, pod.text("metadata.name"), refusal.to_string()))
+}
+
+/// Gives the workloads of an account that has just been written its settings, for their later pods.
+pub(crate) fn follow_account(write: &mut Write<'_>, old: Option<&Value>, account: &Value) -> Result<(), Status> {
+    let key = ObjectKey::of(account);
+    let is_unchanged = |old: &Value| SETTINGS.iter().all(|field| old.at(field) == account.at(field));
+    if old.is_some_and(is_unchanged) {
+        return Ok(());
+    }
+    let state = write.state().clone();
+    let uses_account = |service: &&Service| {
+        let name = service.spec.template.identity.service_account.as_deref();
+        name == Some(key.name.as_str()) && service.managing_owner().is_some() && !service.deleting
+    };
+    for service in services(&state, Some(&key.namespace)).filter(uses_account) {
+        let (kind, name, _) = identity(service);
+        let resource = ResourceType::named(kind);
+        if kind == "Pod" || service.job.ended.is_some() {
+            continue;
+        }
+        let step = |write: &mut Write<'_>| match state.replicas_of(service.id).next() {
+            Some(_) => set_pull_secrets(write, resource, service, account),
+            None => {
+                let object = operations::get(&state, resource, &ObjectKey::new(key.namespace.as_str(), name.as_str()));
+                object.map_or(Ok(()), |object| service::put(write, resource, &object.value))
+            }
+        };
+        let denied = |error: &ApiError| status_of(resource, name.as_str(), error);
+        match write.dry_run(step, denied) {
+            Ok(()) => step(write)?,
+            Err(status) => write.warn(format!(
+                "{kind} {name} keeps the earlier settings of this account: {status}"
+            )),
+        }
+    }
+    Ok(())
+}
+
+/// Gives a workload the pull secrets of its account, unless its template has its own.
+fn set_pull_secrets(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    service: &Service,
+    account: &Value,
+) -> Result<(), Status> {
+    let pod = template::of_pods(&service.spec).unwrap_or_default();
+    let Some(owner) = service
+        .managing_owner()
+        .filter(|_| pod.items("spec.imagePullSecrets").is_empty())
+    else {
+        return Ok(());
+    };
+    let secrets = account.items("imagePullSecrets").iter();
+    let mut spec = ServiceSpec::clone(&service.spec);
+    spec.image_pull.secrets = secrets
+        .filter_map(|secret| Name::new(secret.text("name")).ok())
+        .collect();
+    if spec == *service.spec {
+        return Ok(());
+    }
+    let application = admission::application_of(write.state(), &service.namespace, &service.name, &spec);
+    let decision = admission::apply_workload(write.state(), write.env, &application, owner, write.server_ports);
+    write.add_decision(decision.map_err(|error| status_of(resource, owner.name.as_str(), &error))?)
+}

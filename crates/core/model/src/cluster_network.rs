@@ -31,6 +31,9 @@ pub const DNS_NAMESPACE: &str = "kube-system";
 /// The name of its Service, which is also the value of the label `k8s-app` of its pods.
 pub const DNS_SERVICE: &str = "kube-dns";
 
+/// The cluster IP of that Service, which every node translates to its own DNS server.
+pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 76, 10);
+
 /// The port of DNS (RFC 1035, 4.2).
 pub const DNS_PORT: u16 = 53;
 

@@ -7,9 +7,9 @@
 //! server's port for pods through the API address.
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
-use gantry_model::cluster_network::{API_ADDRESS, API_PORT, POD_NETWORK};
+use gantry_model::cluster_network::{API_ADDRESS, API_PORT, DNS_ADDRESS, DNS_PORT, POD_NETWORK};
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, AGENT_PORT, SERVER_PORT};
@@ -66,8 +66,8 @@ impl Host {
     }
 
     /// Returns the rules that translate the API address for pods and for processes of the node. It leads to the server's port for pods,
-    /// which serves only the Kubernetes API.
-    pub(crate) fn api_rules(&self) -> Vec<String> {
+    /// which serves only the Kubernetes API. The address of `kube-dns` leads to the node's DNS server at `gateway`.
+    pub(crate) fn api_rules(&self, gateway: Ipv4Addr) -> Vec<String> {
         let rules = |server: SocketAddrV4| {
             let server = SocketAddrV4::new(*server.ip(), system_ports::pod_port(server.port()));
             let sources = [
@@ -76,7 +76,9 @@ impl Host {
             ];
             sources.map(|source| format!("ip daddr {API_ADDRESS} tcp dport {API_PORT} {source} dnat to {server}"))
         };
-        self.api_server.into_iter().flat_map(rules).collect()
+        let dns = format!("ip daddr {DNS_ADDRESS} meta l4proto {{ tcp, udp }} th dport {DNS_PORT} dnat to {gateway}");
+        let dns = self.api_server.map(|_| dns);
+        self.api_server.into_iter().flat_map(rules).chain(dns).collect()
     }
 
     /// Returns the rules that refuse a container's new connection to a control port.

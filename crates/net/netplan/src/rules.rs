@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use gantry_model::assignment::FrontendAssignment;
-use gantry_model::cluster_network::API_ADDRESS;
+use gantry_model::cluster_network::{API_ADDRESS, DNS_ADDRESS};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::pools;
@@ -96,8 +96,10 @@ impl Rules {
         network.host.add_sets(&mut rules, family);
         if family == Family::Ipv4 {
             rules.add_static_containers(network);
-            // For its route, which a node without a default route needs.
-            rules.fixed.extend(network.host.api_server.map(|_| API_ADDRESS));
+            // For their routes, which a node without a default route needs.
+            if network.host.api_server.is_some() {
+                rules.fixed.extend([API_ADDRESS, DNS_ADDRESS]);
+            }
         }
         let all = network.services.values();
         for service in all.filter(|service| !service.traffic.has_other_proxy) {
@@ -542,7 +544,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
             None,
             &[format!("{HAS_SOCKET} accept"), text("goto refuse")],
         ),
-        chain("api", None, &network.host.api_rules()),
+        chain("api", None, &network.host.api_rules(gateway)),
         chain(
             "control",
             None,

@@ -81,6 +81,14 @@ fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     let port = lookup("-type=srv", "_http._tcp.web.default.svc.cluster.local");
     assert!(port.contains("8081 web.default.svc.cluster.local"), "{port}");
 
+    let server = cluster.kubectl(&["get", "service", "-nkube-system", "kube-dns", "-ojsonpath={.spec.clusterIP}"]);
+    let server = server.ok();
+    let name = "kube-dns.kube-system.svc.cluster.local";
+    let answer = cluster.kubectl(&["exec", "client", "--", "nslookup", "-type=a", name, server.trim()]);
+    let answer = answer.ok();
+    let (_, record) = answer.split_once(name).expect("an answer");
+    assert!(record.contains(server.trim()), "{answer}");
+
     follow_a_leader(&cluster);
 
     let web = "podSelector: {matchLabels: {app: web}}";

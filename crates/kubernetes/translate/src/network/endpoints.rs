@@ -12,11 +12,12 @@ use gantry_model::spec::{PortMapping, Protocol};
 use gantry_state::{Backend, Change, Frontend, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
+use super::built_in::BuiltIn;
 use super::listed::{self, LABEL_MANAGED_BY, LABEL_SERVICE_NAME, SLICE_CONTROLLER};
 use super::service_view::{self, Origin};
 use super::traffic::LABEL_HEADLESS;
 use super::view_metadata::{self, CONTENT};
-use super::{api_endpoints, entry, number, protocol_name};
+use super::{entry, number, protocol_name};
 use crate::workloads::pods;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
 
@@ -250,7 +251,7 @@ pub(crate) enum EndpointViews {
 
 impl EndpointViews {
     fn keys(&self, state: &State, service: &ObjectKey) -> Vec<ObjectKey> {
-        if *service == service_view::api_key() {
+        if BuiltIn::named(service).is_some() {
             return vec![service.clone()];
         }
         let Some(frontend) = selecting_frontend(state, service) else {
@@ -275,7 +276,7 @@ impl EndpointViews {
     /// Returns the Service that an object is a view of, and the object's index.
     fn locate(&self, state: &State, key: &ObjectKey) -> Option<(ObjectKey, usize)> {
         let service = match self {
-            Self::Slices if *key != service_view::api_key() => {
+            Self::Slices if BuiltIn::named(key).is_none() => {
                 ObjectKey::new(&key.namespace, key.name.rsplit_once('-')?.0)
             }
             Self::Endpoints | Self::Slices => key.clone(),
@@ -290,8 +291,10 @@ impl EndpointViews {
     /// Returns a view without the metadata that clients have written, and its Service.
     fn view(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<(Object, ObjectKey)> {
         let (service, index) = self.locate(state, key)?;
+        if let Some(built_in) = BuiltIn::named(&service) {
+            return Some((built_in.endpoints(state, resource), service));
+        }
         let object = match (Backends::of(state, &service), self) {
-            _ if service == service_view::api_key() => Some(api_endpoints::render(state, resource)),
             (None, _) => listed::mirrors(state, &service).into_iter().nth(index),
             (Some(backends), Self::Endpoints) => backends.endpoints(resource),
             (Some(backends), Self::Slices) => backends.slice(resource, index),

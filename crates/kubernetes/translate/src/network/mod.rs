@@ -4,7 +4,7 @@
 //! dispatcher does from their documents.
 
 mod addresses;
-mod api_endpoints;
+mod built_in;
 mod endpoints;
 mod external;
 mod ingress;

@@ -126,7 +126,7 @@ fn release_endpoints(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Statu
 fn check_writable(state: &State, resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
     let reason = match Origin::of(state, key) {
         None | Some(Origin::Document) => return Ok(()),
-        Some(Origin::Api) => "it is built in".to_string(),
+        Some(Origin::BuiltIn(_)) => "it is built in".to_string(),
         Some(Origin::Native(owner)) => format!(
             "the name belongs to the Gantry {}, which is read-only here: choose another name, or change that with the gantry CLI",
             owner.object()

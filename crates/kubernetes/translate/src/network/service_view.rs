@@ -1,16 +1,16 @@
-//! Renders Services: the submitted ones, the frontends of the native API, and the built-in one for the API itself.
+//! Renders Services: the submitted ones, the frontends of the native API, and the built-in ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::Name;
-use gantry_model::cluster_network::{API_ADDRESS, API_PORT};
 use gantry_model::resource::{Kind, LABEL_SERVICE};
 use gantry_model::spec::{EndpointMode, PortMapping, PortMode, Protocol};
 use gantry_state::{Backend, Change, Claimant, Frontend, Key, State};
 use serde_json::{Value, json};
 
+use super::built_in::{self, BuiltIn};
 use super::part::{frontend_of, is_part_of};
 use super::{entry, has_written_addresses, load_balancer_status, protocol_name};
 use crate::{Object, ObjectKey, document, uid};
@@ -20,8 +20,8 @@ use crate::{Object, ObjectKey, document, uid};
 pub(super) enum Origin<'a> {
     /// It was submitted.
     Document,
-    /// It is `default/kubernetes`.
-    Api,
+    /// Every cluster has it.
+    BuiltIn(&'static BuiltIn),
     /// It shows a frontend of the native API, or the service that owns one.
     Native(Claimant<'a>),
 }
@@ -29,8 +29,8 @@ pub(super) enum Origin<'a> {
 impl<'a> Origin<'a> {
     pub(super) fn of(state: &'a State, key: &ObjectKey) -> Option<Self> {
         let resource = ResourceType::named("Service");
-        if *key == api_key() {
-            return Some(Self::Api);
+        if let Some(service) = BuiltIn::named(key) {
+            return Some(Self::BuiltIn(service));
         }
         if document::stored(state, resource, key).is_some() {
             return Some(Self::Document);
@@ -39,10 +39,6 @@ impl<'a> Origin<'a> {
         let is_abandoned = matches!(claimant.key(), Key::Resource(key) if state.resource(&key).is_some_and(|stored| is_part_of(resource, stored)));
         (!is_abandoned).then_some(Self::Native(claimant))
     }
-}
-
-pub(super) fn api_key() -> ObjectKey {
-    ObjectKey::new("default", "kubernetes")
 }
 
 /// Returns the frontend with the name of a Service.
@@ -69,7 +65,8 @@ pub(super) fn keys(state: &State, namespace: Option<&str>) -> BTreeSet<ObjectKey
             .into_iter()
             .map(|entry| entry.key),
     );
-    keys.extend(Some(api_key()).filter(|key| namespace.is_none_or(|namespace| namespace == key.namespace)));
+    let constant = built_in::SERVICES.iter().map(BuiltIn::key);
+    keys.extend(constant.filter(|key| namespace.is_none_or(|namespace| namespace == key.namespace)));
     keys.retain(|key| Origin::of(state, key).is_some());
     keys
 }
@@ -87,7 +84,11 @@ pub(super) fn render(state: &State, key: &ObjectKey) -> Option<Object> {
     let resource = ResourceType::named("Service");
     let mut object = match Origin::of(state, key)? {
         Origin::Document => document::render(state, resource, &entry(resource, key.clone()))?,
-        Origin::Api => api(state, resource),
+        Origin::BuiltIn(service) => {
+            let (mut object, ports) = service.service(state, resource);
+            object.value.set("spec", spec(&service.address.to_string(), ports));
+            object
+        }
         Origin::Native(claimant) => native(state, resource, claimant)?,
     };
     object.value.set_default("status.loadBalancer", json!({}));
@@ -107,17 +108,6 @@ fn is_balanced(frontend: Frontend<'_>) -> bool {
         let mut published = frontend.published.iter().filter(|port| port.host_ip.is_none());
         published.any(|port| (port.protocol, port.published) == (mapping.protocol, Some(mapping.port)))
     })
-}
-
-fn api(state: &State, resource: &ResourceType) -> Object {
-    let metadata = json!({
-        "name": "kubernetes", "namespace": "default", "uid": uid::of_view(0, "Service"),
-        "labels": {"component": "apiserver", "provider": "kubernetes"},
-    });
-    let mut object = Object::constant(state, resource, metadata);
-    let port = json!({"name": "https", "protocol": "TCP", "port": API_PORT, "targetPort": API_PORT});
-    object.value.set("spec", spec(&API_ADDRESS.to_string(), vec![port]));
-    object
 }
 
 fn spec(address: &str, ports: Vec<Value>) -> Value {

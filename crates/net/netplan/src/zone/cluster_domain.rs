@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use gantry_model::cluster_network::{
-    API_ADDRESS, API_NAMES, API_PORT, CLUSTER_DOMAIN, DNS_NAMESPACE, DNS_SERVICE, POD_NETWORK,
+    API_ADDRESS, API_NAMES, API_PORT, CLUSTER_DOMAIN, DNS_ADDRESS, DNS_NAMESPACE, DNS_SERVICE, POD_NETWORK,
 };
 use gantry_model::spec::PortMapping;
 
@@ -66,13 +66,10 @@ impl Zone {
                 address: API_ADDRESS,
                 port: API_PORT,
             }])),
+            [DNS_SERVICE, DNS_NAMESPACE, "svc"] => Some(addresses(DNS_ADDRESS)),
             [ref below @ .., service, namespace, "svc"] => {
                 let entries = self.entries_on(POD_NETWORK, &format!("{service}.{namespace}.svc.{CLUSTER_DOMAIN}"));
-                let is_dns_server = below.is_empty() && service == DNS_SERVICE && namespace == DNS_NAMESPACE;
-                match entries {
-                    Some(entries) => entries.first().and_then(|entry| record(entry, below)),
-                    None => self.pod_gateway.filter(|_| is_dns_server).map(addresses),
-                }
+                entries.and_then(|entries| record(entries.first()?, below))
             }
             [address, _, "pod"] => address.replace('-', ".").parse().ok().map(addresses),
             _ => None,

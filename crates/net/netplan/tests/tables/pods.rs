@@ -1,7 +1,7 @@
 //! The names, named ports, policies and API address of the pod network.
 
 use gantry_model::assignment::{ReplicaHost, ReplicaPolicy, TargetOverride};
-use gantry_model::cluster_network::{API_ADDRESS, POD_NETWORK};
+use gantry_model::cluster_network::{API_ADDRESS, DNS_ADDRESS, POD_NETWORK};
 use gantry_model::spec::PortMapping;
 use gantry_netplan::{SrvTarget, ZoneRecord};
 
@@ -68,6 +68,7 @@ fn cluster_names_resolve_for_pods_of_every_namespace() {
         ("_web._tcp.db.shop.svc", ZoneRecord::Srv(headless.clone())),
         ("pay.shop.svc", ZoneRecord::Alias("example.com".to_string())),
         ("kubernetes.default.svc", ZoneRecord::Addresses(vec![API_ADDRESS])),
+        ("kube-dns.kube-system.svc", ZoneRecord::Addresses(vec![DNS_ADDRESS])),
         ("db-1.db.shop.svc", ZoneRecord::Missing),
         ("web.bank.svc", ZoneRecord::Missing),
     ] {

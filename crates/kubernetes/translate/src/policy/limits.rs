@@ -71,6 +71,37 @@ pub(crate) fn with_defaults(state: &State, input: &Input<'_>) -> Value {
     template
 }
 
+/// Gives the containers of `spec` the amounts that they have in `admitted` wherever `template` has none, so that a changed LimitRange
+/// replaces no pod. Both specs were made from that template.
+pub(crate) fn keep_defaults(template: &Value, admitted: &ServiceSpec, spec: &mut ServiceSpec) {
+    spec.behavior.containers_share_limits = admitted.behavior.containers_share_limits;
+    for container in spec.template.all_mut() {
+        let name = container.name.as_str();
+        let mut submitted = CONTAINER_LISTS.into_iter().flat_map(|list| template.items(list));
+        let submitted = submitted.find(|submitted| submitted.text("name") == name);
+        let Some((submitted, earlier)) = submitted.zip(admitted.template.get(name)) else {
+            continue;
+        };
+        let is_default = |path: &str| !submitted.at("resources").has(path);
+        let resources = &mut container.resources;
+        if is_default("limits.cpu") {
+            resources.cpu_limit = earlier.resources.cpu_limit;
+        }
+        if is_default("limits.memory") {
+            resources.memory_limit = earlier.resources.memory_limit;
+        }
+        if is_default("requests.cpu") {
+            resources.cpu_reservation = earlier.resources.cpu_reservation;
+            resources.cpu_shares = earlier.resources.cpu_shares;
+        }
+        if is_default("requests.memory") {
+            resources.memory_reservation = earlier.resources.memory_reservation;
+        }
+        resources.generic_reservations.clone_from(&earlier.resources.generic_reservations);
+        container.spec.writable_layer_limit = earlier.spec.writable_layer_limit;
+    }
+}
+
 /// Checks the size of a claim.
 pub(crate) fn limit_claim(state: &State, namespace: &str, claim: &Value) -> Result<(), String> {
     let size = Quantity::from_json(claim.at("spec.resources.requests.storage")).unwrap_or_default();

@@ -21,7 +21,7 @@ use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write
 
 pub use autoscaler::usage::record_usage;
 pub(crate) use budget::eviction_blocker;
-pub(crate) use limits::{LimitRanges, limit_claim, show_defaults, with_defaults};
+pub(crate) use limits::{LimitRanges, keep_defaults, limit_claim, show_defaults, with_defaults};
 pub(crate) use quota::Quotas;
 
 /// The kinds that have a replica count.

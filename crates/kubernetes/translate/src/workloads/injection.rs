@@ -49,6 +49,17 @@ pub(super) fn mutate(
     Ok(Some(template_of(mutated, &pod, submitted)))
 }
 
+/// Returns the spec with which the existing pods of a template were admitted.
+pub(super) fn admitted_spec<'a>(
+    state: &'a State,
+    existing: Option<&'a Service>,
+    submitted: &Value,
+) -> Option<&'a ServiceSpec> {
+    let service = existing.filter(|service| state.replicas_of(service.id).next().is_some())?;
+    let mut specs = specs_in_use(state, service).into_iter();
+    specs.find(|spec| template::of_spec(spec).as_ref() == Some(submitted))
+}
+
 /// Returns the current spec of a service, and the earlier ones that still have pods.
 fn specs_in_use<'a>(state: &'a State, service: &'a Service) -> Vec<&'a ServiceSpec> {
     let mut specs = vec![&*service.spec];

@@ -62,6 +62,9 @@ impl Workload<'_> {
             claim_templates: self.object.items("spec.volumeClaimTemplates"),
         };
         let mut spec = pod::translate(write, &input)?;
+        if let Some(admitted) = injection::admitted_spec(write.state(), self.existing, template) {
+            crate::policy::keep_defaults(input.template, admitted, &mut spec);
+        }
         if let Some(mutated) = &mutated {
             spec.source = template::mutated_source(template, mutated).into();
         }

@@ -400,3 +400,18 @@ fn a_compose_service_gets_the_defaults_and_must_fit_as_a_whole() {
     let refused = cluster.scale_natively("web", 3).map_err(|error| error.code);
     assert_eq!(refused, Err(ErrorCode::Exhausted));
 }
+
+#[test]
+fn new_defaults_replace_no_pod_and_apply_to_the_next_template() {
+    let mut cluster = limited(RANGE, "spec: {limits: [{type: Container, default: {cpu: 500m}}]}");
+    cluster.apply(WEB, "{}");
+    let pods = cluster.names("Pod");
+    cluster.apply(RANGE, "spec: {limits: [{type: Container, default: {cpu: 700m, memory: 1Gi}}]}");
+    cluster.apply(WEB, "metadata: {labels: {team: a}}");
+    cluster.wait(5);
+    assert_eq!(cluster.names("Pod"), pods);
+    cluster.apply(WEB, "spec: {template: {metadata: {annotations: {restarted: now}}}}");
+    cluster.wait(5);
+    let limits = cluster.list("Pod")[0].items("spec.containers")[0]["resources"]["limits"].clone();
+    assert_eq!(limits, json!({"cpu": "700m", "memory": "1Gi"}));
+}

@@ -12,9 +12,6 @@ use crate::net::METADATA_ADDRESSES;
 use crate::resource::{FrontendSpec, RouteSpec, TrafficPolicy};
 use crate::spec::{EndpointMode, HostPattern, PortMapping, PortMode};
 
-/// Maximum number of listed endpoints, as in an Endpoints object of Kubernetes. The frontend is rewritten when one changes.
-const ENDPOINTS_MAX: usize = 1000;
-
 /// Maximum timeout of session affinity, as in Kubernetes.
 const AFFINITY_TIMEOUT_MAX: DurationMs = DurationMs::secs(86_400);
 
@@ -102,7 +99,7 @@ fn check_endpoints(at: Field<'_>, spec: &FrontendSpec) {
         at.reject("requires a frontend that is only on the pod network");
     }
     let mut addresses = BTreeSet::new();
-    at.list(&spec.endpoints, ENDPOINTS_MAX, |at, endpoint| {
+    at.list(&spec.endpoints, ITEMS_MAX, |at, endpoint| {
         let address = endpoint.address;
         check_routable(at.key("address"), address);
         if !addresses.insert(address) {

@@ -83,7 +83,11 @@ fn has_replica_sets(service: &Service) -> bool {
         return false;
     };
     let is_scaled = matches!(service.spec.mode, Mode::Replicated { .. }) && service.metadata.single_replica.is_none();
-    is_scaled && !service.deleting && service.managing_owner().is_some_and(|owner| owner.name.as_str() != prefix)
+    is_scaled
+        && !service.deleting
+        && service
+            .managing_owner()
+            .is_some_and(|owner| owner.name.as_str() != prefix)
 }
 
 fn is_rolling(service: &Service) -> bool {

@@ -81,7 +81,13 @@ fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     let port = lookup("-type=srv", "_http._tcp.web.default.svc.cluster.local");
     assert!(port.contains("8081 web.default.svc.cluster.local"), "{port}");
 
-    let server = cluster.kubectl(&["get", "service", "-nkube-system", "kube-dns", "-ojsonpath={.spec.clusterIP}"]);
+    let server = cluster.kubectl(&[
+        "get",
+        "service",
+        "-nkube-system",
+        "kube-dns",
+        "-ojsonpath={.spec.clusterIP}",
+    ]);
     let server = server.ok();
     let name = "kube-dns.kube-system.svc.cluster.local";
     let answer = cluster.kubectl(&["exec", "client", "--", "nslookup", "-type=a", name, server.trim()]);

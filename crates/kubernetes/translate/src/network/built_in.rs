@@ -60,7 +60,9 @@ impl BuiltIn {
             object.value.at_mut("metadata.labels")[*key] = (*value).into();
         }
         let ports = self.ports.iter();
-        let ports = ports.map(|(name, protocol, port)| json!({"name": name, "protocol": protocol, "port": port, "targetPort": port}));
+        let ports = ports.map(
+            |(name, protocol, port)| json!({"name": name, "protocol": protocol, "port": port, "targetPort": port}),
+        );
         (object, ports.collect())
     }
 

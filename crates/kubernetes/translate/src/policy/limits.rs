@@ -97,7 +97,9 @@ pub(crate) fn keep_defaults(template: &Value, admitted: &ServiceSpec, spec: &mut
         if is_default("requests.memory") {
             resources.memory_reservation = earlier.resources.memory_reservation;
         }
-        resources.generic_reservations.clone_from(&earlier.resources.generic_reservations);
+        resources
+            .generic_reservations
+            .clone_from(&earlier.resources.generic_reservations);
         container.spec.writable_layer_limit = earlier.spec.writable_layer_limit;
     }
 }

@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 
 pub use self::metrics::MetricQuery;
 use self::metrics::Target;
-use crate::policy::autoscaler::{KIND, behavior, bounds, is_polled, refers_to, service_of, source_field, target_of};
 use crate::events::Events;
+use crate::policy::autoscaler::{KIND, behavior, bounds, is_polled, refers_to, service_of, source_field, target_of};
 use crate::policy::{active, count};
 use crate::{Handler, Put, Write, document, uid};
 

@@ -406,7 +406,10 @@ fn new_defaults_replace_no_pod_and_apply_to_the_next_template() {
     let mut cluster = limited(RANGE, "spec: {limits: [{type: Container, default: {cpu: 500m}}]}");
     cluster.apply(WEB, "{}");
     let pods = cluster.names("Pod");
-    cluster.apply(RANGE, "spec: {limits: [{type: Container, default: {cpu: 700m, memory: 1Gi}}]}");
+    cluster.apply(
+        RANGE,
+        "spec: {limits: [{type: Container, default: {cpu: 700m, memory: 1Gi}}]}",
+    );
     cluster.apply(WEB, "metadata: {labels: {team: a}}");
     cluster.wait(5);
     assert_eq!(cluster.names("Pod"), pods);

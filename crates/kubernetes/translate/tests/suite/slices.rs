@@ -194,11 +194,18 @@ fn a_write_of_computed_endpoints_keeps_the_metadata_and_a_deletion_recreates_the
 #[test]
 fn the_slices_of_a_service_can_list_more_endpoints_than_fit_into_one() {
     let mut cluster = Cluster::new();
-    cluster.apply("Namespace/default", "metadata: {labels: {pod-security.kubernetes.io/enforce: privileged}}");
+    cluster.apply(
+        "Namespace/default",
+        "metadata: {labels: {pod-security.kubernetes.io/enforce: privileged}}",
+    );
     cluster.apply("Service/db", "spec: {ports: [{port: 5432}]}");
     for slice in 0..5 {
-        let endpoints = Vec::from_iter((1..=250).map(|host| format!("{{addresses: [198.18.{slice}.{host}]}}"))).join(", ");
+        let endpoints =
+            Vec::from_iter((1..=250).map(|host| format!("{{addresses: [198.18.{slice}.{host}]}}"))).join(", ");
         let head = "metadata: {labels: {kubernetes.io/service-name: db}}, addressType: IPv4, ports: [{port: 5432}]";
-        cluster.apply(&format!("EndpointSlice/db-{slice}"), &format!("{{{head}, endpoints: [{endpoints}]}}"));
+        cluster.apply(
+            &format!("EndpointSlice/db-{slice}"),
+            &format!("{{{head}, endpoints: [{endpoints}]}}"),
+        );
     }
 }

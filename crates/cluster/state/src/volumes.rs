@@ -58,6 +58,8 @@ impl VolumeClaim {
             requested_size: None,
             is_missing: false,
             renamed_from: None,
+created_at: None,
+is_unlisted: false,
         }
     }
 }
@@ -217,6 +219,7 @@ impl State {
             let mut record = VolumeRecord {
                 directory: self.project_directory(replica, &claim),
                 used: replica.observed.started_at.is_some(),
+                created_at: Some(at),
                 ..claim.into_record(node, self.data_user(service))
             };
             record.lineages = self.current_lineages(&record);
@@ -260,6 +263,7 @@ impl State {
         {
             record.user = old.user.clone();
         }
+        record.created_at = kept.as_ref().and_then(|old| old.created_at).or(record.created_at);
         record.backup = kept.and_then(|old| old.backup);
         // Other services may still be pinned by a shared record.
         let is_needed = |old: &VolumeRecord| {

@@ -290,6 +290,11 @@ fn a_hook_gets_an_empty_claim_each_time_also_if_the_last_volume_is_retained() {
     upgrade();
     let phase = kubectl(&cluster, &format!("get pv {volume} -o jsonpath={{.status.phase}}"));
     assert_eq!(phase, "Released");
-    kubectl(&cluster, &format!("delete pv {volume}"));
+    let warning = cluster.kubectl(&["delete", "pv", &volume]).err;
     assert_eq!(kubectl(&cluster, "get pv -o name").lines().count(), 1);
+
+    let name = warning.split('`').find_map(|part| part.strip_prefix("gantry volume rm "));
+    let name = name.expect("the warning names the retained data");
+    assert!(cluster.gantry(&["volume", "ls"]).ok().contains(name));
+    let _ = cluster.gantry(&["volume", "rm", name]).ok();
 }

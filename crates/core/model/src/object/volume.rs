@@ -54,6 +54,12 @@ pub struct VolumeRecord {
     /// The name that the volume has until its node has renamed it. Meanwhile it is not mounted, moved, backed up or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renamed_from: Option<String>,
+    /// When the first replica was placed on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_at: Option<Timestamp>,
+    /// Whether its PersistentVolume was deleted while its data is retained.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unlisted: bool,
 }
 
 /// A volume's backup policy, and the outcome of its backups.

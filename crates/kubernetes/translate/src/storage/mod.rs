@@ -36,6 +36,9 @@ pub(crate) use volumes::Volumes;
 const CLASS: &str = "standard";
 const PROVISIONER: &str = "gantry.io/local";
 
+/// The annotation of a volume that names its provisioner.
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+
 pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
     names: &[CLASS],
     constant: default_class,

@@ -123,6 +123,7 @@ pub(super) fn bind(
     claim.set(POLICY, RETAIN);
     let bound = VolumeRecord {
         key: volume.clone(),
+        is_unlisted: false,
         ..record.renamed(&volume)
     };
     write.depend_on(Key::Volume(volume.clone()));

@@ -7,15 +7,18 @@ use gantry_leader::admission::resources;
 use gantry_model::claim_volumes::{claim_of, original_name, volume_of_resource};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{Kind, format_amount};
-use gantry_state::{Change, Key, State, Table};
+use gantry_state::{Change, Key, Object as Record, Op, State, Table};
 use serde_json::{Value, json};
 
 use super::reclaim::{self, DELETE, RETAIN, VOLUME_POLICY as POLICY, volume_name};
-use super::{CLASS, PROVISIONER, binding, mounts, records};
+use super::{CLASS, PROVISIONED_BY, PROVISIONER, binding, mounts, records};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
 /// Unlike that of a provisioner, the name of a driver must be a DNS name.
 const DRIVER: &str = "local.gantry.io";
+
+/// The annotation with the name that `gantry volume` has for the data. Unlike the handle, that can change.
+const NATIVE_NAME: &str = "gantry.io/volume";
 
 pub(crate) struct Volumes;
 
@@ -72,7 +75,8 @@ impl Handler for Volumes {
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let Put { resource, old, new, .. } = put;
         let name = new.text("metadata.name");
-        let Some((record, old)) = record_named(write.state(), name).cloned().zip(old) else {
+        let record = record_named(write.state(), name).filter(|record| is_listed(write.state(), record));
+        let Some((record, old)) = record.cloned().zip(old) else {
             return put_submitted(write, resource, old, new);
         };
         let policy = new.text(POLICY);
@@ -92,7 +96,7 @@ impl Handler for Volumes {
                 claim.set(reclaim::POLICY, policy);
                 document::put(write, ResourceType::named("PersistentVolumeClaim"), &claim)
             }
-            None if policy == DELETE => self.delete(write, resource, old, &DeleteOptions::default()),
+            None if policy == DELETE => delete_data(write, resource, name, &record),
             None => {
                 let why = format!(
                     "it is being deleted: `gantry volume undelete {}` recovers it afterwards",
@@ -113,7 +117,7 @@ impl Handler for Volumes {
         let key = ObjectKey::of(old);
         let record = record_named(write.state(), &key.name)
             .filter(|_| document::stored(write.state(), resource, &key).is_none());
-        let Some(native) = record.and_then(VolumeRecord::to_resource) else {
+        let Some(record) = record.cloned() else {
             return document::delete(write, resource, old, options);
         };
         if old.has("spec.claimRef.uid") {
@@ -123,13 +127,29 @@ impl Handler for Volumes {
                 "it is bound: delete its claim first",
             ));
         }
-        let admitted = resources::delete(write.state(), write.env, &native.key(), 0);
-        write.add(
-            admitted
-                .map_err(|error| status_of(resource, &key.name, &error))?
-                .transaction,
-        )
+        if old.text(POLICY) == DELETE || record.lost.is_some() {
+            return delete_data(write, resource, &key.name, &record);
+        }
+        write.warn(format!(
+            "the data is retained on node {}; `gantry volume rm {}` deletes it",
+            write.state().node_name(record.node),
+            record.name
+        ));
+        write.depend_on(Key::Volume(record.key.clone()));
+        let unlisted = VolumeRecord {
+            is_unlisted: true,
+            ..record
+        };
+        write.add_ops(vec![Op::put(Record::Volume(Box::new(unlisted)))])
     }
+}
+
+/// Deletes the data of the provisioned volume `name`.
+fn delete_data(write: &mut Write<'_>, resource: &ResourceType, name: &str, record: &VolumeRecord) -> Result<(), Status> {
+    let native = record.to_resource().ok_or_else(|| Status::not_found(resource, name))?;
+    let admitted = resources::delete(write.state(), write.env, &native.key(), 0);
+    let admitted = admitted.map_err(|error| status_of(resource, name, &error))?;
+    write.add(admitted.transaction)
 }
 
 fn put_submitted(
@@ -180,16 +200,21 @@ pub(super) fn record_named<'a>(state: &'a State, name: &str) -> Option<&'a Volum
     all.find(|record| claim_of(&record.name).is_some() && volume_name(state, record) == name)
 }
 
+/// Returns whether a record has a PersistentVolume.
+fn is_listed(state: &State, record: &VolumeRecord) -> bool {
+    claim_of(&record.name).is_some() && (!record.is_unlisted || reclaim::claim_of_record(state, record).is_some())
+}
+
 fn entry(state: &State, record: &VolumeRecord) -> Option<Entry> {
-    claim_of(&record.name).map(|_| Entry {
+    is_listed(state, record).then(|| Entry {
         key: ObjectKey::new("", volume_name(state, record)),
         source: Key::Volume(record.key.clone()),
     })
 }
 
 fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option<Object> {
-    let (namespace, name) = claim_of(&record.name)?;
-    let annotations = json!({"pv.kubernetes.io/provisioned-by": PROVISIONER});
+    let (namespace, name) = claim_of(&record.name).filter(|_| is_listed(state, record))?;
+    let annotations = json!({PROVISIONED_BY: PROVISIONER, NATIVE_NAME: record.name});
     let own_name = volume_name(state, record);
     let claim = reclaim::claim_of_record(state, record);
     let policy = match &claim {
@@ -199,10 +224,13 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
     };
     let metadata = json!({"name": own_name, "uid": uid::of_view(0, &own_name), "annotations": annotations});
     let mut value = Object::constant(state, resource, metadata).value;
+    if let Some(at) = record.created_at {
+        value.set("metadata.creationTimestamp", format_time(at.0));
+    }
     // An adopted volume has had no claim.
     let size = record.requested_size.or_else(|| state.volume_size(record));
     let spec = json!({
-        "csi": {"driver": DRIVER, "volumeHandle": record.name},
+        "csi": {"driver": DRIVER, "volumeHandle": own_name},
         "capacity": {"storage": format_amount("storage", size.map_or(1, |size| size.0.max(1)))},
         "accessModes": ["ReadWriteOnce"],
         "claimRef": {"kind": "PersistentVolumeClaim", "namespace": namespace, "name": name, "apiVersion": "v1"},

@@ -159,6 +159,7 @@ fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
     assert_eq!(cluster.get(&volume).text("spec.capacity.storage"), "1Gi");
     let second = volume_of(&cluster, "data");
     assert_ne!(second, volume);
+    let source = cluster.get(&second).at("spec.csi").clone();
 
     cluster.apply(&second, "spec: {persistentVolumeReclaimPolicy: Retain}");
     cluster.delete("Pod/a");
@@ -169,15 +170,41 @@ fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
     cluster.apply("Pod/a", MOUNT);
     assert_pending(&cluster, "a", "to rename the retained volume");
     cluster.reconnect("n1");
-    let handle = |volume: &str| cluster.get(volume).text("spec.csi.volumeHandle").to_string();
-    assert_eq!(handle(&volume), "default_PVC.data");
-    assert!(handle(&second).starts_with("default_PVC.data@released-"));
+    let native_name = |volume: &str| cluster.get(volume).string_map("metadata.annotations")["gantry.io/volume"].clone();
+    assert_eq!(native_name(&volume), "default_PVC.data");
+    assert!(native_name(&second).starts_with("default_PVC.data@released-"));
+    assert_eq!(cluster.get(&second).at("spec.csi"), &source);
     assert_eq!(cluster.named_pods(), "a v1 Ready");
     assert_eq!(volume_of(&cluster, "data"), volume);
     assert_eq!(
         cluster.get(&volume).text("spec.persistentVolumeReclaimPolicy"),
         "Retain"
     );
+}
+
+#[test]
+fn a_retained_volume_keeps_its_age_and_its_data_outlives_it() {
+    let mut cluster = Cluster::new();
+    cluster.apply(CLAIM, "{}");
+    cluster.skip(60);
+    cluster.apply("Pod/a", MOUNT);
+    let volume = volume_of(&cluster, "data");
+    cluster.apply(&volume, "spec: {persistentVolumeReclaimPolicy: Retain}");
+    cluster.skip(60);
+    for object in ["Pod/a", CLAIM] {
+        cluster.delete(object);
+    }
+    assert_eq!(cluster.get(&volume).text("metadata.creationTimestamp"), "2026-11-23T15:01:30Z");
+    cluster.delete(&volume);
+    cluster.assert_warned("gantry volume rm default_PVC.data");
+    assert_eq!(cluster.find(&volume), None);
+    assert!(cluster.names("PersistentVolume").is_empty());
+    let deletions = Vec::from_iter(cluster.state().volumes("").map(|record| record.deleted_at));
+    assert_eq!(deletions, [None]);
+
+    let name = volume.trim_start_matches("PersistentVolume/");
+    cluster.apply(CLAIM, &format!("spec: {{volumeName: {name}}}"));
+    assert_eq!(cluster.get(&volume).text("status.phase"), "Bound");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use gantry_env::{Env, System};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{LocalKind, VOLUME_SLOT, anonymous_prefix};
+use gantry_model::spec::{LocalKind, anonymous_prefix};
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
 use gantry_model::volume_move::{MoveReport, Transfer};
 use gantry_model::{ApiError, ByteSize, DurationMs, Timestamp, Uid};
@@ -236,7 +236,7 @@ fn used_data(shared: &Shared) -> Result<Vec<(LocalKind, String)>, ApiError> {
         let item = &record.item;
         if item.desired == Desired::Run && view.running.iter().any(|(id, _)| *id == item.id) {
             let named = item.spec.local_volumes(&item.namespace);
-            used.extend(named.map(|name| (LocalKind::Named, name.replace(VOLUME_SLOT, &item.slot.to_string()))));
+            used.extend(named.map(|name| (LocalKind::Named, item.spec.slot_volume(&name, item.slot))));
             used.push((LocalKind::Anonymous, anonymous_prefix(item.service, item.slot)));
         }
     }

@@ -16,7 +16,7 @@ pub struct TemplateContext<'a> {
 }
 
 impl TemplateContext<'_> {
-    /// Returns the container spec with its templates expanded.
+    /// Returns the container spec with its templates expanded, and with the submitted volumes of its claims.
     ///
     /// # Errors
     /// Fails on an unknown placeholder, or if the values are too large.
@@ -35,6 +35,12 @@ impl TemplateContext<'_> {
         for mount in &mut expanded.mounts {
             let location = format!("mount {}", mount.target);
             mount.target = self.expand(&mount.target, &location, &mut inserted)?;
+            if let MountKind::Volume {
+                node_name: Some(name), ..
+            } = &mut mount.kind
+            {
+                *name = self.item.spec.slot_volume(name, self.item.slot);
+            }
             match &mut mount.kind {
                 MountKind::Bind { source, .. } => *source = self.expand(source, &location, &mut inserted)?,
                 MountKind::Volume { node_name, subpath, .. } => {
@@ -46,6 +52,10 @@ impl TemplateContext<'_> {
                     }
                 }
                 MountKind::Tmpfs { .. } => {}
+            }
+            let mut submitted = self.item.pod.iter().flat_map(|pod| &pod.submitted_volumes);
+            if let Some(volume) = submitted.find(|volume| mount.kind.node_name() == Some(volume.replaces.as_str())) {
+                volume.apply(mount);
             }
         }
         for mount in expanded.project_mounts.iter_mut() {

@@ -467,7 +467,7 @@ impl<'a> PlanBuilder<'a> {
             return;
         }
         let spec = self.spec_of(replica.revision);
-        let of_claims = pod_claims::preconditions(self.view.state, (self.service, spec), replica.slot);
+        let of_claims = pod_claims::preconditions(self.view.state, spec, replica.slot);
         for condition in of_claims
             .into_iter()
             .chain(copies::preconditions(self.view.state, replica))
@@ -505,6 +505,12 @@ impl<'a> PlanBuilder<'a> {
         let slot = replica.slot;
         let predecessor = self.has_data(replica).then(|| self.last_user(slot)).flatten();
         let (mut volumes_on, mut volumes) = volumes::demand(self.view.state, (self.service, spec), slot, predecessor);
+        pod_claims::restrict(self.view.state, spec, slot, &mut volumes);
+        // No record locates a submitted volume.
+        if let Some(previous) = predecessor.filter(|previous| !previous.extra.submitted_volumes.is_empty()) {
+            volumes.is_successor = volumes.nodes.as_deref() == Some(previous.node.as_slice());
+            volumes_on.retain(|_| volumes.is_successor || !volumes.keys.is_empty());
+        }
         volumes.is_successor &= !self.slot(slot).iter().any(|replica| replica.holds_resources());
         if let Some(home) = self
             .stopped_for_move_on(slot)

@@ -7,7 +7,7 @@
 //!
 //! 1. Types: `plan`, `blocker`, `by_slot`.
 //! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `pod_claims`,
-//!    `depends`, `released`, `revisions`, `peak_usage`, `resource_quotas`.
+//!    `first_consumers`, `depends`, `released`, `revisions`, `peak_usage`, `resource_quotas`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `eviction`, `fence`, `relocate`, `overlap`, `progress`,
 //!    `stage`, `slot`. For a service: `adoption`, `renumber`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
@@ -45,6 +45,7 @@ mod explain;
 mod exposure;
 mod failures;
 mod fence;
+mod first_consumers;
 mod global;
 mod host_paths;
 mod invariant;
@@ -108,6 +109,7 @@ pub use evacuate::{RemainingReplica, remaining};
 pub use exclusive::is_exclusive;
 pub use explain::{Diagnosis, Target, explain};
 pub use exposure::retain_exposure;
+pub use first_consumers::{VolumeOffers, select_nodes};
 pub use host_paths::host_path_warnings;
 pub use invariant::{InvariantViolation, check_invariants};
 pub use job_results::{JobResults, has_failed};

@@ -158,6 +158,13 @@ impl MoveGroup {
             if mounts.any(|mount| has_device(&mount.kind)) {
                 return Err(format!("{} mounts a device of its node", service.object()));
             }
+            let here = state
+                .replicas_of(service.id)
+                .filter(|replica| replica.node == Some(self.source));
+            let mut submitted = here.flat_map(|replica| &replica.extra.submitted_volumes);
+            if submitted.any(|volume| volume.has_node_affinity) {
+                return Err(format!("{} mounts a PersistentVolume of its node", service.object()));
+            }
         }
         Ok(())
     }

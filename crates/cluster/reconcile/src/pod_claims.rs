@@ -1,15 +1,18 @@
 //! Holds back the pods whose PersistentVolumeClaims cannot be used, and keeps a new claim away from the data of an earlier one.
 //!
 //! **Invariant:** a pod is placed only while its claims exist and are not being deleted, and never on a node that has a released volume
-//! of the same name. It mounts a submitted PersistentVolume only while its claim is bound to that.
+//! of the same name. It gets a submitted PersistentVolume only while its claim is bound to that, and an exclusive claim only while no
+//! other pod may run with it.
 
-use gantry_model::claim_volumes::{claim_key, claim_of, resource_of};
+use gantry_model::claim_volumes::{claim_of, resource_of};
 use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::{Node, Service, Slot, VolumeRecord};
-use gantry_model::resource::{Resource, ResourceKey, StaticClaim};
+use gantry_model::resource::{ClaimSettings, ResourceKey, StaticClaim};
 use gantry_model::spec::ServiceSpec;
+use gantry_scheduler::{VolumeDemand, satisfies_any};
 use gantry_state::{Key, Precondition, State, VolumeClaim};
 
+use crate::names::display_name;
 use crate::{released, volumes};
 
 /// Explains that a claim that all pods of a service name does not exist.
@@ -26,90 +29,112 @@ pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanati
 
 /// Explains why the claims of a slot allow no new pod.
 pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot) -> Option<Explanation> {
-    let of_provisioned = |volume: &VolumeClaim| match usable(state, &resource_of(&volume.name)?) {
-        Err(gate) => Some(*gate),
-        Ok(claim) => static_gate(claim, pod.1)
-            .or_else(|| rename_gate(state, volume))
-            .or_else(|| earlier_volume_gate(state, pod, slot, volume)),
+    let (service, spec) = pod;
+    let of_claim = |volume: String| {
+        let key = resource_of(&volume)?;
+        deletion_gate(state, &key)
+            .or_else(|| static_gate(state.static_claim(&volume)?, &key.name))
+            .or_else(|| share_gate(state, spec, &volume, &key.name))
+            .or_else(|| exclusive_gate(state, service, &volume, &key.name))
     };
-    let of_submitted = |key: ResourceKey| match usable(state, &key) {
-        Err(gate) => Some(*gate),
-        Ok(claim) => binding_gate(claim, pod.1),
-    };
-    let gate = bound_claims(pod).find_map(of_submitted);
+    let of_provisioned =
+        |volume: &VolumeClaim| rename_gate(state, volume).or_else(|| earlier_volume_gate(state, pod, slot, volume));
+    let gate = spec.claimed_volumes(slot).find_map(of_claim);
     gate.or_else(|| volumes_of(state, pod, slot).iter().find_map(of_provisioned))
 }
 
-fn bound_claims<'a>((service, spec): (&'a Service, &'a ServiceSpec)) -> impl Iterator<Item = ResourceKey> + 'a {
-    let names = spec.placement.bound_claims.iter();
-    names.map(|name| claim_key(service.namespace.as_str(), name))
-}
-
-/// Returns a claim, unless it is missing or being deleted.
-fn usable<'a>(state: &'a State, key: &ResourceKey) -> Result<&'a Resource, Box<Explanation>> {
+/// A pod waits for a claim that is missing or being deleted.
+pub(crate) fn deletion_gate(state: &State, key: &ResourceKey) -> Option<Explanation> {
     let name: &str = &key.name;
-    match state.resource(key) {
-        None => Err(Box::new(not_found(name))),
-        Some(claim) if claim.metadata.deleted_at.is_some() => Err(Box::new(Explanation::new(
+    let Some(claim) = state.resource(key) else {
+        return Some(not_found(name));
+    };
+    claim.metadata.deleted_at.map(|_| {
+        Explanation::new(
             WaitReason::Claim,
             format!("persistentvolumeclaim {name:?} is being deleted"),
             "it is deleted when all pods that mount it have exited",
-        ))),
-        Some(claim) => Ok(claim),
-    }
+        )
+    })
 }
 
-/// A pod that was given the submitted volume of a claim waits if the claim no longer has that volume.
-fn binding_gate(claim: &Resource, spec: &ServiceSpec) -> Option<Explanation> {
-    let settings = StaticClaim::of(claim).unwrap_or_default();
-    let mut mounts = spec.containers().flat_map(|container| &container.mounts);
-    if mounts.any(|mount| settings.provides(mount, &spec.placement)) {
-        return None;
-    }
-    let name = claim.metadata.name.as_str();
-    Some(Explanation::new(
-        WaitReason::Claim,
-        format!("persistentvolumeclaim {name:?} no longer has the volume of the pod"),
-        "bind it to that volume again, or use its new volume with `kubectl rollout restart`",
-    ))
-}
-
-/// No volume is provisioned for a claim that has, or waits for, a submitted one.
-fn static_gate(claim: &Resource, spec: &ServiceSpec) -> Option<Explanation> {
-    let settings = StaticClaim::of(claim)?;
-    let name = claim.metadata.name.as_str();
-    let (reason, hint) = match (&settings.volume, &settings.source) {
-        (None, _) => (
-            format!("pod has unbound immediate PersistentVolumeClaims: {name:?}"),
-            "create a PersistentVolume that has its class, size and access modes, and matches its selector or volumeName",
-        ),
-        (Some(volume), None) => (
+/// No volume is provisioned for a claim that waits for a submitted one, or has lost it.
+fn static_gate(claim: &StaticClaim, name: &str) -> Option<Explanation> {
+    let (reason, hint) = match &claim.volume {
+        _ if claim.source.is_some() => return None,
+        Some(volume) => (
             format!("persistentvolume {volume:?} of claim {name:?} is gone, or cannot be mounted"),
             "Gantry mounts hostPath, local and nfs volumes",
         ),
-        (Some(volume), Some(_)) => (
-            format!("the pod does not have persistentvolume {volume:?} of claim {name:?} yet"),
-            match spec.stateful {
-                Some(_) => {
-                    "a claim of volumeClaimTemplates cannot have a submitted volume: name the claim in the pod's volumes"
-                }
-                None => "if this lasts, run `kubectl rollout restart`",
-            },
+        None if claim.awaits_consumer => (
+            format!("no node that fits the pod has an available persistent volume to bind to claim {name:?}"),
+            claim.hint.as_str(),
+        ),
+        None if claim.nodes.is_empty() => (
+            format!("pod has unbound immediate PersistentVolumeClaims: {name:?}"),
+            claim.hint.as_str(),
+        ),
+        None => (
+            format!("waiting for the volume of claim {name:?} to be provisioned"),
+            claim.hint.as_str(),
         ),
     };
     Some(Explanation::new(WaitReason::Claim, reason, hint))
 }
 
-/// Returns the conditions under which no claim of the slot is deleted between the decision to place a pod and its commit.
-pub(crate) fn preconditions(state: &State, pod: (&Service, &ServiceSpec), slot: Slot) -> Vec<Precondition> {
+/// Whether a volume is node-local decides how its pods are updated and fenced, so the spec must agree with the claim. The claims of a
+/// template can differ from each other, and all count as node-local.
+fn share_gate(state: &State, spec: &ServiceSpec, volume: &str, name: &str) -> Option<Explanation> {
+    let mut mounts = spec.containers().flat_map(|container| &container.mounts);
+    let is_share = state.claim_settings(volume).is_some_and(ClaimSettings::is_file_share)
+        && mounts.any(|mount| mount.kind.node_name() == Some(volume));
+    (is_share != spec.is_file_share(volume)).then(|| {
+        Explanation::new(
+            WaitReason::Claim,
+            format!("persistentvolumeclaim {name:?} has got a volume of another type"),
+            "if this lasts, delete the pods that still have its previous volume",
+        )
+    })
+}
+
+fn exclusive_gate(state: &State, service: &Service, volume: &str, name: &str) -> Option<Explanation> {
+    state.claim_settings(volume).filter(|settings| settings.is_exclusive)?;
+    let holder = display_name(state, state.claim_holder(&service.namespace, volume)?);
+    Some(Explanation::new(
+        WaitReason::Claim,
+        format!("persistentvolumeclaim {name:?} with the access mode ReadWriteOncePod is in use by {holder}"),
+        "the pod starts when that one has exited",
+    ))
+}
+
+/// Adds what the settings of a slot's claims require to the demand of its node-local data.
+pub(crate) fn restrict(state: &State, spec: &ServiceSpec, slot: Slot, demand: &mut VolumeDemand) {
+    for volume in spec.claimed_volumes(slot) {
+        let Some((settings, key)) = state.claim_settings(&volume).zip(resource_of(&volume)) else {
+            continue;
+        };
+        if let Some(claim) = settings.submitted.as_ref().filter(|claim| !claim.nodes.is_empty()) {
+            let all = || state.nodes().map(|node| node.id).collect();
+            let nodes = demand.nodes.get_or_insert_with(all);
+            nodes.retain(|id| state.node(*id).is_some_and(|node| satisfies_any(node, &claim.nodes)));
+            demand.description = format!("volume claim {}", key.name);
+        }
+        if settings.is_exclusive {
+            demand.keys.push(volume.clone());
+            demand.exclusive_keys.push(volume);
+        }
+    }
+}
+
+/// Returns the conditions under which no claim of the slot changes between the decision to place a pod and its commit.
+pub(crate) fn preconditions(state: &State, spec: &ServiceSpec, slot: Slot) -> Vec<Precondition> {
     let unchanged = |claim: ResourceKey| {
         let key = Key::Resource(claim);
         let modified = state.get(&key)?.modified;
         Some(Precondition::Unchanged { key, modified })
     };
-    let volumes = volumes_of(state, pod, slot);
-    let provisioned = volumes.iter().filter_map(|volume| resource_of(&volume.name));
-    provisioned.chain(bound_claims(pod)).filter_map(unchanged).collect()
+    let claims = spec.claimed_volumes(slot).filter_map(|volume| resource_of(&volume));
+    claims.filter_map(unchanged).collect()
 }
 
 fn volumes_of(state: &State, (service, spec): (&Service, &ServiceSpec), slot: Slot) -> Vec<VolumeClaim> {

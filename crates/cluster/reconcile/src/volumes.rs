@@ -27,7 +27,7 @@ struct Group<'a> {
     state: &'a State,
     /// The service itself comes first.
     members: Vec<(&'a Service, &'a ServiceSpec)>,
-    /// Global services that mount one of the volumes. They have a copy on each of their nodes, so they only restrict the choice.
+    /// Global services that mount one of the volumes. Their replicas cannot follow it, so they only restrict the choice.
     global: Vec<&'a Service>,
 }
 
@@ -46,7 +46,7 @@ impl<'a> Group<'a> {
         let mut followed = usize::from(!shares(spec) || is_global(spec));
         loop {
             let others: Vec<&Service> = if let Some(volume) = volumes.pop() {
-                if !visited.insert(volume.clone()) {
+                if !visited.insert(volume.clone()) || state.static_claim(&volume).is_some() {
                     continue;
                 }
                 state.volume_users(&volume).collect()
@@ -118,7 +118,7 @@ impl<'a> Group<'a> {
         let mut cpu = 0u64;
         let mut memory = 0u64;
         for (service, spec) in &self.members {
-            let count = shared_volume(service, spec).map_or(1, |_| replicas(spec).max(1));
+            let count = shared_volume(self.state, service, spec).map_or(1, |_| replicas(spec).max(1));
             let each = spec.reserved();
             cpu = cpu.saturating_add(each.0.0.saturating_mul(count.into()));
             memory = memory.saturating_add(each.1.0.saturating_mul(count.into()));
@@ -224,9 +224,13 @@ fn is_scaled_to_zero(spec: &ServiceSpec) -> bool {
 }
 
 /// A volume that all slots of the service mount.
-fn shared_volume(service: &Service, spec: &ServiceSpec) -> Option<String> {
+fn shared_volume(state: &State, service: &Service, spec: &ServiceSpec) -> Option<String> {
     let mut volumes = spec.local_volumes(&service.namespace);
-    volumes.find(|name| !name.contains(VOLUME_SLOT) && spec.placement.volumes != VolumeRule::Ignore)
+    volumes.find(|name| {
+        !name.contains(VOLUME_SLOT)
+            && state.static_claim(name).is_none()
+            && spec.placement.volumes != VolumeRule::Ignore
+    })
 }
 
 fn describe<'a>(claims: impl IntoIterator<Item = &'a VolumeClaim>) -> String {
@@ -252,6 +256,7 @@ fn describe_slot(claims: &[VolumeClaim], spec: &ServiceSpec) -> String {
 
 /// Whether a slot's replica with `spec` waits for the node of its data, by its own rule or that of a service it shares a volume with.
 pub(crate) fn is_pinned(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot) -> bool {
+    let spec = &*spec.with_submitted(&state.submitted_volumes(spec, slot), slot);
     let by_group = || {
         let members = Group::of(state, service, spec).members;
         members.iter().any(|(_, spec)| spec.is_pinned())
@@ -291,7 +296,7 @@ pub(crate) fn demand(
     predecessor: Option<&Replica>,
 ) -> (Vec<NodeId>, VolumeDemand) {
     let has_data = spec.has_local_data() || has_modified_file(state, service, spec, slot);
-    if matches!(slot, Slot::Node(_)) {
+    if matches!(slot, Slot::Node(_)) && spec.claimed_volumes(slot).next().is_none() {
         return Default::default();
     }
     let joined = joins::nodes(state, &service.namespace, spec);
@@ -336,6 +341,7 @@ pub(crate) fn demand(
     let demand = VolumeDemand {
         nodes: released::without_occupied(state, &claims, nodes),
         keys: claims.iter().map(|claim| claim.key.clone()).collect(),
+        exclusive_keys: Vec::new(),
         reserved: group.reserved(),
         is_successor: fixed.is_some_and(|(_, node)| predecessor.is_some_and(|previous| previous.node == Some(*node))),
         is_resuming: false,
@@ -497,7 +503,7 @@ pub fn check_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
     } else {
         check_volume_records(state, service)?;
         blue_green_conflict(state, service)
-            .or_else(|| replica_conflict(service))
+            .or_else(|| replica_conflict(state, service))
             .or_else(|| anti_affinity_conflict(&group))
             .or_else(|| fencing_conflict(&group))
             .or_else(|| location_conflict(&group))
@@ -554,10 +560,10 @@ fn blue_green_conflict(state: &State, service: &Service) -> Option<Conflict> {
 }
 
 /// Replicas that share a volume, but cannot share a node.
-fn replica_conflict(service: &Service) -> Option<Conflict> {
+fn replica_conflict(state: &State, service: &Service) -> Option<Conflict> {
     let spec = &*service.spec;
     let count = spec.autoscale.as_ref().map_or(replicas(spec), |scale| scale.max);
-    let volume = shared_volume(service, spec).filter(|_| count > 1)?;
+    let volume = shared_volume(state, service, spec).filter(|_| count > 1)?;
     let limit = spec.placement.max_replicas_per_node;
     let is_fixed = |port: &&gantry_model::spec::PortSpec| port.mode == PortMode::Host && port.published_last.is_none();
     let conflict_reason = match spec.ports.iter().filter(is_fixed).find_map(|port| port.published) {
@@ -577,7 +583,7 @@ fn anti_affinity_conflict(group: &Group<'_>) -> Option<Conflict> {
         let anti_affinity = spec.placement.service_affinity.iter();
         let mut anti_affinity = anti_affinity.filter(|rule| rule.rule == ServiceAffinityRule::AntiAffinity);
         let other = anti_affinity.find(|rule| match rule.service == service.name {
-            true => replicas(spec) > 1 && shared_volume(service, spec).is_some(),
+            true => replicas(spec) > 1 && shared_volume(group.state, service, spec).is_some(),
             false => running().any(|(other, _)| other.namespace == service.namespace && other.name == rule.service),
         })?;
         let reason = format!(

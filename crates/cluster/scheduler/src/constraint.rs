@@ -9,8 +9,8 @@ use std::str::FromStr;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Node;
 use gantry_model::spec::{
-    Constraint, ConstraintKey, ConstraintOp, DOCKER_SOCKET, Placement, ServiceSpec, Taint, TaintEffect, Toleration,
-    version_parts,
+    Constraint, ConstraintKey, ConstraintOp, ConstraintSet, DOCKER_SOCKET, Placement, ServiceSpec, Taint, TaintEffect,
+    Toleration, version_parts,
 };
 use gantry_model::system_ports::host_of;
 
@@ -87,11 +87,16 @@ pub(crate) fn missing_device<'a>(
     Some(StaticFilterFailure::Device(missing.to_string()))
 }
 
+/// Whether the node satisfies one of the sets, or there are none.
+#[must_use]
+pub fn satisfies_any(node: &Node, sets: &[ConstraintSet]) -> bool {
+    let satisfies = |set: &ConstraintSet| set.constraints.iter().all(|constraint| holds(constraint, node));
+    sets.is_empty() || sets.iter().any(satisfies)
+}
+
 /// Returns the index of the first constraint that does not hold, or the number of constraints if no alternative does.
 pub(crate) fn broken_constraint(node: &Node, placement: &Placement) -> Option<usize> {
-    let mut sets = placement.alternatives.iter();
-    let has_alternative = placement.alternatives.is_empty()
-        || sets.any(|set| set.constraints.iter().all(|constraint| holds(constraint, node)));
+    let has_alternative = satisfies_any(node, &placement.alternatives);
     let broken = placement
         .constraints
         .iter()

@@ -42,6 +42,8 @@ pub struct VolumeDemand {
     pub nodes: Option<Vec<NodeId>>,
     /// The data of the replica and of all replicas that must share its node. Requests with a common key are placed together.
     pub keys: Vec<String>,
+    /// Those of `keys` that only one replica may mount.
+    pub exclusive_keys: Vec<String>,
     /// The total reservation of those replicas. The first placement prefers a node that fits all of them.
     pub reserved: (MilliCpu, ByteSize),
     /// The replica replaces one that has terminated on the only acceptable node. Node pressure does not reject it,

@@ -1,6 +1,6 @@
 //! Placement of replicas that use node-local volumes.
 //!
-//! **Invariant:** the replicas of one batch that share a volume get the same node.
+//! **Invariant:** the replicas of one batch that share a volume get the same node. If it is exclusive, only one is placed.
 //! Out of scope: where volumes are stored and which services share them (`reconcile`).
 
 use std::collections::BTreeMap;
@@ -25,6 +25,9 @@ impl VolumeBindings {
     pub(crate) fn narrow(&self, request: &Request, cache: &SchedulerCache) -> Request {
         let mut request = request.clone();
         let demand = &mut request.volumes;
+        if demand.exclusive_keys.iter().any(|key| self.0.contains_key(key)) {
+            demand.nodes = Some(Vec::new());
+        }
         if matches!(demand.nodes.as_deref(), Some([] | [_])) {
             return request;
         }

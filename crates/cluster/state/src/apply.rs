@@ -11,6 +11,7 @@ use gantry_model::object::{ImageRecord, NODE_CONDITIONS_MAX, Node, NodeStatus, R
 use gantry_model::panic::contain;
 use gantry_model::phase::{Desired, Observed, Phase, StateReason};
 use gantry_model::resource::ResourceKey;
+use gantry_model::spec::SubmittedVolume;
 use gantry_model::{NodeId, ObjectRef, ReplicaId, Timestamp};
 
 use crate::history::Entry;
@@ -171,7 +172,8 @@ impl State {
                     },
                 ) if is_unplaced(new) && self.replica(new.id).is_none() => {
                     let mut placed = new.clone();
-                    place(&mut placed, (*node, *address), explanation.clone(), at);
+                    let volumes = self.volumes_to_assign(new);
+                    place(&mut placed, (*node, *address), volumes, explanation.clone(), at);
                     self.intern_replica(&mut placed, &mut explanations);
                     self.store_transition(placed, at, &mut changes);
                     continue;
@@ -222,8 +224,9 @@ impl State {
                 explanation,
             } => {
                 let explanation = explanations.intern(explanation.as_ref());
+                let volumes = self.replica(*replica).map(|known| self.volumes_to_assign(known));
                 self.edit_replica(*replica, at, changes, |edited| {
-                    place(edited, (*node, *address), explanation, at)
+                    place(edited, (*node, *address), volumes.unwrap_or_default(), explanation, at)
                 });
             }
             Op::SetDesiredState {
@@ -565,6 +568,7 @@ fn terminate(replica: &mut Replica, at: Timestamp) -> bool {
 fn place(
     replica: &mut Replica,
     (node, address): (NodeId, Ipv4Addr),
+    volumes: Vec<SubmittedVolume>,
     explanation: Option<Arc<Explanation>>,
     at: Timestamp,
 ) -> bool {
@@ -573,6 +577,10 @@ fn place(
     }
     replica.node = Some(node);
     replica.address = Some(address);
+    // Any write allocates `extra`.
+    if !volumes.is_empty() {
+        replica.extra.submitted_volumes = volumes;
+    }
     replica.assigned_at = at.into();
     replica.explanation = explanation;
     replica.observed.phase = Phase::Assigned;

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use gantry_model::claim_volumes::settings_of;
 use gantry_model::object::{ImageRecord, NodeStatus, Replica, Service};
 use gantry_model::phase::Desired;
+use gantry_model::resource::ClaimSettings;
 use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, ServiceId};
 use imbl::{OrdMap, OrdSet};
@@ -35,8 +37,10 @@ pub(crate) struct Indexes {
     data_by_name: OrdSet<(DataName, u32, DataId)>,
     /// Services by the names of their dependencies.
     dependents: OrdSet<(QualifiedName, ServiceId)>,
-    /// Services by the node-local volumes that they mount.
+    /// Services by the node-local volumes and the claimed file shares that they mount.
     pub(crate) volume_users: OrdSet<(String, ServiceId)>,
+    /// The settings of claims, by the names of their volumes.
+    pub(crate) claim_settings: OrdMap<String, Arc<ClaimSettings>>,
     /// Services by the networks that they are attached to.
     pub(crate) network_users: OrdSet<(String, ServiceId)>,
     /// The keys of the volume records whose data is still to be removed.
@@ -103,7 +107,8 @@ impl Indexes {
                 for awaited in dependencies(service) {
                     set(&mut self.dependents, (awaited, service.id), is_present);
                 }
-                for volume in service.spec.local_volumes(&service.namespace) {
+                let shares = service.spec.placement.file_shares.iter().cloned();
+                for volume in service.spec.local_volumes(&service.namespace).chain(shares) {
                     set(&mut self.volume_users, (volume, service.id), is_present);
                 }
                 count_images(&mut self.service_images, &service.spec, is_present);
@@ -143,6 +148,11 @@ impl Indexes {
                     set(&mut self.referenced_by, entry, is_present);
                 }
             }
+            Object::Resource(resource) => match settings_of(resource) {
+                Some((volume, settings)) if is_present => drop(self.claim_settings.insert(volume, Arc::new(settings))),
+                Some((volume, _)) => drop(self.claim_settings.remove(&volume)),
+                None => {}
+            },
             Object::Cluster(_)
             | Object::Volume(_)
             | Object::VolumeMove(_)
@@ -151,7 +161,6 @@ impl Indexes {
             | Object::Tag(_)
             | Object::Status(_)
             | Object::Identity(_)
-            | Object::Resource(_)
             | Object::Token(_)
             | Object::Registry(_) => {}
         }

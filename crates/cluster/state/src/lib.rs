@@ -18,6 +18,7 @@ mod audit;
 mod backups;
 mod budgets;
 mod change;
+mod claims;
 mod counts;
 mod data;
 mod encoding;

@@ -114,8 +114,8 @@ impl State {
                 requested_size: None,
                 is_missing: false,
                 renamed_from: None,
-created_at: None,
-is_unlisted: false,
+                created_at: None,
+                is_unlisted: false,
             })
         });
         records.collect()

@@ -13,7 +13,8 @@ use gantry_model::event::EventKind;
 use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
-    Delivery, LocalKind, ProjectMount, ServiceSpec, VOLUME_SLOT, VolumeRule, anonymous_prefix, anonymous_service_prefix,
+    Delivery, LocalKind, MountKind, ProjectMount, ServiceSpec, SubmittedVolume, VolumeRule, anonymous_prefix,
+    anonymous_service_prefix,
 };
 use gantry_model::{Name, NodeId, ObjectRef, QualifiedName, ServiceId, Timestamp};
 
@@ -58,8 +59,8 @@ impl VolumeClaim {
             requested_size: None,
             is_missing: false,
             renamed_from: None,
-created_at: None,
-is_unlisted: false,
+            created_at: None,
+            is_unlisted: false,
         }
     }
 }
@@ -131,10 +132,29 @@ impl State {
     /// The data that a replica with `spec` uses in a slot of the service, each key once.
     #[must_use]
     pub fn volume_claims(&self, service: &Service, spec: &ServiceSpec, slot: Slot) -> Vec<VolumeClaim> {
+        let mut claims = self.claims_with(service, spec, slot, &self.submitted_volumes(spec, slot));
+        claims.retain(|claim| !spec.behavior.claimed_volumes || self.static_claim(&claim.name).is_none());
+        claims
+    }
+
+    /// Like [`Self::volume_claims`], for a replica with these submitted volumes.
+    fn claims_with(
+        &self,
+        service: &Service,
+        spec: &ServiceSpec,
+        slot: Slot,
+        submitted: &[SubmittedVolume],
+    ) -> Vec<VolumeClaim> {
+        let spec = &*spec.with_submitted(submitted, slot);
         let rule = spec.placement.volumes;
-        let has_own_copy = rule == VolumeRule::Ignore || matches!(slot, Slot::Node(_));
+        let has_own_copy =
+            rule == VolumeRule::Ignore || (matches!(slot, Slot::Node(_)) && !spec.behavior.claimed_volumes);
+        let needs_record = |claim: &VolumeClaim| {
+            let mut located = submitted.iter().filter(|volume| volume.has_node_affinity);
+            !located.any(|volume| matches!(&volume.source, MountKind::Bind { source, .. } if *source == claim.name))
+        };
         let claim = |(kind, name): (LocalKind, String)| {
-            let name = name.replace(VOLUME_SLOT, &slot.to_string());
+            let name = spec.slot_volume(&name, slot);
             let key = match kind {
                 LocalKind::Anonymous => anonymous_prefix(service.id, slot),
                 LocalKind::Named | LocalKind::Memory if !has_own_copy => name.clone(),
@@ -150,7 +170,11 @@ impl State {
                 pinned,
             }
         };
-        let mut claims: Vec<VolumeClaim> = spec.local_data(&service.namespace).map(claim).collect();
+        let mut claims: Vec<VolumeClaim> = spec
+            .local_data(&service.namespace)
+            .map(claim)
+            .filter(needs_record)
+            .collect();
         claims.sort_by(|claim, other| claim.key.cmp(&other.key));
         claims.dedup_by(|claim, other| claim.key == other.key);
         claims
@@ -160,7 +184,13 @@ impl State {
     #[must_use]
     pub fn claims_of(&self, replica: &Replica) -> Vec<VolumeClaim> {
         let revision = self.revision_of(replica.service, replica.revision);
-        let claims = |spec: &ServiceSpec| Some(self.volume_claims(self.service(replica.service)?, spec, replica.slot));
+        let claims = |spec: &ServiceSpec| {
+            let service = self.service(replica.service)?;
+            Some(match replica.node {
+                Some(_) => self.claims_with(service, spec, replica.slot, &replica.extra.submitted_volumes),
+                None => self.volume_claims(service, spec, replica.slot),
+            })
+        };
         let spec = revision
             .map(|revision| &*revision.spec)
             .filter(|spec| spec.has_local_data());

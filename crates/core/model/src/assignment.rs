@@ -17,7 +17,7 @@ use crate::phase::Desired;
 use crate::resource::TrafficPolicy;
 use crate::spec::{
     Balance, Container, EndpointMode, IngressRule, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, Resize,
-    ServiceSpec,
+    ServiceSpec, SubmittedVolume,
 };
 use crate::volume_move::MoveAssignment;
 use crate::{
@@ -196,6 +196,9 @@ pub struct PodAssignment {
     /// Its [ephemeral containers](crate::object::EphemeralContainer) whose images have been pulled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ephemeral_containers: Vec<Container>,
+    /// What it mounts in place of the volumes of its claims.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub submitted_volumes: Vec<SubmittedVolume>,
 }
 
 impl ReplicaAssignment {

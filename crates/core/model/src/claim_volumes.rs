@@ -4,8 +4,9 @@
 //! The record of a deleted claim's volume gets a [`released_key`], so that a later claim of that name does not find it.
 //! A retained volume is renamed to that key when such a claim exists.
 
-use crate::resource::{GenericType, Kind, ResourceKey};
-use crate::spec::VOLUME_SLOT;
+use crate::resource::{ClaimSettings, GenericType, Kind, Resource, ResourceKey, Spec};
+use crate::slot::Slot;
+use crate::spec::{ServiceSpec, VOLUME_SLOT};
 
 const PLURAL: &str = "persistentvolumeclaims";
 
@@ -54,6 +55,27 @@ pub fn volume_of_resource(key: &ResourceKey) -> Option<String> {
 #[must_use]
 pub fn resource_of(volume: &str) -> Option<ResourceKey> {
     claim_of(volume).map(|(namespace, claim)| claim_key(namespace, &claim))
+}
+
+/// Returns the volume and the settings of a resource, if that is a claim that has any.
+#[must_use]
+pub fn settings_of(resource: &Resource) -> Option<(String, ClaimSettings)> {
+    match &resource.spec {
+        Spec::Generic(generic) if generic.generic_type.kind.as_str() == PLURAL => {
+            volume_of_resource(&resource.key()).zip(generic.settings())
+        }
+        _ => None,
+    }
+}
+
+impl ServiceSpec {
+    /// Iterates over the volumes of the claims that a slot mounts. May contain duplicates.
+    pub fn claimed_volumes(&self, slot: Slot) -> impl Iterator<Item = String> {
+        let containers = self.containers().filter(|_| self.behavior.claimed_volumes);
+        let mounts = containers.flat_map(|container| &container.mounts);
+        let volumes = mounts.filter_map(move |mount| Some(self.slot_volume(mount.kind.node_name()?, slot)));
+        volumes.filter(|volume| claim_of(volume).is_some())
+    }
 }
 
 /// Returns the key of a claim.

@@ -92,6 +92,35 @@ spec:
       volumes: [{name: scratch, persistentVolumeClaim: {claimName: scratch}}]
 "#;
 
+/// A `local` volume for a claim template, and a `hostPath` volume with its claim.
+const SUBMITTED: &str = r"
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: disks}
+provisioner: kubernetes.io/no-provisioner
+volumeBindingMode: WaitForFirstConsumer
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: disk}
+spec:
+  storageClassName: disks
+  capacity: {storage: 1Gi}
+  accessModes: [ReadWriteOnce]
+  local: {path: DIRECTORY/disk}
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [NODE]}]}]}}
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: shared}
+spec: {capacity: {storage: 1Gi}, accessModes: [ReadWriteOncePod], hostPath: {path: DIRECTORY/shared, type: DirectoryOrCreate}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: shared}
+spec: {storageClassName: '', accessModes: [ReadWriteOncePod], resources: {requests: {storage: 1Gi}}}
+---";
+
 fn kubectl(cluster: &Kubernetes, line: &str) -> String {
     cluster.kubectl(&Vec::from_iter(line.split(' '))).ok()
 }
@@ -120,6 +149,33 @@ fn pod_gets_its_configuration_and_a_volume_follows_its_config_map() {
     kubectl(&cluster, "label pod reader role=new");
     let script = "for _ in $(seq 300); do grep -q role /all/labels && break; sleep 0.1; done; grep role /all/labels";
     assert_eq!(shell(&cluster, "reader", script).trim(), r#"role="new""#);
+
+    a_pod_writes_to_submitted_volumes(&cluster);
+}
+
+fn a_pod_writes_to_submitted_volumes(cluster: &Kubernetes) {
+    let directory = cluster.dir();
+    std::fs::create_dir(directory.join("disk")).expect("the directory is created");
+    let volumes = SUBMITTED
+        .replace("DIRECTORY", &directory.to_string_lossy())
+        .replace("NODE", &node_of(cluster, "reader"));
+    let mounts = "/data}, {name: shared, mountPath: /shared, subPath: part}]
+      volumes: [{name: shared, persistentVolumeClaim: {claimName: shared}}]";
+    let set = STATEFUL
+        .replace("replicas: 2", "replicas: 1\n  ordinals: {start: 3}")
+        .replace("{accessModes", "{storageClassName: disks, accessModes")
+        .replace("/data}]", mounts);
+    let _ = cluster.apply(&format!("{volumes}{set}")).ok();
+    cluster.until_rolled_out("statefulset/db");
+    shell(cluster, "db-3", "cp /data/log /shared/copy");
+    for file in ["disk/log", "shared/part/copy"] {
+        let content = std::fs::read_to_string(directory.join(file));
+        assert_eq!(content.expect("the pod has written the file"), "db-3\n");
+    }
+    assert_eq!(
+        kubectl(cluster, "get pvc data-db-3 -o jsonpath={.spec.volumeName}"),
+        "disk"
+    );
 }
 
 /// Returns the node of a pod once it is ready.
@@ -293,7 +349,9 @@ fn a_hook_gets_an_empty_claim_each_time_also_if_the_last_volume_is_retained() {
     let warning = cluster.kubectl(&["delete", "pv", &volume]).err;
     assert_eq!(kubectl(&cluster, "get pv -o name").lines().count(), 1);
 
-    let name = warning.split('`').find_map(|part| part.strip_prefix("gantry volume rm "));
+    let name = warning
+        .split('`')
+        .find_map(|part| part.strip_prefix("gantry volume rm "));
     let name = name.expect("the warning names the retained data");
     assert!(cluster.gantry(&["volume", "ls"]).ok().contains(name));
     let _ = cluster.gantry(&["volume", "rm", name]).ok();

@@ -18,6 +18,8 @@ message! { spec::User => api::ContainerUser }
 
 message! { spec::Mount => api::Mount }
 
+message! { spec::SubmittedVolume => api::SubmittedVolume }
+
 message! { spec::ImageMount => api::ImageMount }
 
 message! { spec::ProjectMount => api::ProjectMount }

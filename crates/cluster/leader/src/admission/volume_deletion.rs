@@ -185,8 +185,8 @@ impl Selection {
             requested_size: None,
             is_missing: false,
             renamed_from: None,
-created_at: None,
-is_unlisted: false,
+            created_at: None,
+            is_unlisted: false,
         }
     }
 }

@@ -75,7 +75,8 @@ pub(super) fn second_writer_warning(service: &Service, replicas: u32) -> Option<
     let volume = writable.find_map(|mount| match &mount.kind {
         MountKind::Volume { name, node_name, .. } => {
             let is_per_slot = node_name.as_ref().is_some_and(|name| name.contains(VOLUME_SLOT));
-            name.as_ref().filter(|_| !is_per_slot)
+            let is_share = node_name.as_ref().is_some_and(|name| spec.is_file_share(name));
+            name.as_ref().filter(|_| !is_per_slot && !is_share)
         }
         MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
     })?;

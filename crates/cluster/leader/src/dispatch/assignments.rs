@@ -190,7 +190,11 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         spec: revision.spec.clone(),
         pod: state
             .node(node)
-            .filter(|_| revision.spec.template.uses_assigned_values() || !replica.metadata().changes.is_default())
+            .filter(|_| {
+                revision.spec.template.uses_assigned_values()
+                    || !replica.metadata().changes.is_default()
+                    || !replica.extra.submitted_volumes.is_empty()
+            })
             .map(|node| pod_assignment(state, node, replica)),
     })
 }
@@ -206,6 +210,7 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
         .filter(|ephemeral| !ephemeral.awaits_image());
     Arc::new(PodAssignment {
         sizes: changes.granted.clone(),
+        submitted_volumes: replica.extra.submitted_volumes.clone(),
         ephemeral_containers: pulled.map(|ephemeral| ephemeral.container.clone()).collect(),
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
         node_cpu: node.facts.cpu,

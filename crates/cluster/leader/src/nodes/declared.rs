@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::{Availability, Node, NodeFacts};
-use gantry_model::spec::{MountKind, VOLUME_SLOT};
 use gantry_model::{NodeId, Timestamp};
 use gantry_state::State;
 
@@ -61,15 +60,10 @@ fn mounted_volumes(state: &State, node: NodeId) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for replica in state.replicas_on(node) {
         let revision = state.revision_of(replica.service, replica.revision);
-        let containers = revision.into_iter().flat_map(|revision| revision.spec.containers());
-        for mount in containers.flat_map(|container| &container.mounts) {
-            if let MountKind::Volume {
-                node_name: Some(name), ..
-            } = &mount.kind
-            {
-                names.insert(name.replace(VOLUME_SLOT, &replica.slot.to_string()));
-            }
-        }
+        let Some(revision) = revision else { continue };
+        let mounts = revision.spec.containers().flat_map(|container| &container.mounts);
+        let volumes = mounts.filter_map(|mount| mount.kind.node_name());
+        names.extend(volumes.map(|name| revision.spec.slot_volume(name, replica.slot)));
     }
     names
 }

@@ -10,6 +10,7 @@ use crate::boxed_or_default::static_default;
 use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
 use crate::slot::Slot;
+use crate::spec::SubmittedVolume;
 use crate::{
     BoxedOrDefault, MaybeTime, Name, NodeId, ObjectKind, ObjectRef, ReplicaId, ReplicaRef, ServiceId, Timestamp,
 };
@@ -83,6 +84,9 @@ pub struct ReplicaExtra {
     pub relocation: Option<Relocation>,
     /// What clients have written.
     pub metadata: ReplicaMetadata,
+    /// What its claims were bound to when it was placed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub submitted_volumes: Vec<SubmittedVolume>,
 }
 
 static_default!(ReplicaExtra);

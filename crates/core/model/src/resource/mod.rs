@@ -2,6 +2,7 @@
 //!
 //! See `docs/design/api.md`. Out of scope: evaluating roles and bindings (`gantry-auth`).
 
+mod claim;
 mod compute;
 mod data;
 mod frontend;
@@ -16,7 +17,6 @@ mod rbac;
 mod reachability;
 mod resource_quota;
 mod selector;
-mod static_claim;
 mod traffic_policy;
 mod user;
 mod volume;
@@ -25,6 +25,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use claim::{ClaimSettings, StaticClaim};
 pub use compute::{Setting, format_amount, resource_names};
 pub use data::{DEFAULT_DATA_KEY, DataEntries, DataObject, entries_size, single_entry};
 pub use frontend::{FrontendNetwork, FrontendSpec, FrontendStatus, ListedEndpoint, RouteRule, RouteSpec};
@@ -40,7 +41,6 @@ pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Ru
 pub use reachability::{CertificateStatus, ServiceNetwork};
 pub use resource_quota::{Measure, QuotaScope, ReplicaQuota, ScopeProperty};
 pub use selector::{LABEL_SERVICE, LabelSelector};
-pub use static_claim::StaticClaim;
 pub use traffic_policy::TrafficPolicy;
 pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};

@@ -67,8 +67,8 @@ pub use log::{
     KeySelection, LogDriver, LogDriverKind, LogDriverSettings, LogLimits, SyslogAddress, SyslogFormat, expand_log_tag,
 };
 pub use mount::{
-    DataItems, DataKind, DataMount, HostPathType, Mount, MountKind, MountedSize, Propagation, TMPFS_HINT, VOLUME_SLOT,
-    VolumeDevice,
+    DataItems, DataKind, DataMount, HostPathType, Mount, MountKind, MountedSize, Propagation, SubmittedVolume,
+    TMPFS_HINT, VOLUME_SLOT, VolumeDevice,
 };
 pub use placement::{
     Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread,

@@ -74,6 +74,36 @@ pub enum MountKind {
     },
 }
 
+/// A submitted PersistentVolume, which a replica mounts in place of the volume of its claim.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SubmittedVolume {
+    /// The name of the claim's [volume](crate::claim_volumes).
+    pub replaces: String,
+    /// What is mounted, without a name and a subpath.
+    pub source: MountKind,
+    /// Whether every mount is read-only.
+    pub is_read_only: bool,
+    /// Whether it states which nodes have its data, so that no record has to.
+    pub has_node_affinity: bool,
+}
+
+impl SubmittedVolume {
+    /// Gives a mount of the claim's volume this source.
+    pub fn apply(&self, mount: &mut Mount) {
+        let MountKind::Volume { name, subpath, .. } = std::mem::replace(&mut mount.kind, self.source.clone()) else {
+            return;
+        };
+        mount.read_only |= self.is_read_only;
+        if let Some(part) = mount.kind.subpath_mut() {
+            *part = subpath;
+        }
+        if let MountKind::Volume { name: key, .. } = &mut mount.kind {
+            *key = name;
+        }
+    }
+}
+
 /// The required type of a host path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -198,6 +228,15 @@ impl MountKind {
             propagation: Propagation::Rprivate,
             subpath: None,
             path_type: None,
+        }
+    }
+
+    /// Returns the name of a volume on its node, if the mount states it.
+    #[must_use]
+    pub fn node_name(&self) -> Option<&str> {
+        match self {
+            Self::Volume { node_name, .. } => node_name.as_deref(),
+            Self::Bind { .. } | Self::Tmpfs { .. } => None,
         }
     }
 

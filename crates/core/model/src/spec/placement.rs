@@ -47,9 +47,10 @@ pub struct Placement {
     /// Whether a pod affinity was given namespaces, which the scope of a ResourceQuota can select.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_other_namespaces: bool,
-    /// The [claims of submitted volumes](crate::resource::StaticClaim) that provide some of the mounts. A replica waits until each does.
+    /// The [volumes of claims](crate::claim_volumes) that are bound to file shares, and thus no node-local data. A replica waits
+    /// while that is outdated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub bound_claims: Vec<String>,
+    pub file_shares: Vec<String>,
     /// Whether replicas wait for capacity instead of preempting those of lower priority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub never_preempts: bool,

@@ -4,14 +4,14 @@
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::object::Service;
-use gantry_model::resource::FIELD_SETTINGS;
+use gantry_model::resource::ResourceKey;
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
 use super::Batch;
 use crate::storage::DELETE;
 use crate::storage::stateful_sets::{
-    CLAIM, Member, OWNERS, SCALED_WITH, WHEN_DELETED, WHEN_SCALED, members, own_templates, prefix,
+    CLAIM, Member, OWNERS, SCALED_WITH, WHEN_DELETED, WHEN_SCALED, members, ordinals, own_templates, prefix,
 };
 use crate::{DeleteOptions, ObjectKey, document, operations, storage, uid};
 
@@ -41,14 +41,30 @@ pub(super) fn manage(state: &State, batch: &mut Batch<'_>) {
 pub(super) fn bind(state: &State, batch: &mut Batch<'_>) {
     let volumes = storage::submitted_volumes(state);
     let mut claims = document::read_all(state, CLAIM, None);
-    claims.retain(|claim| claim.has(FIELD_SETTINGS) || storage::is_static(state, &volumes, claim));
-    let keys: Vec<ObjectKey> = claims.iter().map(ObjectKey::of).collect();
-    // Pod Security allows a mount only once its binding is committed, so services get the bindings of earlier passes.
-    for key in &keys {
-        batch.add(|write| storage::update_waiting(write, key).ok());
+    claims.retain(|claim| storage::static_of(claim).is_some() || storage::is_static(state, &volumes, claim));
+    for claim in &claims {
+        batch.add(|write| storage::sync_claim(write, &volumes, &ObjectKey::of(claim)).ok());
     }
-    for key in &keys {
-        batch.add(|write| storage::sync_claim(write, &volumes, key).ok());
+    let awaits_consumer = |claim: &Value| storage::static_of(claim).is_some_and(|settings| settings.awaits_consumer);
+    if claims.iter().any(awaits_consumer) {
+        let offers = |keys: &[ResourceKey]| storage::offers(state, &volumes, keys);
+        for (keys, node) in gantry_reconcile::select_nodes(state, batch.write.env.now(), &offers) {
+            batch.add(|write| storage::bind_on_node(write, &keys, node));
+        }
+    }
+    for claim in claims.iter().filter(|claim| claim.text("status.phase") != "Bound") {
+        batch.add(|write| {
+            let event = storage::event_of(write, claim)?;
+            operations::put(write, ResourceType::named("Event"), "", None, &event)
+                .ok()
+                .map(drop)
+        });
+    }
+    for service in state
+        .services()
+        .filter(|service| storage::has_outdated_shares(state, service))
+    {
+        batch.add(|write| storage::update_shares(write, service).ok());
     }
     for volume in &volumes {
         batch.add(|write| storage::sync_volume(write, volume.text("metadata.name")).ok());
@@ -79,7 +95,7 @@ fn create_missing(state: &State, set: &Value, replicas: u32, batch: &mut Batch<'
     let namespace = set.text("metadata.namespace");
     for template in own_templates(state, set) {
         let prefix = prefix(set, template);
-        let keys = (0..replicas).map(|ordinal| ObjectKey::new(namespace, format!("{prefix}{ordinal}")));
+        let keys = ordinals(set, replicas).map(|ordinal| ObjectKey::new(namespace, format!("{prefix}{ordinal}")));
         for key in keys.filter(|key| document::stored(state, resource, key).is_none()) {
             let is_added = batch.add(|write| {
                 let claim = from_template(set, template, &key, &uid::generate(write.env));

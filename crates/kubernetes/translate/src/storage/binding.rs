@@ -3,26 +3,25 @@
 //! **Invariant:** both objects of a binding are written in one transaction, a claim that has a provisioned volume is never bound to
 //! another, and nothing here deletes data.
 
-use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::claim_volumes::{claim_key, slot_volumes, volume_of};
-use gantry_model::resource::FIELD_SETTINGS;
+use gantry_model::claim_volumes::{claim_key, volume_of};
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
-use super::{class_of, mounts, policies, reclaim, records};
+use super::{
+    PROVISIONED_BY, PROVISIONER, class_name, class_of, mounts, pending, policies, reclaim, records, set_settings,
+};
 use crate::input::amount;
 use crate::{ObjectKey, Write, document};
 
-const CLAIM: &str = "PersistentVolumeClaim";
-const VOLUME: &str = "PersistentVolume";
+pub(super) const CLAIM: &str = "PersistentVolumeClaim";
+pub(super) const VOLUME: &str = "PersistentVolume";
 
 /// Keeps a deleted volume while it is bound.
 pub(crate) const VOLUME_FINALIZER: &str = "kubernetes.io/pv-protection";
 
-const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 
@@ -35,11 +34,6 @@ pub(crate) fn submitted_volumes(state: &State) -> Vec<Value> {
 
 fn capacity(volume: &Value) -> Option<u64> {
     amount("storage", volume.at("spec.capacity.storage"))
-}
-
-fn class_name(object: &Value) -> &str {
-    let annotated = object.at("metadata.annotations")[STORAGE_CLASS].as_str();
-    annotated.unwrap_or_else(|| object.text("spec.storageClassName"))
 }
 
 /// Returns whether the `claimRef` of a volume names a claim.
@@ -77,11 +71,15 @@ fn suits(volume: &Value, claim: &Value) -> bool {
     };
     let is_offered = match volume.has("spec.claimRef") {
         true => is_reserved_for(volume, claim),
-        false => class_name(volume) == class_name(claim) && (!wanted.is_empty() || is_selected()),
+        false => {
+            class_name(volume).unwrap_or_default() == class_name(claim).unwrap_or_default()
+                && (!wanted.is_empty() || is_selected())
+        }
     };
     is_offered
         && (wanted.is_empty() || wanted == volume.text("metadata.name"))
         && !volume.has("metadata.deletionTimestamp")
+        && !policies::has_settings(claim)
         && volume.text("spec.volumeMode") != "Block"
         && capacity(volume) >= amount("storage", claim.at("spec.resources.requests.storage"))
         && claim
@@ -103,19 +101,12 @@ pub(crate) fn is_static(state: &State, volumes: &[Value], claim: &Value) -> bool
     if !claim.text("spec.volumeName").is_empty() {
         return true;
     }
-    let is_of_template = key.name.rsplit_once('-').is_some_and(|(base, _)| {
-        let mut sets = state.volume_users(&slot_volumes(&key.namespace, base));
-        sets.next().is_some()
-    });
     if records(state, &volume_of(&key.namespace, &key.name)).next().is_some() {
         return false;
     }
-    let has_no_provisioner =
-        || class_name(claim).is_empty() || class_of(state, claim).text("provisioner") == NO_PROVISIONER;
     claim.has("spec.selector")
-        || (!is_of_template
-            && !policies::has_settings(claim)
-            && (has_no_provisioner() || candidates(volumes, claim).next().is_some()))
+        || class_of(state, claim).text("provisioner") != PROVISIONER
+        || (pending::selected_node(claim).is_none() && candidates(volumes, claim).next().is_some())
 }
 
 /// Binds a stored claim if it can be, and updates its phase. `volumes` may be older than the write's state.
@@ -127,15 +118,17 @@ pub(crate) fn sync_claim(write: &mut Write<'_>, volumes: &[Value], key: &ObjectK
     let mut claim = old.clone();
     let current = |name: &str| document::read(&state, VOLUME, "", name);
     let bound = current(old.text("spec.volumeName")).filter(|volume| is_bound(volume, &old));
-    let mut offered = candidates(volumes, &old).filter_map(|volume| current(volume.text("metadata.name")));
+    let is_delayed = bound.is_none() && pending::is_delayed(&class_of(&state, &old), &old);
+    let offered = candidates(volumes, &old).filter(|volume| !is_delayed || volume.has("spec.claimRef"));
+    let mut offered = offered.filter_map(|volume| current(volume.text("metadata.name")));
     if !is_static(&state, volumes, &old) {
-        claim.remove_at(FIELD_SETTINGS);
+        set_settings(&mut claim, None);
     } else if let Some(volume) = bound {
         show_bound(&mut claim, &volume);
     } else if let Some(volume) = offered.find(|volume| suits(volume, &old) && !old.has("metadata.deletionTimestamp")) {
         bind(write, &mut claim, volume)?;
     } else {
-        show_unbound(&mut claim);
+        pending::show_unbound(&state, &mut claim);
     }
     if claim == old {
         return Ok(());
@@ -145,7 +138,8 @@ pub(crate) fn sync_claim(write: &mut Write<'_>, volumes: &[Value], key: &ObjectK
     document::put(write, ResourceType::named(CLAIM), &claim)
 }
 
-fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) -> Result<(), Status> {
+/// Stores a volume as bound to a claim, and updates the claim for the caller to store.
+pub(super) fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) -> Result<(), Status> {
     for (object, field) in [(&mut *claim, "spec.volumeName"), (&mut volume, "spec.claimRef")] {
         if !object.has(field) {
             object.at_mut("metadata.annotations")[BOUND_BY_CONTROLLER] = "yes".into();
@@ -164,19 +158,10 @@ fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) -> Result<(
     set_phase(write, &mut volume, "Bound");
     claim.at_mut("metadata.annotations")[BIND_COMPLETED] = "yes".into();
     claim.set("spec.volumeName", volume.text("metadata.name"));
-    claim.set(
-        FIELD_SETTINGS,
-        json!(mounts::settings(claim.text("metadata.namespace"), &volume)),
-    );
+    let settings = mounts::settings(claim.text("metadata.namespace"), &volume);
+    set_settings(claim, Some(settings));
     show_bound(claim, &volume);
     document::put(write, ResourceType::named(VOLUME), &volume)
-}
-
-/// Marks a claim as waiting for a submitted volume, or as having lost it.
-pub(super) fn show_unbound(claim: &mut Value) {
-    let lost = claim.at(FIELD_SETTINGS)["volume"].clone();
-    claim.set("status.phase", if lost.is_null() { "Pending" } else { "Lost" });
-    claim.set(FIELD_SETTINGS, json!({"volume": lost}));
 }
 
 fn show_bound(claim: &mut Value, volume: &Value) {
@@ -207,6 +192,8 @@ pub(crate) fn sync_volume(write: &mut Write<'_>, name: &str) -> Result<(), Statu
         Some(claim) if is_bound(&volume, &claim) => "Bound",
         None if !volume.text("spec.claimRef.uid").is_empty() => match volume.text(reclaim::VOLUME_POLICY) {
             reclaim::RETAIN => "Released",
+            // Its provisioner deletes it.
+            reclaim::DELETE if volume.at("metadata.annotations").get(PROVISIONED_BY).is_some() => "Released",
             _ => "Failed",
         },
         Some(_) | None => "Available",

@@ -1,15 +1,17 @@
 //! PersistentVolumeClaims: documents whose status shows their volume.
 
-use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::claim_volumes::{claim_of, volume_of};
-use gantry_model::resource::{FIELD_SETTINGS, Kind};
-use gantry_model::spec::PodNaming;
+use gantry_model::claim_volumes::{claim_of, released_key, volume_of};
+use gantry_model::resource::{FIELD_SETTINGS, Kind, StaticClaim};
+use gantry_model::volume_copy::NAME_BYTES_MAX;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
 use super::volumes::record_named;
-use super::{CLASS, PROVISIONER, binding, entry, is_in_use, policies, reclaim, records, stateful_sets};
+use super::{
+    binding, class_name, class_of, default_class_name, entry, is_in_use, pending, policies, reclaim, records,
+    set_settings, stateful_sets, static_of,
+};
 use crate::input::Input;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, policy};
 
@@ -28,7 +30,9 @@ impl Handler for Claims {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let mut object = document::render(state, resource, entry)?;
-        if object.value.remove_at(FIELD_SETTINGS).is_some() {
+        let is_static = static_of(&object.value).is_some();
+        object.value.remove_at(FIELD_SETTINGS);
+        if is_static {
             object.value.remove_at(reclaim::POLICY);
             object.value.remove_at(stateful_sets::SCALED_WITH);
             return Some(object);
@@ -83,8 +87,8 @@ impl Handler for Claims {
             stored.remove_at(CONDITIONS);
             stored.set_or_omit(CONDITIONS, new.at(CONDITIONS).clone());
         }
-        if new.at("metadata.annotations").get(STORAGE_CLASS).is_none() {
-            stored.set_default("spec.storageClassName", CLASS);
+        if class_name(new).is_none() {
+            stored.set("spec.storageClassName", default_class_name(write.state()));
         }
         let mut finalizers = stored.strings("metadata.finalizers");
         if !stored.has("metadata.deletionTimestamp") && finalizers.iter().all(|finalizer| finalizer != FINALIZER) {
@@ -144,42 +148,57 @@ fn choose_volume(
     }
     let volumes = binding::submitted_volumes(write.state());
     if !binding::is_static(write.state(), &volumes, claim) {
-        claim.remove_at(FIELD_SETTINGS);
+        let released = released_key(&volume_of(&key.namespace, &key.name), claim.text("metadata.uid"));
+        if known.is_null() && released.len() > NAME_BYTES_MAX {
+            let length_max = (key.name.len() + NAME_BYTES_MAX).saturating_sub(released.len());
+            let why = format!("must be no more than {length_max} characters, because it names a directory of a node");
+            let error = FieldError::invalid("metadata.name", claim.at("metadata.name"), why);
+            return Err(Status::invalid(resource, &key.name, &[error]));
+        }
+        set_settings(claim, None);
         return Ok(false);
     }
-    if policies::has_settings(claim) {
-        let error = FieldError::forbidden(
-            "metadata.annotations",
-            "gantry.io/ settings apply only to a provisioned volume",
-        );
-        return Err(Status::invalid(resource, &key.name, &[error]));
-    }
-    if !known.is_null() && policies::size_of_claim(known) != policies::size_of_claim(claim) {
-        return Err(Status::forbidden(
+    if policies::has_settings(claim) && !policies::has_settings(known) {
+        return Err(Status::invalid(
             resource,
             &key.name,
-            "only a claim with a provisioned volume can be resized",
+            &[settings_error("metadata.annotations")],
         ));
     }
-    if !claim.has(FIELD_SETTINGS) {
-        binding::show_unbound(claim);
-        if binding::candidates(&volumes, claim).next().is_none() {
-            write.warn("the claim is Pending until a PersistentVolume matches its class, size, access modes, selector and volumeName");
-        }
+    let is_resized = !known.is_null() && policies::size_of_claim(known) != policies::size_of_claim(claim);
+    if is_resized && !class_of(write.state(), claim).is_true("allowVolumeExpansion") {
+        let why = "only a claim whose class allows volume expansion can be resized";
+        return Err(Status::forbidden(resource, &key.name, why));
+    }
+    // The collector finds out what it waits for, and reports that.
+    if static_of(claim).is_none() {
+        claim.set("status.phase", "Pending");
+        set_settings(claim, Some(StaticClaim::default()));
+        warn_if_stuck(write, &volumes, claim);
     }
     Ok(true)
+}
+
+fn settings_error(path: &str) -> FieldError {
+    let why = "gantry.io/ settings apply only to a volume of a class with the provisioner gantry.io/local";
+    FieldError::forbidden(path, why)
+}
+
+/// Warns of a claim that neither a volume nor a provisioner is there for.
+fn warn_if_stuck(write: &mut Write<'_>, volumes: &[Value], claim: &Value) {
+    let (reason, message) = pending::explain(write.state(), claim);
+    let is_stuck = matches!(
+        reason,
+        pending::Reason::FailedBinding | pending::Reason::ProvisioningFailed
+    );
+    if is_stuck && binding::candidates(volumes, claim).next().is_none() {
+        write.warn(format!("claim {:?} is Pending: {message}", claim.text("metadata.name")));
+    }
 }
 
 /// Checks the `volumeClaimTemplates` of a StatefulSet.
 pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Result<(), Status> {
     let key = ObjectKey::new(input.namespace.as_str(), input.name);
-    if !input.claim_templates.is_empty() && matches!(input.naming, PodNaming::Ordinal { start: 1.., .. }) {
-        let error = FieldError::forbidden(
-            "spec.ordinals.start",
-            "must be 0 in Gantry if there are volumeClaimTemplates",
-        );
-        return Err(Status::invalid(input.resource, input.name, &[error]));
-    }
     for (index, template) in input.claim_templates.iter().enumerate() {
         if let Some(owner) = stateful_sets::other_owner(write.state(), &key, template) {
             let path = format!("spec.volumeClaimTemplates[{index}].metadata.name");
@@ -187,13 +206,14 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Resul
             let error = FieldError::invalid(path, template.at("metadata.name"), why);
             return Err(Status::invalid(input.resource, input.name, &[error]));
         }
-        if let Some(field) = ["spec.selector", "spec.volumeName"]
-            .into_iter()
-            .find(|field| template.has(field))
-        {
-            let why = "the claims of a template get provisioned volumes in Gantry: name a claim in the pod's volumes";
-            let error = FieldError::forbidden(format!("spec.volumeClaimTemplates[{index}].{field}"), why);
-            return Err(Status::invalid(input.resource, input.name, &[error]));
+        let volumes = binding::submitted_volumes(write.state());
+        let is_static = binding::is_static(write.state(), &volumes, template);
+        if is_static && !stateful_sets::has_claims(write.state(), &key, template) {
+            if policies::has_settings(template) {
+                let error = settings_error(&format!("spec.volumeClaimTemplates[{index}].metadata.annotations"));
+                return Err(Status::invalid(input.resource, input.name, &[error]));
+            }
+            warn_if_stuck(write, &volumes, template);
         }
         policies::check_template(write.state(), index, template)
             .map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
@@ -202,7 +222,7 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Resul
             input.resource,
             &key,
             (&format!("spec.volumeClaimTemplates[{index}].spec"), template),
-            false,
+            is_static,
         )?;
     }
     Ok(())
@@ -217,26 +237,11 @@ fn check(
     is_static: bool,
 ) -> Result<(), Status> {
     for mode in claim.strings("spec.accessModes") {
-        match mode.as_str() {
-            "ReadWriteOncePod" => {
-                let error = FieldError::forbidden(
-                    format!("{path}.accessModes"),
-                    "Gantry does not enforce ReadWriteOncePod",
-                );
-                return Err(Status::invalid(resource, &key.name, &[error]));
-            }
-            mode if is_static || mode == "ReadWriteOnce" => {}
-            _ => write.warn(format!(
+        if !is_static && matches!(mode.as_str(), "ReadWriteMany" | "ReadOnlyMany") {
+            write.warn(format!(
                 "{path}.accessModes: the volume is on one node, so all pods that share it run there in spite of {mode}"
-            )),
+            ));
         }
-    }
-    let annotated = claim.at("metadata.annotations")[STORAGE_CLASS].as_str();
-    let class = annotated.or(claim.at("spec.storageClassName").as_str());
-    if let Some(class) = class.filter(|class| !is_static && *class != CLASS) {
-        write.warn(format!(
-            "{path}.storageClassName: {class:?} gets the same storage as {CLASS:?}: {PROVISIONER} provides a volume on one node"
-        ));
     }
     policy::limit_claim(write.state(), &key.namespace, claim).map_err(|why| Status::forbidden(resource, &key.name, why))
 }

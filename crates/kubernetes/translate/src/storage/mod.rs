@@ -4,7 +4,9 @@
 
 mod binding;
 mod claims;
+mod first_consumers;
 mod mounts;
+mod pending;
 mod policies;
 mod reclaim;
 mod settings;
@@ -15,7 +17,7 @@ use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::claim_volumes::volume_of_resource;
 use gantry_model::object::VolumeRecord;
-use gantry_model::resource::{Resource, StaticClaim};
+use gantry_model::resource::{ClaimSettings, FIELD_SETTINGS, Resource, StaticClaim};
 use gantry_model::volume_move::MovePhase;
 use gantry_state::State;
 use serde_json::{Value, json};
@@ -26,7 +28,9 @@ use crate::{Object, document, uid};
 
 pub(crate) use binding::{VOLUME_FINALIZER, has_claim, is_static, submitted_volumes, sync_claim, sync_volume};
 pub(crate) use claims::{Claims, FINALIZER, check_templates};
-pub(crate) use mounts::{mount_submitted, update_waiting};
+pub(crate) use first_consumers::{bind_on_node, offers};
+pub(crate) use mounts::{has_outdated_shares, mark_file_shares, update_shares};
+pub(crate) use pending::event_of;
 pub(crate) use policies::{authorize, configure};
 pub(crate) use reclaim::{DELETE, release_volumes, warn_of_namespace};
 pub(crate) use stateful_sets::apply_retention_policy;
@@ -35,6 +39,8 @@ pub(crate) use volumes::Volumes;
 /// The name of the built-in class.
 const CLASS: &str = "standard";
 const PROVISIONER: &str = "gantry.io/local";
+
+const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
 /// The annotation of a volume that names its provisioner.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
@@ -49,7 +55,7 @@ pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
 };
 
 fn default_class(state: &State, resource: &ResourceType, name: &str) -> Object {
-    let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+    let annotations = json!({DEFAULT_CLASS: "true"});
     let metadata = json!({"name": name, "uid": uid::of_view(0, "StorageClass"), "annotations": annotations});
     let mut object = Object::constant(state, resource, metadata);
     object.value.set("provisioner", PROVISIONER);
@@ -65,11 +71,47 @@ fn records<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &'a Vo
     named.filter(|record| !record.is_released())
 }
 
-/// Returns the submitted class of a claim, or null.
+/// Returns the class that a claim or a volume names, if any.
+fn class_name(object: &Value) -> Option<&str> {
+    let annotated = object.at("metadata.annotations")[STORAGE_CLASS].as_str();
+    annotated.or_else(|| object.at("spec.storageClassName").as_str())
+}
+
+/// Returns the class of a claim that names none: the newest default, which a submitted one is.
+fn default_class_name(state: &State) -> String {
+    let mut classes = document::read_all(state, "StorageClass", None);
+    classes.retain(|class| class.at("metadata.annotations")[DEFAULT_CLASS] == "true");
+    let created_at = |class: &&Value| class.text("metadata.creationTimestamp").to_string();
+    let newest = classes.iter().rev().max_by_key(created_at);
+    newest.map_or(CLASS, |class| class.text("metadata.name")).to_string()
+}
+
+/// Returns the class of a claim or a template, or null.
 fn class_of(state: &State, claim: &Value) -> Value {
-    let annotated = claim.at("metadata.annotations")[STORAGE_CLASS].as_str();
-    let class = annotated.unwrap_or_else(|| claim.text("spec.storageClassName"));
-    document::read(state, "StorageClass", "", class).unwrap_or_default()
+    let name = class_name(claim).map_or_else(|| default_class_name(state), String::from);
+    match name == CLASS {
+        true => default_class(state, ResourceType::named("StorageClass"), CLASS).value,
+        false => document::read(state, "StorageClass", "", &name).unwrap_or_default(),
+    }
+}
+
+/// Returns the state of a stored claim, unless its volume is provisioned.
+pub(crate) fn static_of(claim: &Value) -> Option<StaticClaim> {
+    serde_json::from_value(claim.at(FIELD_SETTINGS).get("submitted")?.clone()).ok()
+}
+
+/// Sets the settings of a claim that is about to be stored.
+fn set_settings(claim: &mut Value, submitted: Option<StaticClaim>) {
+    let is_exclusive = claim
+        .items("spec.accessModes")
+        .iter()
+        .any(|mode| mode == "ReadWriteOncePod");
+    let settings = Some(ClaimSettings {
+        is_exclusive,
+        submitted,
+    })
+    .filter(|settings| *settings != ClaimSettings::default());
+    claim.set_or_omit(FIELD_SETTINGS, json!(settings));
 }
 
 /// Returns whether a replica has the volume of a claim mounted, or a move has yet to decide which node has it.
@@ -78,8 +120,8 @@ pub(crate) fn is_in_use(state: &State, claim: &Resource) -> bool {
         return false;
     };
     if let Some(namespace) = &claim.metadata.namespace
-        && StaticClaim::of(claim).is_some()
-        && mounts::is_mounted(state, namespace, claim.metadata.name.as_str())
+        && state.static_claim(&volume).is_some()
+        && state.claim_holder(namespace, &volume).is_some()
     {
         return true;
     }

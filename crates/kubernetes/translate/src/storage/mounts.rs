@@ -1,33 +1,38 @@
-//! Gives pods the submitted PersistentVolumes of their claims, in place of provisioned ones.
+//! What pods mount for a submitted PersistentVolume, and which claims of a spec are file shares.
 //!
 //! **Invariant:** a spec is changed without a new revision only while no replica of that revision holds resources.
 
 use std::sync::Arc;
 
 use gantry_kube_objects::{Json, Status};
-use gantry_model::Name;
-use gantry_model::claim_volumes::{claim_key, claim_of, volume_of};
 use gantry_model::object::{RevisionRecord, Service};
-use gantry_model::resource::StaticClaim;
+use gantry_model::resource::{ClaimSettings, StaticClaim};
 use gantry_model::spec::{Constraint, ConstraintSet, HostPathType, MountKind, Propagation, ServiceSpec, VolumeDevice};
 use gantry_state::{Key, Object, Op, State};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::input::host_path_type;
-use crate::{ObjectKey, Write, node_terms};
+use crate::{Write, node_terms};
 
 /// The sources of a volume that nodes can mount.
 pub(super) const SOURCES: [&str; 3] = ["spec.hostPath", "spec.local", "spec.nfs"];
 
 /// Returns the terms of a volume's node affinity; `None` if constraints cannot express them.
 pub(super) fn nodes(volume: &Value) -> Option<Vec<ConstraintSet>> {
-    let translate = |term: &Value| {
-        let constraints: Result<Vec<Constraint>, _> = node_terms::constraints(term).collect();
-        let constraints = constraints.ok().filter(|constraints| !constraints.is_empty())?;
-        Some(ConstraintSet { constraints })
-    };
     let terms = volume.items("spec.nodeAffinity.required.nodeSelectorTerms");
-    terms.iter().map(translate).collect()
+    terms.iter().map(constraint_set).collect()
+}
+
+/// Returns the terms that select one node; `None` if no node can have that name.
+pub(super) fn only_node(name: &str) -> Option<Vec<ConstraintSet>> {
+    let term = json!({"matchFields": [{"operator": "In", "values": [name]}]});
+    Some(vec![constraint_set(&term)?])
+}
+
+fn constraint_set(term: &Value) -> Option<ConstraintSet> {
+    let constraints: Result<Vec<Constraint>, _> = node_terms::constraints(term).collect();
+    let constraints = constraints.ok().filter(|constraints| !constraints.is_empty())?;
+    Some(ConstraintSet { constraints })
 }
 
 /// Returns the settings of a claim in `namespace` that is bound to a volume.
@@ -55,6 +60,7 @@ pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
         source: source.filter(|_| nodes.is_some()),
         is_read_only: volume.is_true("spec.nfs.readOnly"),
         nodes: nodes.unwrap_or_default(),
+        ..StaticClaim::default()
     }
 }
 
@@ -63,7 +69,7 @@ fn share(namespace: &str, volume: &Value) -> MountKind {
     options.extend(volume.strings("spec.mountOptions"));
     MountKind::Volume {
         name: None,
-        node_name: Some(format!("{namespace}_PV.{}", volume.text("metadata.name"))),
+        node_name: Some(format!("{namespace}_PV.{}", volume.text("metadata.uid"))),
         no_copy: true,
         subpath: None,
         device: Some(Box::new(VolumeDevice {
@@ -74,109 +80,69 @@ fn share(namespace: &str, volume: &Value) -> MountKind {
     }
 }
 
-fn claim_settings(state: &State, namespace: &str, claim: &str) -> Option<StaticClaim> {
-    state.resource(&claim_key(namespace, claim)).and_then(StaticClaim::of)
+fn volume_names(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let mounts = spec.containers().flat_map(|container| &container.mounts);
+    mounts.filter_map(|mount| mount.kind.node_name())
 }
 
-/// Gives a newly translated spec the submitted volumes of its claims. `fixed` is the stored spec of an object whose volumes cannot
-/// change: it keeps them even if the claims are gone, because a changed mount would run it again.
-pub(crate) fn mount_submitted(state: &State, namespace: &Name, fixed: Option<&ServiceSpec>, spec: &mut ServiceSpec) {
-    if let Some(fixed) = fixed.filter(|fixed| !fixed.placement.bound_claims.is_empty()) {
-        for container in spec.template.all_mut() {
-            if let Some(stored) = fixed.template.all().find(|stored| stored.name == container.name) {
-                container.spec.mounts.clone_from(&stored.spec.mounts);
-            }
-        }
-        spec.placement.bound_claims.clone_from(&fixed.placement.bound_claims);
-    }
-    let mut claims = spec.placement.bound_claims.clone();
-    let mut replaced = Vec::new();
-    for mount in spec.containers_mut().flat_map(|container| &mut container.mounts) {
-        let MountKind::Volume {
-            name,
-            node_name: Some(volume),
-            subpath,
-            ..
-        } = mount.kind.clone()
-        else {
-            continue;
-        };
-        let Some((_, claim)) = claim_of(&volume) else { continue };
-        let settings = claim_settings(state, namespace.as_str(), &claim).unwrap_or_default();
-        let Some(source) = settings.source else { continue };
-        mount.kind = source;
-        mount.read_only |= settings.is_read_only;
-        if let Some(part) = mount.kind.subpath_mut() {
-            *part = subpath;
-        }
-        if let MountKind::Volume { name: key, .. } = &mut mount.kind {
-            key.clone_from(&name);
-        }
-        replaced.extend(name);
-        claims.push(claim);
-    }
-    if claims.is_empty() {
-        return;
-    }
-    claims.sort();
-    claims.dedup();
-    for settings in claims
-        .iter()
-        .filter_map(|claim| claim_settings(state, namespace.as_str(), claim))
-    {
-        settings.restrict(&mut spec.placement);
-    }
-    spec.placement.bound_claims = claims;
-    let mut policies = spec.volume_policies.to_vec();
-    policies.retain(|policy| !replaced.contains(&policy.volume));
-    spec.volume_policies = policies.into();
+/// Returns the file shares of a spec. A volume that `stored` mounts too stays what it is there.
+fn file_shares(state: &State, stored: Option<&ServiceSpec>, spec: &ServiceSpec) -> Vec<String> {
+    let is_share = |volume: &&str| match stored.filter(|stored| volume_names(stored).any(|name| name == *volume)) {
+        Some(stored) => stored.is_file_share(volume),
+        None => state.claim_settings(volume).is_some_and(ClaimSettings::is_file_share),
+    };
+    let mut shares: Vec<String> = volume_names(spec).filter(is_share).map(String::from).collect();
+    shares.sort();
+    shares.dedup();
+    shares
 }
 
-/// Gives its volume to the services that were written before a claim was bound. Their pods have waited for that.
-pub(crate) fn update_waiting(write: &mut Write<'_>, claim: &ObjectKey) -> Result<(), Status> {
-    let state = write.state().clone();
-    for service in state.volume_users(&volume_of(&claim.namespace, &claim.name)) {
-        let updated = |spec: &ServiceSpec| {
-            let mut changed = spec.clone();
-            mount_submitted(&state, &service.namespace, None, &mut changed);
-            (changed != *spec).then(|| Arc::new(changed))
-        };
-        let is_running = |revision: u32| {
-            let mut replicas = state.replicas_of(service.id);
-            replicas.any(|replica| replica.revision == revision && replica.holds_resources())
-        };
-        let Some(spec) = updated(&service.spec).filter(|_| !is_running(service.revision)) else {
-            continue;
-        };
-        let mut ops = Vec::new();
-        for revision in state
+/// Lists the file shares in a newly translated spec. Only [`update_shares`] changes those of the `stored` one, because a changed spec
+/// would replace pods and run a job again.
+pub(crate) fn mark_file_shares(state: &State, stored: Option<&ServiceSpec>, spec: &mut ServiceSpec) {
+    spec.placement.file_shares = file_shares(state, stored, spec);
+}
+
+fn is_outdated(state: &State, spec: &ServiceSpec) -> bool {
+    spec.behavior.claimed_volumes && file_shares(state, None, spec) != spec.placement.file_shares
+}
+
+/// Returns whether a claim of the service has become a file share, or is none any more.
+pub(crate) fn has_outdated_shares(state: &State, service: &Service) -> bool {
+    volume_names(&service.spec).next().is_some()
+        && state
             .revisions_of(service.id)
-            .filter(|revision| !is_running(revision.number))
-        {
-            ops.extend(updated(&revision.spec).map(|spec| {
-                Op::put(Object::Revision(RevisionRecord {
-                    spec,
-                    ..revision.clone()
-                }))
-            }));
-        }
-        ops.push(Op::put(Service {
-            spec,
-            ..service.clone()
-        }));
-        write.depend_on(Key::Service(service.id));
-        write.add_ops(ops)?;
-    }
-    Ok(())
+            .any(|revision| is_outdated(state, &revision.spec))
 }
 
-/// Returns whether a replica has the submitted volume of a claim mounted.
-pub(super) fn is_mounted(state: &State, namespace: &Name, claim: &str) -> bool {
-    state.services_in(namespace).any(|service| {
-        let running = state
-            .replicas_of(service.id)
-            .filter(|replica| replica.holds_resources());
-        let mut revisions = running.filter_map(|replica| state.revision_of(service.id, replica.revision));
-        revisions.any(|revision| revision.spec.placement.bound_claims.iter().any(|name| name == claim))
-    })
+/// Updates the file shares of the revisions that no pod runs. Their pods have waited for that.
+pub(crate) fn update_shares(write: &mut Write<'_>, service: &Service) -> Result<(), Status> {
+    let state = write.state().clone();
+    let is_running = |number: u32| {
+        let mut replicas = state.replicas_of(service.id);
+        replicas.any(|replica| replica.revision == number && replica.holds_resources())
+    };
+    let updated = |spec: &ServiceSpec| {
+        let mut changed = spec.clone();
+        mark_file_shares(&state, None, &mut changed);
+        Arc::new(changed)
+    };
+    let mut ops = Vec::new();
+    for revision in state.revisions_of(service.id) {
+        if is_outdated(&state, &revision.spec) && !is_running(revision.number) {
+            ops.push(Op::put(Object::Revision(RevisionRecord {
+                spec: updated(&revision.spec),
+                ..revision.clone()
+            })));
+        }
+    }
+    let Some(mut current) = state.service(service.id).filter(|_| !ops.is_empty()).cloned() else {
+        return Ok(());
+    };
+    if !is_running(current.revision) {
+        current.spec = updated(&current.spec);
+    }
+    ops.push(Op::put(current));
+    write.depend_on(Key::Service(service.id));
+    write.add_ops(ops)
 }

@@ -11,8 +11,9 @@ use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission;
 use gantry_leader::volumes::backups;
 use gantry_model::claim_volumes::{claim_of, slot_volumes, volume_of};
+use gantry_model::object::Slot;
 use gantry_model::resource::PodSecurityLevel;
-use gantry_model::spec::{DataKind, MountKind, ServiceSpec, VOLUME_SLOT, VolumePolicy};
+use gantry_model::spec::{DataKind, MountKind, ServiceSpec, VolumePolicy};
 use gantry_model::{ByteSize, Name};
 use gantry_state::{Key, State};
 use serde_json::Value;
@@ -165,7 +166,12 @@ pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut S
         } = &mount.kind
             && seen.insert(node_name)
         {
-            policies.extend(of_volume(write, templates, name, node_name));
+            policies.extend(of_volume(
+                write,
+                templates,
+                name,
+                &spec.slot_volume(node_name, Slot::Index(1)),
+            ));
         }
     }
     if spec.mode.slots().is_none()
@@ -173,7 +179,7 @@ pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut S
             .iter()
             .any(|policy| policy.backup.is_some() || policy.standby.is_some())
     {
-        write.warn("each pod of a DaemonSet has its own copy of a claim, which gets no backup and no standby copy");
+        write.warn("a DaemonSet applies only the size limit of a claim: its volume gets no standby copy, and backups run no hooks in it");
         policies.retain_mut(|policy| {
             policy.backup = None;
             policy.standby = None;
@@ -184,9 +190,8 @@ pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut S
     spec.volume_policies = policies.into();
 }
 
-fn of_volume(write: &mut Write<'_>, templates: &[Value], name: &Name, node_name: &str) -> Option<VolumePolicy> {
-    let first = node_name.replace(VOLUME_SLOT, "1");
-    let (namespace, claim) = claim_of(&first)?;
+fn of_volume(write: &mut Write<'_>, templates: &[Value], name: &Name, volume: &str) -> Option<VolumePolicy> {
+    let (namespace, claim) = claim_of(volume)?;
     let resource = ResourceType::named("PersistentVolumeClaim");
     write.depend_on(Key::Resource(document::key_of(
         resource,
@@ -224,17 +229,21 @@ pub(super) fn carry_out(
     let state = write.state().clone();
     let policy = of_claim(new, &any_volume()).map_err(|error| Status::invalid(resource, &key.name, &[error]))?;
     let mut users: Vec<_> = state.volume_users(&volume_of(&key.namespace, &key.name)).collect();
-    if let Some((base, ordinal)) = key.name.rsplit_once('-') {
-        let mut sets = state.volume_users(&slot_volumes(&key.namespace, base)).peekable();
-        let first = document::read(&state, "PersistentVolumeClaim", &key.namespace, &format!("{base}-0"));
-        if ordinal == "0" {
-            users.extend(sets);
-        } else if sets.peek().is_some()
-            && first.is_some_and(|claim| of_claim(&claim, &any_volume()).ok() != Some(policy))
-        {
-            write.warn(format!(
-                "the size limit, backups and standby copies of all pods follow claim \"{base}-0\""
-            ));
+    if let Some((base, _)) = key.name.rsplit_once('-') {
+        let volumes = slot_volumes(&key.namespace, base);
+        for set in state.volume_users(&volumes) {
+            let volume = set.spec.slot_volume(&volumes, Slot::Index(1));
+            let Some((_, first)) = claim_of(&volume) else {
+                continue;
+            };
+            let leading = document::read(&state, "PersistentVolumeClaim", &key.namespace, &first);
+            if first == key.name {
+                users.push(set);
+            } else if leading.is_some_and(|claim| of_claim(&claim, &any_volume()).ok().as_ref() != Some(&policy)) {
+                write.warn(format!(
+                    "the size limit, backups and standby copies of all pods follow claim {first:?}"
+                ));
+            }
         }
     }
     for service in users.into_iter().filter(|service| service.owner.is_none()) {

@@ -3,7 +3,10 @@
 //! **Invariant:** as in Kubernetes, a policy deletes only claims that have had a pod while it applied.
 //! **Invariant:** the name of a claim belongs to one set, also if those of several sets and their templates yield it.
 
+use std::ops::Range;
+
 use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::resource::{Resource, ResourceKey};
 use gantry_state::State;
 use serde_json::Value;
 
@@ -96,30 +99,54 @@ pub(crate) fn own_templates<'a>(state: &State, set: &'a Value) -> Vec<&'a Value>
         .collect()
 }
 
+/// Returns the ordinals of the pods that a set wants.
+pub(crate) fn ordinals(set: &Value, replicas: u32) -> Range<u32> {
+    let start = set
+        .integer("spec.ordinals.start")
+        .and_then(|start| u32::try_from(start).ok());
+    let start = start.unwrap_or(0);
+    start..start.saturating_add(replicas)
+}
+
+/// Iterates over the stored claims whose names are the prefix and an ordinal.
+fn numbered<'a>(
+    state: &'a State,
+    namespace: &str,
+    prefix: &str,
+) -> impl Iterator<Item = (u32, &'a Resource)> + use<'a> {
+    let first = document::key_of(ResourceType::named(CLAIM), &ObjectKey::new(namespace, prefix));
+    let length = prefix.len();
+    let keys = state.resources_from(first.clone()).map(|(key, _)| key);
+    let has_prefix = move |key: &&ResourceKey| {
+        (key.kind, &key.namespace, &key.generic_type) == (first.kind, &first.namespace, &first.generic_type)
+            && key.name.starts_with(first.name.as_str())
+    };
+    keys.take_while(has_prefix).filter_map(move |key| {
+        let digits = &key.name.as_str()[length..];
+        let ordinal = digits
+            .parse::<u32>()
+            .ok()
+            .filter(|ordinal| ordinal.to_string() == digits)?;
+        Some((ordinal, state.resource(key)?))
+    })
+}
+
+/// Returns whether any claim of a set's template exists.
+pub(super) fn has_claims(state: &State, set: &ObjectKey, template: &Value) -> bool {
+    let prefix = format!("{}-{}-", template.text("metadata.name"), set.name);
+    numbered(state, &set.namespace, &prefix).next().is_some()
+}
+
 pub(crate) fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
-    let resource = ResourceType::named(CLAIM);
+    let wanted = ordinals(set, replicas);
     let mut members = Vec::new();
     for template in own_templates(state, set) {
-        let prefix = prefix(set, template);
-        let first = document::key_of(
-            resource,
-            &ObjectKey::new(set.text("metadata.namespace"), prefix.as_str()),
-        );
-        let named = state.resources_from(first.clone()).take_while(|(key, _)| {
-            (key.kind, &key.namespace, &key.generic_type) == (first.kind, &first.namespace, &first.generic_type)
-                && key.name.starts_with(prefix.as_str())
-        });
-        let named = named.filter_map(|(key, _)| Some((key, state.resource(key)?)));
-        for (key, stored) in named.filter(|(_, stored)| stored.metadata.deleted_at.is_none()) {
-            let digits = &key.name.as_str()[prefix.len()..];
-            let ordinal = digits
-                .parse::<u32>()
-                .ok()
-                .filter(|ordinal| ordinal.to_string() == digits);
-            members.extend(ordinal.map(|ordinal| Member {
-                claim: document::value_of(resource, stored),
-                has_pod: ordinal < replicas || is_in_use(state, stored),
-            }));
+        let claims = numbered(state, set.text("metadata.namespace"), &prefix(set, template));
+        for (ordinal, stored) in claims.filter(|(_, stored)| stored.metadata.deleted_at.is_none()) {
+            members.push(Member {
+                claim: document::value_of(ResourceType::named(CLAIM), stored),
+                has_pod: wanted.contains(&ordinal) || is_in_use(state, stored),
+            });
         }
     }
     members

@@ -145,7 +145,12 @@ impl Handler for Volumes {
 }
 
 /// Deletes the data of the provisioned volume `name`.
-fn delete_data(write: &mut Write<'_>, resource: &ResourceType, name: &str, record: &VolumeRecord) -> Result<(), Status> {
+fn delete_data(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    name: &str,
+    record: &VolumeRecord,
+) -> Result<(), Status> {
     let native = record.to_resource().ok_or_else(|| Status::not_found(resource, name))?;
     let admitted = resources::delete(write.state(), write.env, &native.key(), 0);
     let admitted = admitted.map_err(|error| status_of(resource, name, &error))?;
@@ -251,6 +256,7 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
     if let Some(claim) = &claim {
         value.set("spec.claimRef.uid", claim.text("metadata.uid"));
         value.set("spec.capacity.storage", claim.text("spec.resources.requests.storage"));
+        value.set("spec.accessModes", claim.at("spec.accessModes").clone());
         value.set_or_omit("spec.storageClassName", claim.text("spec.storageClassName"));
     }
     let status = match &record.lost {

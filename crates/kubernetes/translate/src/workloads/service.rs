@@ -61,8 +61,7 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
         existing,
     };
     let mut spec = workload.translate(write)?;
-    let fixed = existing.filter(|_| matches!(resource.kind.as_str(), "Pod" | "Job"));
-    crate::storage::mount_submitted(write.state(), namespace, fixed.map(|service| &*service.spec), &mut spec);
+    crate::storage::mark_file_shares(write.state(), existing.map(|service| &*service.spec), &mut spec);
     crate::storage::configure(write, object.items("spec.volumeClaimTemplates"), &mut spec);
     if resource.kind == "StatefulSet" {
         crate::storage::apply_retention_policy(write, object, spec.mode.slots().unwrap_or(0))?;

@@ -194,7 +194,10 @@ fn a_retained_volume_keeps_its_age_and_its_data_outlives_it() {
     for object in ["Pod/a", CLAIM] {
         cluster.delete(object);
     }
-    assert_eq!(cluster.get(&volume).text("metadata.creationTimestamp"), "2026-11-23T15:01:30Z");
+    assert_eq!(
+        cluster.get(&volume).text("metadata.creationTimestamp"),
+        "2026-11-23T15:01:30Z"
+    );
     cluster.delete(&volume);
     cluster.assert_warned("gantry volume rm default_PVC.data");
     assert_eq!(cluster.find(&volume), None);
@@ -280,12 +283,72 @@ fn a_claim_that_cannot_be_provided_is_refused() {
         "spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 2Gi}}]}",
     );
     for (yaml, code, text) in [
-        ("spec: {accessModes: [ReadWriteOncePod]}", 422, "ReadWriteOncePod"),
         ("spec: {volumeMode: Block}", 422, "spec.volumeMode"),
         ("spec: {resources: {requests: {storage: 3Gi}}}", 403, "maximum storage"),
     ] {
         assert_refused(cluster.try_apply(CLAIM, yaml), code, text);
     }
+    let named = |length: usize| format!("PersistentVolumeClaim/{}", "a".repeat(length));
+    assert_refused(cluster.try_apply(&named(198), "{}"), 422, "no more than 197 characters");
+    cluster.apply(&named(197), "{}");
+}
+
+fn workload(fields: &str) -> String {
+    format!("spec:\n  {fields}\n  template:{}", MOUNT.replace('\n', "\n    "))
+}
+
+fn placed_pods(cluster: &Cluster) -> usize {
+    cluster
+        .list("Pod")
+        .iter()
+        .filter(|pod| pod.has("spec.nodeName"))
+        .count()
+}
+
+#[test]
+fn one_pod_at_a_time_gets_a_claim_with_read_write_once_pod() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply(CLAIM, "spec: {accessModes: [ReadWriteOncePod]}");
+    cluster.apply("Deployment/web", &workload("replicas: 3"));
+    assert_eq!(placed_pods(&cluster), 1);
+    cluster.apply("Pod/a", MOUNT);
+    assert_pending(&cluster, "a", "ReadWriteOncePod is in use by web-");
+    cluster.delay_stops(true);
+    cluster.delete("Deployment/web");
+    cluster.wait(6);
+    assert!(!cluster.get("Pod/a").has("spec.nodeName"));
+    cluster.delay_stops(false);
+    cluster.wait(6);
+    assert_eq!(cluster.named_pods(), "a v1 Ready");
+}
+
+#[test]
+fn the_pods_of_a_daemon_set_share_one_volume_so_only_that_on_its_node_runs() {
+    let mut cluster = Cluster::with_nodes(3);
+    cluster.apply(CLAIM, "{}");
+    cluster.apply("DaemonSet/agent", &workload("minReadySeconds: 0"));
+    let placed = cluster.state().replicas().filter(|replica| replica.node.is_some());
+    assert_eq!((placed.count(), cluster.list("Pod").len()), (1, 3));
+    assert_eq!(phases(&cluster, "PersistentVolume"), ["Bound"]);
+}
+
+#[test]
+fn the_claims_of_a_stateful_set_follow_its_ordinals() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("StatefulSet/db", SET);
+    let node = node_of(&cluster, "db-1");
+    let volume = volume_of(&cluster, "data-db-1");
+    cluster.delete("StatefulSet/db");
+    let fields = "replicas: 2\n  ordinals: {start: 1}\n  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}";
+    cluster.apply("StatefulSet/db", &SET.replace("replicas: 2", fields));
+    assert_eq!(cluster.named_pods(), "db-1 v1 Ready, db-2 v1 Ready");
+    assert_eq!(
+        (node_of(&cluster, "db-1"), volume_of(&cluster, "data-db-1")),
+        (node, volume)
+    );
+    assert_eq!(phases(&cluster, "PersistentVolumeClaim"), ["Bound", "Bound", "Bound"]);
+    cluster.scale("StatefulSet/db", 1);
+    assert_eq!(cluster.names("PersistentVolumeClaim"), ["data-db-0", "data-db-1"]);
 }
 
 fn policies(cluster: &Cluster, service: &str) -> Vec<VolumePolicy> {

@@ -29,11 +29,26 @@ fn phases(cluster: &Cluster) -> [String; 2] {
     })
 }
 
+/// Returns the source of the volume that the only running pod has.
 fn mount(cluster: &Cluster) -> MountKind {
-    let service = cluster.state().services().next().expect("it exists");
-    service.spec.containers().next().expect("it exists").mounts[0]
-        .kind
-        .clone()
+    let running = cluster.state().replicas().find(|replica| replica.holds_resources());
+    running.expect("a pod runs").extra.submitted_volumes[0].source.clone()
+}
+
+fn workload(fields: &str) -> String {
+    format!("spec:\n  {fields}\n  template:{}", MOUNT.replace('\n', "\n    "))
+}
+
+/// Returns the reason and message of each event of the claim.
+fn claim_events(cluster: &Cluster) -> Vec<String> {
+    let mut events = cluster.list("Event");
+    events.retain(|event| event.text("involvedObject.kind") == "PersistentVolumeClaim");
+    let lines = events
+        .iter()
+        .map(|event| format!("{}: {}", event.text("reason"), event.text("message")));
+    let mut lines: Vec<String> = lines.collect();
+    lines.sort();
+    lines
 }
 
 #[test]
@@ -56,7 +71,7 @@ fn a_pod_gets_a_local_volume_on_its_node_in_any_order_of_creation() {
 
 #[test]
 fn a_workload_that_waits_for_a_claim_gets_its_volume() {
-    let template = format!("spec:\n  replicas: 1\n  template:{}", MOUNT.replace('\n', "\n    "));
+    let template = workload("replicas: 1");
     for kind in ["Deployment", "StatefulSet"] {
         for (claim, class, is_volume_last) in [
             ("spec: {storageClassName: manual}", "manual", false),
@@ -78,6 +93,158 @@ fn a_workload_that_waits_for_a_claim_gets_its_volume() {
             assert!(matches!(mount(&cluster), MountKind::Bind { .. }), "{kind}, {claim}");
         }
     }
+}
+
+#[test]
+fn a_workload_gets_the_volume_of_a_new_claim_without_a_restart() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("Deployment/web", &workload("replicas: 1"));
+    let share = "nfs: {server: files, path: /srv}";
+    for (name, source) in [("share", share), ("local", LOCAL), ("other", share)] {
+        cluster.apply(&format!("PersistentVolume/{name}"), &volume("1Gi", source));
+        cluster.apply(CLAIM, CLASSLESS);
+        assert_eq!(cluster.pods(), "1 v1 Ready", "{name}");
+        assert_eq!(matches!(mount(&cluster), MountKind::Bind { .. }), source == LOCAL);
+        let service = cluster.state().services().next().expect("it exists");
+        assert_eq!((service.revision, service.spec.is_pinned()), (1, source == LOCAL));
+        assert_eq!(cluster.state().volumes("").count(), 0);
+        cluster.delete(CLAIM);
+        cluster.delete(&format!("Pod/{}", cluster.names("Pod")[0]));
+        assert_eq!(cluster.find(CLAIM), None);
+    }
+    cluster.apply(CLAIM, "{}");
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    assert_eq!(cluster.state().volumes("").count(), 1);
+}
+
+#[test]
+fn a_pod_with_a_file_share_leaves_a_failed_node_and_one_with_a_host_path_waits() {
+    for (source, moves) in [
+        ("nfs: {server: files, path: /srv}", true),
+        ("hostPath: {path: /srv}", false),
+    ] {
+        let mut cluster = Cluster::with_nodes(2);
+        cluster.apply(VOLUME, &volume("1Gi", source));
+        cluster.apply(CLAIM, CLASSLESS);
+        cluster.apply("Deployment/web", &workload("replicas: 1"));
+        let node = cluster.list("Pod")[0].text("spec.nodeName").to_string();
+        cluster.disconnect(&node);
+        let state = cluster.state();
+        let has_moved = state
+            .replicas()
+            .filter_map(|replica| replica.node)
+            .any(|node| state.is_ready(node));
+        assert_eq!(has_moved, moves, "{source}");
+    }
+}
+
+#[test]
+fn a_claim_with_a_missing_class_is_pending_until_the_class_exists() {
+    let mut cluster = Cluster::new();
+    cluster.apply(CLAIM, "spec: {storageClassName: fast}");
+    cluster.assert_warned("\"fast\" not found");
+    cluster.apply("Pod/a", MOUNT);
+    assert_eq!(phases(&cluster), ["Pending", ""]);
+    let events = claim_events(&cluster);
+    assert_eq!(events.len(), 1, "{events:?}");
+    assert!(
+        events[0].starts_with("ProvisioningFailed") && events[0].contains("gantry.io/local"),
+        "{events:?}"
+    );
+    let pod = cluster.get("Pod/a");
+    assert!(
+        pod["status"]["conditions"].to_string().contains("gantry.io/local"),
+        "{pod}"
+    );
+    cluster.apply("StorageClass/fast", "provisioner: gantry.io/local");
+    assert_eq!(cluster.named_pods(), "a v1 Ready");
+    assert_eq!(phases(&cluster), ["Bound", ""]);
+}
+
+#[test]
+fn an_external_provisioner_gets_the_node_of_the_first_pod_and_the_released_volume() {
+    let mut cluster = Cluster::with_nodes(3);
+    let class = "{provisioner: example.com/paths, volumeBindingMode: WaitForFirstConsumer,
+        metadata: {annotations: {storageclass.kubernetes.io/is-default-class: 'true'}}}";
+    cluster.apply("StorageClass/paths", class);
+    cluster.apply(CLAIM, "{}");
+    let annotation = |cluster: &Cluster, key: &str| {
+        let mut annotations = cluster.get(CLAIM).string_map("metadata.annotations");
+        annotations
+            .remove(&format!("volume.kubernetes.io/{key}"))
+            .unwrap_or_default()
+    };
+    assert_eq!(annotation(&cluster, "storage-provisioner"), "");
+    cluster.apply(
+        "Pod/a",
+        &format!("{MOUNT}\n  nodeSelector: {{kubernetes.io/hostname: n2}}"),
+    );
+    assert_eq!(annotation(&cluster, "storage-provisioner"), "example.com/paths");
+    assert_eq!(annotation(&cluster, "selected-node"), "n2");
+    let events = claim_events(&cluster);
+    let reasons = Vec::from_iter(events.iter().filter_map(|event| event.split(':').next()));
+    assert_eq!(reasons, ["ExternalProvisioning", "WaitForFirstConsumer"]);
+
+    let uid = cluster.get(CLAIM).text("metadata.uid").to_string();
+    let fields = format!(
+        "{LOCAL}, persistentVolumeReclaimPolicy: Delete, claimRef: {{namespace: default, name: data, uid: '{uid}'}}"
+    );
+    let metadata = "metadata: {annotations: {pv.kubernetes.io/provisioned-by: example.com/paths}}";
+    cluster.apply(VOLUME, &format!("{metadata}\n{}", volume("1Gi", &fields)));
+    assert_eq!(cluster.named_pods(), "a v1 Ready");
+    cluster.delete("Pod/a");
+    cluster.delete(CLAIM);
+    assert_eq!(phases(&cluster), ["", "Released"]);
+}
+
+#[test]
+fn the_pods_of_a_stateful_set_get_local_volumes_on_the_nodes_that_their_rules_allow() {
+    let mut cluster = Cluster::with_nodes(4);
+    let class = "{provisioner: kubernetes.io/no-provisioner, volumeBindingMode: WaitForFirstConsumer}";
+    cluster.apply("StorageClass/local", class);
+    cluster.apply("Node/n1", "spec: {unschedulable: true}");
+    for (name, size, node) in [("a", 1, 1), ("b", 1, 2), ("c", 1, 2), ("d", 2, 3)] {
+        let source = LOCAL
+            .replace("n2", &format!("n{node}"))
+            .replace("/srv", &format!("/srv/{name}"));
+        let fields = format!("storageClassName: local, {source}");
+        cluster.apply(
+            &format!("PersistentVolume/{name}"),
+            &volume(&format!("{size}Gi"), &fields),
+        );
+    }
+    let set = "
+spec:
+  replicas: 3
+  podManagementPolicy: Parallel
+  template:
+    spec:
+      containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}]
+      affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{labelSelector: {}, topologyKey: kubernetes.io/hostname}]}}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec: {storageClassName: local, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}";
+    cluster.apply("StatefulSet/db", set);
+    let sorted = |cluster: &Cluster, kind: &str, path: &str| {
+        let mut values = Vec::from_iter(cluster.list(kind).iter().map(|object| object.text(path).to_string()));
+        values.sort();
+        values
+    };
+    assert_eq!(
+        sorted(&cluster, "PersistentVolumeClaim", "spec.volumeName"),
+        ["", "b", "d"]
+    );
+    assert_eq!(sorted(&cluster, "Pod", "spec.nodeName"), ["", "n2", "n3"]);
+    cluster.apply("Node/n1", "spec: {unschedulable: false}");
+    assert_eq!(
+        sorted(&cluster, "PersistentVolumeClaim", "spec.volumeName"),
+        ["a", "b", "d"]
+    );
+
+    let node = cluster.get("Pod/db-0").text("spec.nodeName").to_string();
+    cluster.delete("Pod/db-0");
+    assert_eq!(cluster.get("Pod/db-0").text("spec.nodeName"), node);
+    assert_eq!(cluster.named_pods(), "db-0 v1 Ready, db-1 v1 Ready, db-2 v1 Ready");
 }
 
 #[test]

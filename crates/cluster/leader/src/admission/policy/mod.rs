@@ -3,7 +3,6 @@
 //! **Invariant:** the checks read the transaction, not the request, so they cover every method that writes a service.
 //! **Invariant:** a namespace is the unit of trust. Nothing in it is shielded from its editors.
 
-mod bound_claims;
 mod level;
 mod loopback;
 mod ownership;

@@ -14,7 +14,6 @@ use gantry_model::spec::{
 };
 use gantry_state::State;
 
-use super::bound_claims::BoundClaims;
 use super::{ownership, reserved};
 
 /// The capabilities that the Kubernetes baseline level lets a container add.
@@ -61,7 +60,6 @@ pub(super) fn violations(state: &State, namespace: &Name, spec: &ServiceSpec, le
         state,
         namespace,
         is_restricted,
-        claims: BoundClaims::of(state, namespace, &spec.placement),
         container: None,
         found: Vec::new(),
     };
@@ -73,7 +71,6 @@ struct Checker<'a> {
     state: &'a State,
     namespace: &'a Name,
     is_restricted: bool,
-    claims: BoundClaims<'a>,
     /// The container that is being checked, unless it is the first.
     container: Option<&'a Name>,
     found: Vec<String>,
@@ -317,7 +314,7 @@ impl<'a> Checker<'a> {
             priority: _,
             label_affinity: _,
             // Checked with the mounts.
-            bound_claims: _,
+            file_shares: _,
             // Only quotas read these.
             priority_class: _,
             names_other_namespaces: _,
@@ -504,16 +501,14 @@ impl<'a> Checker<'a> {
             target: _,
             read_only: _,
         } = mount;
-        let is_claimed = self.claims.provide(mount);
         match kind {
-            MountKind::Bind { subpath, .. } if is_claimed => self.templates(subpath.iter()),
             MountKind::Bind {
                 source,
                 create_host_path: _,
                 propagation: _,
                 subpath: _,
                 path_type: _,
-            } => self.reject(self.claims.describe(format!("bind mount of {source}"))),
+            } => self.reject(format!("bind mount of {source}")),
             MountKind::Volume {
                 name,
                 node_name,
@@ -523,10 +518,9 @@ impl<'a> Checker<'a> {
             } => {
                 // As in Kubernetes, only `restricted` forbids the share of a file server.
                 if let Some(device) = device
-                    && !is_claimed
                     && (self.is_restricted || !reserved::is_file_share(device))
                 {
-                    self.reject(self.claims.describe(format!("volume with device '{}'", device.device)));
+                    self.reject(format!("volume with device '{}'", device.device));
                 }
                 self.volume(name.as_ref(), node_name.as_deref());
                 self.templates(node_name.iter().chain(subpath));

@@ -19,7 +19,6 @@ use gantry_model::spec::{
 };
 use gantry_state::{Claimant, Source, State};
 
-use super::bound_claims::BoundClaims;
 use super::ownership;
 
 /// The first port that a process can bind without privileges.
@@ -67,10 +66,9 @@ pub(super) fn of_service(state: &State, namespace: &Name, spec: &ServiceSpec) ->
             finder.found.push(describe_anti_affinity(affinity));
         }
     }
-    let claims = BoundClaims::of(state, namespace, &spec.placement);
     for container in spec.template.all() {
-        for mount in container.spec.mounts.iter().filter(|mount| !claims.provide(mount)) {
-            finder.mount(mount, &claims);
+        for mount in &container.spec.mounts {
+            finder.mount(mount);
         }
         if let Some(limit) = container
             .resources
@@ -168,7 +166,7 @@ impl<'a> Finder<'a> {
     }
 
     /// The node mounts a share from its own address, which the file server may trust.
-    fn mount(&mut self, mount: &Mount, claims: &BoundClaims<'_>) {
+    fn mount(&mut self, mount: &Mount) {
         let MountKind::Volume {
             name,
             node_name,
@@ -193,7 +191,7 @@ impl<'a> Finder<'a> {
         if let Some(path) = subpath {
             setting = format!("{setting} at subpath {path:?}");
         }
-        self.found.push(claims.describe(setting));
+        self.found.push(setting);
     }
 
     fn port(&mut self, port: &PortSpec) {

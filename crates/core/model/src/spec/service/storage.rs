@@ -2,9 +2,13 @@
 //!
 //! The leader and the agent must agree on these predicates, so they depend only on the spec.
 
+use std::borrow::Cow;
+
 use super::{Mode, ServiceSpec};
+use crate::slot::Slot;
 use crate::spec::{
-    Delivery, LocalKind, Mount, MountKind, ProjectMount, RolloutStrategy, VOLUME_SLOT, VolumePolicy, VolumeRule,
+    Delivery, LocalKind, Mount, MountKind, PodNaming, ProjectMount, RolloutStrategy, SubmittedVolume, VOLUME_SLOT,
+    VolumePolicy, VolumeRule,
 };
 use crate::{ByteSize, Name, NodeId};
 
@@ -27,6 +31,7 @@ impl ServiceSpec {
         let mounts = self.containers().flat_map(|container| &container.mounts);
         let of_images = self.placement.image_volumes.then_some((LocalKind::Anonymous, None));
         mounts
+            .filter(|mount| !mount.kind.node_name().is_some_and(|name| self.is_file_share(name)))
             .filter_map(|mount| Some((mount.local_kind()?, Some(mount))))
             .chain(of_images)
             .filter(|(kind, _)| *kind != LocalKind::Anonymous || self.keeps_anonymous_volumes())
@@ -67,6 +72,40 @@ impl ServiceSpec {
             let actual = node_name.clone().unwrap_or_else(|| own.clone());
             (actual == own || actual == format!("{own}.{VOLUME_SLOT}")).then_some(actual)
         })
+    }
+
+    /// Replaces [`VOLUME_SLOT`] in the name of a volume. The volumes of claims follow the ordinal, which need not start at 0.
+    #[must_use]
+    pub fn slot_volume(&self, name: &str, slot: Slot) -> String {
+        let slot = match (&self.template.identity.naming, slot) {
+            (Some(PodNaming::Ordinal { start, .. }), Slot::Index(number)) if self.behavior.claimed_volumes => {
+                Slot::Index(number.saturating_add(*start))
+            }
+            _ => slot,
+        };
+        name.replace(VOLUME_SLOT, &slot.to_string())
+    }
+
+    /// Whether the volume is one of the [file shares](crate::spec::Placement::file_shares).
+    #[must_use]
+    pub fn is_file_share(&self, volume: &str) -> bool {
+        self.placement.file_shares.iter().any(|share| share == volume)
+    }
+
+    /// Returns the spec with the mounts that a slot has with these volumes.
+    #[must_use]
+    pub fn with_submitted(&self, volumes: &[SubmittedVolume], slot: Slot) -> Cow<'_, Self> {
+        if volumes.is_empty() {
+            return Cow::Borrowed(self);
+        }
+        let mut spec = self.clone();
+        for mount in spec.containers_mut().flat_map(|container| &mut container.mounts) {
+            let name = mount.kind.node_name().map(|name| self.slot_volume(name, slot));
+            if let Some(volume) = volumes.iter().find(|volume| Some(&volume.replaces) == name.as_ref()) {
+                volume.apply(mount);
+            }
+        }
+        Cow::Owned(spec)
     }
 
     /// Whether replicas use any node-local storage.

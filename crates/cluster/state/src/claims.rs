@@ -1,0 +1,67 @@
+//! The PersistentVolumeClaims that have settings, and the replicas that mount claims. A claim is identified by the name of its volume.
+
+use gantry_model::Name;
+use gantry_model::object::{Replica, Slot};
+use gantry_model::resource::{ClaimSettings, StaticClaim};
+use gantry_model::spec::{ServiceSpec, SubmittedVolume};
+
+use crate::State;
+
+impl State {
+    /// The settings of a claim, if it has any.
+    #[must_use]
+    pub fn claim_settings(&self, volume: &str) -> Option<&ClaimSettings> {
+        self.indexes.claim_settings.get(volume).map(AsRef::as_ref)
+    }
+
+    /// The state of a claim that gets no provisioned volume.
+    #[must_use]
+    pub fn static_claim(&self, volume: &str) -> Option<&StaticClaim> {
+        self.claim_settings(volume)?.submitted.as_ref()
+    }
+
+    /// The submitted volumes that the claims of a slot are bound to.
+    #[must_use]
+    pub fn submitted_volumes(&self, spec: &ServiceSpec, slot: Slot) -> Vec<SubmittedVolume> {
+        if self.indexes.claim_settings.is_empty() {
+            return Vec::new();
+        }
+        let submitted = |replaces: String| {
+            let claim = self.static_claim(&replaces)?;
+            Some(SubmittedVolume {
+                source: claim.source.clone()?,
+                is_read_only: claim.is_read_only,
+                has_node_affinity: !claim.nodes.is_empty(),
+                replaces,
+            })
+        };
+        let mut volumes: Vec<SubmittedVolume> = spec.claimed_volumes(slot).filter_map(submitted).collect();
+        volumes.sort_by(|volume, other| volume.replaces.cmp(&other.replaces));
+        volumes.dedup();
+        volumes
+    }
+
+    /// The submitted volumes that a replica gets if it is placed now.
+    pub(crate) fn volumes_to_assign(&self, replica: &Replica) -> Vec<SubmittedVolume> {
+        if self.indexes.claim_settings.is_empty() {
+            return Vec::new();
+        }
+        let revision = self.revision_of(replica.service, replica.revision);
+        revision.map_or_else(Vec::new, |revision| {
+            self.submitted_volumes(&revision.spec, replica.slot)
+        })
+    }
+
+    /// A replica that mounts a claim and may run. It reads all replicas of the namespace.
+    #[must_use]
+    pub fn claim_holder<'a>(&'a self, namespace: &'a Name, volume: &str) -> Option<&'a Replica> {
+        let mounts = |replica: &&Replica| {
+            let revision = self.revision_of(replica.service, replica.revision);
+            revision.is_some_and(|revision| revision.spec.claimed_volumes(replica.slot).any(|name| name == volume))
+        };
+        let replicas = self
+            .services_in(namespace)
+            .flat_map(|service| self.replicas_of(service.id));
+        replicas.filter(|replica| replica.holds_resources()).find(mounts)
+    }
+}

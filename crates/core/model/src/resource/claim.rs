@@ -1,0 +1,44 @@
+//! What the control plane knows about a PersistentVolumeClaim.
+//!
+//! **Invariant:** no spec contains the path or share of a submitted PersistentVolume. A replica gets it from its claim when it is placed.
+
+use serde::{Deserialize, Serialize};
+
+use crate::spec::{ConstraintSet, MountKind};
+
+/// The [settings](super::FIELD_SETTINGS) of a claim. Most claims have none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClaimSettings {
+    /// Whether only one replica may mount it at a time.
+    pub is_exclusive: bool,
+    /// Present if it gets a submitted volume instead of a provisioned one.
+    pub submitted: Option<StaticClaim>,
+}
+
+/// The state of a claim for a volume that an administrator or an external provisioner submits.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StaticClaim {
+    /// The volume that the claim is bound to, or has lost.
+    pub volume: Option<String>,
+    /// What pods mount, without a name and a subpath. It is absent if the volume is lost, or of a type that nodes cannot mount.
+    pub source: Option<MountKind>,
+    /// Whether every mount is read-only.
+    pub is_read_only: bool,
+    /// The nodes that have the volume, or for which it is being provisioned, satisfy one of these. Without any, all nodes have it.
+    pub nodes: Vec<ConstraintSet>,
+    /// Whether it is bound only once a node has been selected for its first pod.
+    pub awaits_consumer: bool,
+    /// What an unbound claim waits for, and the remedy.
+    pub hint: String,
+}
+
+impl ClaimSettings {
+    /// Returns whether the claim is bound to the share of a file server that several replicas may mount at once.
+    #[must_use]
+    pub fn is_file_share(&self) -> bool {
+        let source = self.submitted.as_ref().and_then(|claim| claim.source.as_ref());
+        !self.is_exclusive && matches!(source, Some(MountKind::Volume { .. }))
+    }
+}

@@ -1,0 +1,88 @@
+//! Finds volumes for the claims of a pod that are bound only once its node is known, as the `VolumeBinding` plugin of kube-scheduler does.
+//!
+//! **Invariant:** the claims of a pod get their volumes for one node, in one transaction.
+//! Out of scope: selecting the node (`gantry_reconcile::select_nodes`).
+
+use gantry_kube_objects::{Json, ResourceType};
+use gantry_model::NodeId;
+use gantry_model::object::Node;
+use gantry_model::resource::ResourceKey;
+use gantry_model::spec::ConstraintSet;
+use gantry_scheduler::satisfies_any;
+use gantry_state::State;
+use serde_json::Value;
+
+use super::binding::{self, CLAIM, VOLUME};
+use super::{class_of, mounts, pending, policies, static_of};
+use crate::{ObjectKey, Write, document};
+
+/// A claim that waits for its first pod.
+struct WaitingClaim {
+    claim: Value,
+    /// The volumes that suit it, the best first, each with its nodes.
+    candidates: Vec<(String, Vec<ConstraintSet>)>,
+    can_provision: bool,
+}
+
+/// Reads the claims, the smallest first; `None` if one no longer waits.
+fn read(state: &State, volumes: &[Value], keys: &[ResourceKey]) -> Option<Vec<WaitingClaim>> {
+    let mut claims = Vec::new();
+    for key in keys {
+        let claim = document::read(state, CLAIM, &key.namespace, &key.name)?;
+        static_of(&claim).filter(|settings| settings.awaits_consumer)?;
+        let located = |volume: &Value| Some((volume.text("metadata.name").to_string(), mounts::nodes(volume)?));
+        let candidates = binding::candidates(volumes, &claim).filter_map(located).collect();
+        claims.push(WaitingClaim {
+            candidates,
+            can_provision: pending::can_provision(&class_of(state, &claim), &claim),
+            claim,
+        });
+    }
+    claims.sort_by_key(|waiting| policies::size_of_claim(&waiting.claim));
+    Some(claims)
+}
+
+/// Returns a volume on the node for each claim, or `None` for one to be provisioned. Fails if a claim can get neither.
+fn choose<'a>(claims: &'a [WaitingClaim], node: &Node) -> Option<Vec<Option<&'a str>>> {
+    let mut chosen = Vec::new();
+    for waiting in claims {
+        let here = waiting
+            .candidates
+            .iter()
+            .filter(|(_, nodes)| satisfies_any(node, nodes));
+        let volume = here
+            .map(|(name, _)| name.as_str())
+            .find(|name| !chosen.contains(&Some(*name)));
+        if volume.is_none() && !waiting.can_provision {
+            return None;
+        }
+        chosen.push(volume);
+    }
+    Some(chosen)
+}
+
+/// See [`gantry_reconcile::VolumeOffers`].
+pub(crate) fn offers(state: &State, volumes: &[Value], keys: &[ResourceKey]) -> Vec<(NodeId, usize)> {
+    let Some(claims) = read(state, volumes, keys) else {
+        return Vec::new();
+    };
+    let offer = |node: &Node| Some((node.id, choose(&claims, node)?.iter().flatten().count()));
+    state.nodes().filter_map(offer).collect()
+}
+
+/// Binds the claims of a pod to volumes of the node, and has the others provisioned there. Fails if another pod was faster.
+pub(crate) fn bind_on_node(write: &mut Write<'_>, keys: &[ResourceKey], node: NodeId) -> Option<()> {
+    let state = write.state().clone();
+    let node = state.node(node)?;
+    let claims = read(&state, &binding::submitted_volumes(&state), keys)?;
+    for (waiting, volume) in claims.iter().zip(choose(&claims, node)?) {
+        let mut claim = waiting.claim.clone();
+        match volume {
+            Some(name) => binding::bind(write, &mut claim, document::read(&state, VOLUME, "", name)?).ok()?,
+            None => claim.at_mut("metadata.annotations")[pending::SELECTED_NODE] = node.name.as_str().into(),
+        }
+        document::put(write, ResourceType::named(CLAIM), &claim).ok()?;
+        binding::sync_claim(write, &[], &ObjectKey::of(&claim)).ok()?;
+    }
+    Some(())
+}

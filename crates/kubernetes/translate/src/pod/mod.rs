@@ -48,13 +48,27 @@ pub(crate) const COMPUTED_CONDITIONS: [&str; 7] = [
 /// The annotation of a pod that sets how long its stop signal waits for requests in flight.
 const ANNOTATION_DRAIN_TIMEOUT: &str = "gantry.io/drain-timeout";
 
-/// Returns a spec with everything that follows from a pod template. The caller sets the mode and how it is updated.
+/// Returns a spec with everything that follows from a pod template. The caller sets the mode and how it is updated. `admitted` is the spec
+/// of the pods that this template already has, which a changed account must not replace.
 ///
 /// # Errors
 /// Fails with 422 if the template has a value that cannot be carried out.
-pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec, Status> {
+pub fn translate(
+    write: &mut Write<'_>,
+    input: &Input<'_>,
+    admitted: Option<&ServiceSpec>,
+) -> Result<ServiceSpec, Status> {
     let name = service_account(input.template.at("spec"));
     let account = document::read(write.state(), "ServiceAccount", input.namespace.as_str(), name);
+    let mut account = account.unwrap_or_default();
+    if let Some(admitted) = admitted {
+        let mut mounts = admitted
+            .template
+            .all()
+            .flat_map(|container| container.shared_mounts.iter());
+        let has_token = mounts.any(|mount| mount.volume.as_str() == TOKEN_SHARED_VOLUME);
+        account.set("automountServiceAccountToken", has_token);
+    }
     crate::storage::check_templates(write, input)?;
     let classed = runtime_classes::complete_template(write.state(), input)?;
     let classed = Input {
@@ -65,7 +79,7 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
         template: &crate::policy::with_defaults(write.state(), input),
         ..input.clone()
     };
-    let mut translation = Translation::of(&limited, &account.unwrap_or_default());
+    let mut translation = Translation::of(&limited, &account);
     translation.spec.source = input.template.to_string().into();
     if !translation.errors.is_empty() {
         return Err(Status::invalid(input.resource, input.name, &translation.errors));

@@ -61,8 +61,10 @@ impl Workload<'_> {
             naming,
             claim_templates: self.object.items("spec.volumeClaimTemplates"),
         };
-        let mut spec = pod::translate(write, &input)?;
-        if let Some(admitted) = injection::admitted_spec(write.state(), self.existing, template) {
+        let state = write.state().clone();
+        let admitted = injection::admitted_spec(&state, self.existing, template);
+        let mut spec = pod::translate(write, &input, admitted)?;
+        if let Some(admitted) = admitted {
             crate::policy::keep_defaults(input.template, admitted, &mut spec);
         }
         if let Some(mutated) = &mutated {

@@ -397,7 +397,11 @@ fn a_workload_gets_pods_once_its_account_exists_and_follows_its_pull_secrets() {
             Some(ErrorCode::Denied)
         );
 
-        cluster.apply("ServiceAccount/robot", "imagePullSecrets: [{name: login}]");
+        cluster.apply(
+            "ServiceAccount/robot",
+            "{imagePullSecrets: [{name: login}], automountServiceAccountToken: true}",
+        );
+        cluster.apply(workload, "metadata: {labels: {team: shop}}");
         assert_eq!(cluster.names("Pod"), [pod]);
         let service = cluster.state().services().next().unwrap();
         assert_eq!(service.spec.image_pull.secrets, [Name::new("login").unwrap()]);

@@ -222,7 +222,7 @@ fn accepts(state: &State, workload: &Service, source: &Service, replica: &Replic
         && selects_replica(workload, &source.spec, &state.replica_labels(replica))
         && release_obstacle(workload, &source.spec).is_none()
         && (same_revision(state, workload, &source.spec).is_some()
-            || accepts_any_template(&workload.spec, &source.spec))
+            || accepts_any_template(&workload.spec))
 }
 
 /// Returns the revision of the workload that has the template of `spec`, preferably the current one.
@@ -234,10 +234,9 @@ fn same_revision(state: &State, workload: &Service, spec: &ServiceSpec) -> Optio
 }
 
 /// Whether a workload only counts its replicas, as a ReplicaSet does. Any other would replace a replica of another template at once.
-fn accepts_any_template(workload: &ServiceSpec, source: &ServiceSpec) -> bool {
-    let is_replicated = |spec: &ServiceSpec| matches!(spec.mode, Mode::Replicated { .. });
+fn accepts_any_template(workload: &ServiceSpec) -> bool {
     let replacement = workload.update.limits.map(|limits| limits.replacement);
-    is_replicated(workload) && is_replicated(source) && replacement == Some(Replacement::OnDelete)
+    matches!(workload.mode, Mode::Replicated { .. }) && replacement == Some(Replacement::OnDelete)
 }
 
 /// Plans the adoptions that involve the service. Returns whether there are any; the next plan then fills its slots.
@@ -308,7 +307,7 @@ pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: T
         transaction.ops.push(Op::Transfer {
             replica: replica.id,
             service: workload.id,
-            slot: replica.slot.index().and_then(|_| free.next()).unwrap_or(replica.slot),
+            slot: workload.spec.mode.slots().and_then(|_| free.next()).unwrap_or(replica.slot),
             revision: *revision,
         });
     }

@@ -221,8 +221,7 @@ fn accepts(state: &State, workload: &Service, source: &Service, replica: &Replic
         && workload.metadata.selector.is_some()
         && selects_replica(workload, &source.spec, &state.replica_labels(replica))
         && release_obstacle(workload, &source.spec).is_none()
-        && (same_revision(state, workload, &source.spec).is_some()
-            || accepts_any_template(&workload.spec))
+        && (same_revision(state, workload, &source.spec).is_some() || accepts_any_template(&workload.spec))
 }
 
 /// Returns the revision of the workload that has the template of `spec`, preferably the current one.
@@ -307,7 +306,12 @@ pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: T
         transaction.ops.push(Op::Transfer {
             replica: replica.id,
             service: workload.id,
-            slot: workload.spec.mode.slots().and_then(|_| free.next()).unwrap_or(replica.slot),
+            slot: workload
+                .spec
+                .mode
+                .slots()
+                .and_then(|_| free.next())
+                .unwrap_or(replica.slot),
             revision: *revision,
         });
     }

@@ -14,7 +14,7 @@
 //! **Invariant:** all progress is stored in [`Rollout`] and the replicas. Batches are timed by the leader's clock.
 
 use gantry_model::event::EventKind;
-use gantry_model::explain::Explanation;
+use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{FailureAction, UpdateConfig, UpdateOrder};
@@ -60,7 +60,11 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots:
 pub(crate) fn replace_obsolete(builder: &PlanBuilder<'_>, goals: &mut [(Slot, Goal)]) {
     let revision = builder.service.revision;
     let is_obsolete = |replica: &Replica| {
-        let is_blocked = replica.explanation.as_deref().and_then(Explanation::blocker).is_some();
+        let waiting = replica
+            .explanation
+            .as_deref()
+            .filter(|why| why.reason != Some(WaitReason::Gated));
+        let is_blocked = waiting.and_then(Explanation::blocker).is_some();
         replica.revision != revision && replica.node.is_none() && is_blocked
     };
     for (slot, goal) in goals {

@@ -331,7 +331,10 @@ fn an_adopted_pod_keeps_its_owners_and_finalizers() {
 #[test]
 fn a_replica_set_adopts_a_pod_that_is_never_restarted_and_replaces_it_when_it_ends() {
     let mut cluster = Cluster::new();
-    cluster.apply("Pod/early", "{metadata: {labels: {app: web}}, spec: {restartPolicy: Never}}");
+    cluster.apply(
+        "Pod/early",
+        "{metadata: {labels: {app: web}}, spec: {restartPolicy: Never}}",
+    );
     cluster.apply("ReplicaSet/web", "{}");
     assert_eq!(cluster.named_pods(), "early v1 Ready");
     assert_eq!(owner_names(&cluster.get("Pod/early")), ["web"]);

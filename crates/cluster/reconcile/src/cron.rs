@@ -36,10 +36,11 @@ pub(crate) fn runs(state: &State, service: &Service) -> Vec<Service> {
 
 /// Starts the run that is due and deletes old runs.
 pub(crate) fn run(builder: &mut PlanBuilder<'_>, cron: &CronSpec) {
-    let mut runs = runs(builder.view.state, builder.service);
-    runs.retain(|run| run.metadata.deleted_at.is_none());
+    let runs = runs(builder.view.state, builder.service);
     record_last_success(builder, &runs);
-    reap(builder, cron, &runs);
+    // A deleted run that waits for its finalizers is no longer part of the history, but may still be active.
+    let history = runs.iter().filter(|run| run.metadata.deleted_at.is_none());
+    reap(builder, cron, &history.cloned().collect::<Vec<_>>());
     if cron.suspend {
         return;
     }
@@ -274,7 +275,7 @@ fn delete(builder: &mut PlanBuilder<'_>, run: &Service) {
     if run.metadata.finalizers.is_empty() || builder.service.deleting {
         run.deleting = true;
     } else {
-        run.metadata.deleted_at = Some(builder.view.now);
+        run.metadata.deleted_at.get_or_insert(builder.view.now);
     }
     run.metadata.stop_timeout = builder
         .service

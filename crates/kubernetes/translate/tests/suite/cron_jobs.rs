@@ -196,6 +196,17 @@ fn the_job_of_a_cron_job_can_have_finalizers_conditions_and_other_owners() {
 }
 
 #[test]
+fn a_deleted_job_that_a_finalizer_keeps_running_still_forbids_the_next() {
+    let job = "Job/report-29924101";
+    let mut cluster = scheduled("* * * * *", "concurrencyPolicy: Forbid");
+    cluster.skip(60);
+    cluster.apply(job, "metadata: {finalizers: [example.com/keep]}");
+    cluster.delete(job);
+    cluster.skip(60);
+    assert_eq!(cluster.names("Job"), ["report-29924101"]);
+}
+
+#[test]
 fn another_controller_runs_the_jobs_of_a_cron_job() {
     let template = "concurrencyPolicy: Forbid, jobTemplate: {spec: {managedBy: example.com/queue}}";
     let mut cluster = scheduled("* * * * *", template);

@@ -51,14 +51,15 @@ pub(super) struct MountSteps {
     group: Option<u32>,
     /// The replica's directory, if the group is applied once per replica instead of once per volume.
     group_records: Option<PathBuf>,
-    is_claimed: bool,
     create_subpaths: bool,
 }
 
 struct Steps {
     subpath: Option<String>,
-    /// Whether the mount is of a directory that the node manages, whose owner and mode may change.
+    /// Whether the mount is of a directory whose group and mode may change.
     sets_access: bool,
+    /// Whether it is a provisioned volume, which every user may write to at first.
+    is_claimed: bool,
     is_projected: bool,
 }
 
@@ -281,9 +282,14 @@ impl MountSteps {
                 .iter()
                 .find(|shared| shared.target == mount.target);
             let volume = shared_mount.and_then(|shared| template.volume(&shared.volume));
+            let subpath = mount.kind.subpath_mut().and_then(Option::take);
+            let is_managed = matches!(mount.kind, MountKind::Volume { device: None, .. });
+            let mut submitted = item.pod.iter().flat_map(|pod| &pod.submitted_volumes);
+            let is_local = !mount.read_only && submitted.any(|volume| volume.applies_fs_group && volume.source == mount.kind);
             let steps = Steps {
-                subpath: mount.kind.subpath_mut().and_then(Option::take),
-                sets_access: sets_access && matches!(mount.kind, MountKind::Volume { device: None, .. }),
+                subpath,
+                sets_access: sets_access && (is_managed || is_local),
+                is_claimed: is_claimed && is_managed,
                 is_projected: volume.is_some_and(|volume| volume.projection.is_some()),
             };
             if steps.subpath.is_some() || steps.sets_access || steps.is_projected {
@@ -299,7 +305,6 @@ impl MountSteps {
                 .behavior
                 .always_applies_fs_group
                 .then(|| shared.disk.replica(item.id)),
-            is_claimed,
             create_subpaths: container.spec.create_subpaths,
         }
     }
@@ -337,7 +342,7 @@ impl MountSteps {
             ReadySource::Tmpfs { .. } => return Ok(()),
         };
         if steps.sets_access {
-            self.set_access(&root).map_err(blocked)?;
+            self.set_access(&root, steps).map_err(blocked)?;
         }
         let Some(subpath) = &steps.subpath else { return Ok(()) };
         if self.create_subpaths {
@@ -360,8 +365,8 @@ impl MountSteps {
         Ok(())
     }
 
-    fn set_access(&self, volume: &Path) -> io::Result<()> {
-        if self.is_claimed {
+    fn set_access(&self, volume: &Path, steps: &Steps) -> io::Result<()> {
+        if steps.is_claimed {
             open_if_unused(volume)?;
         }
         match (self.group, &self.group_records) {

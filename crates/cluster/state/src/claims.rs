@@ -32,6 +32,7 @@ impl State {
                 source: claim.source.clone()?,
                 is_read_only: claim.is_read_only,
                 has_node_affinity: !claim.nodes.is_empty(),
+                applies_fs_group: claim.applies_fs_group,
                 replaces,
             })
         };

@@ -160,6 +160,7 @@ fn a_pod_writes_to_submitted_volumes(cluster: &Kubernetes) {
         .replace("DIRECTORY", &directory.to_string_lossy())
         .replace("NODE", &node_of(cluster, "reader"));
     let mounts = "/data}, {name: shared, mountPath: /shared, subPath: part}]
+      securityContext: {fsGroup: 2000}
       volumes: [{name: shared, persistentVolumeClaim: {claimName: shared}}]";
     let set = STATEFUL
         .replace("replicas: 2", "replicas: 1\n  ordinals: {start: 3}")
@@ -167,7 +168,8 @@ fn a_pod_writes_to_submitted_volumes(cluster: &Kubernetes) {
         .replace("/data}]", mounts);
     let _ = cluster.apply(&format!("{volumes}{set}")).ok();
     cluster.until_rolled_out("statefulset/db");
-    shell(cluster, "db-3", "cp /data/log /shared/copy");
+    let script = "cp /data/log /shared/copy && stat -c %g /data /shared";
+    assert_eq!(shell(cluster, "db-3", script), "2000\n0\n");
     for file in ["disk/log", "shared/part/copy"] {
         let content = std::fs::read_to_string(directory.join(file));
         assert_eq!(content.expect("the pod has written the file"), "db-3\n");

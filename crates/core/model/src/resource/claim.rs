@@ -26,6 +26,8 @@ pub struct StaticClaim {
     pub source: Option<MountKind>,
     /// Whether every mount is read-only.
     pub is_read_only: bool,
+    /// Whether its files are given to the pod's `fs_group`.
+    pub applies_fs_group: bool,
     /// The nodes that have the volume, or for which it is being provisioned, satisfy one of these. Without any, all nodes have it.
     pub nodes: Vec<ConstraintSet>,
     /// Whether it is bound only once a node has been selected for its first pod.

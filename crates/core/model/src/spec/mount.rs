@@ -86,6 +86,8 @@ pub struct SubmittedVolume {
     pub is_read_only: bool,
     /// Whether it states which nodes have its data, so that no record has to.
     pub has_node_affinity: bool,
+    /// Whether its files are given to the pod's `fs_group`.
+    pub applies_fs_group: bool,
 }
 
 impl SubmittedVolume {

@@ -59,6 +59,7 @@ pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
         volume: Some(volume.text("metadata.name").to_string()),
         source: source.filter(|_| nodes.is_some()),
         is_read_only: volume.is_true("spec.nfs.readOnly"),
+        applies_fs_group: volume.has("spec.local"),
         nodes: nodes.unwrap_or_default(),
         ..StaticClaim::default()
     }

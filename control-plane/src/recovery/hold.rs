@@ -257,6 +257,7 @@ impl Findings {
         }
         let pinned = state.services().filter(|service| service.spec.is_pinned());
         let mounted = pinned.flat_map(|service| service.spec.local_volumes(&service.namespace));
+        let mounted = mounted.filter(|name| state.static_claim(name).is_none());
         let is_new = |name: &String| {
             state
                 .volumes(name.split(VOLUME_SLOT).next().unwrap_or(name))

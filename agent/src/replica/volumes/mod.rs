@@ -285,7 +285,8 @@ impl MountSteps {
             let subpath = mount.kind.subpath_mut().and_then(Option::take);
             let is_managed = matches!(mount.kind, MountKind::Volume { device: None, .. });
             let mut submitted = item.pod.iter().flat_map(|pod| &pod.submitted_volumes);
-            let is_local = !mount.read_only && submitted.any(|volume| volume.applies_fs_group && volume.source == mount.kind);
+            let is_local =
+                !mount.read_only && submitted.any(|volume| volume.applies_fs_group && volume.source == mount.kind);
             let steps = Steps {
                 subpath,
                 sets_access: sets_access && (is_managed || is_local),

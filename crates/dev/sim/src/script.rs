@@ -224,6 +224,7 @@ impl Script {
         add_affinities(&mut steps, seed);
         add_frontends(&mut steps, seed);
         add_relabeling(&mut steps, seed);
+        add_pod_rules(&mut steps, seed);
         steps.sort_by_key(|step| step.at);
         Self { seed, steps }
     }
@@ -307,6 +308,22 @@ fn add_policies(steps: &mut Vec<Step>, seed: u64) {
         };
         let at = rng.between(3_000, FAULT_PHASE_MS);
         steps.push(Step { at, action });
+    }
+}
+
+/// In some runs, all services generate names from one prefix, and a released replica is not replaced. Uses a separate RNG.
+fn add_pod_rules(steps: &mut [Step], seed: u64) {
+    if !Rng::new(seed ^ 0x90D5).one_in(4) {
+        return;
+    }
+    for step in steps {
+        if let ScriptAction::Apply { spec, .. } = &mut step.action
+            && spec.cron.is_none()
+        {
+            let prefix = "pod".to_string();
+            spec.template.identity.naming = Some(gantry_model::spec::PodNaming::Generated { prefix });
+            spec.behavior.needs_workload_to_recover = true;
+        }
     }
 }
 

@@ -120,7 +120,17 @@ pub(super) fn extract(
             }
         }
     }
-    if existing.is_some_and(|old| native.owners.iter().any(|owner| !old.metadata.owners.contains(owner))) {
+    // The collector of aggregated API servers also follows untracked owners.
+    let gains_owner = |old: &Resource| {
+        let gains_untracked = || {
+            let known = super::value_of(resource, old);
+            let mut owners = metadata.items("ownerReferences").iter();
+            owners.any(|owner| !known.items("metadata.ownerReferences").contains(owner))
+        };
+        native.owners.iter().any(|owner| !old.metadata.owners.contains(owner))
+            || (!untracked.is_empty() && gains_untracked())
+    };
+    if existing.is_some_and(gains_owner) {
         check_deletable(write, resource, metadata)?;
     }
     metadata.set_or_omit(UNTRACKED, untracked);

@@ -183,6 +183,20 @@ fn only_a_cluster_wide_writer_keeps_a_binding_with_a_finalizer() {
 }
 
 #[test]
+fn an_owner_of_another_server_needs_the_permission_to_delete() {
+    const OWNED: &str = "metadata: {ownerReferences: [{apiVersion: example.com/v1, kind: Widget, name: a, uid: gone}]}";
+    let mut cluster = Cluster::new();
+    cluster.apply("ConfigMap/free", "{}");
+    cluster.apply("ConfigMap/owned", OWNED);
+    cluster.principal = Principal {
+        name: "alice".to_string(),
+        groups: vec![GROUP_AUTHENTICATED.to_string()],
+    };
+    assert_refused(cluster.try_apply("ConfigMap/free", OWNED), 403, "can't delete");
+    cluster.apply("ConfigMap/owned", "data: {key: value}");
+}
+
+#[test]
 fn a_stateful_set_cannot_take_the_claim_names_of_another() {
     let mut cluster = Cluster::new();
     cluster.apply("StatefulSet/node-tool", &stateful_set("data", &json!({})));

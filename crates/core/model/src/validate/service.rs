@@ -12,6 +12,7 @@ use crate::limits::{
     RULES_MAX, SIZE_MAX, SPEC_BYTES_MAX,
 };
 use crate::resource::LabelSelector;
+use crate::slot::Slot;
 use crate::spec::{
     Amount, Autoscale, EndpointMode, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, LabelAffinity, Mode,
     NetworkAttachment, PREFERENCES_MAX, Placement, PortSpec, RestartCondition, RolloutStrategy, ScaleTarget,
@@ -41,6 +42,7 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     check_expansion(at, spec);
     image_pull(at.key("image_pull"), spec);
     placement(at.key("placement"), &spec.placement);
+    file_shares(at.key("placement"), spec);
     restart(at.key("restart"), spec);
     update(at.key("update"), &spec.update);
     update(at.key("rollback"), &spec.rollback);
@@ -68,6 +70,17 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
             .reject("a service that uses the network of a container cannot have networks, ports or ingress rules");
     }
     at.encoded(spec, SPEC_BYTES_MAX);
+}
+
+/// The state lists a service among the users of its file shares, so it must not name a volume that no mount is checked for.
+fn file_shares(at: Field<'_>, spec: &ServiceSpec) {
+    let claimed: BTreeSet<String> = spec.claimed_volumes(Slot::Index(1)).collect();
+    at.key("file_shares")
+        .list(&spec.placement.file_shares, ITEMS_MAX, |at, share| {
+            if !claimed.contains(share) {
+                at.reject("must be the volume of a claim that a container mounts");
+            }
+        });
 }
 
 fn image_pull(at: Field<'_>, spec: &ServiceSpec) {

@@ -65,6 +65,10 @@ fn each_violation_names_its_field() {
             "template.containers[0].resources.cpu_reservation",
         ),
         (json!({ "placement": { "priority": i32::MIN } }), "placement.priority"),
+        (
+            json!({ "placement": { "file_shares": ["bank_data"] } }),
+            "placement.file_shares[0]",
+        ),
         (json!({ "job": { "ttl": u64::MAX } }), "job.ttl"),
         (json!({ "restart_generation": u64::MAX }), "restart_generation"),
         (port(0, None, "tcp"), "ports[0].published"),

@@ -313,7 +313,7 @@ impl<'a> Checker<'a> {
             // `reserved` checks these.
             priority: _,
             label_affinity: _,
-            // Checked with the mounts.
+            // Validation limits these to the volumes of mounts, which are checked.
             file_shares: _,
             // Only quotas read these.
             priority_class: _,

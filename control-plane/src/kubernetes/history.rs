@@ -19,7 +19,7 @@ use crate::watch_engine::{self, offload};
 const STEP_BYTES: usize = 1 << 20;
 
 /// The index from which the cluster's own events follow those of a transaction.
-const RECORDED_INDEX: usize = usize::MAX / 2;
+const RECORDED_INDEX: usize = 500_000;
 
 /// A position in the events of a type. It can lie within a transaction, whose events may be too large to exist at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,17 +129,23 @@ pub fn topics(resource: &ResourceType) -> Vec<Topic> {
     operations::handler_of(resource).sources().iter().map(topic).collect()
 }
 
-/// Returns the last revision whose changes a client with the requested `resourceVersion` has all seen; `None` for any.
-pub fn requested_revision(request: &Request) -> Result<Option<u64>, Status> {
+/// Returns the position of a client with the requested `resourceVersion`; `None` for any.
+pub fn requested_mark(request: &Request) -> Result<Option<Mark>, Status> {
     match request.query.text("resourceVersion") {
         "" | "0" => Ok(None),
         text => {
             let decoded =
                 version::decode(text).ok_or_else(|| Status::bad_request(format!("invalid resource version {text:?}")));
-            let (revision, is_complete) = decoded?;
-            Ok(Some(revision.saturating_sub((!is_complete).into())))
+            let (revision, index) = decoded?;
+            let index = index.unwrap_or(usize::MAX);
+            Ok(Some(Mark { revision, index }))
         }
     }
+}
+
+/// Returns the last revision whose changes that client has all seen.
+pub fn requested_revision(request: &Request) -> Result<Option<u64>, Status> {
+    Ok(requested_mark(request)?.map(Mark::completed_revision))
 }
 
 /// Returns a linearizable state, or an error if the cluster has not reached `revision`, as after a restore.
@@ -245,7 +251,6 @@ impl<'a> Comparison<'a> {
         let served = self.served;
         let resource = &served.resource;
         let revision = after.revision();
-        let partial = version::encode_partial(revision);
         // Only the last event has the version of the whole transaction, so each is encoded when the next one is found.
         let mut last: Option<Difference> = None;
         let handler = operations::handler_of(resource);
@@ -272,7 +277,7 @@ impl<'a> Comparison<'a> {
                     && let Some(earlier) = last.replace((mark, same[0].key.clone(), old, new))
                 {
                     let reached = earlier.0;
-                    self.push(earlier, &partial);
+                    self.push(earlier, &version::encode_partial(revision, reached.index));
                     if self.bytes >= self.bytes_max {
                         return Some(reached);
                     }

@@ -65,7 +65,7 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
     let format = Format::of(request)?;
     let selection = Selection::of(request)?;
     let query = &request.query;
-    let requested = history::requested_revision(request)?;
+    let requested = history::requested_mark(request)?;
     let sends_initial = sends_initial_events(request)?;
     let seconds = query
         .integer("timeoutSeconds")?
@@ -74,8 +74,8 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         .filter(|seconds| *seconds > 0)
         .map(|seconds| Duration::from_secs(seconds.into()));
     let hub = hubs.join(&request.context, &request.served);
-    let state = history::not_older_than(request, requested).await?;
-    let mut revision = state.revision();
+    let state = history::not_older_than(request, requested.map(Mark::completed_revision)).await?;
+    let mut start = Mark::end_of(state.revision());
     let mut initial = None;
     let mut memory = request.call.share.empty_reservation();
     if sends_initial.unwrap_or(requested.is_none()) {
@@ -91,7 +91,7 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         memory = cursor.reserve(request)?;
         initial = Some(cursor);
     } else {
-        revision = requested.unwrap_or(revision);
+        start = requested.unwrap_or(start);
     }
     let mut log = hub.subscribe();
     log.mark_changed();
@@ -100,8 +100,8 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         progress: Progress::register(request, &selection, format, &hub),
         selection,
         format,
-        sent: Mark::end_of(revision),
-        fetched: Mark::end_of(revision),
+        sent: start,
+        fetched: start,
         initial,
         marks_initial_end: sends_initial == Some(true),
         sends_bookmarks: query.is_true("allowWatchBookmarks"),

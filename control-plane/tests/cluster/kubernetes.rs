@@ -109,6 +109,14 @@ fn map(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": {"app": "web"}}, "data": {"a": "1"}})
 }
 
+fn owned(mut object: Value, owner: &Value) -> Value {
+    let mut reference = json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"]});
+    reference.set("name", owner.text("metadata.name"));
+    reference.set("uid", owner.text("metadata.uid"));
+    object.set("metadata.ownerReferences", vec![reference]);
+    object
+}
+
 fn names(list: &Value) -> Vec<&str> {
     list.items("items")
         .iter()

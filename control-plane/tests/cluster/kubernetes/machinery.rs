@@ -6,7 +6,7 @@ use gantry_kube_objects::Json;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
-use super::{MAPS, MERGE, map, names};
+use super::{MAPS, MERGE, map, names, owned};
 use crate::servers::{Cluster, DEADLINE};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -222,4 +222,23 @@ async fn the_default_roles_grant_what_an_aggregated_server_needs() {
         .post("/apis/authentication.k8s.io/v1/tokenreviews", &review)
         .await
         .expect(201);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_resumes_between_the_events_of_one_transaction() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let owner = admin.post(MAPS, &map("owner")).await.expect(201);
+    for name in ["a", "b"] {
+        admin.post(MAPS, &owned(map(name), &owner)).await.expect(201);
+    }
+    let from = |object: &Value| format!("{MAPS}?watch=1&resourceVersion={}", object.text("metadata.resourceVersion"));
+    let mut watch = admin.open_watch(&from(&admin.read(MAPS).await.expect(200))).await;
+    let url = format!("{MAPS}/owner?propagationPolicy=Orphan");
+    admin.http("DELETE", &url, &[], &Value::Null).await.expect(200);
+    let (summary, first) = watch.next().await;
+    assert_eq!(summary, "MODIFIED a");
+    let mut resumed = admin.open_watch(&from(&first)).await;
+    assert_eq!(resumed.next().await.0, "MODIFIED b");
+    assert_eq!(resumed.next().await.0, "DELETED owner");
 }

@@ -12,6 +12,7 @@ use gantry_state::State;
 use serde_json::Value;
 
 use super::admission::mutate_pod;
+use super::history;
 use super::request::Request;
 use super::response::{cluster_error, retryable};
 use crate::admission::Extent;
@@ -168,8 +169,25 @@ pub fn modified(request: &Request, name: &str) -> Status {
     Status::conflict(request.resource(), name, why)
 }
 
-/// Returns whether a client that has this version of an object has seen every write to it. Changes of a derived status do not count.
-pub fn is_latest(version: &str, object: &Object, state: &State) -> bool {
+/// Returns whether a client that has this version of an object has seen every change of it.
+///
+/// The records behind an object can change without changing the object, and watchers are not told that version. It is therefore the
+/// renderings that are compared. Once the history has expired, only the writes of clients are known to count.
+pub async fn is_latest(request: &Request, version: &str, object: &Object, state: &State) -> Result<bool, Status> {
     let decoded = gantry_kube_translate::version::decode(version);
-    decoded.is_some_and(|(revision, _)| (object.written..=state.revision()).contains(&revision))
+    let Some((revision, _)) = decoded.filter(|(revision, _)| (object.written..=state.revision()).contains(revision)) else {
+        return Ok(false);
+    };
+    if revision >= object.version {
+        return Ok(true);
+    }
+    let compare = || {
+        let resource = request.resource();
+        let Ok((past, _)) = history::rewind(&request.context, resource, state.clone(), revision) else {
+            return Ok(true);
+        };
+        let seen = operations::get(&past, resource, &ObjectKey::of(&object.value));
+        Ok(seen.is_some_and(|seen| seen.value == object.value))
+    };
+    request.compute(Cost::of_caller(), compare).await
 }

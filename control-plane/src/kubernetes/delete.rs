@@ -158,7 +158,7 @@ impl Deletion {
         for _ in 0..ATTEMPTS_MAX {
             let state = request.linearizable().await?;
             let old = request.find(&state, key)?;
-            self.check_preconditions(request, &state, &old)?;
+            self.check_preconditions(request, &state, &old).await?;
             if !self.options.is_eviction
                 && let Some(admission) = Admission::of(request, &state, Operation::Delete, &key.name, self.is_dry_run)
             {
@@ -200,7 +200,7 @@ impl Deletion {
         options
     }
 
-    fn check_preconditions(&self, request: &Request, state: &State, old: &Object) -> Result<(), Status> {
+    async fn check_preconditions(&self, request: &Request, state: &State, old: &Object) -> Result<(), Status> {
         let stored_uid = old.value.text("metadata.uid");
         let stored_version = version::encode(old.version);
         let why = match (
@@ -211,7 +211,7 @@ impl Deletion {
                 "the UID in the precondition ({uid:.256}) does not match the UID in record ({stored_uid}). The object might have been \
                  deleted and then recreated"
             ),
-            (_, Some(version)) if !is_latest(version, old, state) => format!(
+            (_, Some(version)) if !is_latest(request, version, old, state).await? => format!(
                 "the ResourceVersion in the precondition ({version:.256}) does not match the ResourceVersion in record \
                  ({stored_version}). The object might have been modified"
             ),

@@ -74,7 +74,7 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
     request.hold(&new)?;
     place(request, &mut new)?;
     if let Some(old) = &old {
-        check_preconditions(request, &state, old, &new)?;
+        check_preconditions(request, &state, old, &new).await?;
     }
 
     let is_generated = new.text("metadata.name").is_empty();
@@ -190,7 +190,7 @@ fn place(request: &Request, new: &mut Value) -> Result<(), Status> {
     Ok(())
 }
 
-fn check_preconditions(request: &Request, state: &State, old: &Object, new: &Value) -> Result<(), Status> {
+async fn check_preconditions(request: &Request, state: &State, old: &Object, new: &Value) -> Result<(), Status> {
     let resource = request.resource();
     let target = &request.target;
     let uid = new.text("metadata.uid");
@@ -213,7 +213,7 @@ fn check_preconditions(request: &Request, state: &State, old: &Object, new: &Val
             Err(Status::invalid(resource, &target.name, &[cause]))
         }
         "" | "0" => Ok(()),
-        version if is_latest(version, old, state) => Ok(()),
+        version if is_latest(request, version, old, state).await? => Ok(()),
         _ => Err(modified(request, &target.name)),
     }
 }

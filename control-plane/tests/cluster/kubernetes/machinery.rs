@@ -242,3 +242,20 @@ async fn a_watch_resumes_between_the_events_of_one_transaction() {
     assert_eq!(resumed.next().await.0, "MODIFIED b");
     assert_eq!(resumed.next().await.0, "DELETED owner");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_status_makes_an_update_conflict() {
+    const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let labels = json!({"app": "web"});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "app:v1"}]}});
+    let spec = json!({"selector": {"matchLabels": labels}, "template": template});
+    let created = admin.post(DEPLOYMENTS, &json!({"metadata": {"name": "web"}, "spec": spec})).await.expect(201);
+    let mut watch = admin.open_watch(&format!("{DEPLOYMENTS}?watch=1")).await;
+    while watch.next().await.1["status"] == created["status"] {}
+    let url = format!("{DEPLOYMENTS}/web");
+    admin.http("PUT", &url, &[], &created).await.expect(409);
+    let stale = json!({"preconditions": {"resourceVersion": created.at("metadata.resourceVersion")}});
+    admin.http("DELETE", &url, &[], &stale).await.expect(409);
+}

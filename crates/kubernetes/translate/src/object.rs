@@ -30,7 +30,7 @@ pub struct Object {
     pub value: Value,
     /// The revision of the last change of anything that it was rendered from.
     pub version: u64,
-    /// The revision of the last change of what a client can write. An update of an older version conflicts.
+    /// The revision of the last change of what a client can write. An update of an older version always conflicts.
     pub written: u64,
 }
 

@@ -175,7 +175,8 @@ pub fn modified(request: &Request, name: &str) -> Status {
 /// renderings that are compared. Once the history has expired, only the writes of clients are known to count.
 pub async fn is_latest(request: &Request, version: &str, object: &Object, state: &State) -> Result<bool, Status> {
     let decoded = gantry_kube_translate::version::decode(version);
-    let Some((revision, _)) = decoded.filter(|(revision, _)| (object.written..=state.revision()).contains(revision)) else {
+    let Some((revision, _)) = decoded.filter(|(revision, _)| (object.written..=state.revision()).contains(revision))
+    else {
         return Ok(false);
     };
     if revision >= object.version {

@@ -1,4 +1,4 @@
-//! The representations of objects that a client can ask for. All are JSON.
+//! The representations of objects that a client can ask for. All are built as JSON, which [`super::yaml`] may then convert.
 
 use axum::response::Response;
 use gantry_kube_objects::types::Access;
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::request::Request;
 use super::response;
 use super::route::Verb;
+use super::yaml;
 
 const META_VERSION: &str = "meta.k8s.io/v1";
 
@@ -54,14 +55,16 @@ impl Format {
         };
         let supported = request.header(ACCEPT).split(',').find_map(|range| {
             let parts: Vec<&str> = range.split(';').map(str::trim).collect();
-            let is_json = matches!(*parts.first()?, "" | "*/*" | "application/*" | "application/json");
+            let media_type = *parts.first()?;
+            let is_supported = yaml::JSON_RANGES.contains(&media_type)
+                || (media_type == yaml::MEDIA_TYPE && request.target.verb != Verb::Watch);
             let is_meta = parts.contains(&"g=meta.k8s.io") && parts.contains(&"v=v1");
             let is_beta = parts.contains(&"g=meta.k8s.io") && parts.contains(&"v=v1beta1");
             // A scale and the result of a review have no row.
             let has_rows = request.target.subresource != "scale" && request.resource().access != Access::Review;
             let api_version = if is_beta { "meta.k8s.io/v1beta1" } else { META_VERSION };
             match parts.iter().find_map(|part| part.strip_prefix("as=")) {
-                _ if !is_json => None,
+                _ if !is_supported => None,
                 None => Some(Self::Object),
                 Some("PartialObjectMetadata" | "PartialObjectMetadataList") if is_meta => Some(Self::Metadata),
                 Some("Table") if (is_meta || is_beta) && has_rows => {
@@ -70,7 +73,8 @@ impl Format {
                 Some(_) => None,
             }
         });
-        let message = "only the following media types are accepted: application/json";
+        let message =
+            "only the following media types are accepted: application/json and, except for a watch, application/yaml";
         supported.ok_or_else(|| Status::new(406, "NotAcceptable", message))
     }
 

@@ -34,6 +34,7 @@ mod streams;
 mod tokens;
 mod watch;
 mod write;
+mod yaml;
 
 use std::sync::Arc;
 
@@ -128,11 +129,18 @@ impl Api {
             }
             let compresses =
                 target.as_ref().is_none_or(Target::is_plain_read) && compression::is_accepted(http.headers());
-            let response = match target {
+            let is_yaml = yaml::is_preferred(http.headers())
+                && target
+                    .as_ref()
+                    .is_none_or(|target| target.verb != Verb::Watch && target.subresource != "proxy");
+            let mut response = match target {
                 Some(target) => self.serve_resource(&admitted, target, query, http).await?,
                 None if openid::is_path(http.uri().path()) => openid::serve(&self.context, http.uri().path())?,
                 None => discovery::serve(self, http.into_parts().0).await?,
             };
+            if is_yaml {
+                response = Box::pin(yaml::convert(&self.context, response)).await?;
+            }
             if compresses {
                 return Ok(compression::compress(response, &admitted.call.share).await);
             }

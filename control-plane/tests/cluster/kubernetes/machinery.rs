@@ -78,6 +78,21 @@ async fn responses_follow_the_headers_of_the_request() {
         .await
         .expect(200);
 
+    let yaml = [("accept", "application/yaml")];
+    let created = admin.open("POST", MAPS, &yaml, &map("a")).await;
+    assert_eq!(created.headers()["content-type"], "application/yaml");
+    let listed = admin.open("GET", MAPS, &yaml, &Value::Null).await;
+    let text = listed.into_body().collect().await.unwrap().to_bytes();
+    assert!(text.starts_with(b"kind: ConfigMapList\n"), "{text:?}");
+    let list = gantry_kube_objects::decode::body("application/yaml", &text)
+        .unwrap()
+        .value;
+    assert_eq!(list["items"], admin.read(MAPS).await.expect(200)["items"]);
+    admin
+        .http("GET", &format!("{MAPS}?watch=1"), &yaml, &Value::Null)
+        .await
+        .expect(406);
+
     let table = [("accept", "application/json;as=Table;v=v1beta1;g=meta.k8s.io")];
     let rows = admin.http("GET", MAPS, &table, &Value::Null).await.expect(200);
     assert_eq!(rows["apiVersion"], "meta.k8s.io/v1beta1");
@@ -232,7 +247,12 @@ async fn a_watch_resumes_between_the_events_of_one_transaction() {
     for name in ["a", "b"] {
         admin.post(MAPS, &owned(map(name), &owner)).await.expect(201);
     }
-    let from = |object: &Value| format!("{MAPS}?watch=1&resourceVersion={}", object.text("metadata.resourceVersion"));
+    let from = |object: &Value| {
+        format!(
+            "{MAPS}?watch=1&resourceVersion={}",
+            object.text("metadata.resourceVersion")
+        )
+    };
     let mut watch = admin.open_watch(&from(&admin.read(MAPS).await.expect(200))).await;
     let url = format!("{MAPS}/owner?propagationPolicy=Orphan");
     admin.http("DELETE", &url, &[], &Value::Null).await.expect(200);
@@ -249,9 +269,13 @@ async fn a_new_status_makes_an_update_conflict() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.admin();
     let labels = json!({"app": "web"});
-    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "app:v1"}]}});
+    let template =
+        json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "app:v1"}]}});
     let spec = json!({"selector": {"matchLabels": labels}, "template": template});
-    let created = admin.post(DEPLOYMENTS, &json!({"metadata": {"name": "web"}, "spec": spec})).await.expect(201);
+    let created = admin
+        .post(DEPLOYMENTS, &json!({"metadata": {"name": "web"}, "spec": spec}))
+        .await
+        .expect(201);
     let mut watch = admin.open_watch(&format!("{DEPLOYMENTS}?watch=1")).await;
     while watch.next().await.1["status"] == created["status"] {}
     let url = format!("{DEPLOYMENTS}/web");

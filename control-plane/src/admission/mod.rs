@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** no lock or shared permit is held during a call, so a webhook that hangs delays only the requests that it matches.
 
+mod collection;
 mod connection;
 mod transaction;
 
@@ -23,6 +24,7 @@ use gantry_model::panic::contain;
 use gantry_state::State;
 use serde_json::{Value, json};
 
+pub use self::collection::admit_collection;
 pub use self::connection::{admit_connection, check_connection, options_kind};
 pub use self::transaction::{Extent, TransactionReview};
 use crate::context::{Context, Cost, Rules, WebhookClient};
@@ -49,7 +51,7 @@ pub struct Submission<'a> {
 /// The webhooks and policies whose rules match a request. Objects are in the requested version; a missing one is null.
 pub struct Admission<'a> {
     context: &'a Context,
-    call: &'a Call,
+    call: Option<&'a Call>,
     state: State,
     attributes: Attributes<'a>,
     rules: Arc<Rules>,
@@ -77,6 +79,17 @@ impl<'a> Admission<'a> {
         submission: Submission<'a>,
         warnings: &'a Mutex<Vec<String>>,
     ) -> Option<Self> {
+        Self::of_call(context, Some(call), state, submission, warnings)
+    }
+
+    /// Without a call, the submission must have a controller.
+    fn of_call(
+        context: &'a Context,
+        call: Option<&'a Call>,
+        state: &State,
+        submission: Submission<'a>,
+        warnings: &'a Mutex<Vec<String>>,
+    ) -> Option<Self> {
         let rules = context.admission_rules.get(state)?;
         let action = submission.action();
         if !rules.matches(&action) {
@@ -88,11 +101,9 @@ impl<'a> Admission<'a> {
             "Namespace" => submission.name,
             _ => submission.namespace,
         };
-        let principal = submission.controller.unwrap_or(&call.principal);
-        let mut user = match submission.controller {
-            Some(_) => Value::Null,
-            None => call.authorization.user_details(state, context.env.now()),
-        };
+        let principal = submission.controller.or(call.map(|call| &call.principal))?;
+        let caller = call.filter(|_| submission.controller.is_none());
+        let mut user = caller.map_or(Value::Null, |call| call.authorization.user_details(state, context.env.now()));
         user.set("username", principal.name.as_str());
         user.set("groups", principal.groups.clone());
         let view = state.clone();
@@ -281,16 +292,16 @@ impl<'a> Admission<'a> {
             return Err(status);
         }
         tracing::warn!(error = %status, "ignoring the failure of a webhook because of its failurePolicy");
-        self.call
-            .annotate(ANNOTATION_FAILED_OPEN.to_string(), webhook.name().to_string());
+        self.report(Vec::new(), vec![(ANNOTATION_FAILED_OPEN.to_string(), webhook.name().to_string())]);
         Ok(None)
     }
 
     fn report(&self, warnings: Vec<String>, annotations: Vec<(String, String)>) {
         let mut all = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         all.extend(warnings);
+        let Some(call) = self.call else { return };
         for (key, value) in annotations {
-            self.call.annotate(key, value);
+            call.annotate(key, value);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Submits what a transaction changes to webhooks and policies, as Kubernetes objects.
 //!
-//! **Invariant:** the transaction that is proposed is the one that they have seen. The cluster's own writes are never submitted.
+//! **Invariant:** the transaction that is proposed is the one that they have seen. The cluster's own transactions are never submitted.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use gantry_kube_objects::admission_policy::{BINDING, BoundPolicy, POLICY};
 use gantry_kube_objects::webhook::{Action, GROUP, MUTATING, Operation, VALIDATING, Webhook};
 use gantry_kube_objects::{Json, ResourceType};
-use gantry_kube_translate::document;
+use gantry_kube_translate::{document, namespaces};
 use gantry_model::resource::{GenericType, Kind, ResourceKey};
 use gantry_state::{Key, State};
 use tokio::sync::Semaphore;
@@ -43,6 +43,8 @@ pub struct Rules {
     /// In the order of the configurations' names, the mutating ones first.
     pub webhooks: Vec<Arc<WebhookClient>>,
     pub policies: Vec<BoundPolicy>,
+    /// Whether any of them may match a deletion.
+    pub matches_deletions: bool,
 }
 
 impl AdmissionRules {
@@ -97,6 +99,7 @@ impl Rules {
             sources,
             webhooks,
             policies,
+            matches_deletions: namespaces::submits_deletions(state),
         }
     }
 

@@ -44,7 +44,7 @@ impl<'a> Admission<'a> {
     }
 }
 
-/// Submits an update that gives an object other owners as a dry run of its deletion, since the garbage collector passes no admission.
+/// Submits an update that gives an object other owners as a dry run of its deletion, since a rule about the user does not stop the garbage collector.
 pub async fn admit_owners(request: &Request, state: &State, old: &Value, new: &Value) -> Result<(), Status> {
     let [before, after] = [old, new].map(|object| {
         let owners = object.items("metadata.ownerReferences").iter();

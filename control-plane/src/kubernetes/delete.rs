@@ -12,6 +12,7 @@ use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
 use super::admission::Admission;
+use super::aggregation::orphan_dependents;
 use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
 use super::cursors::Cursors;
 use super::format::Format;
@@ -166,6 +167,9 @@ impl Deletion {
                     .with_options(self.submitted_options())
                     .check(&request.present(old.clone()).await?, &Value::Null)
                     .await?;
+            }
+            if !self.is_dry_run && self.options.propagation_of(request.resource()) == Some(Propagation::Orphan) {
+                Box::pin(orphan_dependents(&request.context, &old.value)).await?;
             }
             let commit = Commit {
                 request,

@@ -47,7 +47,7 @@ use gantry_kube_objects::{Status, custom};
 use gantry_rpc::Caller;
 
 use self::aggregation::ResourceLists;
-pub use self::aggregation::check_api_services;
+pub use self::aggregation::{await_dependents, check_api_services, collect_aggregated, delete_contents};
 pub use self::autoscalers::poll_autoscalers;
 use self::catalog::Catalog;
 use self::cursors::Cursors;

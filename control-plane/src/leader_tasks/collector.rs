@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_env::Backoff;
+use gantry_kube_translate::{Check, GARBAGE_COLLECTOR, Verdict};
 use gantry_leader::admission::Decision;
 use gantry_leader::tasks::garbage;
-use gantry_state::State;
+use gantry_state::{Key, State};
 
+use super::checks::Checks;
 use crate::context::Context;
 
 /// Interval between checks for missing owners. A check reads one index entry unless there are any.
@@ -21,16 +23,22 @@ pub async fn collect_garbage(context: Arc<Context>) {
     let env = context.env.as_ref();
     let mut cursor = garbage::Cursor::default();
     let mut retry = RETRY;
+    let checks = Checks::new(&context);
+    let collect = |state: &State, start: &garbage::Cursor| {
+        let may_delete = |key: &Key| checks.ask(state, Check::deletion(state, key, GARBAGE_COLLECTOR)) == Verdict::Passed;
+        garbage::collect_garbage(state, env, start, &may_delete)
+    };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+        checks.update();
         loop {
-            let (found, next) = garbage::collect_garbage(&context.raft.state(), env, &cursor);
+            let (found, next) = collect(&context.raft.state(), &cursor);
             // The cursor advances even if the commit fails, so that one batch cannot block the others.
             let start = std::mem::replace(&mut cursor, next);
             if found.ops.is_empty() {
                 break;
             }
-            let decide = |state: &State| Ok(Decision::from(garbage::collect_garbage(state, env, &start).0));
+            let decide = |state: &State| Ok(Decision::from(collect(state, &start).0));
             if let Err(error) = context.commit_unchecked(decide).await {
                 tracing::warn!(%error, "failed to delete objects without owners; retrying");
                 tokio::time::sleep(retry.next_delay(env)).await;

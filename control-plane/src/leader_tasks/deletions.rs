@@ -7,6 +7,7 @@ use gantry_model::resource::Kind;
 use gantry_raft::Topic;
 use gantry_state::Table;
 
+use super::checks::Checks;
 use crate::context::Context;
 use crate::watch_engine::Follower;
 
@@ -27,10 +28,12 @@ pub async fn complete_deletions(context: Arc<Context>) {
     let topics: Vec<Topic> = resources.chain(tables).collect();
     let mut follower = Follower::new(&context, &topics);
     let env = context.env.as_ref();
+    let checks = Checks::new(&context);
     loop {
+        checks.update();
         let started_us = env.monotonic_us();
         match context
-            .commit_step(|state| gantry_kube_translate::collect(state, env))
+            .commit_step(|state| gantry_kube_translate::collect(state, env, &|check| checks.ask(state, check)))
             .await
         {
             Ok(true) => continue,
@@ -39,8 +42,9 @@ pub async fn complete_deletions(context: Arc<Context>) {
         }
         let elapsed_us = env.monotonic_us().saturating_sub(started_us);
         let pause = Duration::from_micros(elapsed_us.saturating_mul(PAUSE_FACTOR));
-        if matches!(tokio::time::timeout(PAUSE_MAX, follower.changed()).await, Ok(Err(_))) {
-            return;
+        tokio::select! {
+            changed = tokio::time::timeout(PAUSE_MAX, follower.changed()) => if matches!(changed, Ok(Err(_))) { return },
+            () = checks.changed() => {}
         }
         tokio::time::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }

@@ -4,6 +4,7 @@
 mod acme_client;
 mod announcement;
 mod certificates;
+mod checks;
 mod collector;
 mod controller;
 mod deletions;

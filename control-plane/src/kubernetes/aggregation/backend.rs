@@ -9,11 +9,12 @@ use axum::body::Body;
 use axum::extract::Request as HttpRequest;
 use futures::FutureExt;
 use gantry_auth::GROUP_MASTERS;
-use gantry_kube_objects::{Json, Status, decode};
+use gantry_kube_objects::{Json, Status};
 use gantry_kube_translate::front_proxy::{HEADER_EXTRA, HEADER_GROUP, HEADER_UID, HEADER_USER};
 use gantry_pki::FrontProxy;
 use gantry_registry_client::InsecureVerifier;
-use hyper::header::{ACCEPT, COOKIE, HeaderName, HeaderValue};
+use hyper::{Method, StatusCode};
+use hyper::header::{ACCEPT, CONTENT_TYPE, COOKIE, HeaderName, HeaderValue};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::ClientConfig;
 use rustls::client::danger::ServerCertVerifier;
@@ -31,11 +32,22 @@ use crate::webhook_client::{connect_to_service, verifier};
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a server may take for a request of the cluster itself, as for its list of resources in kube-apiserver.
-const GET_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a server may take for a request of this one, as for discovery in kube-apiserver.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum size of the response.
-const GET_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of a response.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// A request of this server, which has all permissions.
+pub struct Query<'a> {
+    pub method: Method,
+    pub path: &'a str,
+    pub user: &'a str,
+    /// The header `Accept`.
+    pub accepted: &'a str,
+    /// Null for none.
+    pub body: Value,
+}
 
 /// Returns a TLS connection to the server of an APIService, or 503.
 pub async fn connect(context: &Context, service: &Value) -> Result<Box<dyn Connection>, Status> {
@@ -76,43 +88,62 @@ pub fn prepare(http: &mut HttpRequest, service: &Value, user: &Value) -> Result<
     Ok(())
 }
 
+/// Returns the path of the API version of an APIService.
+pub fn root(service: &Value) -> String {
+    format!("/apis/{}/{}", service.text("spec.group"), service.text("spec.version"))
+}
+
 /// Returns the `APIResourceList` of an APIService.
 pub async fn resource_list(context: &Context, service: &Value) -> Result<Value, Status> {
-    get(context, service, "system:kube-aggregator", "").await
+    document(context, service, &root(service)).await
+}
+
+/// Returns a discovery or OpenAPI document of the server of an APIService.
+pub async fn document(context: &Context, service: &Value, path: &str) -> Result<Value, Status> {
+    read(context, service, "system:kube-aggregator", path).await
 }
 
 /// Returns the document at a path below the API version of an APIService. The request has all permissions, and the name `user`.
 pub async fn get(context: &Context, service: &Value, user: &str, rest: &str) -> Result<Value, Status> {
-    let fetched = timeout(GET_TIMEOUT, fetch(context, service, user, rest).boxed()).await;
-    fetched.unwrap_or_else(|_| Err(unavailable(service, format!("no response within {GET_TIMEOUT:?}"))))
+    read(context, service, user, &format!("{}{rest}", root(service))).await
 }
 
-async fn fetch(context: &Context, service: &Value, user: &str, rest: &str) -> Result<Value, Status> {
-    let path = format!(
-        "/apis/{}/{}{rest}",
-        service.text("spec.group"),
-        service.text("spec.version")
-    );
-    let request = hyper::Request::get(path.as_str()).header(ACCEPT, "application/json");
-    let mut request = request
-        .body(Body::empty())
-        .map_err(|error| unavailable(service, error))?;
-    let user = json!({"username": user, "groups": [GROUP_MASTERS]});
-    prepare(&mut request, service, &user)?;
+async fn read(context: &Context, service: &Value, user: &str, path: &str) -> Result<Value, Status> {
+    let query = Query { method: Method::GET, path, user, accepted: "application/json", body: Value::Null };
+    let sent = send(context, service, query).await;
+    sent.map_err(|status| Status { code: 503, ..status })
+}
+
+/// Returns the body of a successful response. The error has the code 404 if the response has, and otherwise 503.
+pub async fn send(context: &Context, service: &Value, query: Query<'_>) -> Result<Value, Status> {
+    let sent = timeout(REQUEST_TIMEOUT, exchange(context, service, query).boxed()).await;
+    sent.unwrap_or_else(|_| Err(unavailable(service, format!("no response within {REQUEST_TIMEOUT:?}"))))
+}
+
+async fn exchange(context: &Context, service: &Value, query: Query<'_>) -> Result<Value, Status> {
+    let Query { method, path, user, accepted, body } = query;
+    let media_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+    let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
+    let request = hyper::Request::builder().method(method).uri(path);
+    let request = request.header(ACCEPT, accepted).header(CONTENT_TYPE, media_type).body(body);
+    let mut request = request.map_err(|error| unavailable(service, error))?;
+    prepare(&mut request, service, &json!({"username": user, "groups": [GROUP_MASTERS]}))?;
     let connection = connect(context, service).await?;
     // The connection ends when the response is dropped.
     let response = proxy::exchange(connection, request, &Sessions::default(), pending().boxed().shared()).await?;
-    if !response.status().is_success() {
-        return Err(unavailable(
-            service,
-            format!("{path} has the status {}", response.status()),
-        ));
-    }
-    let body = axum::body::to_bytes(response.into_body(), GET_BYTES_MAX).await;
+    let code = response.status();
+    let body = axum::body::to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await;
     let body = body.map_err(|error| unavailable(service, error))?;
-    Ok(decode::json(&body)
-        .map_err(|status| unavailable(service, status))?
-        .value)
+    let parsed = serde_json::from_slice::<Value>(&body);
+    if code.is_success() {
+        return parsed.map_err(|error| unavailable(service, error));
+    }
+    let why = format!("{path} has the status {code} {:.512}", parsed.unwrap_or_default().text("message"));
+    let mut status = unavailable(service, why.trim_end());
+    if code == StatusCode::NOT_FOUND {
+        status.code = 404;
+    }
+    Err(status)
 }
 
 async fn open(context: &Context, service: &Value) -> Result<Box<dyn Connection>, String> {

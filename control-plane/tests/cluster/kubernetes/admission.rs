@@ -9,7 +9,7 @@ use gantry_proto::api::{self, Kind, exec_input, port_forward_input};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use super::{MAPS, MERGE, map};
+use super::{MAPS, MERGE, map, owned};
 use crate::agent::IMAGE;
 use crate::client::Client;
 use crate::servers::Cluster;
@@ -263,4 +263,28 @@ async fn a_protected_object_cannot_be_given_to_the_garbage_collector() {
     let mut other = admin.get(Kind::Config, "default", "also").await.expect("it exists");
     other.metadata.as_mut().expect("metadata").owners = owned.metadata.expect("metadata").owners;
     assert_denied(admin.update(other).await, "all");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_protected_object_outlives_its_owner_and_its_namespace() {
+    const OWN: &str = "/api/v1/namespaces/own/configmaps";
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    admin.post("/api/v1/namespaces", &json!({"metadata": {"name": "own"}})).await.expect(201);
+    let owner = admin.post(OWN, &map("owner")).await.expect(201);
+    for name in ["kept", "lost"] {
+        admin.post(OWN, &owned(map(name), &owner)).await.expect(201);
+    }
+    require(&admin, "keep", "DELETE", "configmaps", "oldObject.metadata.name != 'kept'").await;
+    let mut maps = admin.open_watch(&format!("{OWN}?watch=1&labelSelector=app")).await;
+    admin.http("DELETE", &format!("{OWN}/owner"), &[], &Value::Null).await.expect(200);
+    while maps.next().await.0 != "DELETED lost" {}
+
+    let mut namespace = admin.open_watch("/api/v1/namespaces?watch=1&fieldSelector=metadata.name%3Down").await;
+    admin.http("DELETE", "/api/v1/namespaces/own", &[], &Value::Null).await.expect(200);
+    let reports_denial = |object: Value| object["status"].to_string().contains("kube-system:namespace-controller");
+    while !reports_denial(namespace.next().await.1) {}
+    admin.read(&format!("{OWN}/kept")).await.expect(200);
+    lift(&admin, "keep").await;
+    while namespace.next().await.0 != "DELETED own" {}
 }

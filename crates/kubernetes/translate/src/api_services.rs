@@ -125,6 +125,14 @@ pub fn all_remote(state: &State) -> Vec<Value> {
     services
 }
 
+/// Returns those whose servers may store objects. The APIs for metrics have none.
+#[must_use]
+pub fn with_objects(state: &State) -> Vec<Value> {
+    let mut services = all_remote(state);
+    services.retain(|service| !service.text("spec.group").ends_with("metrics.k8s.io"));
+    services
+}
+
 /// Returns whether the last check of an APIService has failed.
 #[must_use]
 pub fn is_unavailable(service: &Value) -> bool {

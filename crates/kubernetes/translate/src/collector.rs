@@ -7,6 +7,8 @@
 //! **Invariant:** each step has the permissions of an editor, and passes Pod Security and quotas as an editor's write does.
 //! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes, unless they have native settings.
 
+pub mod aggregated;
+pub mod checks;
 mod claims;
 mod token_secrets;
 
@@ -19,6 +21,7 @@ use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_model::{ServiceId, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
+use self::checks::{Check, GARBAGE_COLLECTOR, NAMESPACE_CONTROLLER, Verdict};
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
 use crate::{
     DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, operations, provided, storage,
@@ -52,7 +55,7 @@ impl Batch<'_> {
 
 /// Returns the next step of the deletions in progress; without operations if none can proceed. It visits every stored object.
 #[must_use]
-pub fn collect(state: &State, env: &dyn Env) -> Transaction {
+pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> Transaction {
     let principal = Principal::task("garbage-collector");
     let mut batch = Batch {
         write: Write::new(state, env, &principal, &[]),
@@ -65,18 +68,38 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
             let Some(awaited) = awaited(state, deleted, finalizer) else {
                 continue;
             };
-            let is_held = finalizer == namespaces::FINALIZER && namespaces::awaits_client(deleted);
+            let mut verdict = delete_aggregated(deleted, finalizer, ask);
+            let is_held = verdict != Verdict::Passed || (finalizer == namespaces::FINALIZER && namespaces::awaits_client(deleted));
             if awaited.is_empty() && remove_leftovers(state, &mut batch, deleted, finalizer) && !is_held {
                 batch.add(|write| release(write, deleted, finalizer));
             }
             for key in awaited {
                 batch.add(|write| {
                     let removal = owners::disown(write.state(), &key, deleted.metadata.uid, env.now());
-                    match removal.filter(|_| finalizer == FINALIZER_FOREGROUND) {
-                        Some(removal) => write.add(removal).ok(),
-                        None => delete(write, &key),
+                    if let Some(removal) = removal.filter(|_| finalizer == FINALIZER_FOREGROUND) {
+                        return write.add(removal).ok();
                     }
+                    delete(write, &key)?;
+                    let admission = match finalizer.as_str() {
+                        FINALIZER_FOREGROUND => ask(Check::deletion(state, &key, GARBAGE_COLLECTOR)),
+                        namespaces::FINALIZER => ask(Check::deletion(state, &key, NAMESPACE_CONTROLLER)),
+                        // The objects of a definition pass no admission in Kubernetes either.
+                        _ => Verdict::Passed,
+                    };
+                    if admission == Verdict::Passed {
+                        return Some(());
+                    }
+                    if !matches!(verdict, Verdict::Failed(_)) {
+                        verdict = admission;
+                    }
+                    None
                 });
+            }
+            match verdict {
+                _ if finalizer != namespaces::FINALIZER => {}
+                Verdict::Pending => {}
+                Verdict::Passed => _ = batch.add(|write| namespaces::record_failure(write, deleted, None)),
+                Verdict::Failed(why) => _ = batch.add(|write| namespaces::record_failure(write, deleted, Some(&why))),
             }
             if batch.is_full() {
                 return batch.write.finish().0;
@@ -90,7 +113,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
         batch.add(|write| update_budgets(write, service.id));
     }
     for key in ownerless_settings(state) {
-        batch.add(|write| delete(write, key));
+        batch.add(|write| delete(write, key).filter(|()| ask(Check::deletion(state, key, GARBAGE_COLLECTOR)) == Verdict::Passed));
     }
     for namespace in state
         .resources(Kind::Namespace)
@@ -189,6 +212,16 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
             Some(state.resources(Kind::Generic).filter(is_defined).map(key).collect())
         }
         _ => None,
+    }
+}
+
+/// Asks whether the objects of aggregated API servers that a finalizer waits for are gone.
+fn delete_aggregated(deleted: &Resource, finalizer: &str, ask: &dyn Fn(Check) -> Verdict) -> Verdict {
+    let key = deleted.key();
+    match finalizer {
+        namespaces::FINALIZER => ask(Check::AggregatedContents(key.name.to_string(), deleted.metadata.uid)),
+        FINALIZER_FOREGROUND => ask(Check::AggregatedDependents(key.namespace.to_string(), deleted.metadata.uid)),
+        _ => Verdict::Passed,
     }
 }
 

@@ -5,8 +5,10 @@
 
 mod metadata;
 
+use std::sync::Arc;
+
 use gantry_kube_objects::json::from_string_map;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status, custom};
 use gantry_leader::admission::{owners, resources};
 use gantry_model::resource::{
     GenericObject, GenericType, Kind, OwnerKind, OwnerReference, Resource, ResourceKey, Spec,
@@ -17,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Write, status_of};
 
-pub(crate) use metadata::track_owner;
+pub(crate) use metadata::{has_untracked_owners, track_owner};
 pub use metadata::{owner_reference, render_metadata};
 
 /// Keeps an object until its dependents are gone.
@@ -226,7 +228,7 @@ pub fn delete(
     }
     match options.propagation {
         Some(Propagation::Orphan) => orphan(write, found.metadata.uid)?,
-        Some(Propagation::Foreground) if has_dependents => add_finalizer(write, &found.key(), FINALIZER_FOREGROUND)?,
+        Some(Propagation::Foreground) if has_dependents || !read_all(write.state(), "APIService", None).is_empty() => add_finalizer(write, &found.key(), FINALIZER_FOREGROUND)?,
         _ => {}
     }
     let admitted = resources::delete(write.state(), write.env, &found.key(), 0);
@@ -254,6 +256,26 @@ pub fn built_in_type(generic: &GenericType) -> Option<&'static ResourceType> {
     let is_match =
         |resource: &&ResourceType| resource.plural == generic.kind.as_str() && resource.group == generic.group.as_str();
     ResourceType::built_in().iter().find(is_match)
+}
+
+/// Returns the type of the object that a resource stores; of a custom one, preferably in its storage version.
+pub(crate) fn type_of(state: &State, key: &ResourceKey) -> Option<ResourceType> {
+    let Some(generic) = &key.generic_type else {
+        let stores = |resource: &&ResourceType| kind_of(resource) == key.kind && resource.is_namespaced != key.namespace.is_empty();
+        return ResourceType::built_in().iter().find(stores).cloned();
+    };
+    built_in_type(generic).cloned().or_else(|| {
+        let name = format!("{}.{}", generic.kind, generic.group);
+        let definition = read(state, "CustomResourceDefinition", "", &name)?;
+        custom::types_of(&Arc::new(definition)).into_iter().next()
+    })
+}
+
+/// Returns whether an owner reference names a type of an aggregated API server.
+#[must_use]
+pub fn is_aggregated(state: &State, owner: &Value) -> bool {
+    let name = owner.text("apiVersion").split_once('/').map(|(group, version)| format!("{version}.{group}"));
+    name.and_then(|name| read(state, "APIService", "", &name)).is_some_and(|service| service.has("spec.service"))
 }
 
 /// Adds a finalizer to a resource that is not being deleted yet.

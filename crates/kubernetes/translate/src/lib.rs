@@ -40,7 +40,8 @@ pub mod version;
 pub mod workloads;
 mod write;
 
-pub use collector::collect;
+pub use collector::checks::{Check, GARBAGE_COLLECTOR, NAMESPACE_CONTROLLER, Verdict, deleted_objects};
+pub use collector::{aggregated, collect};
 pub use data::check_immutable;
 pub use handler::{Handler, Put};
 pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};

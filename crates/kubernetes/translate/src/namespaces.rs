@@ -1,6 +1,6 @@
 //! Namespaces. A native namespace exists implicitly, so one is listed if it was created, is built in, or contains something.
 //!
-//! Deleting one deletes its services at once. The collector deletes the rest, pods first.
+//! Deleting one deletes its services at once, unless admission may object. The collector deletes the rest, pods first.
 
 mod conditions;
 
@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_auth::verb::UPDATE;
 use gantry_auth::{Attributes, Authorizer, Scope};
+use gantry_kube_objects::admission_policy::POLICY;
+use gantry_kube_objects::webhook::{MUTATING, VALIDATING};
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::{self, DeleteScope, leftovers, policy};
@@ -94,7 +96,9 @@ impl Handler for Namespaces {
         value.set("status.phase", if deleted.is_some() { "Terminating" } else { "Active" });
         if let Some(deleted) = deleted {
             let mut all = value.items("status.conditions").to_vec();
-            all.extend(conditions::of(state, deleted));
+            let mut computed = conditions::of(state, deleted);
+            computed.retain(|condition| all.iter().all(|recorded| recorded["type"] != condition["type"]));
+            all.extend(computed);
             value.set("status.conditions", all);
         }
         let written = state.modified(&entry.source);
@@ -166,10 +170,12 @@ impl Handler for Namespaces {
             self.put(write, Put::create(resource, old))?;
         }
         let namespace = Name::new(name).map_err(Status::internal)?;
-        let services = write.state().services_in(&namespace);
-        let services = DeleteScope::Named(services.map(|service| service.name.clone()).collect());
-        let decision = admission::delete(write.state(), write.env, &namespace, &services);
-        write.add_decision(decision.map_err(|error| status_of(resource, name, &error))?)?;
+        if !submits_deletions(write.state()) {
+            let services = write.state().services_in(&namespace);
+            let services = DeleteScope::Named(services.map(|service| service.name.clone()).collect());
+            let decision = admission::delete(write.state(), write.env, &namespace, &services);
+            write.add_decision(decision.map_err(|error| status_of(resource, name, &error))?)?;
+        }
         crate::storage::warn_of_namespace(write, name);
         warn_of_volumes(write, &namespace);
         document::add_finalizer(write, &key(name), FINALIZER)?;
@@ -187,6 +193,35 @@ pub(crate) fn changed_by<'a>(after: &State, change: &'a Change) -> Option<&'a st
     };
     let is_update = change.before.is_some() && change.after.is_some();
     (!is_update || policy::is_terminating(after, name)).then_some(name)
+}
+
+/// Returns whether a rule of a webhook or policy is about deletions.
+#[must_use]
+pub fn submits_deletions(state: &State) -> bool {
+    let has_deletions = |rules: &[Value]| {
+        let mut operations = rules.iter().flat_map(|rule| rule.items("operations"));
+        operations.any(|operation| operation == "DELETE" || operation == "*")
+    };
+    let mut objects = [MUTATING, VALIDATING, POLICY].into_iter().flat_map(|kind| document::read_all(state, kind, None));
+    objects.any(|object| {
+        has_deletions(object.items("spec.matchConstraints.resourceRules"))
+            || object.items("webhooks").iter().any(|webhook| has_deletions(webhook.items("rules")))
+    })
+}
+
+/// Records why the contents of a deleted namespace cannot be deleted, or that they can. `None` if that is known already.
+pub(crate) fn record_failure(write: &mut Write<'_>, deleted: &Resource, why: Option<&str>) -> Option<()> {
+    let resource = ResourceType::named("Namespace");
+    let stored = write.state().resource(&deleted.key())?.clone();
+    let mut namespace = document::value_of(resource, &stored);
+    let mut all = namespace.items("status.conditions").to_vec();
+    all.retain(|condition| !conditions::is_computed(condition));
+    all.extend(why.map(|why| conditions::failure(&stored, why)));
+    if all == namespace.items("status.conditions") {
+        return None;
+    }
+    namespace.set_or_omit("status.conditions", all);
+    document::put_as(write, resource, namespace, stored.spec).ok()
 }
 
 /// Reports that the volumes of Compose services outlive their namespace.

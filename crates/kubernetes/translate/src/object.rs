@@ -65,6 +65,15 @@ pub enum Propagation {
     Orphan,
 }
 
+impl DeleteOptions {
+    /// Returns the requested propagation, or else `Orphan` if that is the default of the type.
+    #[must_use]
+    pub fn propagation_of(&self, resource: &ResourceType) -> Option<Propagation> {
+        let orphans = matches!(resource.built_in_kind(), "Job" | "ReplicationController");
+        self.propagation.or(orphans.then_some(Propagation::Orphan))
+    }
+}
+
 impl ObjectKey {
     /// Creates a key.
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {

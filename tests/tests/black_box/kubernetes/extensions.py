@@ -6,6 +6,13 @@ import json
 import pathlib
 import ssl
 import threading
+import urllib.parse
+
+VERSION = "remote.example.com/v1"
+ROOT = f"/apis/{VERSION}"
+
+# The stored objects of the type Note, by their paths.
+notes = {}
 
 
 def convert(target, version):
@@ -18,8 +25,19 @@ def convert(target, version):
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
+    def body(self):
+        return json.loads(self.rfile.read(int(self.headers["content-length"])))
+
+    def target(self):
+        return urllib.parse.unquote(self.path.partition("?")[0])
+
     def do_POST(self):
-        review = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        review = self.body()
+        if review["kind"] == "Note":
+            metadata = review["metadata"]
+            metadata |= {"uid": f"uid-{metadata['name']}", "resourceVersion": "1"}
+            notes[f"{self.target()}/{metadata['name']}"] = review
+            return self.respond(review)
         request = review.pop("request")
         if review["kind"] == "ConversionReview":
             converted = [convert(target, request["desiredAPIVersion"]) for target in request["objects"]]
@@ -30,21 +48,39 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.respond(review | {"response": response | {"uid": request["uid"]}})
 
     def do_GET(self):
-        version = "remote.example.com/v1"
-        if self.path == f"/apis/{version}":
-            resource = {"name": "callers", "singularName": "caller", "namespaced": False, "kind": "Caller", "verbs": ["get"]}
-            self.respond({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": [resource]})
+        path = self.target()
+        if path == ROOT:
+            callers = {"name": "callers", "singularName": "caller", "namespaced": False, "kind": "Caller", "verbs": ["get"]}
+            stored = {"name": "notes", "singularName": "note", "namespaced": True, "kind": "Note", "verbs": ["create", "delete", "get", "list"]}
+            self.respond({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": VERSION, "resources": [callers, stored]})
+        elif path == "/openapi/v2":
+            kinds = [{"group": "remote.example.com", "version": "v1", "kind": "Caller"}]
+            caller = {"type": "object", "properties": {"user": {"type": "string", "description": "Who asks"}}}
+            self.respond({"swagger": "2.0", "paths": {}, "definitions": {"Caller": caller | {"x-kubernetes-group-version-kind": kinds}}})
+        elif path.endswith("/notes"):
+            items = [note for key, note in notes.copy().items() if path == f"{ROOT}/notes" or key.startswith(path)]
+            self.respond({"kind": "NoteList", "apiVersion": VERSION, "metadata": {}, "items": items})
+        elif "/notes/" in path:
+            self.respond(notes.get(path, {}), 200 if path in notes else 404)
         elif self.path == "/apis/external.metrics.k8s.io/v1beta1/namespaces/default/queue?labelSelector=name%3Dmail":
             self.respond({"kind": "ExternalMetricValueList", "items": [{"metricName": "queue", "value": "30"}]})
         elif self.path == "/apis/external.metrics.k8s.io/v1beta1":
             resource = {"name": "queue", "singularName": "", "namespaced": True, "kind": "ExternalMetricValueList", "verbs": ["get"]}
             self.respond({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": self.path[6:], "resources": [resource]})
         else:
-            self.respond({"kind": "Caller", "apiVersion": version, "metadata": {"name": "me"}, "user": self.headers["x-remote-user"]})
+            self.respond({"kind": "Caller", "apiVersion": VERSION, "metadata": {"name": "me"}, "user": self.headers["x-remote-user"]})
 
-    def respond(self, document):
+    def do_PATCH(self):
+        notes[self.target()]["metadata"] |= self.body()["metadata"]
+        self.respond(notes[self.target()])
+
+    def do_DELETE(self):
+        self.body()
+        self.respond(notes.pop(self.target(), {}))
+
+    def respond(self, document, code=200):
         body = json.dumps(document).encode()
-        self.send_response(200)
+        self.send_response(code)
         self.send_header("content-type", "application/json")
         self.send_header("content-length", len(body))
         self.end_headers()

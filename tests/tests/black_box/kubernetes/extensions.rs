@@ -1,7 +1,7 @@
 //! A conversion webhook, an aggregated API server, an autoscaler that reads it, and OpenAPI v2, as kubectl uses them.
 
 use gantry_tests::{Kubernetes, until};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::webhooks::assert_contains;
 
@@ -85,4 +85,30 @@ fn custom_resources_are_converted_and_requests_reach_an_aggregated_server() {
         &kubectl("describe hpa mail").ok(),
         "New size: 3; reason: External metric queue above target",
     );
+    objects_of_an_aggregated_server_are_collected(&cluster);
+}
+
+fn objects_of_an_aggregated_server_are_collected(cluster: &Kubernetes) {
+    let kubectl = |line: &str| cluster.kubectl(&line.split(' ').collect::<Vec<_>>()).ok();
+    let create = |api_version: &str, kind: &str, name: &str, owners: &[Value]| {
+        let metadata = json!({"name": name, "namespace": "own", "ownerReferences": owners});
+        let object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata});
+        let _ = cluster.manifest("object.json", &object.to_string());
+        let path = cluster.dir().join("object.json");
+        let uid = kubectl(&format!("create --validate=false -f {} -o jsonpath={{.metadata.uid}}", path.display()));
+        json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid.trim()})
+    };
+    let _ = kubectl("create namespace own");
+    for name in ["kept", "lost"] {
+        let owner = create("v1", "ConfigMap", name, &[]);
+        let note = create("remote.example.com/v1", "Note", name, &[owner]);
+        create("v1", "Secret", name, &[note]);
+    }
+    let _ = kubectl("delete -n own configmap kept --cascade=orphan");
+    let _ = kubectl("delete -n own configmap lost");
+    let _ = kubectl("wait -n own secret/lost --for=delete");
+    let names = "-o jsonpath={.items[*].metadata.name}";
+    assert_eq!(kubectl(&format!("get -n own notes,secrets {names}")).trim(), "kept kept");
+    let _ = kubectl("delete namespace own");
+    assert_eq!(kubectl(&format!("get -A notes {names}")).trim(), "");
 }

@@ -63,11 +63,11 @@ pub fn encoded_size(transaction: &Transaction) -> usize {
 }
 
 /// Returns a transaction that deletes objects whose owners are all gone, and removes such owners from the other objects. An
-/// object that cannot be deleted yet, such as a config in use, is left for a later call.
+/// object that cannot be deleted yet, such as a config in use or one that `may_delete` keeps, is left for a later call.
 ///
 /// One call examines a limited number of objects from `cursor` on. It also returns the cursor for the next call, which wraps around.
 #[must_use]
-pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor) -> (Transaction, Cursor) {
+pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor, may_delete: &dyn Fn(&Key) -> bool) -> (Transaction, Cursor) {
     let first = cursor.0.clone().unwrap_or((Uid(0), Key::Cluster));
     let mut dependents = state.dependents_of_missing(first);
     let mut seen = BTreeSet::new();
@@ -76,7 +76,7 @@ pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor) -> (Transa
         .take(EXAMINED_MAX)
         .map(|(_, key)| key)
         .filter(|key| seen.insert(*key))
-        .filter_map(|key| collect(state, env, key))
+        .filter_map(|key| collect(state, env, key, may_delete))
         .filter_map(|mut step| policy::check_write(state, &mut step, false).is_ok().then_some(step));
     let mut transaction = Transaction::new(env.now(), Vec::new());
     let mut size = BatchSize::default();
@@ -100,13 +100,13 @@ pub fn has_settings(key: &ResourceKey) -> bool {
     generic.is_some_and(|resource| SETTINGS_TYPES.contains(&(resource.group.as_str(), resource.kind.as_str())))
 }
 
-fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {
+fn collect(state: &State, env: &dyn Env, key: &Key, may_delete: &dyn Fn(&Key) -> bool) -> Option<Transaction> {
     let object: &Object = &state.get(key)?.object;
     let exists = |owner: &OwnerReference| state.has_uid(owner.uid);
     let is_kept = if let Object::Replica(replica) = object {
         match released_service(state, replica).filter(|_| !replica.metadata().owners.iter().any(exists)) {
             Some(service) => {
-                return (!service.deleting)
+                return (!service.deleting && may_delete(key))
                     .then(|| delete_service(state, env, service).requiring(unchanged(state, key.clone())));
             }
             None => true,
@@ -120,8 +120,9 @@ fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {
         return Some(transaction.requiring(unchanged(state, key.clone())));
     }
     match object {
-        Object::Service(service) => Some(delete_service(state, env, service)),
         Object::Resource(resource) if has_settings(&resource.key()) => None,
+        Object::Service(_) | Object::Resource(_) if !may_delete(key) => None,
+        Object::Service(service) => Some(delete_service(state, env, service)),
         Object::Resource(resource) => Some(resources::delete(state, env, &resource.key(), 0).ok()?.transaction),
         _ => None,
     }

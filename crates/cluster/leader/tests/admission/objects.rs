@@ -77,10 +77,10 @@ impl Cluster {
     fn collect_garbage(&mut self) {
         let start = garbage::Cursor::default();
         for _ in 0..4 {
-            let (transaction, _) = garbage::collect_garbage(&self.state, &self.env, &start);
+            let (transaction, _) = garbage::collect_garbage(&self.state, &self.env, &start, &|_| true);
             self.commit(&transaction);
         }
-        assert_eq!(garbage::collect_garbage(&self.state, &self.env, &start).0.ops, []);
+        assert_eq!(garbage::collect_garbage(&self.state, &self.env, &start, &|_| true).0.ops, []);
     }
 }
 
@@ -213,7 +213,7 @@ fn the_collector_examines_a_limited_number_of_objects_and_reaches_all_in_turn() 
     let last = cluster.create(&config("last", &[gone(3)]));
     let mut cursor = garbage::Cursor::default();
     let mut pass = |cluster: &mut Cluster| {
-        let (transaction, next) = garbage::collect_garbage(&cluster.state, &cluster.env, &cursor);
+        let (transaction, next) = garbage::collect_garbage(&cluster.state, &cluster.env, &cursor, &|_| true);
         cursor = next;
         cluster.commit(&transaction);
     };

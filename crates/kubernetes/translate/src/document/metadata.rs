@@ -6,7 +6,7 @@
 use gantry_auth::verb::DELETE;
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource};
+use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource, Spec};
 use gantry_model::{Name, NodeId, ServiceId, Uid};
 use gantry_state::State;
 use serde_json::{Value, json};
@@ -67,6 +67,15 @@ pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
     metadata
 }
 
+/// Returns whether a resource may have an owner that the native garbage collector does not know, without parsing its document.
+pub(crate) fn has_untracked_owners(stored: &Resource) -> bool {
+    let text = match &stored.spec {
+        Spec::Generic(generic) => &generic.body,
+        _ => &stored.metadata.document,
+    };
+    std::str::from_utf8(&text.0).is_ok_and(|text| text.contains(UNTRACKED))
+}
+
 /// The start of a deletion counts as a generation, because many controllers ignore other updates. The document does not include it.
 fn shift_generation(metadata: &mut Value, by: i64) {
     if let Some(generation) = metadata.integer("generation") {
@@ -113,9 +122,12 @@ pub(super) fn extract(
             None => {
                 let kind = owner.text("kind");
                 let name = owner.text("name");
-                write.warn(format!(
-                    "metadata.ownerReferences: this object is not deleted with {kind} {name:?}, which cannot own it in Gantry"
-                ));
+                let is_grant = matches!(super::kind_of(resource), Kind::Role | Kind::RoleBinding);
+                if is_grant || !super::is_aggregated(write.state(), owner) {
+                    write.warn(format!(
+                        "metadata.ownerReferences: this object is not deleted with {kind} {name:?}, which cannot own it in Gantry"
+                    ));
+                }
                 untracked.push(owner.at("uid").clone());
             }
         }

@@ -54,6 +54,17 @@ pub(super) fn is_computed(condition: &Value) -> bool {
     TYPES.iter().any(|(kind, ..)| *kind == condition.text("type"))
 }
 
+/// Returns the condition for a failure that does not follow from the state, and is therefore stored.
+pub(super) fn failure(namespace: &Resource, why: &str) -> Value {
+    json!({
+        "type": "NamespaceDeletionContentFailure",
+        "status": "True",
+        "lastTransitionTime": format_time(namespace.metadata.deleted_at.unwrap_or_default().0),
+        "reason": "ContentDeletionFailed",
+        "message": format!("{why:.1024}"),
+    })
+}
+
 /// Returns the conditions of a deleted namespace.
 pub(super) fn of(state: &State, namespace: &Resource) -> Vec<Value> {
     let remaining = Remaining::of(state, namespace);

@@ -137,12 +137,11 @@ pub(super) fn delete_with_object(
     let key = ObjectKey::of(old);
     let kind = resource.kind.as_str();
     let service = service_of(write.state(), resource, &key).cloned();
-    let default = matches!(kind, "Job" | "ReplicationController").then_some(Propagation::Orphan);
     if kind == "Job" && options.propagation.is_none() {
         write.warn("child pods are preserved by default when jobs are deleted; set propagationPolicy to Background to delete them");
     }
     let options = DeleteOptions {
-        propagation: options.propagation.or(default),
+        propagation: options.propagation_of(resource),
         ..*options
     };
     document::delete(write, resource, old, &options)?;

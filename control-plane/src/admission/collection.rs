@@ -33,7 +33,12 @@ pub async fn admit_collection(context: &Context, key: &Key, account: &str) -> Re
         if let Some(admission) = Admission::of_call(context, None, &state, submission, &warnings) {
             let admission = admission.with_options(json!({"propagationPolicy": "Background"}));
             admission.check(&object, &Value::Null).await.map_err(|mut status| {
-                status.message = format!("failed to delete {} {:?}: {}", object.text("kind"), name.name, status.message);
+                status.message = format!(
+                    "failed to delete {} {:?}: {}",
+                    object.text("kind"),
+                    name.name,
+                    status.message
+                );
                 status
             })?;
         }

@@ -103,7 +103,9 @@ impl<'a> Admission<'a> {
         };
         let principal = submission.controller.or(call.map(|call| &call.principal))?;
         let caller = call.filter(|_| submission.controller.is_none());
-        let mut user = caller.map_or(Value::Null, |call| call.authorization.user_details(state, context.env.now()));
+        let mut user = caller.map_or(Value::Null, |call| {
+            call.authorization.user_details(state, context.env.now())
+        });
         user.set("username", principal.name.as_str());
         user.set("groups", principal.groups.clone());
         let view = state.clone();
@@ -292,7 +294,10 @@ impl<'a> Admission<'a> {
             return Err(status);
         }
         tracing::warn!(error = %status, "ignoring the failure of a webhook because of its failurePolicy");
-        self.report(Vec::new(), vec![(ANNOTATION_FAILED_OPEN.to_string(), webhook.name().to_string())]);
+        self.report(
+            Vec::new(),
+            vec![(ANNOTATION_FAILED_OPEN.to_string(), webhook.name().to_string())],
+        );
         Ok(None)
     }
 

@@ -1,6 +1,7 @@
 //! The version, discovery and OpenAPI documents.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use axum::response::{IntoResponse, Response};
 use gantry_kube_objects::{Json, ResourceType, Status, discovery, openapi};
@@ -54,13 +55,15 @@ pub(super) async fn serve(api: &Api, request: Parts) -> Result<Response, Status>
     let mut fetched = BTreeMap::new();
     if is_aggregated && path == "/apis" {
         fetched = api.resource_lists.current(&api.context, &services).await;
+    } else if path == "/openapi/v2" {
+        fetched = api.swaggers.current(&api.context, &services).await;
     }
     let is_openapi = path.starts_with("/openapi");
     let build = || {
         let mut types = api.catalog.all(&state);
         types.retain(|resource| !services.iter().any(|service| replaces(service, resource)));
         Ok(match path {
-            "/openapi/v2" => Some(swagger(&types, headers)),
+            "/openapi/v2" => Some(swagger(&types, &fetched, headers)),
             _ if is_openapi => openapi_v3(&types, &services, path),
             _ if is_aggregated => {
                 let document = response::json(200, &discovery::aggregated(&types, &services, &fetched, path));
@@ -94,21 +97,21 @@ fn prefers_aggregated(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the OpenAPI v2 document, or 304 without building it.
-fn swagger(types: &[ResourceType], headers: &HeaderMap) -> Response {
+fn swagger(types: &[ResourceType], parts: &BTreeMap<String, Value>, headers: &HeaderMap) -> Response {
     let is_protobuf = header(headers, ACCEPT).contains("application/com.github.proto-openapi.spec.v2");
-    let tag = format!(
-        "\"{}{}\"",
-        openapi::fingerprint(types),
-        if is_protobuf { "P" } else { "J" }
-    );
+    let mut hasher = DefaultHasher::new();
+    parts.values().for_each(|part| part.to_string().hash(&mut hasher));
+    let encoding = if is_protobuf { "P" } else { "J" };
+    let tag = format!("\"{}{:016X}{encoding}\"", openapi::fingerprint(types), hasher.finish());
+    let build = || parts.values().fold(openapi::swagger(types), openapi::merge_swagger);
     let response = if header(headers, IF_NONE_MATCH) == tag {
         StatusCode::NOT_MODIFIED.into_response()
     } else if is_protobuf {
-        let mut encoded = openapi::to_protobuf(&openapi::swagger(types));
+        let mut encoded = openapi::to_protobuf(&build());
         encoded.shrink_to_fit();
         ([(CONTENT_TYPE, GNOSTIC)], encoded).into_response()
     } else {
-        response::json(200, &openapi::swagger(types))
+        response::json(200, &build())
     };
     ([(ETAG, tag.as_str()), (VARY, "Accept")], response).into_response()
 }

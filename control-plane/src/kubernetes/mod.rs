@@ -46,7 +46,7 @@ use gantry_kube_objects::types::Access;
 use gantry_kube_objects::{Status, custom};
 use gantry_rpc::Caller;
 
-use self::aggregation::ResourceLists;
+use self::aggregation::{DocumentKind, Documents};
 pub use self::aggregation::{await_dependents, check_api_services, collect_aggregated, delete_contents};
 pub use self::autoscalers::poll_autoscalers;
 use self::catalog::Catalog;
@@ -64,7 +64,8 @@ struct Api {
     catalog: Catalog,
     cursors: Cursors,
     hubs: Hubs,
-    resource_lists: ResourceLists,
+    resource_lists: Documents,
+    swaggers: Documents,
     sessions: streams::Sessions,
 }
 
@@ -76,7 +77,8 @@ pub fn paths(context: &Arc<Context>) -> Router {
         catalog: Catalog::default(),
         cursors: Cursors::default(),
         hubs: Hubs::default(),
-        resource_lists: ResourceLists::default(),
+        resource_lists: Documents::new(DocumentKind::ResourceList),
+        swaggers: Documents::new(DocumentKind::Swagger),
         sessions: streams::Sessions::default(),
     });
     let mut router = Router::new()

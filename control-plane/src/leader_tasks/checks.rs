@@ -63,8 +63,14 @@ impl Checks {
     /// Returns what is known, and starts the check if it is due.
     pub fn ask(&self, state: &State, check: Check) -> Verdict {
         let is_needed = match check {
-            Check::Deletion { .. } => self.context.admission_rules.get(state).is_some_and(|rules| rules.matches_deletions),
-            Check::AggregatedContents(..) | Check::AggregatedDependents(..) => !api_services::with_objects(state).is_empty(),
+            Check::Deletion { .. } => self
+                .context
+                .admission_rules
+                .get(state)
+                .is_some_and(|rules| rules.matches_deletions),
+            Check::AggregatedContents(..) | Check::AggregatedDependents(..) => {
+                !api_services::with_objects(state).is_empty()
+            }
         };
         if !is_needed {
             return Verdict::Passed;
@@ -101,7 +107,9 @@ impl Checks {
     pub fn update(&self) {
         let now = self.context.env.monotonic();
         let mut inner = self.lock();
-        inner.answers.retain(|_, answer| now < answer.asked_at.saturating_add(KEPT_FOR));
+        inner
+            .answers
+            .retain(|_, answer| now < answer.asked_at.saturating_add(KEPT_FOR));
         while let Some(joined) = inner.running.try_join_next() {
             let Ok((check, result)) = joined else { continue };
             let Some(answer) = inner.answers.get_mut(&check) else {
@@ -123,7 +131,12 @@ impl Checks {
 
     /// Completes when another pass may get other answers.
     pub async fn changed(&self) {
-        if self.lock().answers.values().all(|answer| answer.verdict == Verdict::Passed) {
+        if self
+            .lock()
+            .answers
+            .values()
+            .all(|answer| answer.verdict == Verdict::Passed)
+        {
             return self.finished.notified().await;
         }
         let _ = tokio::time::timeout(RETRY_MIN.to_std(), self.finished.notified()).await;

@@ -25,7 +25,8 @@ pub async fn collect_garbage(context: Arc<Context>) {
     let mut retry = RETRY;
     let checks = Checks::new(&context);
     let collect = |state: &State, start: &garbage::Cursor| {
-        let may_delete = |key: &Key| checks.ask(state, Check::deletion(state, key, GARBAGE_COLLECTOR)) == Verdict::Passed;
+        let may_delete =
+            |key: &Key| checks.ask(state, Check::deletion(state, key, GARBAGE_COLLECTOR)) == Verdict::Passed;
         garbage::collect_garbage(state, env, start, &may_delete)
     };
     loop {

@@ -13,8 +13,8 @@ use gantry_kube_objects::{Json, Status};
 use gantry_kube_translate::front_proxy::{HEADER_EXTRA, HEADER_GROUP, HEADER_UID, HEADER_USER};
 use gantry_pki::FrontProxy;
 use gantry_registry_client::InsecureVerifier;
-use hyper::{Method, StatusCode};
 use hyper::header::{ACCEPT, CONTENT_TYPE, COOKIE, HeaderName, HeaderValue};
+use hyper::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::ClientConfig;
 use rustls::client::danger::ServerCertVerifier;
@@ -109,7 +109,13 @@ pub async fn get(context: &Context, service: &Value, user: &str, rest: &str) -> 
 }
 
 async fn read(context: &Context, service: &Value, user: &str, path: &str) -> Result<Value, Status> {
-    let query = Query { method: Method::GET, path, user, accepted: "application/json", body: Value::Null };
+    let query = Query {
+        method: Method::GET,
+        path,
+        user,
+        accepted: "application/json",
+        body: Value::Null,
+    };
     let sent = send(context, service, query).await;
     sent.map_err(|status| Status { code: 503, ..status })
 }
@@ -121,13 +127,34 @@ pub async fn send(context: &Context, service: &Value, query: Query<'_>) -> Resul
 }
 
 async fn exchange(context: &Context, service: &Value, query: Query<'_>) -> Result<Value, Status> {
-    let Query { method, path, user, accepted, body } = query;
-    let media_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-    let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
+    let Query {
+        method,
+        path,
+        user,
+        accepted,
+        body,
+    } = query;
+    let media_type = if method == Method::PATCH {
+        "application/merge-patch+json"
+    } else {
+        "application/json"
+    };
+    let body = if body.is_null() {
+        Body::empty()
+    } else {
+        Body::from(body.to_string())
+    };
     let request = hyper::Request::builder().method(method).uri(path);
-    let request = request.header(ACCEPT, accepted).header(CONTENT_TYPE, media_type).body(body);
+    let request = request
+        .header(ACCEPT, accepted)
+        .header(CONTENT_TYPE, media_type)
+        .body(body);
     let mut request = request.map_err(|error| unavailable(service, error))?;
-    prepare(&mut request, service, &json!({"username": user, "groups": [GROUP_MASTERS]}))?;
+    prepare(
+        &mut request,
+        service,
+        &json!({"username": user, "groups": [GROUP_MASTERS]}),
+    )?;
     let connection = connect(context, service).await?;
     // The connection ends when the response is dropped.
     let response = proxy::exchange(connection, request, &Sessions::default(), pending().boxed().shared()).await?;
@@ -138,7 +165,10 @@ async fn exchange(context: &Context, service: &Value, query: Query<'_>) -> Resul
     if code.is_success() {
         return parsed.map_err(|error| unavailable(service, error));
     }
-    let why = format!("{path} has the status {code} {:.512}", parsed.unwrap_or_default().text("message"));
+    let why = format!(
+        "{path} has the status {code} {:.512}",
+        parsed.unwrap_or_default().text("message")
+    );
     let mut status = unavailable(service, why.trim_end());
     if code == StatusCode::NOT_FOUND {
         status.code = 404;

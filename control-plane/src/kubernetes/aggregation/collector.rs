@@ -97,7 +97,10 @@ pub async fn await_dependents(context: &Context, namespace: &str, owner: Uid) ->
     let owner = uid::format(owner);
     for collection in &Collection::all(context, &services, GARBAGE_COLLECTOR).await? {
         let listed = collection.list(namespace).await?;
-        let count = listed.iter().filter(|metadata| blocks(metadata, &owner, FOREGROUND)).count();
+        let count = listed
+            .iter()
+            .filter(|metadata| blocks(metadata, &owner, FOREGROUND))
+            .count();
         if count > 0 {
             return Err(remaining(collection, count));
         }
@@ -209,13 +212,18 @@ impl Pass<'_> {
         if self.present.contains(reference.text("uid")) {
             return Ok(Owner::Present);
         }
-        let found = self.collections.iter().find(|collection| collection.has_type_of(namespace, reference));
+        let found = self
+            .collections
+            .iter()
+            .find(|collection| collection.has_type_of(namespace, reference));
         let Some(collection) = found else {
-            let is_gone = !document::is_aggregated(&self.state, reference) && is_owner_gone(&self.state, namespace, reference);
+            let is_gone =
+                !document::is_aggregated(&self.state, reference) && is_owner_gone(&self.state, namespace, reference);
             return Ok(if is_gone { Owner::Gone } else { Owner::Present });
         };
         let owner = collection.get(namespace, reference.text("name")).await?;
-        let waits_for = |finalizer: &str| owner.has("deletionTimestamp") && owner.items("finalizers").contains(&finalizer.into());
+        let waits_for =
+            |finalizer: &str| owner.has("deletionTimestamp") && owner.items("finalizers").contains(&finalizer.into());
         Ok(if owner["uid"] != reference["uid"] || waits_for(FOREGROUND) {
             Owner::Gone
         } else if waits_for(ORPHAN) {
@@ -230,9 +238,9 @@ impl Pass<'_> {
 fn remaining_finalizers(owner: &Value, objects: &[(Place<'_>, Value)]) -> Option<Vec<Value>> {
     let mut kept = owner.items("finalizers").to_vec();
     kept.retain(|finalizer| match finalizer.text("") {
-        name @ (ORPHAN | FOREGROUND) if owner.has("deletionTimestamp") => {
-            objects.iter().any(|(_, metadata)| blocks(metadata, owner.text("uid"), name))
-        }
+        name @ (ORPHAN | FOREGROUND) if owner.has("deletionTimestamp") => objects
+            .iter()
+            .any(|(_, metadata)| blocks(metadata, owner.text("uid"), name)),
         _ => true,
     });
     (kept.len() < owner.items("finalizers").len()).then_some(kept)
@@ -241,9 +249,15 @@ fn remaining_finalizers(owner: &Value, objects: &[(Place<'_>, Value)]) -> Option
 /// Returns whether an object holds up a finalizer of the owner with this uid.
 fn blocks(metadata: &Value, owner: &str, finalizer: &str) -> bool {
     let mut references = metadata.items("ownerReferences").iter();
-    references.any(|reference| reference.text("uid") == owner && (finalizer == ORPHAN || reference.is_true("blockOwnerDeletion")))
+    references.any(|reference| {
+        reference.text("uid") == owner && (finalizer == ORPHAN || reference.is_true("blockOwnerDeletion"))
+    })
 }
 
 fn remaining(collection: &Collection<'_>, count: usize) -> Status {
-    Status::new(409, "Conflict", format!("{} has {count} resource instances", collection.name()))
+    Status::new(
+        409,
+        "Conflict",
+        format!("{} has {count} resource instances", collection.name()),
+    )
 }

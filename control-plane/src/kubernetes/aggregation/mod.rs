@@ -6,8 +6,8 @@
 mod availability;
 mod backend;
 mod collector;
+mod documents;
 mod objects;
-mod resource_lists;
 
 use axum::extract::Request as HttpRequest;
 use axum::response::Response;
@@ -21,7 +21,7 @@ use serde_json::Value;
 pub use self::availability::check_api_services;
 pub use self::backend::get;
 pub use self::collector::{await_dependents, collect_aggregated, delete_contents, orphan_dependents};
-pub use self::resource_lists::ResourceLists;
+pub use self::documents::{DocumentKind, Documents};
 use super::proxy;
 use super::response::cluster_error;
 use super::streams::Sessions;

@@ -89,15 +89,23 @@ impl<'a> Collection<'a> {
     /// Deletes an object, unless it has changed.
     pub async fn delete(&self, metadata: &Value) -> Result<(), Status> {
         let preconditions = json!({"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]});
-        let options =
-            json!({"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": "Background", "preconditions": preconditions});
-        self.send_to(Method::DELETE, metadata.text("namespace"), metadata.text("name"), options).await.map(drop)
+        let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": "Background", "preconditions": preconditions});
+        self.send_to(
+            Method::DELETE,
+            metadata.text("namespace"),
+            metadata.text("name"),
+            options,
+        )
+        .await
+        .map(drop)
     }
 
     /// Replaces a list in the metadata of an object, unless the object has changed.
     pub async fn replace(&self, metadata: &Value, field: &str, items: &[Value]) -> Result<(), Status> {
         let patch = json!({"metadata": {"resourceVersion": metadata["resourceVersion"], field: items}});
-        self.send_to(Method::PATCH, metadata.text("namespace"), metadata.text("name"), patch).await.map(drop)
+        self.send_to(Method::PATCH, metadata.text("namespace"), metadata.text("name"), patch)
+            .await
+            .map(drop)
     }
 
     fn path(&self, namespace: &str) -> String {
@@ -110,7 +118,11 @@ impl<'a> Collection<'a> {
 
     /// Returns null if the object does not exist.
     async fn send_to(&self, method: Method, namespace: &str, name: &str, body: Value) -> Result<Value, Status> {
-        let path = format!("{}/{}", self.path(namespace), utf8_percent_encode(name, NON_ALPHANUMERIC));
+        let path = format!(
+            "{}/{}",
+            self.path(namespace),
+            utf8_percent_encode(name, NON_ALPHANUMERIC)
+        );
         match self.send(method, &path, body).await {
             Err(status) if status.code == 404 => Ok(Value::Null),
             result => result,
@@ -119,7 +131,22 @@ impl<'a> Collection<'a> {
 
     async fn send(&self, method: Method, path: &str, body: Value) -> Result<Value, Status> {
         let user = self.user.as_str();
-        let accepted = if path.contains('?') { ACCEPTED_LIST } else { "application/json" };
-        backend::send(self.context, self.service, Query { method, path, user, accepted, body }).await
+        let accepted = if path.contains('?') {
+            ACCEPTED_LIST
+        } else {
+            "application/json"
+        };
+        backend::send(
+            self.context,
+            self.service,
+            Query {
+                method,
+                path,
+                user,
+                accepted,
+                body,
+            },
+        )
+        .await
     }
 }

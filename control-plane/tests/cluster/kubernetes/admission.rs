@@ -270,19 +270,41 @@ async fn a_protected_object_outlives_its_owner_and_its_namespace() {
     const OWN: &str = "/api/v1/namespaces/own/configmaps";
     let cluster = Cluster::start(1).await;
     let admin = cluster.admin();
-    admin.post("/api/v1/namespaces", &json!({"metadata": {"name": "own"}})).await.expect(201);
+    admin
+        .post("/api/v1/namespaces", &json!({"metadata": {"name": "own"}}))
+        .await
+        .expect(201);
     let owner = admin.post(OWN, &map("owner")).await.expect(201);
     for name in ["kept", "lost"] {
         admin.post(OWN, &owned(map(name), &owner)).await.expect(201);
     }
-    require(&admin, "keep", "DELETE", "configmaps", "oldObject.metadata.name != 'kept'").await;
+    require(
+        &admin,
+        "keep",
+        "DELETE",
+        "configmaps",
+        "oldObject.metadata.name != 'kept'",
+    )
+    .await;
     let mut maps = admin.open_watch(&format!("{OWN}?watch=1&labelSelector=app")).await;
-    admin.http("DELETE", &format!("{OWN}/owner"), &[], &Value::Null).await.expect(200);
+    admin
+        .http("DELETE", &format!("{OWN}/owner"), &[], &Value::Null)
+        .await
+        .expect(200);
     while maps.next().await.0 != "DELETED lost" {}
 
-    let mut namespace = admin.open_watch("/api/v1/namespaces?watch=1&fieldSelector=metadata.name%3Down").await;
-    admin.http("DELETE", "/api/v1/namespaces/own", &[], &Value::Null).await.expect(200);
-    let reports_denial = |object: Value| object["status"].to_string().contains("kube-system:namespace-controller");
+    let mut namespace = admin
+        .open_watch("/api/v1/namespaces?watch=1&fieldSelector=metadata.name%3Down")
+        .await;
+    admin
+        .http("DELETE", "/api/v1/namespaces/own", &[], &Value::Null)
+        .await
+        .expect(200);
+    let reports_denial = |object: Value| {
+        object["status"]
+            .to_string()
+            .contains("kube-system:namespace-controller")
+    };
     while !reports_denial(namespace.next().await.1) {}
     admin.read(&format!("{OWN}/kept")).await.expect(200);
     lift(&admin, "keep").await;

@@ -13,6 +13,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use serde_json::{Map, Value, json};
 
 pub use self::gnostic::encode as to_protobuf;
+pub use self::v2::{merge as merge_swagger, part as swagger_part};
 use crate::schema::{Kind, Node, table, version_of};
 use crate::types::split_api_version;
 use crate::{Json, ResourceType, discovery};

@@ -69,7 +69,8 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
                 continue;
             };
             let mut verdict = delete_aggregated(deleted, finalizer, ask);
-            let is_held = verdict != Verdict::Passed || (finalizer == namespaces::FINALIZER && namespaces::awaits_client(deleted));
+            let is_held = verdict != Verdict::Passed
+                || (finalizer == namespaces::FINALIZER && namespaces::awaits_client(deleted));
             if awaited.is_empty() && remove_leftovers(state, &mut batch, deleted, finalizer) && !is_held {
                 batch.add(|write| release(write, deleted, finalizer));
             }
@@ -113,7 +114,9 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
         batch.add(|write| update_budgets(write, service.id));
     }
     for key in ownerless_settings(state) {
-        batch.add(|write| delete(write, key).filter(|()| ask(Check::deletion(state, key, GARBAGE_COLLECTOR)) == Verdict::Passed));
+        batch.add(|write| {
+            delete(write, key).filter(|()| ask(Check::deletion(state, key, GARBAGE_COLLECTOR)) == Verdict::Passed)
+        });
     }
     for namespace in state
         .resources(Kind::Namespace)
@@ -220,7 +223,10 @@ fn delete_aggregated(deleted: &Resource, finalizer: &str, ask: &dyn Fn(Check) ->
     let key = deleted.key();
     match finalizer {
         namespaces::FINALIZER => ask(Check::AggregatedContents(key.name.to_string(), deleted.metadata.uid)),
-        FINALIZER_FOREGROUND => ask(Check::AggregatedDependents(key.namespace.to_string(), deleted.metadata.uid)),
+        FINALIZER_FOREGROUND => ask(Check::AggregatedDependents(
+            key.namespace.to_string(),
+            deleted.metadata.uid,
+        )),
         _ => Verdict::Passed,
     }
 }

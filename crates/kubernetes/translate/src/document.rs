@@ -228,7 +228,9 @@ pub fn delete(
     }
     match options.propagation {
         Some(Propagation::Orphan) => orphan(write, found.metadata.uid)?,
-        Some(Propagation::Foreground) if has_dependents || !read_all(write.state(), "APIService", None).is_empty() => add_finalizer(write, &found.key(), FINALIZER_FOREGROUND)?,
+        Some(Propagation::Foreground) if has_dependents || !read_all(write.state(), "APIService", None).is_empty() => {
+            add_finalizer(write, &found.key(), FINALIZER_FOREGROUND)?
+        }
         _ => {}
     }
     let admitted = resources::delete(write.state(), write.env, &found.key(), 0);
@@ -261,7 +263,9 @@ pub fn built_in_type(generic: &GenericType) -> Option<&'static ResourceType> {
 /// Returns the type of the object that a resource stores; of a custom one, preferably in its storage version.
 pub(crate) fn type_of(state: &State, key: &ResourceKey) -> Option<ResourceType> {
     let Some(generic) = &key.generic_type else {
-        let stores = |resource: &&ResourceType| kind_of(resource) == key.kind && resource.is_namespaced != key.namespace.is_empty();
+        let stores = |resource: &&ResourceType| {
+            kind_of(resource) == key.kind && resource.is_namespaced != key.namespace.is_empty()
+        };
         return ResourceType::built_in().iter().find(stores).cloned();
     };
     built_in_type(generic).cloned().or_else(|| {
@@ -274,8 +278,12 @@ pub(crate) fn type_of(state: &State, key: &ResourceKey) -> Option<ResourceType> 
 /// Returns whether an owner reference names a type of an aggregated API server.
 #[must_use]
 pub fn is_aggregated(state: &State, owner: &Value) -> bool {
-    let name = owner.text("apiVersion").split_once('/').map(|(group, version)| format!("{version}.{group}"));
-    name.and_then(|name| read(state, "APIService", "", &name)).is_some_and(|service| service.has("spec.service"))
+    let name = owner
+        .text("apiVersion")
+        .split_once('/')
+        .map(|(group, version)| format!("{version}.{group}"));
+    name.and_then(|name| read(state, "APIService", "", &name))
+        .is_some_and(|service| service.has("spec.service"))
 }
 
 /// Adds a finalizer to a resource that is not being deleted yet.

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_auth::verb::UPDATE;
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::admission_policy::POLICY;
-use gantry_kube_objects::webhook::{MUTATING, VALIDATING};
 use gantry_kube_objects::json::from_string_map;
+use gantry_kube_objects::webhook::{MUTATING, VALIDATING};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::{self, DeleteScope, leftovers, policy};
 use gantry_model::claim_volumes::claim_of;
@@ -202,10 +202,15 @@ pub fn submits_deletions(state: &State) -> bool {
         let mut operations = rules.iter().flat_map(|rule| rule.items("operations"));
         operations.any(|operation| operation == "DELETE" || operation == "*")
     };
-    let mut objects = [MUTATING, VALIDATING, POLICY].into_iter().flat_map(|kind| document::read_all(state, kind, None));
+    let mut objects = [MUTATING, VALIDATING, POLICY]
+        .into_iter()
+        .flat_map(|kind| document::read_all(state, kind, None));
     objects.any(|object| {
         has_deletions(object.items("spec.matchConstraints.resourceRules"))
-            || object.items("webhooks").iter().any(|webhook| has_deletions(webhook.items("rules")))
+            || object
+                .items("webhooks")
+                .iter()
+                .any(|webhook| has_deletions(webhook.items("rules")))
     })
 }
 

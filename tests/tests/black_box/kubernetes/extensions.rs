@@ -85,6 +85,10 @@ fn custom_resources_are_converted_and_requests_reach_an_aggregated_server() {
         &kubectl("describe hpa mail").ok(),
         "New size: 3; reason: External metric queue above target",
     );
+    assert_contains(
+        &kubectl("explain callers.user --output=plaintext-openapiv2").ok(),
+        "Who asks",
+    );
     objects_of_an_aggregated_server_are_collected(&cluster);
 }
 
@@ -95,7 +99,10 @@ fn objects_of_an_aggregated_server_are_collected(cluster: &Kubernetes) {
         let object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata});
         let _ = cluster.manifest("object.json", &object.to_string());
         let path = cluster.dir().join("object.json");
-        let uid = kubectl(&format!("create --validate=false -f {} -o jsonpath={{.metadata.uid}}", path.display()));
+        let uid = kubectl(&format!(
+            "create --validate=false -f {} -o jsonpath={{.metadata.uid}}",
+            path.display()
+        ));
         json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid.trim()})
     };
     let _ = kubectl("create namespace own");
@@ -108,7 +115,10 @@ fn objects_of_an_aggregated_server_are_collected(cluster: &Kubernetes) {
     let _ = kubectl("delete -n own configmap lost");
     let _ = kubectl("wait -n own secret/lost --for=delete");
     let names = "-o jsonpath={.items[*].metadata.name}";
-    assert_eq!(kubectl(&format!("get -n own notes,secrets {names}")).trim(), "kept kept");
+    assert_eq!(
+        kubectl(&format!("get -n own notes,secrets {names}")).trim(),
+        "kept kept"
+    );
     let _ = kubectl("delete namespace own");
     assert_eq!(kubectl(&format!("get -A notes {names}")).trim(), "");
 }

@@ -67,7 +67,12 @@ pub fn encoded_size(transaction: &Transaction) -> usize {
 ///
 /// One call examines a limited number of objects from `cursor` on. It also returns the cursor for the next call, which wraps around.
 #[must_use]
-pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor, may_delete: &dyn Fn(&Key) -> bool) -> (Transaction, Cursor) {
+pub fn collect_garbage(
+    state: &State,
+    env: &dyn Env,
+    cursor: &Cursor,
+    may_delete: &dyn Fn(&Key) -> bool,
+) -> (Transaction, Cursor) {
     let first = cursor.0.clone().unwrap_or((Uid(0), Key::Cluster));
     let mut dependents = state.dependents_of_missing(first);
     let mut seen = BTreeSet::new();

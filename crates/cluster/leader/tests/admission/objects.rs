@@ -80,7 +80,12 @@ impl Cluster {
             let (transaction, _) = garbage::collect_garbage(&self.state, &self.env, &start, &|_| true);
             self.commit(&transaction);
         }
-        assert_eq!(garbage::collect_garbage(&self.state, &self.env, &start, &|_| true).0.ops, []);
+        assert_eq!(
+            garbage::collect_garbage(&self.state, &self.env, &start, &|_| true)
+                .0
+                .ops,
+            []
+        );
     }
 }
 

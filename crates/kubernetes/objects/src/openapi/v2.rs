@@ -45,6 +45,39 @@ pub(super) fn convert(mut paths: Map<String, Value>, mut definitions: Map<String
     document
 }
 
+/// Returns the definitions of another server's document, and its paths below `root`, with their shared parameters inlined.
+#[must_use]
+pub fn part(mut document: Value, root: &str) -> Value {
+    let Value::Object(mut paths) = document.at_mut("paths").take() else {
+        return Value::Null;
+    };
+    paths.retain(|path, _| path.strip_prefix(root).is_some_and(|rest| rest.starts_with('/')));
+    for (key, value) in paths.values_mut().filter_map(Value::as_object_mut).flatten() {
+        for parameter in value.items_mut(if key == "parameters" { "" } else { "parameters" }) {
+            if let Some(name) = parameter["$ref"]
+                .as_str()
+                .and_then(|target| target.strip_prefix("#/parameters/"))
+            {
+                *parameter = document["parameters"][name].clone();
+            }
+        }
+    }
+    json!({"paths": paths, "definitions": document["definitions"]})
+}
+
+/// Adds such a part to a document, which keeps its own entries.
+#[must_use]
+pub fn merge(mut document: Value, part: &Value) -> Value {
+    for section in ["paths", "definitions"] {
+        for (name, entry) in part[section].as_object().into_iter().flatten() {
+            if document[section].get(name).is_none() {
+                document[section][name] = entry.clone();
+            }
+        }
+    }
+    document
+}
+
 /// Returns the schemas of the fields, values and items of a schema.
 pub(super) fn children(schema: &mut Value) -> Vec<&mut Value> {
     let mut children = Vec::new();

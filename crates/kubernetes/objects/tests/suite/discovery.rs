@@ -86,3 +86,24 @@ fn aggregated_discovery_nests_subresources_and_marks_unreachable_servers() {
     let list = discovery::document(&types, &[], "/apis/apps/v1").unwrap();
     assert_eq!(list["resources"][0]["storageVersionHash"], "8aSe+NMegvE=");
 }
+
+#[test]
+fn openapi_v2_includes_only_the_registered_version_of_another_server() {
+    const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+    let pretty = json!({"name": "pretty", "in": "query", "type": "string"});
+    let item = json!({"get": {"parameters": [{"$ref": "#/parameters/pretty-1"}]}});
+    let remote = json!({
+        "paths": {"/apis/example.com/v1/things": item, "/apis/example.com/v1beta1/things": item},
+        "parameters": {"pretty-1": pretty},
+        "definitions": {"Thing": {"type": "object"}, METADATA: {"type": "string"}},
+    });
+    let own = openapi::swagger(&[ResourceType::named("Secret").clone()]);
+    let merged = openapi::merge_swagger(own, &openapi::swagger_part(remote, "/apis/example.com/v1"));
+    assert_eq!(
+        merged["paths"]["/apis/example.com/v1/things"]["get"]["parameters"],
+        json!([pretty])
+    );
+    assert!(merged["paths"]["/apis/example.com/v1beta1/things"].is_null());
+    assert_eq!(merged["definitions"]["Thing"]["type"], "object");
+    assert_eq!(merged["definitions"][METADATA]["type"], "object");
+}

@@ -26,15 +26,20 @@ pub fn is_owner_gone(state: &State, namespace: &str, owner: &Value) -> bool {
         let key = ObjectKey::new(if resource.is_namespaced { namespace } else { "" }, owner.text("name"));
         return operations::get(state, resource, &key).is_none_or(|found| {
             let metadata = found.value.at("metadata");
-            metadata["uid"] != owner["uid"] || (metadata.has("deletionTimestamp") && waits(&metadata.strings("finalizers")))
+            metadata["uid"] != owner["uid"]
+                || (metadata.has("deletionTimestamp") && waits(&metadata.strings("finalizers")))
         });
     }
     let Some(uid) = uid::parse(owner.text("uid")) else {
         return false;
     };
-    let mut visible = [namespace, ""].into_iter().flat_map(|namespace| state.resources_in(Kind::Generic, namespace));
+    let mut visible = [namespace, ""]
+        .into_iter()
+        .flat_map(|namespace| state.resources_in(Kind::Generic, namespace));
     !state.has_uid(uid)
-        || visible.any(|Resource { metadata, .. }| metadata.uid == uid && metadata.deleted_at.is_some() && waits(&metadata.finalizers))
+        || visible.any(|Resource { metadata, .. }| {
+            metadata.uid == uid && metadata.deleted_at.is_some() && waits(&metadata.finalizers)
+        })
 }
 
 /// Returns the key and the metadata of each stored object that has an owner in an aggregated API server.
@@ -42,19 +47,30 @@ pub fn is_owner_gone(state: &State, namespace: &str, owner: &Value) -> bool {
 pub fn stored_dependents(state: &State) -> Vec<(ResourceKey, Value)> {
     let kinds = [Kind::Generic, Kind::Config, Kind::Secret, Kind::Namespace];
     let all = kinds.into_iter().flat_map(|kind| state.resources(kind));
-    let dependents = all.filter(|stored| document::has_untracked_owners(stored)).filter_map(|stored| {
-        let resource = document::type_of(state, &stored.key())?;
-        let metadata = document::value_of(&resource, stored)["metadata"].take();
-        let is_dependent = metadata.items("ownerReferences").iter().any(|owner| document::is_aggregated(state, owner));
-        is_dependent.then(|| (stored.key(), metadata))
-    });
+    let dependents = all
+        .filter(|stored| document::has_untracked_owners(stored))
+        .filter_map(|stored| {
+            let resource = document::type_of(state, &stored.key())?;
+            let metadata = document::value_of(&resource, stored)["metadata"].take();
+            let is_dependent = metadata
+                .items("ownerReferences")
+                .iter()
+                .any(|owner| document::is_aggregated(state, owner));
+            is_dependent.then(|| (stored.key(), metadata))
+        });
     dependents.collect()
 }
 
 /// Returns the transaction that leaves such an object with these owners, or with `None` deletes it. It has no operations if the uid or
 /// the owners are no longer those in `seen`.
 #[must_use]
-pub fn collect_dependent(state: &State, env: &dyn Env, key: &ResourceKey, seen: &Value, owners: Option<&[Value]>) -> Transaction {
+pub fn collect_dependent(
+    state: &State,
+    env: &dyn Env,
+    key: &ResourceKey,
+    seen: &Value,
+    owners: Option<&[Value]>,
+) -> Transaction {
     let principal = Principal::task("garbage-collector");
     let mut batch = Batch {
         write: Write::new(state, env, &principal, &[]),
@@ -64,7 +80,10 @@ pub fn collect_dependent(state: &State, env: &dyn Env, key: &ResourceKey, seen: 
         let resource = document::type_of(state, key)?;
         let stored = state.resource(key)?;
         let mut object = document::value_of(&resource, stored);
-        if ["uid", "ownerReferences"].iter().any(|field| object["metadata"][field] != seen[field]) {
+        if ["uid", "ownerReferences"]
+            .iter()
+            .any(|field| object["metadata"][field] != seen[field])
+        {
             return None;
         }
         let Some(owners) = owners else {

@@ -59,16 +59,23 @@ impl Check {
 }
 
 /// Returns the objects that the deletion of a record removes, or stops carrying out, each with its type.
-pub fn deleted_objects<'a>(state: &'a State, key: &Key) -> impl Iterator<Item = (ResourceType, Value)> + Send + use<'a> {
-    let objects = names(state, key).unwrap_or_default().into_iter().filter_map(move |(resource, name)| {
-        let object = operations::get(state, &resource, &name)?.versioned();
-        Some((resource, object))
-    });
+pub fn deleted_objects<'a>(
+    state: &'a State,
+    key: &Key,
+) -> impl Iterator<Item = (ResourceType, Value)> + Send + use<'a> {
+    let objects = names(state, key)
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(move |(resource, name)| {
+            let object = operations::get(state, &resource, &name)?.versioned();
+            Some((resource, object))
+        });
     objects.filter(|(_, object)| !object.has("metadata.deletionTimestamp"))
 }
 
 fn names(state: &State, key: &Key) -> Option<Vec<(ResourceType, ObjectKey)>> {
-    let named = |kind: &str, namespace: &str, name: &str| (ResourceType::named(kind).clone(), ObjectKey::new(namespace, name));
+    let named =
+        |kind: &str, namespace: &str, name: &str| (ResourceType::named(kind).clone(), ObjectKey::new(namespace, name));
     let pod = |replica: &Replica| named("Pod", replica.namespace.as_str(), &pods::name_of(state, replica));
     Some(match key {
         Key::Replica(id) => vec![pod(state.replica(*id)?)],
@@ -76,13 +83,21 @@ fn names(state: &State, key: &Key) -> Option<Vec<(ResourceType, ObjectKey)>> {
             let service = state.service(*id)?;
             let (kind, name, _) = identity(service);
             let mut all = vec![named(kind, service.namespace.as_str(), name.as_str())];
-            all.extend(state.replicas_of(*id).filter(|replica| pods::is_visible(state, replica)).map(pod));
+            all.extend(
+                state
+                    .replicas_of(*id)
+                    .filter(|replica| pods::is_visible(state, replica))
+                    .map(pod),
+            );
             all.dedup_by(|left, right| left.0.kind == right.0.kind && left.1 == right.1);
             all
         }
         Key::Resource(part) if matches!(part.kind, Kind::Frontend | Kind::Route) => {
             let metadata = &state.resource(part)?.metadata;
-            let owner = metadata.owners.iter().find(|owner| matches!(owner.kind, OwnerKind::Generic(_)));
+            let owner = metadata
+                .owners
+                .iter()
+                .find(|owner| matches!(owner.kind, OwnerKind::Generic(_)));
             let name = owner.map_or(&metadata.name, |owner| &owner.name);
             let kind = if part.kind == Kind::Route { "Ingress" } else { "Service" };
             vec![named(kind, part.namespace.as_str(), name.as_str())]

@@ -309,9 +309,11 @@ impl Cluster {
 
     /// Runs the native garbage collector, and that of the Kubernetes API once the former has nothing to do.
     fn collect(&mut self) -> bool {
-        let (mut transaction, _) = garbage::collect_garbage(&self.state, &self.env, &garbage::Cursor::default(), &|_| true);
+        let (mut transaction, _) =
+            garbage::collect_garbage(&self.state, &self.env, &garbage::Cursor::default(), &|_| true);
         if transaction.ops.is_empty() {
-            transaction = gantry_kube_translate::collect(&self.state, &self.env, &|_| gantry_kube_translate::Verdict::Passed);
+            transaction =
+                gantry_kube_translate::collect(&self.state, &self.env, &|_| gantry_kube_translate::Verdict::Passed);
         }
         if !transaction.ops.is_empty() {
             self.commit(&transaction);

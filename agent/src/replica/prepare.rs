@@ -57,6 +57,9 @@ pub(super) async fn prepare_container(
     item: &ReplicaAssignment,
     target: &Container,
 ) -> Result<LaunchSpec, PrepareError> {
+    if let Some(runtime) = &item.spec.template.runtime {
+        runtime.check_handler().map_err(PrepareError::Blocked)?;
+    }
     await_deleted_predecessor(shared, item).await;
     let id = item.spec.template.container_id(item.id, &target.name);
     // The first container goes by the name of the replica.

@@ -105,3 +105,17 @@ async fn a_replica_is_ready_only_while_its_gate_is_open() {
     agent.send_delta(with_conditions(&["other"]), vec![]).await;
     until("it is not ready", || !agent.observed(1).ready).await;
 }
+
+#[tokio::test]
+async fn container_of_an_unknown_runtime_never_starts() {
+    let fixture = Fixture::new();
+    let mut item = replica(1);
+    let class = json!({"name": "sandbox", "handler": "runsc"});
+    Arc::make_mut(&mut item.spec).template.runtime = serde_json::from_value(class).expect("a valid class");
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent.send_full(vec![Assignment::Replica(item)]).await;
+    agent.until_phase(1, Phase::Preparing).await;
+    until("it reports the handler", || agent.observed(1).message.contains("runsc")).await;
+    assert!(fixture.machine.container(1).is_none());
+}

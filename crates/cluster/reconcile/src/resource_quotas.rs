@@ -17,6 +17,7 @@ use crate::peak_usage::{peak_total, sum_over_services};
 
 const QUOTAS: &str = "resourcequotas";
 const RANGES: &str = "limitranges";
+const RUNTIME_CLASSES: &str = "runtimeclasses";
 const ACCOUNTS: &str = "serviceaccounts";
 
 /// The room that a namespace has for further replicas.
@@ -159,6 +160,19 @@ pub fn check_account(state: &State, namespace: &str, account: Option<&str>) -> R
 
 /// Checks that the objects exist without which a spec gets no replicas.
 pub(crate) fn check_required(state: &State, namespace: &Name, spec: &ServiceSpec) -> Result<(), Refusal> {
+    if let Some(class) = &spec.template.runtime {
+        let generic = GenericType {
+            group: "node.k8s.io".into(),
+            kind: RUNTIME_CLASSES.into(),
+        };
+        let key = ResourceKey::new(Kind::Generic, "", &class.name).with_type(Some(generic));
+        if class.handler.is_empty() || state.resource(&key).is_none() {
+            return Err(Refusal::Missing(format!(
+                "pod rejected: RuntimeClass {:?} not found",
+                class.name
+            )));
+        }
+    }
     check_account(
         state,
         namespace.as_str(),

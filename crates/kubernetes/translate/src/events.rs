@@ -352,6 +352,7 @@ fn pod_view(state: &State, id: ReplicaId, key: &ObjectKey) -> Option<View> {
             | Reason::Started
             | Reason::Killing
             | Reason::FailedMount
+            | Reason::FailedCreatePodSandBox
             | Reason::Failed
             | Reason::BackOff
             | Reason::Unhealthy

@@ -125,6 +125,9 @@ pub fn put(
     if resource.built_in_kind() == "ServiceAccount" {
         crate::workloads::required::follow_account(write, old, &new)?;
     }
+    if old.is_none() && resource.built_in_kind() == "RuntimeClass" {
+        crate::workloads::required::follow_class(write, &key.name)?;
+    }
     if old.is_none() && resource.built_in_kind() == "Namespace" {
         crate::provided::create_all(write, &key.name)?;
     }

@@ -1,11 +1,9 @@
 //! RuntimeClasses, and what they add to the pods that name them.
-//!
-//! **Invariant:** a pod never runs under a class whose handler promises other isolation than Gantry's runtime has.
 
 use std::borrow::Cow;
 
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{RuntimeClass, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu};
 use gantry_state::State;
 use serde_json::Value;
@@ -13,16 +11,13 @@ use serde_json::Value;
 use crate::input::{Input, amount};
 use crate::{Handler, Put, Write, document};
 
-/// The handlers that mean an ordinary container in namespaces and cgroups.
-const HANDLERS: [&str; 3] = ["gantry", "runc", "crun"];
-
 /// The handler of RuntimeClasses.
 pub(crate) struct Classes;
 
 impl Handler for Classes {
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
-        if let Err(why) = check_handler(put.new) {
-            write.warn(format!("pods of this class will be rejected: {why}"));
+        if let Err(why) = native(put.new.text("metadata.name"), put.new).check_handler() {
+            write.warn(format!("pods of this class will not start: {why}"));
         }
         document::put(write, put.resource, put.new)
     }
@@ -36,14 +31,42 @@ pub(crate) fn admit_pod(state: &State, resource: &ResourceType, pod: &mut Value)
     apply(state, pod.at_mut("spec")).map_err(|why| Status::forbidden(resource, pod.text("metadata.name"), why))
 }
 
-/// Returns the template of a workload with the overhead and scheduling of its class. A Pod has them already.
+/// Returns the template of a workload with the overhead and scheduling of its class. A Pod has them already, and a missing class has none.
 pub(crate) fn complete_template<'a>(state: &State, input: &Input<'a>) -> Result<Cow<'a, Value>, Status> {
     let mut template = Cow::Borrowed(input.template);
-    if input.resource.kind != "Pod" && (template.has("spec.runtimeClassName") || template.has("spec.overhead")) {
+    let is_missing = of_pod(state, input.template.at("spec")).is_some_and(|class| class.handler.is_empty());
+    if input.resource.kind != "Pod"
+        && !is_missing
+        && (template.has("spec.runtimeClassName") || template.has("spec.overhead"))
+    {
         let applied = apply(state, template.to_mut().at_mut("spec"));
         applied.map_err(|why| Status::forbidden(input.resource, input.name, why))?;
     }
     Ok(template)
+}
+
+/// Returns the class that a `PodSpec` names.
+pub(crate) fn of_pod(state: &State, pod: &Value) -> Option<Box<RuntimeClass>> {
+    let name = Some(pod.text("runtimeClassName")).filter(|name| !name.is_empty())?;
+    let class = document::read(state, "RuntimeClass", "", name).unwrap_or_default();
+    Some(Box::new(native(name, &class)))
+}
+
+/// Keeps what a class that is now missing has given to the same template, so that its pods are not replaced.
+pub(crate) fn keep_class(admitted: &ServiceSpec, spec: &mut ServiceSpec) {
+    if spec
+        .template
+        .runtime
+        .as_ref()
+        .is_some_and(|class| class.handler.is_empty())
+    {
+        spec.template.runtime.clone_from(&admitted.template.runtime);
+        spec.template
+            .first_mut()
+            .resources
+            .clone_from(&admitted.template.first().resources);
+        spec.placement.clone_from(&admitted.placement);
+    }
 }
 
 /// Adds the overhead of a `PodSpec` to what its first container reserves, so that placement and quotas count it.
@@ -68,7 +91,6 @@ fn apply(state: &State, pod: &mut Value) -> Result<(), String> {
     if !name.is_empty() {
         let found = document::read(state, "RuntimeClass", "", name);
         class = found.ok_or_else(|| format!("pod rejected: RuntimeClass {name:?} not found"))?;
-        check_handler(&class).map_err(|why| format!("pod rejected: RuntimeClass {name:?}: {why}"))?;
     }
     let overhead = class.at("overhead.podFixed");
     let is_equal = |name: &str| amount(name, &overhead[name]) == amount(name, &pod["overhead"][name]);
@@ -93,12 +115,9 @@ fn apply(state: &State, pod: &mut Value) -> Result<(), String> {
     Ok(())
 }
 
-fn check_handler(class: &Value) -> Result<(), String> {
-    match class.text("handler") {
-        handler if HANDLERS.contains(&handler) => Ok(()),
-        handler => Err(format!(
-            "Gantry has no runtime handler {handler:?}; its one runtime, which is no sandbox, has the names {}",
-            HANDLERS.join(", ")
-        )),
+fn native(name: &str, class: &Value) -> RuntimeClass {
+    RuntimeClass {
+        name: name.to_string(),
+        handler: class.text("handler").to_string(),
     }
 }

@@ -6,6 +6,8 @@ use crate::api;
 
 message! { spec::ReplicaTemplate => api::ReplicaTemplate }
 
+message! { spec::RuntimeClass => api::RuntimeClass }
+
 message! { spec::Identity => api::ReplicaIdentity }
 
 oneof! { spec::PodNaming => api::PodNaming, kind: api::pod_naming::Kind {

@@ -93,5 +93,5 @@ pub use rollout::{
 pub use service::{Dependency, DependencyCondition, EndpointMode, Mode, NetworkAttachment, ServiceSpec};
 pub use stateful::{StartOrder, Stateful};
 pub use taint::{Taint, TaintEffect, Toleration};
-pub use template::{Container, ReplicaTemplate, SharedMount, SharedVolume, TerminationMessage};
+pub use template::{Container, ReplicaTemplate, RuntimeClass, SharedMount, SharedVolume, TerminationMessage};
 pub use volume_policy::{BackupPolicy, Retention, STANDBY_INTERVAL_MIN, StandbyPolicy, VolumePolicy};

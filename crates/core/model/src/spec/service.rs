@@ -121,7 +121,7 @@ static_default!(JobSpec, NamespaceMode, Placement, RestartPolicy, UpdateConfig);
 static_default!(Vec<super::ProjectMount>, Vec<super::VolumePolicy>, Vec<String>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
-const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1488);
+const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1496);
 
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.

@@ -55,6 +55,39 @@ pub struct ReplicaTemplate {
     /// The names and the account of the replicas.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub identity: BoxedOrDefault<Identity>,
+    /// The runtime that the replicas ask for; the built-in one when absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runtime: Option<Box<RuntimeClass>>,
+}
+
+/// A named choice of a container runtime.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RuntimeClass {
+    /// The name of the class. No replica is created while it does not exist.
+    pub name: String,
+    /// The name of its runtime; empty until the class is known.
+    pub handler: String,
+}
+
+impl RuntimeClass {
+    /// The handlers that mean an ordinary container in namespaces and cgroups.
+    const HANDLERS: [&'static str; 3] = ["gantry", "runc", "crun"];
+
+    /// Checks that nodes have the runtime. Another one may promise other isolation, so its containers never start.
+    ///
+    /// # Errors
+    /// Names the handlers that exist.
+    pub fn check_handler(&self) -> Result<(), String> {
+        if Self::HANDLERS.contains(&self.handler.as_str()) {
+            return Ok(());
+        }
+        Err(format!(
+            "no runtime for {:?} is configured: the built-in one, which is no sandbox, has the names {}",
+            self.handler,
+            Self::HANDLERS.join(", ")
+        ))
+    }
 }
 
 /// Deserializes a list without spare capacity, which would quadruple the size of most specs.
@@ -164,6 +197,7 @@ impl From<Container> for ReplicaTemplate {
             fs_group: None,
             readiness_gates: BoxedOrDefault::default(),
             identity: BoxedOrDefault::default(),
+            runtime: None,
         }
     }
 }

@@ -87,6 +87,7 @@ pub fn translate(
     for warning in translation.warnings {
         write.warn(warning);
     }
+    translation.spec.template.runtime = runtime_classes::of_pod(write.state(), input.template.at("spec"));
     runtime_classes::reserve_overhead(classed.template.at("spec"), &mut translation.spec);
     placement::apply(write, &classed, &mut translation.spec)?;
     network::attach(input, &mut translation.spec)?;

@@ -24,6 +24,7 @@ pub(crate) enum Reason {
     NodeNotReady,
     FailedScheduling,
     FailedMount,
+    FailedCreatePodSandBox,
     Failed,
     BackOff,
     Unhealthy,
@@ -218,6 +219,9 @@ fn container_problem(
         (RunState::Terminated, _) => return None,
         _ if status.reason == Some(StateReason::CheckFailing) => (Reason::Unhealthy, status.message.to_string()),
         _ if status.reason == Some(StateReason::MountError) => (Reason::FailedMount, why),
+        _ if status.reason == Some(StateReason::ConfigError) && pod_status::lacks_runtime(spec) => {
+            (Reason::FailedCreatePodSandBox, why)
+        }
         (RunState::Waiting, Waiting::CrashLoopBackOff) => (Reason::BackOff, why),
         (
             RunState::Waiting,

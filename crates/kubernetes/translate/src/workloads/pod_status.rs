@@ -169,6 +169,7 @@ pub(super) fn waiting(
         return (reason, service.describe_pull().unwrap_or_default());
     }
     let reason = match observed.reason {
+        Some(StateReason::ConfigError) if lacks_runtime(spec) => creating,
         Some(StateReason::ConfigError) => Waiting::CreateContainerConfigError,
         Some(StateReason::MountError) => creating,
         _ if observed.last_exit.is_some() => Waiting::CrashLoopBackOff,
@@ -179,6 +180,14 @@ pub(super) fn waiting(
         _ => creating,
     };
     (reason, observed.message.to_string())
+}
+
+/// Whether a spec asks for a runtime that no node has.
+pub(super) fn lacks_runtime(spec: &ServiceSpec) -> bool {
+    spec.template
+        .runtime
+        .as_ref()
+        .is_some_and(|class| class.check_handler().is_err())
 }
 
 fn has_succeeded(observed: &ObservedContainer) -> bool {

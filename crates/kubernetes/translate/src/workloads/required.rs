@@ -1,6 +1,7 @@
-//! The service account that pods need, and that their settings come from. Until it exists, the reconciler creates none for a workload.
+//! The service account and RuntimeClass that pods need, and that their settings come from. Until those exist, the reconciler creates none
+//! for a workload.
 //!
-//! **Invariant:** a write of an account replaces no pod, and does not fail because of a workload.
+//! **Invariant:** a write of an account replaces no pod, and neither it nor that of a class fails because of a workload.
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission;
@@ -61,6 +62,40 @@ pub(crate) fn follow_account(write: &mut Write<'_>, old: Option<&Value>, account
             Ok(()) => step(write)?,
             Err(status) => write.warn(format!(
                 "{kind} {name} keeps the earlier settings of this account: {status}"
+            )),
+        }
+    }
+    Ok(())
+}
+
+/// Translates the workloads again that wait for a RuntimeClass which has just been created.
+pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Status> {
+    let state = write.state().clone();
+    let waits = |service: &&Service| {
+        let named = service
+            .spec
+            .template
+            .runtime
+            .as_ref()
+            .filter(|named| named.name == class);
+        let is_unused = || state.replicas_of(service.id).next().is_none() && service.job.ended.is_none();
+        named.is_some_and(|named| named.handler.is_empty() || is_unused())
+            && service.managing_owner().is_some()
+            && !service.deleting
+    };
+    for service in services(&state, None).filter(waits) {
+        let (kind, name, _) = identity(service);
+        let resource = ResourceType::named(kind);
+        let key = ObjectKey::new(service.namespace.as_str(), name.as_str());
+        let Some(object) = operations::get(&state, resource, &key) else {
+            continue;
+        };
+        let step = |write: &mut Write<'_>| service::put(write, resource, &object.value);
+        match write.dry_run(step, |error| status_of(resource, &key.name, error)) {
+            Ok(()) => step(write)?,
+            Err(status) => write.warn(format!(
+                "{kind} {}/{name} cannot use this class: {status}",
+                key.namespace
             )),
         }
     }

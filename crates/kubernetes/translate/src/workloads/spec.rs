@@ -66,6 +66,7 @@ impl Workload<'_> {
         let mut spec = pod::translate(write, &input, admitted)?;
         if let Some(admitted) = admitted {
             crate::policy::keep_defaults(input.template, admitted, &mut spec);
+            crate::runtime_classes::keep_class(admitted, &mut spec);
         }
         if let Some(mutated) = &mutated {
             spec.source = template::mutated_source(template, mutated).into();

@@ -183,6 +183,7 @@ impl<'a> Checker<'a> {
             drain_timeout: _,
             // It is not applied to host paths or devices.
             fs_group: _,
+            runtime: _,
             // They only keep traffic from the replica.
             readiness_gates: _,
             // Names and accounts are those of the namespace.

@@ -31,7 +31,7 @@ pub(super) fn ensure(
     let device = VolumeDevice {
         kind: "tmpfs".to_string(),
         device: "tmpfs".to_string(),
-        options: format!("nosuid,nodev,mode=777{size}"),
+        options: format!("nosuid,nodev,mode=1777{size}"),
     };
     Ok(mounts.ready(&mount_name(replica, volume.name.as_str()), &device)?.0)
 }

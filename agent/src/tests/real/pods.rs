@@ -41,10 +41,10 @@ fn next_agent_updates_a_projected_volume_but_not_subpaths_or_variables() {
         let pid = host.until_phase(1, Phase::Running).await.pid;
         assert_eq!(exec(&mut client, 1, &["sh", "-c", READ], b"").await.0, "old\noldold");
         let inspect =
-            "hostname; touch /scratch/new; busybox stat -Lc %a:%g /etc/key/content; busybox stat -c %g /scratch/new";
+            "hostname; touch /scratch/new; busybox stat -Lc %a:%g /etc/key/content; busybox stat -c %g /scratch/new; busybox stat -c %a /etc/key";
         assert_eq!(
             exec(&mut client, 1, &["sh", "-c", inspect], b"").await.0,
-            "app\n440:7\n7"
+            "app\n440:7\n7\n1777"
         );
 
         agent.stop().await;

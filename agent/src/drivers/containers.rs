@@ -132,11 +132,6 @@ impl Containers {
         created.map_err(|error| error.into_api_error(&launch.name))
     }
 
-    /// Returns the directory of the container's writable layer, an untrusted tree.
-    pub(crate) fn writable_layer(&self, replica: ReplicaId) -> PathBuf {
-        self.inner.bundle(replica).join("upper")
-    }
-
     /// Calls `create` in the network namespace of a running container.
     pub(crate) async fn socket_in(
         &self,

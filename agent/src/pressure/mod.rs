@@ -161,10 +161,8 @@ impl Monitor {
                 .any(|container| container.writable_layer_limit.is_some())
                 || limited_volumes(spec).next().is_some()
         }) {
-            let containers = self.containers.clone();
-            let volumes = self.shared.disk.replica(id).join(SHARED);
-            let measure =
-                move || exceeded_layer_limit(&containers, id, &spec).or_else(|| exceeded_volume_limit(&volumes, &spec));
+            let shared = Arc::clone(&self.shared);
+            let measure = move || exceeded_limit(&|container| shared.disk.replica(container), id, &spec);
             if let Some(message) = blocking(measure).await {
                 self.evict(id, message);
             }
@@ -198,22 +196,45 @@ impl Monitor {
     }
 }
 
-/// Returns the status message for a replica with a container whose writable layer is too large.
-fn exceeded_layer_limit(containers: &Containers, id: ReplicaId, spec: &ServiceSpec) -> Option<String> {
-    spec.template.all().find_map(|container| {
+/// Returns the status message for a replica that uses too much disk space. `dir` returns the directory of a container.
+fn exceeded_limit(dir: &dyn Fn(ReplicaId) -> PathBuf, id: ReplicaId, spec: &ServiceSpec) -> Option<String> {
+    let covers_replica = spec.behavior.storage_limits_cover_replica;
+    let total_limit = spec
+        .template
+        .peak_of_containers(|container| container.spec.writable_layer_limit.map_or(0, |limit| limit.0));
+    let has_total_limit = covers_replica && total_limit > 0;
+    let mut total = 0_u64;
+    for container in spec.template.all() {
+        let limit = container.spec.writable_layer_limit;
+        if limit.is_none() && !has_total_limit {
+            continue;
+        }
         let name = &container.name;
-        let limit = container.spec.writable_layer_limit?;
-        let used = ByteSize(signals::usage(
-            containers,
-            spec.template.container_id(id, name),
-            Resource::DiskSpace,
-        ));
-        (used > limit).then(|| {
-            format!(
-                "evicted because the writable layer of container {name} used {used}, more than its limit of {limit}"
-            )
-        })
-    })
+        let dir = dir(spec.template.container_id(id, name));
+        let mut used = ByteSize(signals::written(&dir.join("bundle")).0);
+        let mut what = "writable layer";
+        if covers_replica {
+            used.0 = used.0.saturating_add(signals::tree_usage(&dir.join("log")).0);
+            what = "writable layer and log";
+        }
+        if let Some(limit) = limit.filter(|limit| used > *limit) {
+            return Some(format!(
+                "evicted because the {what} of container {name} used {used}, more than its limit of {limit}"
+            ));
+        }
+        total = total.saturating_add(used.0);
+    }
+    let volumes = dir(id).join(SHARED);
+    if has_total_limit {
+        let used = ByteSize(total.saturating_add(signals::tree_usage(&volumes).0));
+        let limit = ByteSize(total_limit);
+        if used > limit {
+            return Some(format!(
+                "evicted because its containers and volumes used {used}, more than the containers' total limit of {limit}"
+            ));
+        }
+    }
+    exceeded_volume_limit(&volumes, spec)
 }
 
 /// Returns the shared volumes on disk that have a size.
@@ -233,6 +254,27 @@ fn exceeded_volume_limit(dir: &Path, spec: &ServiceSpec) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_limit_counts_the_termination_message_and_may_count_logs_and_volumes() {
+        for (path, covers_replica, expected) in [
+            ("bundle/files", false, Some("writable layer of")),
+            ("log", false, None),
+            ("log", true, Some("writable layer and log of")),
+            ("shared/cache", false, None),
+            ("shared/cache", true, Some("total limit")),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::create_dir_all(dir.path().join(path)).unwrap();
+            std::fs::write(dir.path().join(path).join("file"), vec![1_u8; 2 << 20]).unwrap();
+            let mut spec = ServiceSpec::default();
+            spec.template.first_mut().spec.writable_layer_limit = Some(ByteSize::mib(1));
+            spec.behavior.storage_limits_cover_replica = covers_replica;
+            let message = exceeded_limit(&|_| dir.path().to_path_buf(), ReplicaId(1), &spec);
+            assert_eq!(message.is_some(), expected.is_some(), "{path}");
+            assert!(message.unwrap_or_default().contains(expected.unwrap_or_default()));
+        }
+    }
 
     #[test]
     fn a_shared_volume_on_disk_is_measured_against_its_size() {

@@ -78,9 +78,15 @@ pub(super) fn usage(containers: &Containers, id: ReplicaId, resource: Resource) 
     match resource {
         Resource::Memory => stats().map_or(0, |stats| stats.memory.working_set.0),
         Resource::Pids => stats().map_or(0, |stats| stats.pids.current),
-        Resource::DiskSpace => tree_usage(&containers.writable_layer(id)).0,
-        Resource::Inodes => tree_usage(&containers.writable_layer(id)).1,
+        Resource::DiskSpace => written(&containers.bundle(id)).0,
+        Resource::Inodes => written(&containers.bundle(id)).1,
     }
+}
+
+/// Like [`tree_usage`], for what a container can write in its bundle: its writable layer, its termination message and `/etc/hosts`.
+pub(super) fn written(bundle: &Path) -> (u64, u64) {
+    let [layer, files] = ["upper", "files"].map(|name| tree_usage(&bundle.join(name)));
+    (layer.0.saturating_add(files.0), layer.1 + files.1)
 }
 
 /// Returns the allocated bytes and the number of entries below a directory. The links to a file share its size.

@@ -14,8 +14,8 @@ use gantry_shim::plan::MountPlan;
 use crate::logs::{Range, Reader};
 use crate::{LaunchError, LaunchInput, mounts};
 
-/// The name of the file in the bundle.
-const FILE: &str = "termination-log";
+/// The path of the file in the bundle. It is among the host files, which count as disk usage of the container.
+const FILE: &str = "files/termination-log";
 
 /// The most lines and bytes of the log that stand in for a message, as in the kubelet.
 const LOG_LINES_MAX: usize = 80;
@@ -80,6 +80,7 @@ mod tests {
     fn a_message_is_the_end_of_its_file_or_of_the_last_run_in_the_log() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(message(dir.path()).expect("no file is no error"), b"");
+        fs::create_dir(dir.path().join("files")).expect("created");
         fs::write(dir.path().join(FILE), "a".repeat(5000) + "end").expect("written");
         let text = message(dir.path()).expect("read");
         assert!(text.len() == TERMINATION_MESSAGE_BYTES_MAX && text.ends_with(b"aend"));

@@ -101,6 +101,9 @@ pub struct ImageMetadata {
     pub stop_signal: Option<String>,
     /// The image's health check.
     pub health_check: Option<HealthCheck>,
+    /// For a replica, the image of the container's last start. Its spec may already name the next one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<gantry_model::Digest>,
 }
 
 impl From<&ImageConfig> for ImageMetadata {
@@ -109,6 +112,7 @@ impl From<&ImageConfig> for ImageMetadata {
             shell: config.shell.clone(),
             stop_signal: config.stop_signal.clone(),
             health_check: config.healthcheck.clone(),
+            digest: None,
         }
     }
 }

@@ -34,7 +34,14 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
         let state = record.machine.state();
         !matches!(state, State::Ended | State::Removing { .. } | State::Gone)
     });
-    let containers = active.flat_map(|record| record.item.spec.containers());
+    let started = active.clone().flat_map(|record| record.images.values());
+    let started = started.filter_map(|image| image.digest);
+    // The record of a replica names a new image only once that has been fetched.
+    let view = shared.cluster_view.load_full();
+    let assigned = view.running.iter().map(|(_, spec)| spec);
+    let assigned = assigned.filter(|spec| spec.behavior.updates_images_in_place);
+    let specs = active.map(|record| &record.item.spec).chain(assigned);
+    let containers = specs.flat_map(|spec| spec.containers());
     let containers: Vec<_> = containers.collect();
     let project_mounts = containers.iter().flat_map(|container| container.project_mounts.iter());
     let project_files = project_mounts.filter_map(|mount| mount.image()?.parse().ok());
@@ -46,5 +53,5 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
     // A pinned reference may name an index, against which the image is checked at every start.
     let references = containers.iter().flat_map(|container| container.images());
     let pinned = references.filter_map(|(image, _)| image.parse::<ImageReference>().ok()?.digest());
-    Ok(digests.chain(project_files).chain(pinned).collect())
+    Ok(digests.chain(project_files).chain(pinned).chain(started).collect())
 }

@@ -335,7 +335,10 @@ impl Worker {
     fn on_prepared(&mut self, index: usize, launch: Result<Arc<LaunchSpec>, Failure>) {
         let event = match launch {
             Ok(launch) => {
-                let image = ImageMetadata::from(&launch.image.config);
+                let image = ImageMetadata {
+                    digest: Some(launch.image.digest),
+                    ..ImageMetadata::from(&launch.image.config)
+                };
                 let image_health = image.health_check.clone();
                 self.record.images.insert(index, image);
                 if !self.record.container(index).0.joins.is_empty() {

@@ -452,6 +452,7 @@ mod tests {
             data: gantry_model::resource::single_entry(b"hush".to_vec()),
             labels: Default::default(),
             created_at: Timestamp(1),
+            binary_keys: Vec::new(),
         })
     }
 

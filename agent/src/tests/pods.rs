@@ -54,6 +54,7 @@ async fn container_waits_for_its_secret_across_an_agent_restart() {
         data: single_entry(b"value".to_vec()),
         labels: Default::default(),
         created_at: Timestamp(0),
+        binary_keys: Vec::new(),
     };
     agent.send_delta(vec![Assignment::Data(secret)], vec![]).await;
     agent.until_phase(1, Phase::Running).await;

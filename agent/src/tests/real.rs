@@ -424,6 +424,7 @@ fn data(id: u64, kind: DataKind, name: &str, content: &str) -> Assignment {
         data: gantry_model::resource::single_entry(content.into()),
         labels: BTreeMap::new(),
         created_at: Timestamp(1),
+        binary_keys: Vec::new(),
     })
 }
 

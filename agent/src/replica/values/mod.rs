@@ -104,9 +104,10 @@ impl<'a> Values<'a> {
         };
         self.service_links(spec.service_links, &mut variables)?;
         for all in spec.env_from.iter() {
-            for (key, value) in self.record(&all.source)?.iter().flat_map(|record| record.data.iter()) {
-                if let Some(text) = as_text(value) {
-                    variables.set(&format!("{}{key}", all.prefix), text)?;
+            let Some(record) = self.record(&all.source)? else { continue };
+            for key in record.data.keys() {
+                if let Some(text) = as_variable(record, key) {
+                    variables.set(&format!("{}{key}", all.prefix), &text)?;
                 }
             }
         }
@@ -212,9 +213,10 @@ impl<'a> Values<'a> {
         match value {
             ValueSource::Field(field) => Ok(Some(self.field(field))),
             ValueSource::Key { source, key } => {
-                let not_text = || format!("key {key} of {} is not text", describe(source));
-                let text = |value: &Bytes64| as_text(value).map(str::to_string).ok_or_else(not_text);
-                self.key(source, key)?.map(text).transpose()
+                match self.record(source)?.and_then(|record| as_variable(record, key)) {
+                    None if !source.optional => Err(format!("{} has no key {key}", describe(source))),
+                    found => Ok(found.map(Cow::into_owned)),
+                }
             }
         }
     }
@@ -329,6 +331,9 @@ impl Variables {
         if bytes > ARGUMENT_BYTES_MAX {
             return Err(format!("variable {name} exceeds {ARGUMENT_BYTES_MAX} bytes"));
         }
+        if value.contains('\0') {
+            return Err(format!("variable {name} contains a NUL byte"));
+        }
         self.values.insert(name.to_string(), Some(value.to_string()));
         self.count(bytes)
     }
@@ -426,8 +431,15 @@ const fn is_metadata(field: &PodField) -> bool {
     )
 }
 
-fn as_text(value: &Bytes64) -> Option<&str> {
-    std::str::from_utf8(&value.0).ok().filter(|text| !text.contains('\0'))
+/// Returns the value of a key as a variable. The binary keys of a config are none. As in containerd, the bytes of a secret that are
+/// not UTF-8 are replaced.
+fn as_variable<'a>(record: &'a DataRecord, key: &str) -> Option<Cow<'a, str>> {
+    let value = &record.data.get(key)?.0;
+    match record.kind {
+        DataKind::Secret => Some(String::from_utf8_lossy(value)),
+        DataKind::Config if record.binary_keys.binary_search_by_key(&key, String::as_str).is_ok() => None,
+        DataKind::Config => std::str::from_utf8(value).ok().map(Cow::Borrowed),
+    }
 }
 
 fn describe(source: &DataReference) -> String {

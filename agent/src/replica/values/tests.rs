@@ -17,6 +17,7 @@ fn config(id: u32, namespace: &str, name: &str, data: &[(&str, &[u8])]) -> DataR
         data: Arc::new(data.iter().map(entry).collect()),
         labels: BTreeMap::new(),
         created_at: Timestamp(0),
+        binary_keys: Vec::new(),
     }
 }
 
@@ -86,6 +87,17 @@ fn missing_sources_and_exponential_expansion_block_the_start() {
     let doubling = [r#""A": "$(A)$(A)""#; 64].join(",");
     let error = process(&format!(r#""environment": {{{doubling}}}"#)).unwrap_err();
     assert!(error.contains("bytes"));
+}
+
+#[test]
+fn binary_keys_of_a_config_are_no_variables_and_those_of_a_secret_are() {
+    let mut record = config(1, "shop", "a", &[("file", b"text"), ("raw", b"a\xff")]);
+    record.binary_keys = vec!["file".to_string()];
+    assert_eq!(["file", "raw"].map(|key| as_variable(&record, key)), [None, None]);
+    record.kind = DataKind::Secret;
+    assert_eq!(as_variable(&record, "raw").as_deref(), Some("a\u{fffd}"));
+    let error = Variables::default().set("A", "\0").unwrap_err();
+    assert_eq!(error, "variable A contains a NUL byte");
 }
 
 #[test]

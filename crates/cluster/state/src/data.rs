@@ -34,6 +34,7 @@ impl State {
             name: metadata.name.clone(),
             version: newest.map_or(1, |newest| newest.version.saturating_add(1)),
             data: object.data.clone(),
+            binary_keys: object.binary_keys.clone(),
             labels: metadata.labels.clone(),
             created_at: at,
         };

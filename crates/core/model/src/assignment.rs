@@ -738,6 +738,7 @@ mod tests {
             data: crate::resource::single_entry(b"hush".to_vec()),
             labels: BTreeMap::new(),
             created_at: Timestamp(1),
+            binary_keys: Vec::new(),
         });
         let text = serde_json::to_string(&item).expect("assignment serializes");
         assert_eq!(serde_json::from_str::<Assignment>(&text).ok(), Some(item), "{text}");

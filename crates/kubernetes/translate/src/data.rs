@@ -54,10 +54,12 @@ impl Handler for ConfigMaps {
         // The document only records which keys are binary.
         let binary: Value = data.keys().map(|key| (key.as_str(), "")).collect();
         rest.set_or_omit("binaryData", binary);
+        let binary_keys = data.keys().cloned().collect();
         let text = rest.remove_at("data").unwrap_or_default().string_map("");
         data.extend(text.into_iter().map(|(key, text)| (key, Bytes64(text.into_bytes()))));
         let object = DataObject {
             data: Arc::new(data),
+            binary_keys,
             ..DataObject::default()
         };
         document::put_as(write, resource, rest, Spec::Config(object))
@@ -100,6 +102,7 @@ pub(crate) fn store_secret(write: &mut Write<'_>, resource: &ResourceType, mut s
         data_type: data_type.unwrap_or_default().to_string(),
         data: Arc::new(decode(&secret, "data")?),
         version: None,
+        binary_keys: Vec::new(),
     };
     secret.remove_at("data");
     secret.remove_at("type");

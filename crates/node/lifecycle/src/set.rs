@@ -284,6 +284,7 @@ mod tests {
             data: Default::default(),
             labels: BTreeMap::new(),
             created_at: Timestamp(1),
+            binary_keys: Vec::new(),
         })
     }
 

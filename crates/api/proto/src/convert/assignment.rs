@@ -63,6 +63,7 @@ impl Convert<internal::DataRecord> for object::DataRecord {
             name: self.name.to_string(),
             version: self.version,
             data: Convert::to_proto(&self.data),
+            binary_keys: self.binary_keys.clone(),
             labels: self.labels.clone(),
             created_at_ms: self.created_at.0,
         }
@@ -76,6 +77,7 @@ impl Convert<internal::DataRecord> for object::DataRecord {
             name: Name::long(record.name).map_err(|error| DecodeError::new(error).within("name"))?,
             version: record.version,
             data: field("data", record.data)?,
+            binary_keys: record.binary_keys,
             labels: record.labels,
             created_at: field("created_at_ms", record.created_at_ms)?,
         })

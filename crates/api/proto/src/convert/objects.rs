@@ -13,7 +13,7 @@ use gantry_model::resource::{
 use super::{Convert, DecodeError, field};
 use crate::api;
 
-message! { DataObject => api::Config { data } except { data_type: String::new(), version: None } }
+message! { DataObject => api::Config { data } except { data_type: String::new(), binary_keys: Vec::new(), version: None } }
 message! { ClusterNetwork => api::ClusterNetwork }
 message! { NetworkStatus => api::NetworkStatus }
 message! { ClusterVolume => api::ClusterVolume }
@@ -51,6 +51,7 @@ impl Convert<api::Secret> for DataObject {
         Ok(Self {
             data_type: message.data_type,
             data: field("data", message.data)?,
+            binary_keys: Vec::new(),
             version: None,
         })
     }

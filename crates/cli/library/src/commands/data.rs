@@ -192,6 +192,7 @@ fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resou
         data_type: args.data_type.clone().unwrap_or_default(),
         data: Arc::new(data),
         version: None,
+        binary_keys: Vec::new(),
     };
     let mut resource = Resource::new(Some(namespace), name, Spec::of_data(kind, object));
     resource.metadata.labels = labels(&args.label)?;
@@ -227,6 +228,7 @@ fn edit(resource: &mut Resource, kind: DataKind, args: &UpdateArgs) -> Result<()
         data_type: stored.data_type.clone(),
         data: Arc::new(data),
         version: None,
+        binary_keys: Vec::new(),
     };
     resource.spec = Spec::of_data(kind, object);
     if is_changed {
@@ -348,6 +350,7 @@ mod tests {
                 data_type: String::new(),
                 data: Arc::new(["a", "b"].map(|key| (key.to_string(), Bytes64(vec![1]))).into()),
                 version: None,
+                binary_keys: Vec::new(),
             };
             let name = Name::new("shop").expect("valid name");
             let mut resource = Resource::new(Some(name.clone()), name, Spec::of_data(kind, object));

@@ -13,7 +13,7 @@ pub(super) fn succeeding(stored: Option<&Resource>, mut resource: Resource, env:
     if let Some(object) = resource.data_mut() {
         let same = stored
             .and_then(Resource::data)
-            .filter(|(_, old)| old.data == object.data);
+            .filter(|(_, old)| old.data == object.data && old.binary_keys == object.binary_keys);
         object.version = same.and_then(|(_, old)| old.version).or_else(|| Some(env.data_id()));
     }
     let is_changed = stored.is_none_or(|stored| stored.spec != resource.spec);

@@ -179,6 +179,7 @@ fn resources() -> Vec<Resource> {
         data_type: "text".to_string(),
         data: single_entry(b"content".to_vec()),
         version: Some(DataId(3)),
+        binary_keys: Vec::new(),
     };
     let rule = Rule {
         resources: vec!["services".to_string()],
@@ -374,6 +375,7 @@ pub fn objects() -> Vec<Object> {
             data: single_entry(b"content".to_vec()),
             labels: BTreeMap::new(),
             created_at: AT,
+            binary_keys: Vec::new(),
         }),
         Object::Volume(Box::new(record::<VolumeRecord>(json!({
             "key": "shop_data", "kind": LocalKind::Named, "name": "shop_data", "node": NODE, "user": qualified(),

@@ -240,6 +240,7 @@ fn data() -> impl Strategy<Value = Object> {
                 data: gantry_model::resource::single_entry(content),
                 labels: BTreeMap::new(),
                 created_at: Timestamp(1),
+                binary_keys: Vec::new(),
             })
         },
     )

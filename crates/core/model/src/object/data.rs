@@ -25,6 +25,9 @@ pub struct DataRecord {
     pub version: u32,
     /// The values by key.
     pub data: DataEntries,
+    /// See [`crate::resource::DataObject::binary_keys`]. They are sorted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub binary_keys: Vec<String>,
     /// The labels that the resource had when it got this content.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,

@@ -22,6 +22,9 @@ pub struct DataObject {
     pub data_type: String,
     /// The values.
     pub data: DataEntries,
+    /// The keys of a config that are only files, and never variables.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub binary_keys: Vec<String>,
     /// The version that has these values. Set by the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<DataId>,

@@ -2,7 +2,6 @@
 //!
 //! Out of scope: preparing, starting and releasing a container, which depend on who owns its network and volumes.
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gantry_lifecycle::{Attempt, Check, ContainerEvent, HookKind, Operation, RecoveredContainer};
@@ -23,8 +22,8 @@ pub(crate) struct Process {
     pub(crate) clock: Clock,
     pub(crate) id: ReplicaId,
     pub(crate) attempt: Attempt,
-    /// The address that network probes and hooks connect to.
-    pub(crate) address: Ipv4Addr,
+    /// How network probes and hooks connect.
+    pub(crate) route: probe::Route,
     /// The image's shell, for health checks in shell form.
     pub(crate) shell: Vec<String>,
     pub(crate) stop_signal: i32,
@@ -66,7 +65,7 @@ impl Process {
         probe::Target {
             runtime: self.runtime.as_ref(),
             id: self.id,
-            address: self.address,
+            route: self.route,
         }
     }
 

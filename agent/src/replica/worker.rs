@@ -585,7 +585,7 @@ impl Worker {
             clock: self.shared.clock.clone(),
             id,
             attempt,
-            address: probe::address(&self.record.item),
+            route: probe::Route::to(&self.record.item),
             stop_signal: process::stop_signal(&container.spec, &image),
             shell: image.shell,
         };

@@ -175,8 +175,8 @@ async fn stop_container(shared: &Shared, record: &Record, index: usize) {
     let image = record.images.get(&index).cloned().unwrap_or_default();
     let stop = async {
         if needs_hooks {
-            let address = probe::address(&record.item);
-            let target = probe::Target { runtime, id, address };
+            let route = probe::Route::to(&record.item);
+            let target = probe::Target { runtime, id, route };
             let result = tokio::select! {
                 result = probe::run_hooks(target, &container.hooks.pre_stop) => result,
                 Ok(_) = runtime.wait(id) => return,

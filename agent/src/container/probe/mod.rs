@@ -1,7 +1,7 @@
 //! Executes single checks of probes, and lifecycle hooks. When they run and what follows is up to `gantry_lifecycle`.
 //!
-//! **Invariant:** a connection is made from inside the container's network namespace, so a spec
-//! cannot reach anything that its container could not.
+//! **Invariant:** a connection from the node's network leads to the replica's own address, unless the spec names a host, which Pod
+//! Security forbids.
 
 mod protocols;
 
@@ -13,7 +13,7 @@ use gantry_model::limits::truncate;
 use gantry_model::spec::{ExecHook, Hook, HttpGet, ProbeAction};
 use gantry_model::{DurationMs, ReplicaId};
 use gantry_runtime::ExecSpec;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use url::Url;
 
 use crate::drivers::Runtime;
@@ -32,16 +32,33 @@ pub(crate) struct Target<'a> {
     pub(crate) runtime: &'a dyn Runtime,
     /// The container's id.
     pub(crate) id: ReplicaId,
-    /// The address that network actions connect to; see [`address`].
-    pub(crate) address: Ipv4Addr,
+    /// How network actions reach it.
+    pub(crate) route: Route,
 }
 
-/// Returns the address that clients use, or the loopback address if that is unknown.
-pub(crate) fn address(item: &ReplicaAssignment) -> Ipv4Addr {
-    match item.pod.as_ref().and_then(|pod| pod.host_ip) {
-        Some(IpAddr::V4(address)) if item.spec.host_network => address,
-        _ if item.spec.host_network || item.spec.networks.is_empty() => Ipv4Addr::LOCALHOST,
-        _ => item.address,
+/// Where the network actions of a container connect to, and from where.
+#[derive(Clone, Copy)]
+pub(crate) struct Route {
+    address: Ipv4Addr,
+    is_from_node: bool,
+}
+
+impl Route {
+    /// The loopback address of the container.
+    pub(crate) const LOOPBACK: Self = Self {
+        address: Ipv4Addr::LOCALHOST,
+        is_from_node: false,
+    };
+
+    /// Returns the route to the address that clients use, or to the loopback address if that is unknown.
+    pub(crate) fn to(item: &ReplicaAssignment) -> Self {
+        let address = match item.pod.as_ref().and_then(|pod| pod.host_ip) {
+            Some(IpAddr::V4(address)) if item.spec.host_network => address,
+            _ if item.spec.host_network || item.spec.networks.is_empty() => return Self::LOOPBACK,
+            _ => item.address,
+        };
+        let is_from_node = item.spec.behavior.probes_from_node;
+        Self { address, is_from_node }
     }
 }
 
@@ -95,9 +112,12 @@ impl Target<'_> {
     async fn connect(self, host: Option<&str>, port: u16) -> Result<TcpStream, String> {
         let peer = match host {
             Some(host) => resolve(host, port).await?,
-            None => (self.address, port).into(),
+            None => (self.route.address, port).into(),
         };
-        let socket = self.runtime.socket(self.id).await.map_err(|error| error.reason)?;
+        let socket = match self.route.is_from_node {
+            true => TcpSocket::new_v4().map_err(|error| error.to_string())?,
+            false => self.runtime.socket(self.id).await.map_err(|error| error.reason)?,
+        };
         socket.connect(peer).await.map_err(|error| error.to_string())
     }
 
@@ -108,7 +128,7 @@ impl Target<'_> {
     }
 
     async fn follow(self, mut request: HttpGet) -> Result<String, String> {
-        let host = request.host.clone().unwrap_or_else(|| self.address.to_string());
+        let host = request.host.clone().unwrap_or_else(|| self.route.address.to_string());
         for _ in 0..REQUESTS_MAX {
             let stream = self.connect(request.host.as_deref(), request.port).await?;
             let location = protocols::http(stream, &request).await?;
@@ -185,6 +205,15 @@ async fn within<T>(timeout: DurationMs, action: impl Future<Output = Result<T, S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replica_without_a_network_is_never_probed_from_the_node() {
+        let mut item = crate::testing::replica(1);
+        let spec = std::sync::Arc::make_mut(&mut item.spec);
+        spec.behavior.probes_from_node = true;
+        spec.networks = Default::default();
+        assert!(!Route::to(&item).is_from_node);
+    }
 
     #[test]
     fn a_redirect_is_followed_only_on_the_same_host() {

@@ -1,7 +1,6 @@
 //! Host operations of an actor. Each spawns a background task whose result is fed back to the actor.
 
 use std::collections::VecDeque;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gantry_lifecycle::{Attempt, ContainerAction, ContainerEvent, Operation};
@@ -12,6 +11,7 @@ use gantry_rpc::task::JoinSetExt;
 use nix::libc;
 
 use super::{Actor, ContainerUpdate, Lock, Outcome, Reply, Task, respond};
+use crate::container::probe::Route;
 use crate::container::process::{self, Process, with_retries};
 use crate::engine::context::{ContainerView, EngineContext};
 use crate::engine::journal::Attributes;
@@ -94,7 +94,7 @@ impl Actor {
             clock: self.context.shared.clock.clone(),
             id: self.record.id,
             attempt,
-            address: Ipv4Addr::LOCALHOST,
+            route: Route::LOOPBACK,
             shell: self.record.image.shell.clone(),
             stop_signal: self.stop_signal(),
         };

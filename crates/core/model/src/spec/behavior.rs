@@ -50,6 +50,8 @@ pub struct Behavior {
     pub reports_each_container: bool,
     /// `/etc/hosts` has the kubelet's format, and there is no `/.dockerenv`.
     pub managed_hosts_file: bool,
+    /// Probes and hooks connect from the node's network. Otherwise they connect from inside the replica's.
+    pub probes_from_node: bool,
     /// `writable_layer_limit` also counts the log, and the total of these limits also counts the shared volumes on disk.
     pub storage_limits_cover_replica: bool,
     /// Each replica gives all files of its volumes to `fs_group`. Otherwise it does so only if a volume's root has another group or mode.

@@ -1,6 +1,6 @@
 //! Probes and lifecycle hooks of a container, with Kubernetes' semantics and defaults.
 //!
-//! **Invariant:** a network action connects from inside the replica's network namespace, also if it names another host.
+//! A network action connects from inside the replica's network namespace, unless [the behavior](super::Behavior::probes_from_node) differs.
 
 use std::fmt;
 

@@ -229,6 +229,7 @@ fn behavior(input: &Input<'_>) -> Behavior {
         containers_fail_alone: true,
         reports_each_container: true,
         managed_hosts_file: true,
+        probes_from_node: true,
         storage_limits_cover_replica: true,
         host_ports_ignore_readiness: true,
         updates_images_in_place: input.resource.kind == "Pod",

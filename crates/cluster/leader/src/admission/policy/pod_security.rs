@@ -249,7 +249,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A probe runs with the privileges of its container, or connects from inside its network namespace.
+    /// A probe runs with the privileges of its container, or connects to its replica.
     fn probe(&mut self, probe: &Probe) {
         let Probe {
             action,
@@ -281,7 +281,7 @@ impl<'a> Checker<'a> {
         self.host(host.as_deref());
     }
 
-    /// Forbidden as in Kubernetes 1.34. The node resolves the name.
+    /// Forbidden as in Kubernetes 1.34. The node resolves the name, and may connect from its own network.
     fn host(&mut self, host: Option<&str>) {
         if let Some(host) = host {
             self.reject(format!("probe or hook with host '{host}'"));

@@ -7,6 +7,7 @@ mod joins;
 mod prepare;
 mod project_files;
 pub(crate) mod supervisor;
+mod seccomp;
 mod template;
 mod traffic;
 mod values;

@@ -20,7 +20,7 @@ use super::error::PrepareError;
 use super::template::TemplateContext;
 use super::values::{Values, resolve_user};
 use super::volumes::{MountSteps, check_host_paths, prepare_shared};
-use super::{joins, project_files};
+use super::{joins, project_files, seccomp};
 use crate::container::files::{self, HostInfo};
 use crate::data_dir::Record;
 use crate::drivers::{LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, volumes};
@@ -83,6 +83,7 @@ pub(super) async fn prepare_container(
         image,
         mut mounts,
     } = content(shared, item, target, &node).await?;
+    seccomp::load(Path::new(seccomp::PROFILES), &mut container).map_err(PrepareError::Blocked)?;
     container
         .oom_score_adj
         .get_or_insert_with(|| oom_score_adj(&target.resources));

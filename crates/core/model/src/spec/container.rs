@@ -176,7 +176,7 @@ pub struct ContainerSpec {
     /// User namespace mode.
     #[serde(default, skip_serializing_if = "is_default")]
     pub userns: UserNamespace,
-    /// A seccomp profile in Docker's JSON, instead of the default one.
+    /// A seccomp profile instead of the default one: Docker's JSON, or `localhost/PATH` for a file in the node's directory of profiles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seccomp_profile: Option<String>,
     /// Name of an AppArmor profile of the node; `unconfined` for none.
@@ -270,6 +270,12 @@ impl ContainerSpec {
     #[must_use]
     pub fn stop_grace(&self) -> DurationMs {
         self.stop_grace_period.unwrap_or(STOP_GRACE_DEFAULT)
+    }
+
+    /// Returns the path of the seccomp profile within the node's directory, if the node has to provide it.
+    #[must_use]
+    pub fn node_seccomp_profile(&self) -> Option<&str> {
+        self.seccomp_profile.as_deref()?.strip_prefix("localhost/")
     }
 
     /// Iterates over the container's image and its mounted images, each with its pinned digest.

@@ -60,7 +60,7 @@ impl Translation<'_> {
         container.hooks = self.hooks(path, source).into();
         container.termination_message = Some(Box::new(termination_message(source)));
         self.environment(path, source, &mut container.spec);
-        self.security(path, source, &mut container.spec);
+        self.security(source, &mut container.spec);
         self.mounts(path, source, &mut container);
         Some(container)
     }

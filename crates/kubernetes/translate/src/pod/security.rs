@@ -1,6 +1,6 @@
 //! Security contexts, and the namespaces that containers share with each other or with the host.
 
-use gantry_kube_objects::{FieldError, Json};
+use gantry_kube_objects::Json;
 use gantry_model::spec::{ContainerSpec, Join, JoinKind, JoinSource, NamespaceMode, User, UserNamespace};
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use super::{Translation, number, optional_text};
 const APPARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
 impl Translation<'_> {
-    pub(super) fn security(&mut self, path: &str, source: &Value, spec: &mut ContainerSpec) {
+    pub(super) fn security(&self, source: &Value, spec: &mut ContainerSpec) {
         let pod = self.pod;
         let own = source.at("securityContext");
         let shared = pod.at("securityContext");
@@ -46,16 +46,8 @@ impl Translation<'_> {
         };
         let seccomp = effective("seccompProfile").at("type");
         spec.seccomp_unconfined = *seccomp == "Unconfined";
-        if *seccomp == "Localhost" {
-            let owner = if own.has("seccompProfile") {
-                path
-            } else {
-                self.input.path
-            };
-            let path = format!("{owner}.securityContext.seccompProfile.type");
-            let error = FieldError::unsupported(path, seccomp, &["RuntimeDefault", "Unconfined"]);
-            self.errors.push(error);
-        }
+        let profile = optional_text(effective("seccompProfile"), "localhostProfile");
+        spec.seccomp_profile = profile.map(|path| format!("localhost/{path}"));
         kernel(pod, spec);
     }
 

@@ -150,6 +150,16 @@ fn security_context_of_a_container_overrides_that_of_the_pod() {
 }
 
 #[test]
+fn a_localhost_seccomp_profile_is_a_file_of_the_node() {
+    let spec = valid(json!({
+        "securityContext": {"seccompProfile": {"type": "Localhost", "localhostProfile": "team/audit.json"}},
+        "containers": [{"name": "a"}, {"name": "b", "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}}}],
+    }));
+    let profiles: Vec<_> = spec.containers().map(|spec| spec.node_seccomp_profile()).collect();
+    assert_eq!(profiles, [Some("team/audit.json"), None]);
+}
+
+#[test]
 fn only_mounted_volumes_are_referenced_and_projections_are_read_only() {
     let spec = valid(json!({
         "automountServiceAccountToken": false,
@@ -225,7 +235,6 @@ fn service_account_supplies_defaults() {
 #[test]
 fn unsupported_values_are_reported_with_their_paths() {
     let pod = json!({
-        "securityContext": {"seccompProfile": {"type": "Localhost"}},
         "volumes": [{"name": "disk", "csi": {}}, {"name": "tmp", "emptyDir": {}}],
         "containers": [{
             "name": "a",
@@ -237,7 +246,6 @@ fn unsupported_values_are_reported_with_their_paths() {
     let (_, errors, warnings) = run(pod, &Value::Null);
     let expected = [
         "spec.containers[0].startupProbe.tcpSocket.port",
-        "spec.securityContext.seccompProfile.type",
         "spec.volumes[0].csi",
     ];
     assert_eq!(errors, expected);

@@ -413,7 +413,9 @@ impl<'a> Checker<'a> {
         self.reject_if(driver.is_some(), "log driver");
         self.reject_if(*privileged, "privileged");
         self.reject_if(*seccomp_unconfined, "unconfined seccomp");
-        self.reject_if(seccomp_profile.is_some(), "custom seccomp profile");
+        // As in Kubernetes, the administrator of a node is responsible for its profiles.
+        let is_custom = seccomp_profile.is_some() && container.node_seccomp_profile().is_none();
+        self.reject_if(is_custom, "custom seccomp profile");
         self.reject_if(apparmor_profile.is_some(), "custom AppArmor profile");
         self.reject_if(*system_paths_unconfined, "unmasked system paths");
         self.reject_if(!devices.is_empty(), "devices");

@@ -395,7 +395,7 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
         pod_status::set_generation(&mut status, object.value.integer("metadata.generation").unwrap_or(1));
     }
     object.value.set("status", status);
-    metadata::show_conditions(&mut object.value, replica);
+    metadata::show_status(&mut object.value, replica);
     scheduling::show_disruption(&mut object.value, replica);
     object.written = object.written.max(replica.metadata().version);
     if let Some(why) = eviction::explain_unreachable(state, replica) {

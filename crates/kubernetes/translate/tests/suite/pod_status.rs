@@ -152,6 +152,21 @@ fn the_pod_of_a_workload_shows_its_token_and_can_be_changed_and_copied() {
 }
 
 #[test]
+fn a_written_reason_and_message_are_stored() {
+    for (object, pod) in [("Pod/a", "Pod/a"), ("StatefulSet/db", "Pod/db-0")] {
+        let mut cluster = Cluster::new();
+        cluster.apply(object, "{}");
+        let written = cluster.try_patch(pod, "status", "status: {reason: Checked, message: manual}");
+        assert_eq!(written, Ok(()));
+        cluster.apply(pod, "metadata: {labels: {seen: 'yes'}}");
+        let status = cluster.get(pod)["status"].take();
+        assert_eq!([status.text("reason"), status.text("message")], ["Checked", "manual"]);
+        assert_eq!(cluster.try_patch(pod, "status", "status: {message: null}"), Ok(()));
+        assert!(!cluster.get(pod).has("status.message"));
+    }
+}
+
+#[test]
 fn the_start_of_a_container_has_the_events_of_the_kubelet() {
     let mut cluster = Cluster::new();
     cluster.apply("Pod/a", "{}");

@@ -14,6 +14,25 @@ use super::{add_ordinal, prototype_of, replica_named, spec_of};
 use crate::pod::COMPUTED_CONDITIONS;
 use crate::{ObjectKey, Write, document, status_of, uid};
 
+/// The fields of a status, besides the conditions, that clients can write.
+const STATUS_TEXTS: [&str; 2] = ["status.reason", "status.message"];
+
+fn document_of(metadata: &ReplicaMetadata) -> Value {
+    serde_json::from_slice(&metadata.document.0).unwrap_or_default()
+}
+
+/// Sets fields in the document of a replica, and removes those whose values are empty.
+fn set_fields(metadata: &mut ReplicaMetadata, fields: impl IntoIterator<Item = (&'static str, Value)>) {
+    let mut document = document_of(metadata);
+    for (path, value) in fields {
+        document.set_or_omit(path, value);
+    }
+    metadata.document = match document.as_object() {
+        Some(fields) if !fields.is_empty() => Bytes64(document.to_string().into_bytes()),
+        Some(_) | None => Bytes64::default(),
+    };
+}
+
 /// Adds the metadata of a replica to a pod that has that of its template.
 pub(super) fn show(pod: &mut Value, replica: &Replica) {
     if replica.extra.is_default() {
@@ -26,7 +45,7 @@ pub(super) fn show(pod: &mut Value, replica: &Replica) {
         metadata.set_or_omit(field, from_string_map(&diff.apply(&template)));
     }
     metadata.set_or_omit("finalizers", own.finalizers.clone());
-    let document: Value = serde_json::from_slice(&own.document.0).unwrap_or_default();
+    let document = document_of(own);
     metadata.set_or_omit("managedFields", document.at("managedFields").clone());
     // The garbage collector removes owners that are gone, and so does orphaning.
     let is_kept = |owner: &&Value| {
@@ -37,8 +56,14 @@ pub(super) fn show(pod: &mut Value, replica: &Replica) {
     metadata.set_or_omit("ownerReferences", owners);
 }
 
-/// Adds the conditions that clients have written to a pod that has its computed status.
-pub(super) fn show_conditions(pod: &mut Value, replica: &Replica) {
+/// Adds what clients have written to a pod that has its computed status. The reason and message of a failure take precedence.
+pub(super) fn show_status(pod: &mut Value, replica: &Replica) {
+    if !replica.metadata().document.is_empty() && !pod.has("status.message") {
+        let document = document_of(replica.metadata());
+        for path in STATUS_TEXTS {
+            pod.set_or_omit(path, document.at(path).clone());
+        }
+    }
     let own = &replica.metadata().conditions;
     if own.is_empty() {
         return;
@@ -99,6 +124,8 @@ impl Update<'_> {
         }
         if self.is_status {
             requested.conditions = self.read_conditions(write);
+            let changed = STATUS_TEXTS.into_iter().filter(|path| self.old.at(path) != self.new.at(path));
+            set_fields(&mut requested, changed.map(|path| (path, self.new.at(path).clone())));
         }
         let decision = replicas::set_metadata(&state, write.env, replica, requested, has_controller);
         write.add_decision(decision.map_err(|error| status_of(self.resource, &key.name, &error))?)?;
@@ -132,19 +159,8 @@ impl Update<'_> {
         }
         let track = |owner| document::track_owner(state, Some(&replica.namespace), owner);
         own.owners = owners.iter().filter_map(track).collect();
-        let mut document = Value::Null;
-        for (field, value) in [
-            ("ownerReferences", owners),
-            ("managedFields", self.new.items("metadata.managedFields").to_vec()),
-        ] {
-            if !value.is_empty() {
-                document[field] = value.into();
-            }
-        }
-        own.document = match document {
-            Value::Null => Bytes64::default(),
-            document => Bytes64(document.to_string().into_bytes()),
-        };
+        let managed_fields = self.new.at("metadata.managedFields").clone();
+        set_fields(own, [("ownerReferences", owners.into()), ("managedFields", managed_fields)]);
         Ok(has_controller)
     }
 

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use gantry_cgroup::Layout;
 use gantry_lifecycle::{Attempt, RecoveredContainer};
 use gantry_model::phase::Exit;
-use gantry_model::spec::{ContainerSpec, LogLimits, Resources, UserNamespace};
+use gantry_model::spec::{ContainerSpec, LogLimits, NamespaceMode, Resources, UserNamespace};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
 use gantry_rpc::task;
 use gantry_runtime::{
@@ -32,6 +32,7 @@ use super::cdi::allocation;
 use super::exec::Kept;
 use super::freezer::{Claim, Freezer, Scope};
 use super::handle_error::{object, to_api_error};
+use super::sandbox::Sandboxes;
 use super::user_ids::UserRanges;
 use super::{
     AttachedStreams, EXIT_NOT_RUN, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount, ReadySource, Runtime,
@@ -58,6 +59,7 @@ struct Inner {
     default_pids_limit: u32,
     user_ids: Arc<UserRanges>,
     freezer: Freezer,
+    sandboxes: Arc<Sandboxes>,
     /// Held from device allocation until the container is running.
     device_lock: Mutex<()>,
     handles: Mutex<HashMap<ReplicaId, Arc<Handle>>>,
@@ -77,6 +79,7 @@ impl Containers {
         Self {
             inner: Arc::new(Inner {
                 replicas: config.data_dir.join("replicas"),
+                sandboxes: Arc::new(Sandboxes::new(config, shim.clone(), layout.clone())),
                 shim,
                 freezer: Freezer::new(&config.run_dir, layout.clone()),
                 layout,
@@ -104,6 +107,7 @@ impl Containers {
                 default_pids_limit: inner.default_pids_limit,
                 user_ids: Arc::clone(&inner.user_ids),
                 freezer: inner.freezer.clone(),
+                sandboxes: Arc::clone(&inner.sandboxes),
                 device_lock: Mutex::default(),
                 handles: Mutex::default(),
                 spare: Arc::clone(&inner.spare),
@@ -341,7 +345,11 @@ impl Inner {
             names.extend(self.allocate_devices(launch).map_err(to_failure)?);
         }
         let devices = cdi::resolve(&names).map_err(invalid)?;
-        let container = self.with_user_ids(devices.environment(&launch.container));
+        let mut container = self.with_user_ids(devices.environment(&launch.container));
+        let sandbox = launch.sandbox.as_ref();
+        if sandbox.is_some_and(|sandbox| sandbox.shares_processes) && *container.pid == NamespaceMode::Private {
+            *container.pid = NamespaceMode::Container("pause".to_string());
+        }
         let user_ids = self
             .user_ids
             .allocate(container.userns, &self.dir(replica))
@@ -352,8 +360,17 @@ impl Inner {
         input.resources = &resources;
         input.options.user_ids = user_ids;
         input.log.forward = forward;
+        if let Some(sandbox) = sandbox {
+            let joined = self.sandboxes.join(sandbox, &launch.network, &mut input.options);
+            joined.map_err(to_failure)?;
+        }
         devices.add_to(&mut input);
         let plan = gantry_runtime::prepare(&input, &self.layout).map_err(to_failure)?;
+        if let Some(sandbox) = sandbox
+            && let Some(limits) = &sandbox.limits
+        {
+            self.sandboxes.limit(sandbox.replica, limits);
+        }
         // Written after the previous attempt's state is deleted and before this attempt's state appears.
         let marker = self.attempt_file(replica);
         fs::write(&marker, attempt.to_string()).map_err(|error| io("write", &marker, error))?;
@@ -679,6 +696,16 @@ impl Runtime for Containers {
     async fn release(&self, replica: ReplicaId) -> Result<(), ApiError> {
         let inner = Arc::clone(&self.inner);
         blocking(move || inner.release(replica)).await
+    }
+
+    async fn limit_sandbox(&self, replica: ReplicaId, limits: Box<Resources>) {
+        let sandboxes = Arc::clone(&self.inner.sandboxes);
+        blocking(move || sandboxes.limit(replica, &limits)).await;
+    }
+
+    async fn release_sandbox(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        let sandboxes = Arc::clone(&self.inner.sandboxes);
+        blocking(move || sandboxes.release(replica)).await
     }
 }
 

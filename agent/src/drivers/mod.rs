@@ -11,6 +11,7 @@ pub(crate) mod handle_error;
 pub(crate) mod images;
 pub(crate) mod local_network;
 mod log_driver;
+mod sandbox;
 pub(crate) mod service_network;
 mod user_ids;
 pub(crate) mod volumes;
@@ -27,7 +28,7 @@ use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
 use gantry_model::container::AnonymousVolume;
 use gantry_model::net::Ipv4Net;
 use gantry_model::phase::Exit;
-use gantry_model::spec::{ContainerSpec, Mount, Propagation, Resources, SharedVolume};
+use gantry_model::spec::{Behavior, ContainerSpec, Mount, Propagation, Resources, SharedVolume};
 use gantry_model::{ApiError, Digest, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_netplan::Plan;
 use gantry_runtime::{DataFile, ExecSpec, HostFile, LaunchOptions};
@@ -122,8 +123,36 @@ pub struct LaunchSpec {
     pub host_files: Vec<HostFile>,
     /// Configs and secrets.
     pub data_files: Vec<DataFile>,
+    /// What it shares with the other containers of its replica.
+    pub sandbox: Option<Sandbox>,
     /// Optional launch settings.
     pub options: LaunchOptions,
+}
+
+/// The namespaces and the cgroup that the containers of a replica share.
+#[derive(Debug, Clone)]
+pub struct Sandbox {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Whether they share an IPC namespace.
+    pub shares_ipc: bool,
+    /// Whether they share a PID namespace.
+    pub shares_processes: bool,
+    /// The limits of the cgroup, if they share one.
+    pub limits: Option<Box<Resources>>,
+}
+
+impl Sandbox {
+    /// Returns the sandbox of a replica, if it has one. Its limits are not set yet.
+    pub(crate) fn of(replica: ReplicaId, behavior: &Behavior) -> Option<Self> {
+        let sandbox = Self {
+            replica,
+            shares_ipc: behavior.containers_share_ipc,
+            shares_processes: behavior.containers_share_processes,
+            limits: behavior.containers_share_limits.then(Box::default),
+        };
+        (sandbox.shares_ipc || sandbox.shares_processes || sandbox.limits.is_some()).then_some(sandbox)
+    }
 }
 
 /// A failed container start. No process of the container is running.
@@ -266,6 +295,14 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Kills the replica's remaining processes and releases everything except its logs.
     async fn release(&self, replica: ReplicaId) -> Result<(), ApiError>;
+
+    /// Sets the limits of the cgroup that the containers of a replica share.
+    async fn limit_sandbox(&self, _replica: ReplicaId, _limits: Box<Resources>) {}
+
+    /// Deletes the [`Sandbox`] of a replica whose containers have been released.
+    async fn release_sandbox(&self, _replica: ReplicaId) -> Result<(), ApiError> {
+        Ok(())
+    }
 }
 
 /// Makes images available on the node.

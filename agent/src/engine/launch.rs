@@ -79,6 +79,7 @@ pub(super) async fn launch(
         mounts,
         host_files: injected_files(context, &record, &attachment),
         data_files: Vec::new(),
+        sandbox: None,
         options,
     };
     let runtime = context.runtime.as_ref();
@@ -126,6 +127,7 @@ pub(super) async fn rootfs_spec(context: &EngineContext, mut record: Record) -> 
         mounts,
         host_files: Vec::new(),
         data_files: Vec::new(),
+        sandbox: None,
         options: LaunchOptions::default(),
     })
 }

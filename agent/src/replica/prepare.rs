@@ -23,7 +23,7 @@ use super::volumes::{MountSteps, check_host_paths, prepare_shared};
 use super::{joins, project_files, seccomp};
 use crate::container::files::{self, HostInfo};
 use crate::data_dir::Record;
-use crate::drivers::{LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, volumes};
+use crate::drivers::{LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, Sandbox, VolumeOwner, volumes};
 use crate::host::blocking;
 use crate::host::capacity::host_name;
 use crate::host::resolv_conf::ResolvConf;
@@ -113,6 +113,7 @@ pub(super) async fn prepare_container(
         mounts,
         host_files,
         data_files,
+        sandbox: Sandbox::of(item.id, &item.spec.behavior),
         options: LaunchOptions {
             lease: shared.lease.plan(&item.spec),
             termination_log: target

@@ -559,5 +559,6 @@ async fn remove_leftover(shared: &Arc<Shared>, id: ReplicaId) -> Result<(), ApiE
     shared.drivers.runtime.release(id).await?;
     shared.drivers.network.detach(id).await?;
     shared.drivers.volumes.remove(id).await?;
+    shared.drivers.runtime.release_sandbox(id).await?;
     shared.on_disk(move |disk| disk.remove_replica(id)).await
 }

@@ -161,6 +161,9 @@ async fn stop_replica(shared: &Shared, record: &Record) {
             tracing::error!(%error, replica = %id, "failed to stop a replica");
         }
     }
+    if let Err(error) = runtime.release_sandbox(id).await {
+        tracing::error!(%error, replica = %id, "failed to delete the namespaces of a replica");
+    }
 }
 
 /// Runs the pre-stop hooks and sends the stop signal. Kills the container if both together exceed the grace period.

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Member, Size, Stage};
+use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Member, Role, Size, Stage};
 use gantry_model::assignment::ReplicaAssignment;
-use gantry_model::spec::Resources;
-use gantry_model::{DurationMs, ReplicaId};
+use gantry_model::spec::{Container, Resources};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId};
 use gantry_rpc::task::JoinSetExt;
 
 use super::{Outcome, Worker};
@@ -15,6 +15,9 @@ use crate::drivers::{LaunchSpec, Runtime};
 
 /// Delay before a failed resize is retried.
 const RESIZE_RETRY: DurationMs = DurationMs::secs(2);
+
+/// The largest CPU weight of a cgroup.
+const CPU_SHARES_MAX: u64 = 262_144;
 
 impl Worker {
     /// Takes over the sizes and the new ephemeral containers of an assignment.
@@ -45,7 +48,7 @@ impl Worker {
 
     /// Takes the next step towards the granted sizes.
     pub(super) fn resize(&mut self) {
-        if self.is_resizing || self.current.is_some() || !self.is_live() {
+        if self.is_resizing || self.current.is_some() || !self.starts.is_empty() || !self.is_live() {
             return;
         }
         for (index, size) in self.record.machine.sizes().clone() {
@@ -65,9 +68,18 @@ impl Worker {
                 }
                 Stage::Running { .. } => {
                     let runtime = Arc::clone(&self.shared.drivers.runtime);
+                    let replica = self.id();
+                    let raised = self.total_limits(None);
+                    let lowered = self.total_limits(Some(index));
                     self.is_resizing = true;
                     self.tasks.spawn_boxed(async move {
+                        if let Some(limits) = raised {
+                            runtime.limit_sandbox(replica, limits).await;
+                        }
                         let result = update(runtime.as_ref(), id, &size.resources, granted).await;
+                        if let Some(limits) = lowered.filter(|_| result.is_ok()) {
+                            runtime.limit_sandbox(replica, limits).await;
+                        }
                         Outcome::Resized(index, attempt, result)
                     });
                     return;
@@ -107,6 +119,40 @@ impl Worker {
             Arc::make_mut(launch).resources.clone_from(&granted);
             self.set_size(index, granted, String::new());
         }
+        if let Some(limits) = self.total_limits(None)
+            && let Some(sandbox) = &mut Arc::make_mut(launch).sandbox
+        {
+            sandbox.limits = Some(limits);
+        }
+    }
+
+    /// Returns the limits of the cgroup that the containers share, if there is one. Each counts with the larger of its granted size
+    /// and that in effect, except for the one that is `resized`.
+    fn total_limits(&self, resized: Option<usize>) -> Option<Box<Resources>> {
+        let spec = &self.record.item.spec;
+        if !spec.behavior.containers_share_limits {
+            return None;
+        }
+        let machine = &self.record.machine;
+        let total = |amount: fn(&Resources) -> Option<u64>| {
+            let share = |container: &Container| -> Option<u64> {
+                let mut members = machine.policy().members.iter();
+                let index = members.position(|member| member.name == container.name && member.policy.role != Role::Ephemeral);
+                let Some(index) = index else { return Some(0) };
+                let actual = machine.sizes().get(&index).filter(|_| resized != Some(index));
+                let actual = actual.map_or(Some(0), |size| amount(&size.resources))?;
+                Some(amount(&container.resources)?.max(actual))
+            };
+            let is_limited = spec.template.all().all(|container| share(container).is_some());
+            is_limited.then(|| spec.template.peak_of_containers(|container| share(container).unwrap_or(0)))
+        };
+        Some(Box::new(Resources {
+            cpu_limit: total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu),
+            memory_limit: total(|resources| Some(resources.memory_limit?.0)).map(ByteSize),
+            memory_reservation: spec.reserved().1,
+            cpu_shares: total(|resources| resources.cpu_shares).map(|shares| shares.min(CPU_SHARES_MAX)),
+            ..Resources::default()
+        }))
     }
 
     fn set_size(&mut self, index: usize, resources: Resources, error: String) {

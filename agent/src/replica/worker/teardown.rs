@@ -8,6 +8,7 @@ use gantry_model::{ApiError, ReplicaId};
 
 use super::Worker;
 use crate::container::process;
+use crate::drivers::Sandbox;
 use crate::host::blocking;
 use crate::node::context::Shared;
 use crate::replica::traffic;
@@ -64,6 +65,9 @@ fn container_ids(item: &ReplicaAssignment) -> Vec<ReplicaId> {
 async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiError> {
     for id in container_ids(item) {
         shared.drivers.runtime.release(id).await?;
+    }
+    if Sandbox::of(item.id, &item.spec.behavior).is_some() {
+        shared.drivers.runtime.release_sandbox(item.id).await?;
     }
     shared.pod_tokens.forget(item.id);
     if !item.spec.template.volumes.is_empty() {

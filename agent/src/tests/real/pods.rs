@@ -61,3 +61,47 @@ fn next_agent_updates_a_projected_volume_but_not_subpaths_or_variables() {
         agent.stop().await;
     });
 }
+
+#[test]
+fn namespaces_and_limits_are_shared_and_outlive_the_first_container() {
+    isolated(|| async {
+        let host = Host::new("sandbox").await;
+        let agent = host.start();
+        let _client = host.with_image().await;
+        let mut item = shell(1, "exec sleep 600");
+        let spec = Arc::make_mut(&mut item.spec);
+        spec.behavior.containers_share_ipc = true;
+        spec.behavior.containers_share_processes = true;
+        spec.behavior.containers_share_limits = true;
+        spec.restart.is_first_immediate = true;
+        spec.template.first_mut().resources.memory_limit = Some(gantry_model::ByteSize::mib(32));
+        let mut second = spec.template.first().clone();
+        second.name = "second".parse().expect("a name");
+        spec.template.containers.push(second);
+        let name = format!("{}-pod", item.id);
+        host.server.send(vec![Assignment::Replica(item)], vec![], 0);
+        let first = host.until_phase(1, Phase::Running).await.pid.expect("it runs").get();
+        let first = i32::try_from(first).expect("a PID");
+
+        let layout = gantry_cgroup::Layout::detect().expect("cgroups");
+        let group = gantry_cgroup::Group::at(&layout, &host.cgroup_parent, &name);
+        let sleepers = || {
+            let mut all = group.processes().unwrap_or_default();
+            all.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "sleep\n"));
+            all
+        };
+        let namespaces = |pid: i32| ["pid", "ipc"].map(|kind| fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok());
+        until("both containers", || sleepers().len() == 2).await;
+        let before = sleepers();
+        let shared = namespaces(first);
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(first), nix::sys::signal::Signal::SIGKILL).expect("killed");
+        until("the restart", || sleepers().len() == 2 && !sleepers().contains(&first)).await;
+        let after = sleepers();
+        assert!(after.iter().any(|pid| before.contains(pid)), "the second container has ended");
+        assert!(after.iter().all(|pid| namespaces(*pid) == shared));
+
+        host.server.send(vec![], vec![AssignmentKey::Replica(ReplicaId(1))], 0);
+        until("the removal", || !group.exists()).await;
+        agent.stop().await;
+    });
+}

@@ -45,6 +45,16 @@ pub struct LaunchInput<'a> {
     pub options: LaunchOptions,
 }
 
+impl LaunchInput<'_> {
+    /// Returns the cgroup that contains that of the container.
+    pub(crate) fn enclosing_cgroup(&self) -> String {
+        match &self.options.shared_cgroup {
+            Some(shared) => format!("{}/{shared}", self.cgroup_parent),
+            None => self.cgroup_parent.clone(),
+        }
+    }
+}
+
 /// Settings that only some containers need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LaunchOptions {
@@ -55,6 +65,10 @@ pub struct LaunchOptions {
     pub user_ids: Option<UserIds>,
     /// The containers whose namespaces this one shares.
     pub peers: NamespacePeers,
+    /// The IPC namespace that replaces a private one.
+    pub ipc_namespace: Option<PathBuf>,
+    /// An existing cgroup between the parent and that of the container.
+    pub shared_cgroup: Option<String>,
     /// Hooks required by devices.
     pub hooks: HooksPlan,
     /// Additional devices from CDI, with their rules.

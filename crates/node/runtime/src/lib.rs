@@ -41,7 +41,7 @@ pub use embed::install_shim;
 pub use error::{HandleError, LaunchError};
 pub use exec::{ExecSession, ExecSpec, ExecStreams};
 pub use gantry_shim::plan::{self, LaunchPlan};
-pub use gantry_shim::{Failure, LeaseRecord, since_boot_ms};
+pub use gantry_shim::{Failure, LeaseRecord, PAUSE_PROGRAM, since_boot_ms};
 pub use handle::{Handle, State};
 pub use input::{
     DataFile, HostFile, ImageDefaults, LOOPBACK_HOSTS, LaunchInput, LaunchOptions, LogSettings, NamespacePeers,

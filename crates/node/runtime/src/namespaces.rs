@@ -13,7 +13,10 @@ pub(crate) fn plan(input: &LaunchInput<'_>) -> Result<NamespacesPlan, ApiError> 
     let peers = input.options.peers;
     Ok(NamespacesPlan {
         pid: namespace("pid", &container.pid, peers.pid)?,
-        ipc: namespace("ipc", &container.ipc, peers.ipc)?,
+        ipc: match (&*container.ipc, &input.options.ipc_namespace) {
+            (NamespaceMode::Private, Some(path)) => NamespacePlan::Path(path.clone()),
+            (mode, _) => namespace("ipc", mode, peers.ipc)?,
+        },
         uts: namespace("uts", &container.uts, peers.uts)?,
         cgroup: namespace("cgroup", &container.cgroup, peers.cgroup)?,
         network: match &input.network {

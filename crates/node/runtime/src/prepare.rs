@@ -262,7 +262,7 @@ fn create_root(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result<R
     };
     let record = ContainerRecord {
         id: input.id.clone(),
-        cgroup_parent: input.cgroup_parent.clone(),
+        cgroup_parent: input.enclosing_cgroup(),
     };
     write_record(bundle, CONTAINER_FILE, &record)?;
     Ok(RootPlan {
@@ -313,7 +313,7 @@ fn create_cgroup(input: &LaunchInput<'_>, layout: &Layout, devices: DevicePolicy
         devices: Some(devices),
         ..Limits::of(input.resources)?
     };
-    let group = Group::create(layout, &input.cgroup_parent, &input.id, &limits)?;
+    let group = Group::create(layout, &input.enclosing_cgroup(), &input.id, &limits)?;
     if group.is_frozen()? {
         // The container was paused just as its last run exited. A process that joins a frozen cgroup would freeze
         // before it could report anything.

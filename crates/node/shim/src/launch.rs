@@ -38,7 +38,7 @@ use crate::record::{
 use crate::stdio::{self, ChildStreams, ShimStreams};
 use crate::task::{self, Received, Reporter, TaskInput};
 use crate::wire::LaunchReport;
-use crate::{Failure, cgroups, container, hooks};
+use crate::{Failure, cgroups, container, hooks, reaper};
 
 /// Locked by the bundle's shim.
 const LOCK_FILE: &str = "shim.lock";
@@ -52,6 +52,9 @@ const BACKLOG: i32 = 64;
 /// The shim's entry point. Stdin is a socket that delivers the task and receives the single response. Stderr is
 /// redirected to a file.
 pub fn run() -> ExitCode {
+    if std::env::args_os().next().is_some_and(|name| name == reaper::PAUSE_PROGRAM) {
+        reaper::pause();
+    }
     run_commands().unwrap_or_else(|failure| {
         // There is no other way to report this failure.
         eprintln!("shim: {failure}");

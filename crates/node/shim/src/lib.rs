@@ -44,6 +44,7 @@ pub use failure::Failure;
 pub use launch::run;
 pub use lease::{LeaseRecord, since_boot_ms};
 pub use log::{Rotation, Stream, format_timestamp};
+pub use reaper::PAUSE_PROGRAM;
 pub use record::{
     EXIT_FILE, ExitRecord, SHIM_LOG_FILE, SOCKET_FILE, START_SOCKET_FILE, STATE_FILE, StateRecord, start_ticks,
 };

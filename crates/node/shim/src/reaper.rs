@@ -12,6 +12,19 @@ use crate::plan::ProcessPlan;
 use crate::process::Setup;
 use crate::{Failure, identity, process};
 
+/// The name under which the shim is the first process of a PID namespace that containers share.
+pub const PAUSE_PROGRAM: &str = "/pause";
+
+/// Reaps orphans until the process is killed.
+pub(crate) fn pause() -> ! {
+    let all = SigSet::all();
+    let _ = all.thread_block();
+    loop {
+        while let Ok(Some(_)) = reap() {}
+        let _ = all.wait();
+    }
+}
+
 pub(crate) fn fork_user_process(setup: Setup<'_>) -> ! {
     let forked = fork().context("fork", "the user's process");
     match forked {

@@ -87,7 +87,7 @@ fn check_references(replica: &Replica, spec: &ServiceSpec, extended: &ServiceSpe
     Ok(())
 }
 
-/// Completes a container to add. It gets the replica's total limits, and pins its image if the cluster has it.
+/// Completes a container to add. It gets the replica's total limits unless it shares them, and pins its image if the cluster has it.
 fn ephemeral(
     state: &State,
     replica: &Replica,
@@ -97,7 +97,7 @@ fn ephemeral(
 ) -> Result<EphemeralContainer, ApiError> {
     let total = |limit: fn(&Resources) -> Option<u64>| {
         let is_limited = spec.template.all().all(|own| limit(&own.resources).is_some());
-        is_limited.then(|| spec.template.peak(|resources| limit(resources).unwrap_or(0)))
+        (is_limited && !spec.behavior.containers_share_limits).then(|| spec.template.peak(|resources| limit(resources).unwrap_or(0)))
     };
     container.resources = Resources {
         cpu_limit: total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu),

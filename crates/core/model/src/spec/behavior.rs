@@ -50,6 +50,12 @@ pub struct Behavior {
     pub reports_each_container: bool,
     /// `/etc/hosts` has the kubelet's format, and there is no `/.dockerenv`.
     pub managed_hosts_file: bool,
+    /// The containers are in a cgroup with the total of their limits, which also binds ephemeral containers and volumes in memory.
+    pub containers_share_limits: bool,
+    /// The containers have one PID namespace, which lasts as long as the replica.
+    pub containers_share_processes: bool,
+    /// The containers have one IPC namespace, which lasts as long as the replica.
+    pub containers_share_ipc: bool,
     /// Probes and hooks connect from the node's network. Otherwise they connect from inside the replica's.
     pub probes_from_node: bool,
     /// `writable_layer_limit` also counts the log, and the total of these limits also counts the shared volumes on disk.

@@ -179,3 +179,11 @@ pub(super) fn limit(container: &Value, resource: &str) -> Option<u64> {
 pub(super) fn request(container: &Value, resource: &str) -> Option<u64> {
     amount(resource, &container.at("resources.requests")[resource]).or_else(|| limit(container, resource))
 }
+
+/// Returns whether all containers of a pod have a limit of CPU, or all have one of memory.
+pub(super) fn has_total_limit(pod: &Value) -> bool {
+    ["cpu", "memory"].into_iter().any(|resource| {
+        let mut all = pod.items("containers").iter().chain(pod.items("initContainers"));
+        all.all(|container| limit(container, resource).is_some())
+    })
+}

@@ -62,11 +62,8 @@ pub(crate) fn ephemeral_container(
             ));
         }
     }
-    let target = match pod.is_true("shareProcessNamespace") {
-        true => Some(first.name.clone()),
-        false => Name::new(source.text("targetContainerName")).ok(),
-    };
-    if let Some(target) = target.filter(|_| !pod.is_true("hostPID")) {
+    let has_own_processes = !pod.is_true("shareProcessNamespace") && !pod.is_true("hostPID");
+    if has_own_processes && let Ok(target) = Name::new(source.text("targetContainerName")) {
         container.joins.push(Join {
             source: JoinSource::Container(target),
             kind: JoinKind::Pid,

@@ -139,7 +139,6 @@ impl<'a> Translation<'a> {
         translation.spec.template.containers = translation.containers("containers");
         translation.spec.template.init_containers = translation.containers("initContainers");
         translation.spec.template.drain_timeout = translation.drain_timeout();
-        translation.share_namespaces();
         translation.pull_secrets(account);
         translation
     }
@@ -229,6 +228,9 @@ fn behavior(input: &Input<'_>) -> Behavior {
         containers_fail_alone: true,
         reports_each_container: true,
         managed_hosts_file: true,
+        containers_share_limits: container::has_total_limit(input.template.at("spec")),
+        containers_share_processes: input.template.is_true("spec.shareProcessNamespace"),
+        containers_share_ipc: true,
         probes_from_node: true,
         storage_limits_cover_replica: true,
         host_ports_ignore_readiness: true,

@@ -1,7 +1,7 @@
-//! Security contexts, and the namespaces that containers share with each other or with the host.
+//! Security contexts, and the namespaces that containers share with the host.
 
 use gantry_kube_objects::Json;
-use gantry_model::spec::{ContainerSpec, Join, JoinKind, JoinSource, NamespaceMode, User, UserNamespace};
+use gantry_model::spec::{ContainerSpec, NamespaceMode, User, UserNamespace};
 use serde_json::Value;
 
 use super::{Translation, number, optional_text};
@@ -49,32 +49,6 @@ impl Translation<'_> {
         let profile = optional_text(effective("seccompProfile"), "localhostProfile");
         spec.seccomp_profile = profile.map(|path| format!("localhost/{path}"));
         kernel(pod, spec);
-    }
-
-    /// The other containers join the PID namespace of the first, whose init process reaps their orphans.
-    pub(super) fn share_namespaces(&mut self) {
-        if !self.pod.is_true("shareProcessNamespace") {
-            return;
-        }
-        if let [first, others @ ..] = self.spec.template.containers.as_mut_slice() {
-            first.spec.init = true;
-            for other in others {
-                other.joins.push(Join {
-                    source: JoinSource::Container(first.name.clone()),
-                    kind: JoinKind::Pid,
-                });
-            }
-        }
-        if self
-            .spec
-            .template
-            .init_containers
-            .iter()
-            .any(|container| container.sidecar)
-        {
-            let path = format!("{}.shareProcessNamespace", self.input.path);
-            self.warn(&path, "sidecars keep their own PID namespace");
-        }
     }
 }
 

@@ -93,6 +93,8 @@ pub(crate) struct Worker {
     image_tasks: BTreeMap<usize, AbortHandle>,
     /// The task that polls the replica's ports.
     listen_task: Option<AbortHandle>,
+    /// A task updates the projected volumes.
+    follows_projections: bool,
     /// A resize is in progress, or waits for its retry.
     is_resizing: bool,
     /// The leader no longer tracks the replica, so its removal need not be reported.
@@ -178,6 +180,7 @@ impl Worker {
             hook_tasks: BTreeMap::new(),
             image_tasks: BTreeMap::new(),
             listen_task: None,
+            follows_projections: false,
             is_resizing: false,
             unassigned: false,
         }
@@ -303,6 +306,7 @@ impl Worker {
         }
         settings(item).into_iter().for_each(|event| self.step(event));
         self.follow_template_changes(item);
+        self.watch_projections();
         self.step(Event::Desired(item.desired));
     }
 
@@ -415,13 +419,14 @@ impl Worker {
     /// Keeps the projected volumes up to date until the replica is released.
     fn watch_projections(&mut self) {
         let mut volumes = self.record.item.spec.template.volumes.iter();
-        if self.is_live() && volumes.any(|volume| volume.projection.is_some()) {
+        if !self.follows_projections && self.is_live() && volumes.any(|volume| volume.projection.is_some()) {
+            self.follows_projections = true;
             let shared = Arc::clone(&self.shared);
             let item = self.record.item.clone();
             let changes = self.pod_data.clone();
             let lock = Arc::clone(&self.prepare_lock);
             self.spawn(async move {
-                follow_changes(&shared, &item, changes, &lock).await;
+                follow_changes(&shared, item, changes, &lock).await;
                 None
             });
         }

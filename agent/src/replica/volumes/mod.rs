@@ -237,7 +237,7 @@ impl<'a> SharedVolumes<'a> {
 /// `lock` excludes the preparation of its containers.
 pub(super) async fn follow_changes(
     shared: &Shared,
-    item: &ReplicaAssignment,
+    mut item: ReplicaAssignment,
     mut changes: watch::Receiver<bool>,
     lock: &Mutex<()>,
 ) {
@@ -249,17 +249,22 @@ pub(super) async fn follow_changes(
             Ok(()) = changes.changed() => {}
             () = shared.clock.sleep_until(renew_at) => {}
         }
+        let latest = shared.cluster_view.load().pods.get(&item.id).cloned();
+        if let Some(pod) = latest.filter(|pod| !pod.ephemeral_volumes.is_empty()) {
+            item.pod = Some(pod);
+            item.spec = item.changed_spec();
+        }
         // Without the lock, so that containers restart while no server responds.
         renew_at = shared
             .pod_tokens
-            .renew(item, &shared.cluster_view, &shared.clock, &shared.outbox)
+            .renew(&item, &shared.cluster_view, &shared.clock, &shared.outbox)
             .await;
         let has_set = *changes.borrow();
         if !has_set {
             continue;
         }
         let guard = lock.lock().await;
-        let is_complete = SharedVolumes::current(shared, item).update_volumes(&mut written).await;
+        let is_complete = SharedVolumes::current(shared, &item).update_volumes(&mut written).await;
         drop(guard);
         if !is_complete {
             tokio::time::sleep(RETRY_INTERVAL.to_std()).await;

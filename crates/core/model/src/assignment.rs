@@ -17,7 +17,7 @@ use crate::phase::Desired;
 use crate::resource::TrafficPolicy;
 use crate::spec::{
     Balance, Container, EndpointMode, IngressRule, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, Resize,
-    ServiceSpec, SubmittedVolume,
+    ServiceSpec, SharedVolume, SubmittedVolume,
 };
 use crate::volume_move::MoveAssignment;
 use crate::{
@@ -196,6 +196,9 @@ pub struct PodAssignment {
     /// Its [ephemeral containers](crate::object::EphemeralContainer) whose images have been pulled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ephemeral_containers: Vec<Container>,
+    /// The shared volumes that only they mount.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ephemeral_volumes: Vec<SharedVolume>,
     /// What it mounts in place of the volumes of its claims.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub submitted_volumes: Vec<SubmittedVolume>,
@@ -207,7 +210,12 @@ impl ReplicaAssignment {
     pub fn changed_spec(&self) -> Arc<ServiceSpec> {
         let pod = self.pod.as_ref();
         match pod.map(|pod| self.spec.changed(&pod.sizes, &pod.ephemeral_containers)) {
-            Some(Cow::Owned(spec)) => Arc::new(spec),
+            Some(Cow::Owned(mut spec)) => {
+                for volume in pod.iter().flat_map(|pod| &pod.ephemeral_volumes) {
+                    spec.template.declare(volume);
+                }
+                Arc::new(spec)
+            }
             Some(Cow::Borrowed(_)) | None => Arc::clone(&self.spec),
         }
     }

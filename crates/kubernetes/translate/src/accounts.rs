@@ -262,7 +262,8 @@ pub fn issue_to_pod(
     let (replica, cluster) = replica
         .zip(state.cluster())
         .ok_or_else(|| denied("is not meant to run on this node"))?;
-    let spec = pods::spec_of(state, replica).filter(|spec| spec.template.tokens().contains(projection));
+    let spec = pods::spec_of(state, replica).map(|spec| replica.metadata().changes.applied(spec));
+    let spec = spec.filter(|spec| spec.template.tokens().contains(projection));
     let spec = spec.ok_or_else(|| denied("does not mount this token"))?;
     let name = spec.template.identity.service_account.as_deref().unwrap_or_default();
     let account = find(state, "ServiceAccount", replica.namespace.as_str(), name).ok_or_else(|| {

@@ -4,8 +4,8 @@
 
 use gantry_model::object::{EphemeralContainer, PullStatus, Replica, TemplateChanges};
 use gantry_model::resource::image_namespace;
-use gantry_model::spec::{Container, Resize, Resources, ServiceSpec};
-use gantry_model::{ApiError, ByteSize, Bytes64, DurationMs, ImageReference, MilliCpu, Timestamp};
+use gantry_model::spec::{Container, Resize, Resources, ServiceSpec, SharedVolume};
+use gantry_model::{ApiError, ByteSize, Bytes64, ImageReference, MilliCpu, Timestamp};
 use gantry_reconcile::limit_ranges;
 use gantry_state::State;
 
@@ -18,6 +18,8 @@ pub struct Request {
     pub sizes: Vec<Resize>,
     /// Ephemeral containers to add, each with whether its image may be pulled.
     pub added: Vec<(Container, bool)>,
+    /// The shared volumes that they mount. Those that the replica has are ignored.
+    pub volumes: Vec<SharedVolume>,
     /// Replaces [`TemplateChanges::source`].
     pub source: Bytes64,
 }
@@ -25,8 +27,7 @@ pub struct Request {
 /// Changes a replica in place.
 ///
 /// # Errors
-/// Fails if the result is not a valid spec, is too large or violates a LimitRange, or if a container needs a config or secret that
-/// the replica lacks.
+/// Fails if the result is not a valid spec, is too large or violates a LimitRange.
 pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request) -> Result<Decision, ApiError> {
     let revision = state.revision_of(replica.service, replica.revision);
     let revision = revision.ok_or_else(|| ApiError::not_found(replica.object(), "not found"))?;
@@ -42,6 +43,12 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
             checked.map_err(|reason| ApiError::exhausted(replica.object(), reason))?;
         }
     }
+    for volume in request.volumes {
+        let mut known = spec.template.volumes.iter().chain(&changes.ephemeral_volumes);
+        if known.all(|other| other.name != volume.name) {
+            changes.ephemeral_volumes.push(volume);
+        }
+    }
     for (container, may_pull) in request.added {
         let ephemeral = ephemeral(state, replica, &changes.resized(spec), container, may_pull)?;
         let mut extended = changes.applied(spec).into_owned();
@@ -51,7 +58,6 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
             ..ephemeral.container.clone()
         });
         validate(replica, &extended)?;
-        check_references(replica, spec, &extended)?;
         changes.ephemeral_containers.push(ephemeral);
     }
     replicas::check_changes(state, replica, spec, &changes)?;
@@ -72,21 +78,6 @@ fn validate(replica: &Replica, spec: &ServiceSpec) -> Result<(), ApiError> {
         .map_err(|violations| violations.into_error(replica.object().as_str()))
 }
 
-/// A node gets only the configs and secrets of the template.
-fn check_references(replica: &Replica, spec: &ServiceSpec, extended: &ServiceSpec) -> Result<(), ApiError> {
-    for reference in extended.template.references() {
-        let mut known = spec.template.references();
-        if !known.any(|other| other.kind == reference.kind && other.name == reference.name) {
-            let reason = format!(
-                "an ephemeral container cannot use '{}', which no other container uses",
-                reference.name
-            );
-            return Err(ApiError::invalid(replica.object(), reason));
-        }
-    }
-    Ok(())
-}
-
 /// Completes a container to add. It gets the replica's total limits unless it shares them, and pins its image if the cluster has it.
 fn ephemeral(
     state: &State,
@@ -105,8 +96,9 @@ fn ephemeral(
         cpu_shares: container.resources.cpu_shares,
         ..Resources::default()
     };
-    // The time that fencing allows for a shutdown does not include it.
-    container.spec.stop_grace_period = Some(DurationMs::ZERO);
+    // It stops together with the main containers, and fencing allows only for their grace period.
+    let grace = container.spec.stop_grace().min(spec.template.first().spec.stop_grace());
+    container.spec.stop_grace_period = Some(grace);
     let image = container.spec.image.clone();
     let reference = image.parse::<ImageReference>();
     let reference =

@@ -111,6 +111,9 @@ pub fn data_keys(state: &State, replica: &Replica) -> Vec<AssignmentKey> {
     let Some(spec) = spec_of(state, replica) else {
         return Vec::new();
     };
+    let changes = &replica.metadata().changes;
+    let extended = (!changes.ephemeral_containers.is_empty()).then(|| changes.applied(spec));
+    let spec = extended.as_deref().unwrap_or(spec);
     let referenced = spec.referenced_data();
     let current = referenced.filter_map(|(kind, name)| Some(state.data_named(kind, &replica.namespace, &name)?.id));
     spec.mounted_data().chain(current).map(AssignmentKey::Data).collect()
@@ -212,6 +215,7 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
         sizes: changes.granted.clone(),
         submitted_volumes: replica.extra.submitted_volumes.clone(),
         ephemeral_containers: pulled.map(|ephemeral| ephemeral.container.clone()).collect(),
+        ephemeral_volumes: changes.ephemeral_volumes.clone(),
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
         node_cpu: node.facts.cpu,
         node_memory: node.facts.memory,

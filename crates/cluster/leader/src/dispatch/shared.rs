@@ -185,8 +185,8 @@ impl SharedAssignments {
         }
         if let Key::Revision(service, number) = change.key {
             self.revisions.remove(&(service, number));
-            self.referrers.changed(change);
         }
+        self.referrers.changed(change);
         if let Key::Data(id) = change.key {
             self.invalidate(&AssignmentKey::Data(id));
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PullStatus;
 use crate::boxed_or_default::static_default;
-use crate::spec::{Container, Resize, ServiceSpec};
+use crate::spec::{Container, Resize, ServiceSpec, SharedVolume};
 use crate::{Bytes64, Timestamp};
 
 /// The differences between what a replica runs and its template.
@@ -19,6 +19,9 @@ pub struct TemplateChanges {
     /// The containers that were added, in that order. None is ever changed or removed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ephemeral_containers: Vec<EphemeralContainer>,
+    /// The shared volumes that only they mount.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ephemeral_volumes: Vec<SharedVolume>,
     /// The sizes for which its node has room.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub granted: Vec<Resize>,
@@ -77,7 +80,11 @@ impl TemplateChanges {
     #[must_use]
     pub fn applied<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
         let added = self.ephemeral_containers.iter();
-        spec.changed(&self.granted, added.map(|ephemeral| &ephemeral.container))
+        let mut spec = spec.changed(&self.granted, added.map(|ephemeral| &ephemeral.container));
+        for volume in &self.ephemeral_volumes {
+            spec.to_mut().template.declare(volume);
+        }
+        spec
     }
 
     /// Returns the largest `amount` of `spec` with the granted or the requested sizes, which is what a quota counts.

@@ -276,6 +276,13 @@ impl ReplicaTemplate {
         self.volumes.iter().find(|volume| volume.name == *name)
     }
 
+    /// Adds a shared volume, unless there is one with its name.
+    pub fn declare(&mut self, volume: &SharedVolume) {
+        if self.volume(&volume.name).is_none() {
+            self.volumes.push(volume.clone());
+        }
+    }
+
     /// Iterates over the declared ports of the containers and then of the sidecars.
     pub fn ports(&self) -> impl Iterator<Item = &ContainerPort> {
         self.long_running().flat_map(|container| container.ports.iter())

@@ -3,7 +3,7 @@
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::Name;
 use gantry_model::spec::{
-    Container, ImageMount, Join, JoinKind, JoinSource, Mount, ReplicaTemplate, Resize, SharedMount,
+    Container, ImageMount, Join, JoinKind, JoinSource, Mount, ReplicaTemplate, Resize, SharedMount, SharedVolume,
 };
 use serde_json::Value;
 
@@ -24,7 +24,8 @@ pub(crate) fn size(input: &Input<'_>, source: &Value, native: &Container) -> Res
     }
 }
 
-/// Returns the ephemeral container with this index in the template of `input`, for a replica that runs `running`.
+/// Returns the ephemeral container with this index in the template of `input`, for a replica that runs `running`, and the shared volumes
+/// that it mounts.
 ///
 /// # Errors
 /// Fails with 422 if it has a value that cannot be carried out.
@@ -32,36 +33,44 @@ pub(crate) fn ephemeral_container(
     input: &Input<'_>,
     index: usize,
     running: &ReplicaTemplate,
-) -> Result<Container, Status> {
+) -> Result<(Container, Vec<SharedVolume>), Status> {
     let pod = input.template.at("spec");
     let source = &pod["ephemeralContainers"][index];
     let path = format!("{}.ephemeralContainers[{index}]", input.path);
     let mut translation = Translation::of(input, &Value::Null);
     translation.errors.clear();
     translation.mounts_token = false;
-    let mut unmounted = source.clone();
-    unmounted.remove_at("volumeMounts");
-    let container = translation.container(&path, &unmounted);
-    let mut errors = translation.errors;
-    let mut container = container.unwrap_or_default();
+    let mut reused = Container::default();
+    let mut own_mounts = Vec::new();
+    for (position, mount) in source.items("volumeMounts").iter().enumerate() {
+        if share_mount(pod, running, mount, &mut reused) {
+            continue;
+        }
+        let mut volumes = pod.items("volumes").iter();
+        let volume = volumes.find(|volume| volume.at("name") == mount.at("name"));
+        if volume.is_some_and(|volume| volume.has("persistentVolumeClaim") || volume.has("image")) {
+            let detail = "a claim or image must be mounted by another container of the pod";
+            let path = format!("{path}.volumeMounts[{position}].name");
+            translation.errors.push(FieldError::invalid(path, mount.at("name"), detail));
+        }
+        own_mounts.push(mount.clone());
+    }
+    let mut rest = source.clone();
+    rest.set_or_omit("volumeMounts", own_mounts);
+    let mut container = translation.container(&path, &rest).unwrap_or_default();
+    container
+        .shared_mounts
+        .retain(|own| reused.shared_mounts.iter().all(|other| other.target != own.target) && !reused.spec.mounts_at(&own.target));
+    container.shared_mounts.extend(reused.shared_mounts.into_inner());
+    container.spec.mounts.extend(reused.spec.mounts);
+    container.spec.image_mounts = reused.spec.image_mounts;
+    let mut volumes = translation.spec.template.volumes.into_inner();
+    volumes.retain(|volume| container.shared_mounts.iter().any(|mount| mount.volume == volume.name));
     let first = running.first();
     container.spec.dns.clone_from(&first.spec.dns);
     container.spec.dns_search.clone_from(&first.spec.dns_search);
     container.spec.dns_opt.clone_from(&first.spec.dns_opt);
     container.spec.extra_hosts.clone_from(&first.spec.extra_hosts);
-    container
-        .shared_mounts
-        .retain(|mount| running.volume(&mount.volume).is_some());
-    for (position, mount) in source.items("volumeMounts").iter().enumerate() {
-        if !share_mount(pod, running, mount, &mut container) {
-            let detail = "must be a volume that another container of the pod mounts without a subPath";
-            errors.push(FieldError::invalid(
-                format!("{path}.volumeMounts[{position}].name"),
-                mount.at("name"),
-                detail,
-            ));
-        }
-    }
     let has_own_processes = !pod.is_true("shareProcessNamespace") && !pod.is_true("hostPID");
     if has_own_processes && let Ok(target) = Name::new(source.text("targetContainerName")) {
         container.joins.push(Join {
@@ -69,46 +78,51 @@ pub(crate) fn ephemeral_container(
             kind: JoinKind::Pid,
         });
     }
-    match errors.is_empty() {
-        true => Ok(container),
-        false => Err(Status::invalid(input.resource, input.name, &errors)),
+    match translation.errors.is_empty() {
+        true => Ok((container, volumes)),
+        false => Err(Status::invalid(input.resource, input.name, &translation.errors)),
     }
 }
 
-/// Gives a container the volume of `mount` as another container has it, and returns whether there is one. The replica was placed
-/// for the volumes that it mounts, and has no others.
+/// Gives a container the whole volume of `mount` as another container has it, and returns whether there is one. The replica was placed
+/// only for the claims that it mounts.
 fn share_mount(pod: &Value, running: &ReplicaTemplate, mount: &Value, container: &mut Container) -> bool {
-    let is_whole =
-        |other: &&Value| other.at("name") == mount.at("name") && !other.has("subPath") && !other.has("subPathExpr");
+    let is_same = |other: &&Value| other.at("name") == mount.at("name");
     let others = pod.items("containers").iter().chain(pod.items("initContainers"));
     let users = others.filter_map(|other| {
         Some((
             running.get(other.text("name"))?,
-            other.items("volumeMounts").iter().find(is_whole)?,
+            other.items("volumeMounts").iter().find(is_same)?,
         ))
     });
     let Some((user, used)) = users.min_by_key(|(_, used)| used.is_true("readOnly")) else {
         return false;
     };
+    let has_subpath = used.has("subPath") || used.has("subPathExpr");
     let used = absolute(used.text("mountPath"));
     let target = absolute(mount.text("mountPath"));
     let is_read_only = mount.is_true("readOnly");
-    container.shared_mounts.retain(|own| own.target != target);
     if let Some(found) = user.shared_mounts.iter().find(|found| found.target == used) {
         container.shared_mounts.push(SharedMount {
             target,
             read_only: found.read_only || is_read_only,
-            ..found.clone()
+            volume: found.volume.clone(),
+            subpath: None,
         });
     } else if let Some(found) = user.spec.mounts.iter().find(|found| found.target == used) {
+        let mut kind = found.kind.clone();
+        if let Some(subpath) = kind.subpath_mut().filter(|_| has_subpath) {
+            *subpath = None;
+        }
         container.spec.mounts.push(Mount {
             target,
             read_only: found.read_only || is_read_only,
-            kind: found.kind.clone(),
+            kind,
         });
     } else if let Some(found) = user.spec.image_mounts.iter().find(|found| found.target == used) {
         container.spec.image_mounts.push(ImageMount {
             target,
+            subpath: None,
             ..found.clone()
         });
     } else {

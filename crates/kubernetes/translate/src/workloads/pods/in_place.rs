@@ -72,9 +72,9 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, old: &Value, n
     for (index, container) in new.items(EPHEMERAL_CONTAINERS).iter().enumerate() {
         if !old.items(EPHEMERAL_CONTAINERS).contains(container) {
             let may_pull = container.text("imagePullPolicy") != "Never";
-            request
-                .added
-                .push((ephemeral_container(&input, index, &spec.template)?, may_pull));
+            let (added, volumes) = ephemeral_container(&input, index, &spec.template)?;
+            request.added.push((added, may_pull));
+            request.volumes.extend(volumes);
         }
     }
     overlay.set("updates", overlay.integer("updates").unwrap_or(0) + 1);

@@ -1,0 +1,28 @@
+//! Ephemeral containers and resizes.
+
+use gantry_kube_objects::Json;
+use gantry_kube_translate::workloads::pods::replica_named;
+use gantry_model::DurationMs;
+
+use crate::cluster::{Cluster, assert_refused};
+
+#[test]
+fn an_ephemeral_container_shares_the_limits_and_mounts_volumes_that_no_other_does() {
+    let mut cluster = Cluster::new();
+    let volumes = "[{name: key, secret: {secretName: key}}, {name: data, persistentVolumeClaim: {claimName: data}}]";
+    let main = "{name: main, resources: {limits: {memory: 64Mi}}}";
+    cluster.apply("Pod/a", &format!("spec: {{volumes: {volumes}, containers: [{main}]}}"));
+    let mut debug = |volume: &str| {
+        let container = format!("{{name: {volume}, image: 'app:v1', volumeMounts: [{{name: {volume}, mountPath: /v}}]}}");
+        let patch = format!("spec: {{ephemeralContainers: [{container}]}}");
+        cluster.try_patch("Pod/a", "ephemeralcontainers", &patch)
+    };
+    assert_refused(debug("data"), 422, "must be mounted by another container");
+    assert_eq!(debug("key"), Ok(()));
+    let replica = replica_named(cluster.state(), "default", "a").expect("it exists");
+    let changes = &replica.metadata().changes;
+    assert_eq!(changes.ephemeral_volumes[0].name.as_str(), "key");
+    let added = &changes.ephemeral_containers[0].container;
+    assert_eq!(added.resources.memory_limit, None);
+    assert_eq!(added.spec.stop_grace(), DurationMs::secs(30));
+}

@@ -532,7 +532,10 @@ impl<'a> PlanBuilder<'a> {
             service_name: replica.service_name.clone(),
             slot: replica.slot,
             revision: replica.revision,
-            spec: spec.clone(),
+            spec: match replica.metadata().changes.resized(spec) {
+                std::borrow::Cow::Owned(resized) => std::sync::Arc::new(resized),
+                std::borrow::Cow::Borrowed(_) => spec.clone(),
+            },
             node: match replica.slot {
                 Slot::Node(node) => Some(node),
                 Slot::Index(_) => None,

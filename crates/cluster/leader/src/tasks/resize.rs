@@ -11,7 +11,7 @@ use gantry_state::{Change, Key, Object, Op, Precondition, State};
 
 use crate::admission::replicas::replace_changes;
 
-/// The placed replicas that wait for new sizes.
+/// The replicas that wait for new sizes.
 #[derive(Debug, Default)]
 pub struct Resizer {
     pending: BTreeMap<ReplicaId, Growth>,
@@ -20,7 +20,8 @@ pub struct Resizer {
 /// What a replica needs in addition to its reservation.
 #[derive(Debug)]
 struct Growth {
-    node: NodeId,
+    /// `None` until it is placed, which the scheduler then does with the new size.
+    node: Option<NodeId>,
     cpu: MilliCpu,
     memory: ByteSize,
 }
@@ -54,9 +55,12 @@ impl Resizer {
         let mut writes = Vec::new();
         for (id, growth) in &self.pending {
             let Some(replica) = state.replica(*id) else { continue };
-            let free = cache.free_on(growth.node);
-            let fits = free.is_some_and(|(cpu, memory)| growth.cpu <= cpu && growth.memory <= memory);
-            if (!fits && replica.metadata().changes.lacks_room) || !changed_nodes.insert(growth.node) {
+            let fits = growth.node.is_none_or(|node| {
+                let free = cache.free_on(node);
+                free.is_some_and(|(cpu, memory)| growth.cpu <= cpu && growth.memory <= memory)
+            });
+            let is_known = !fits && replica.metadata().changes.lacks_room;
+            if is_known || growth.node.is_some_and(|node| !changed_nodes.insert(node)) {
                 continue;
             }
             let mut changes = TemplateChanges::clone(&replica.metadata().changes);
@@ -82,7 +86,7 @@ impl Growth {
         let (held_cpu, held_memory) = changes.resized(spec).reserved();
         let (cpu, memory) = spec.changed(&changes.requested, []).reserved();
         Some(Self {
-            node: replica.node?,
+            node: replica.node,
             cpu: MilliCpu(cpu.0.saturating_sub(held_cpu.0)),
             memory: ByteSize(memory.0.saturating_sub(held_memory.0)),
         })

@@ -26,3 +26,15 @@ fn an_ephemeral_container_shares_the_limits_and_mounts_volumes_that_no_other_doe
     assert_eq!(added.resources.memory_limit, None);
     assert_eq!(added.spec.stop_grace(), DurationMs::secs(30));
 }
+
+#[test]
+fn a_pod_without_a_node_is_placed_with_its_new_size() {
+    let size = |cpu: u32| format!("spec: {{containers: [{{name: main, resources: {{requests: {{cpu: {cpu}}}}}}}]}}");
+    let mut cluster = Cluster::new();
+    for pod in ["Pod/a", "Pod/b"] {
+        cluster.apply(pod, &size(9));
+        assert_eq!(cluster.get(pod).text("status.phase"), "Pending");
+        assert_eq!(cluster.try_patch(pod, "resize", &size(3)), Ok(()));
+    }
+    assert_eq!(cluster.named_pods(), "a v1 Ready, b v1 Pending");
+}

@@ -46,6 +46,10 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, old: &Value, n
     let key = ObjectKey::of(new);
     let replica = replica_named(&state, &key.namespace, &key.name);
     let Some((replica, spec)) = replica.and_then(|replica| Some((replica, spec_of(&state, replica)?))) else {
+        // The document of a gated pod becomes its template, with the new sizes.
+        if old.has("spec.schedulingGates") && !new.has(EPHEMERAL_CONTAINERS) {
+            return Ok(());
+        }
         return Err(Status::new(503, "ServiceUnavailable", "the pod has no status yet"));
     };
     let input = Input {

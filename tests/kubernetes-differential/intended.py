@@ -10,7 +10,7 @@ DIFFERENCES = {
         r" Pod .*: body\.spec\.(volumes|(initC|c)ontainers\[\d\]\.volumeMounts): kubernetes .*kube-api-access-",
     ],
     "Gantry rejects what it cannot carry out": [
-        r"code: kubernetes 20\d, gantry 422 .*gantry: .*(Gantry|invalid image reference|no port with this name|emptyDir\.medium|no node"
+        r"code: kubernetes 20\d, gantry 422 .*gantry: .*(Gantry|emptyDir\.medium"
         r"|must have up to 253 letters|resource_names|references: invalid name|dnsConfig.*must not contain whitespace)",
         r"LimitRange metadata.*code: kubernetes 201, gantry 422 .*name or generateName",
         r"nodePort = (-1|70000): code: kubernetes 201, gantry 422",

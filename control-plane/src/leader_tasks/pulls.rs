@@ -224,6 +224,10 @@ async fn obtain(context: &Context, pull: &Pull, turn: &Mutex<()>, resolutions: &
     if let Some(digest) = pull.known_digest(&state) {
         return Ok(digest);
     }
+    if !pull.asks_registry {
+        let reason = "it is not in the cluster, and cannot be pulled with its name or pull policy";
+        return Err(ApiError::not_found("", reason).hint("add it with `gantry build` or `gantry image load`"));
+    }
     let service = state.service(pull.service);
     let service = service.ok_or_else(|| ApiError::conflict("", "the service was deleted"))?;
     let node = pull.node(&state, service)?.clone();

@@ -75,6 +75,7 @@ pub(crate) async fn run_probe(target: Target<'_>, action: &ProbeAction, timeout:
             return result.unwrap_or_else(|error| (NOT_EXECUTED, error.reason));
         }
         ProbeAction::Http(request) => target.get(request, timeout).await,
+        ProbeAction::Fail(reason) => Err(reason.clone()),
         ProbeAction::Tcp { host, port } => {
             let result = within(timeout, target.connect(host.as_deref(), *port)).await;
             result
@@ -102,6 +103,7 @@ pub(crate) async fn run_hooks(target: Target<'_>, hooks: &[Hook]) -> Result<(), 
         match hook {
             Hook::Exec(command) => target.execute(command).await?,
             Hook::Http(request) => target.get(request, HOOK_TIMEOUT).await.map(drop)?,
+            Hook::Fail(reason) => return Err(reason.clone()),
             Hook::Sleep(duration) => tokio::time::sleep(duration.to_std()).await,
         }
     }

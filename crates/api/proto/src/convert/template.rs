@@ -53,10 +53,10 @@ message! { spec::Probe => api::Probe {
     stop_grace as stop_grace_ms,
 } }
 
-oneof! { spec::Hook => api::Hook, kind: api::hook::Kind { Exec(exec), Http(http), Sleep(sleep) } }
+oneof! { spec::Hook => api::Hook, kind: api::hook::Kind { Exec(exec), Http(http), Sleep(sleep), Fail(fail) } }
 
 oneof! { spec::ProbeAction => api::ProbeAction, kind: api::probe_action::Kind {
-    Exec(exec), Http(http),
+    Exec(exec), Http(http), Fail(fail),
     Tcp { host, port } in api::probe_action::Tcp,
     Grpc { port, service } in api::probe_action::Grpc,
 } }

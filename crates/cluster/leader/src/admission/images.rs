@@ -16,7 +16,7 @@ use crate::image_access;
 /// pulling the same image again changes nothing. Otherwise it is pending until they complete.
 ///
 /// # Errors
-/// Fails if a reference is malformed, or no node has an image that must not or cannot be pulled.
+/// Fails if a reference is malformed, or no node has an image that must not or cannot be pulled, unless the spec waits for such images.
 pub fn pin(
     state: &State,
     spec: &mut ServiceSpec,
@@ -26,6 +26,7 @@ pub fn pin(
     let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
     let mut pulls: Vec<PendingImage> = Vec::new();
     let keeps_digests = existing.is_some_and(|old| has_same_source(old, spec));
+    let may_wait = spec.behavior.retries_rejected_pulls;
     for (image, digest) in spec.images_mut() {
         let image = image.as_str();
         let policy = settings.images.get(image).map(|options| options.policy);
@@ -40,7 +41,15 @@ pub fn pin(
             (image, digest),
             policy.unwrap_or_default(),
             (namespace, object, now),
-        )?;
+        );
+        let pull = match pull {
+            Err(_) if may_wait && policy != Some(PullPolicy::Build) => Some(PendingImage {
+                image: image.to_string(),
+                refresh: false,
+                digest: None,
+            }),
+            pull => pull?,
+        };
         if pulls.iter().all(|pull| pull.image != image) {
             pulls.extend(pull);
         }

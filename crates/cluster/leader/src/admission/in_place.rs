@@ -50,7 +50,7 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
         }
     }
     for (container, may_pull) in request.added {
-        let ephemeral = ephemeral(state, replica, &changes.resized(spec), container, may_pull)?;
+        let ephemeral = ephemeral(state, replica, &changes.resized(spec), container, may_pull);
         let mut extended = changes.applied(spec).into_owned();
         // Unlike a container of the template, it can also join an init container.
         extended.template.containers.push(Container {
@@ -85,7 +85,7 @@ fn ephemeral(
     spec: &ServiceSpec,
     mut container: Container,
     may_pull: bool,
-) -> Result<EphemeralContainer, ApiError> {
+) -> EphemeralContainer {
     let total = |limit: fn(&Resources) -> Option<u64>| {
         let is_limited = spec.template.all().all(|own| limit(&own.resources).is_some());
         (is_limited && !spec.behavior.containers_share_limits).then(|| spec.template.peak(|resources| limit(resources).unwrap_or(0)))
@@ -100,14 +100,14 @@ fn ephemeral(
     let grace = container.spec.stop_grace().min(spec.template.first().spec.stop_grace());
     container.spec.stop_grace_period = Some(grace);
     let image = container.spec.image.clone();
-    let reference = image.parse::<ImageReference>();
-    let reference =
-        reference.map_err(|error| ApiError::invalid(replica.object(), format!("invalid image '{image}': {error}")))?;
-    container.spec.image_digest = images::resolve(state, &replica.namespace, &reference);
+    let reference = image.parse::<ImageReference>().ok();
+    let resolve = |reference: &ImageReference| images::resolve(state, &replica.namespace, reference);
+    container.spec.image_digest = reference.as_ref().and_then(resolve);
+    let may_pull = may_pull && reference.is_some_and(|reference| image_namespace(&reference.to_string()).is_none());
     let mut pull = PullStatus::default();
-    if container.spec.image_digest.is_none() && (!may_pull || image_namespace(&reference.to_string()).is_some()) {
+    if container.spec.image_digest.is_none() && !may_pull {
         pull.failed = true;
         pull.error = format!("image '{image}' is not in the cluster").into();
     }
-    Ok(EphemeralContainer { container, pull })
+    EphemeralContainer { container, pull }
 }

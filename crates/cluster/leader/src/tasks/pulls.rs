@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use gantry_env::Env;
 use gantry_model::build::RegistryAuth;
+use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
@@ -49,6 +50,8 @@ pub struct Pull {
     pub platform: String,
     /// Whether the registry is asked even if the cluster has the tag.
     pub refresh: bool,
+    /// Whether a registry may have the image. Otherwise the pull only waits for it to be added to the cluster.
+    pub asks_registry: bool,
     /// The credentials for the image's registry.
     pub auth: Option<RegistryAuth>,
 }
@@ -86,6 +89,8 @@ impl Pull {
                     .images
                     .iter()
                     .any(|pull| pull.image == image && pull.refresh),
+            asks_registry: options.is_none_or(|options| options.policy != PullPolicy::Never)
+                && image_namespace(&reference.to_string()).is_none(),
             auth: values.find_map(|value| RegistryAuth::from_pull_secret(&value.0, reference.registry())),
             reference,
         })

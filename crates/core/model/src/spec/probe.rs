@@ -90,6 +90,8 @@ pub enum ProbeAction {
         /// The replica's port.
         port: u16,
     },
+    /// Fails for this reason.
+    Fail(String),
     /// Calls `grpc.health.v1.Health/Check` without TLS; `SERVING` is a success.
     Grpc {
         /// The replica's port.
@@ -152,6 +154,8 @@ pub enum Hook {
     Exec(ExecHook),
     /// Sends a request.
     Http(HttpGet),
+    /// Fails for this reason.
+    Fail(String),
     /// Waits.
     Sleep(DurationMs),
 }

@@ -38,7 +38,7 @@ impl ServiceSpec {
 
 pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     mode(at.key("mode"), spec.mode);
-    check_template(at.key("template"), &spec.template);
+    check_template(at.key("template"), spec);
     check_expansion(at, spec);
     image_pull(at.key("image_pull"), spec);
     placement(at.key("placement"), &spec.placement);

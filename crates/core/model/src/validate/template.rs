@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::container::{MountTargets, arguments, check_container, check_subpath, target};
+use super::container::{MountTargets, arguments, check_container, check_settings, check_subpath, target};
 use super::field::Field;
 use super::object::check_labels;
 use super::projection::{check_identity, check_projection, check_references};
@@ -11,7 +11,7 @@ use crate::limits::{
     ARGUMENT_BYTES_MAX, CONTAINERS_MAX, DURATION_MAX, HOOKS_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX,
 };
 use crate::spec::{
-    Container, ExecHook, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Probe, ProbeAction, ReplicaTemplate,
+    Container, ExecHook, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Probe, ProbeAction, ReplicaTemplate, ServiceSpec,
 };
 use crate::{ByteSize, DurationMs, Name};
 
@@ -21,7 +21,8 @@ const PERIOD_MIN: DurationMs = DurationMs(100);
 /// Joins per container; each is resolved at every start.
 const JOINS_MAX: usize = 64;
 
-pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
+pub(super) fn check_template(at: Field<'_>, spec: &ServiceSpec) {
+    let template = &spec.template;
     check_labels(at.key("labels"), &template.labels);
     at.key("drain_timeout").duration(template.drain_timeout);
     at.key("readiness_gates")
@@ -43,7 +44,7 @@ pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
                 at.key("start_after")
                     .reject(format_args!("no earlier container is named '{other}'"));
             }
-            container(at, member, template, &mut names);
+            container(at, member, spec, &mut names);
         });
     at.key("init_containers")
         .list(&template.init_containers, CONTAINERS_MAX, |at, member| {
@@ -58,7 +59,7 @@ pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
             if !member.sidecar && !member.hooks.is_default() {
                 at.key("hooks").reject("an init container cannot have hooks");
             }
-            container(at, member, template, &mut names);
+            container(at, member, spec, &mut names);
         });
     let mut names = BTreeSet::new();
     at.key("volumes").list(&template.volumes, CONTAINERS_MAX, |at, volume| {
@@ -81,12 +82,18 @@ pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
     });
 }
 
-fn container(at: Field<'_>, container: &Container, template: &ReplicaTemplate, names: &mut BTreeSet<Name>) {
+fn container(at: Field<'_>, container: &Container, spec: &ServiceSpec, names: &mut BTreeSet<Name>) {
+    let template = &spec.template;
     if !names.insert(container.name.clone()) {
         let reason = format!("the service has another container named '{}'", container.name);
         at.key("name").reject(reason);
     }
-    check_container(at.key("spec"), &container.spec);
+    let image = &container.spec.image;
+    // The replicas wait for an image that is not a valid reference, as for one that does not exist.
+    match spec.behavior.retries_rejected_pulls && image.len() <= IDENTIFIER_BYTES_MAX && !image.contains(char::is_control) {
+        true => check_settings(at.key("spec"), &container.spec),
+        false => check_container(at.key("spec"), &container.spec),
+    }
     check_resources(at.key("resources"), &container.resources);
     at.key("ports")
         .list(&container.ports, ITEMS_MAX, |at, port| at.port(port.port));
@@ -191,6 +198,7 @@ fn probe(at: Field<'_>, probe: &Probe, is_readiness: bool) {
     match &probe.action {
         ProbeAction::Exec(words) => command(at.key("exec"), words),
         ProbeAction::Http(request) => http(at.key("http"), request),
+        ProbeAction::Fail(reason) => at.key("fail").length(reason.len(), IDENTIFIER_BYTES_MAX),
         ProbeAction::Tcp { host, port } => {
             at.key("tcp").key("port").port(*port);
             at.key("tcp")
@@ -210,6 +218,7 @@ fn hook(at: Field<'_>, hook: &Hook) {
     match hook {
         Hook::Exec(exec) => exec_hook(at.key("exec"), exec),
         Hook::Http(request) => http(at.key("http"), request),
+        Hook::Fail(reason) => at.key("fail").length(reason.len(), IDENTIFIER_BYTES_MAX),
         Hook::Sleep(duration) => at.key("sleep").duration(*duration),
     }
 }

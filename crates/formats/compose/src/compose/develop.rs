@@ -94,7 +94,7 @@ fn rule(at: &Cursor<'_>, context: &Context<'_>) -> Option<WatchRule> {
     let path = at.read("path", non_empty_text)?;
     let exec = match at.read("exec", |at| probes::hook(at, context)) {
         Some(Hook::Exec(exec)) => Some(exec),
-        Some(Hook::Http(_) | Hook::Sleep(_)) | None => None,
+        Some(Hook::Http(_) | Hook::Sleep(_) | Hook::Fail(_)) | None => None,
     };
     let initial_sync = at.read("initial_sync", boolean);
     Some(WatchRule {

@@ -70,6 +70,7 @@ fn add_probes(container: &mut Value, native: &Container) {
             ProbeAction::Http(get) => json!({"httpGet": {"path": get.path, "port": get.port}}),
             ProbeAction::Tcp { port, .. } => json!({"tcpSocket": {"port": port}}),
             ProbeAction::Grpc { port, .. } => json!({"grpc": {"port": port}}),
+            ProbeAction::Fail(_) => continue,
         };
         container.set(field, action);
     }

@@ -1,6 +1,6 @@
 //! The image, process, ports and resources of a container.
 
-use gantry_kube_objects::{FieldError, Json};
+use gantry_kube_objects::Json;
 use gantry_model::container::PullPolicy;
 use gantry_model::spec::{
     Container, ContainerPort, ContainerSpec, DnsPolicy, Expansion, GenericResource, HealthCheck, HealthTest, Protocol,
@@ -51,8 +51,7 @@ impl Translation<'_> {
     pub(super) fn container(&mut self, path: &str, source: &Value) -> Option<Container> {
         let mut container = Container::new(self.name(path, source)?, process(self.pod, source));
         if let Err(error) = source.text("image").parse::<ImageReference>() {
-            self.errors
-                .push(FieldError::invalid(format!("{path}.image"), source.at("image"), error));
+            self.warn(&format!("{path}.image"), error);
         }
         self.pull_policy(source.text("image"), source.text("imagePullPolicy"));
         container.resources = self.resources(path, source);

@@ -4,7 +4,7 @@ use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::limits::DURATION_MAX;
 use gantry_model::spec::{
-    Affinity, Constraint, ConstraintKey, ConstraintSet, LabelAffinity, LabelSpread, Placement, ServiceAffinityRule,
+    Affinity, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread, Placement, ServiceAffinityRule,
     ServiceSpec, Taint, TaintEffect, Toleration,
 };
 use gantry_model::{DurationMs, Name};
@@ -90,6 +90,16 @@ impl Rules<'_> {
             .push(FieldError::invalid(format!("{}.{path}", self.input.path), value, why));
     }
 
+    /// Leaves the pods pending: every node has a name.
+    fn match_no_node(&mut self, path: &str) {
+        self.warn(path, "no node can match it");
+        self.placement.constraints.push(Constraint {
+            key: ConstraintKey::Hostname,
+            op: ConstraintOp::Missing,
+            value: String::new(),
+        });
+    }
+
     fn node_selector(&mut self, pod: &Value) {
         let mut wanted: Vec<(String, String)> = pod.string_map("nodeSelector").into_iter().collect();
         if !pod.text("nodeName").is_empty() {
@@ -145,7 +155,7 @@ impl Rules<'_> {
         sets.retain(|set| !set.is_empty());
         match sets.as_slice() {
             [] if terms.is_empty() || !self.errors.is_empty() => {}
-            [] => self.reject(path, affinity, "no node can match it"),
+            [] => self.match_no_node(path),
             [only] => self.placement.constraints.extend_from_slice(only),
             _ => {
                 self.placement.alternatives = sets
@@ -202,7 +212,7 @@ impl Rules<'_> {
         let selector = match LabelSelector::from_json(&self.with_label_keys(term)) {
             Ok(selector) if !selector.is_nothing() => selector.to_string(),
             Ok(_) if rule != ServiceAffinityRule::Affinity => return,
-            Ok(_) => return self.reject(path, term, "it selects no pod, so no node can match it"),
+            Ok(_) => return self.match_no_node(path),
             Err(why) => return self.reject(path, term, &why),
         };
         let within = Some(attribute(term.text("topologyKey"))).filter(|key| *key != ConstraintKey::Hostname);

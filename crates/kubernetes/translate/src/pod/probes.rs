@@ -17,11 +17,18 @@ const HOOK_AGENT: &str = "kube-lifecycle/1.34";
 impl Translation<'_> {
     pub(super) fn probes(&mut self, path: &str, container: &Value) -> Probes {
         let mut probe = |key: &str| self.probe(&format!("{path}.{key}"), container.at(key), container);
-        Probes {
+        let mut probes = Probes {
             startup: probe("startupProbe"),
             readiness: probe("readinessProbe"),
             liveness: probe("livenessProbe"),
+        };
+        // The kubelet discards the result of a probe that it cannot run, so the container is never restarted for it.
+        let cannot_run = |probe: &Probe| matches!(probe.action, ProbeAction::Fail(_));
+        probes.liveness = probes.liveness.filter(|probe| !cannot_run(probe));
+        if let Some(startup) = probes.startup.as_mut().filter(|probe| cannot_run(probe)) {
+            startup.failure_threshold = u32::MAX;
         }
+        probes
     }
 
     pub(super) fn hooks(&mut self, path: &str, container: &Value) -> Hooks {
@@ -36,11 +43,12 @@ impl Translation<'_> {
         let action = if probe.has("exec") {
             ProbeAction::Exec(self.command(path, probe, container)?)
         } else if probe.has("httpGet") {
-            ProbeAction::Http(self.request(path, probe.at("httpGet"), container, PROBE_AGENT)?)
+            let request = self.request(path, probe.at("httpGet"), container, PROBE_AGENT);
+            request.map_or_else(ProbeAction::Fail, ProbeAction::Http)
         } else if probe.has("tcpSocket") {
-            let port = self.port(&format!("{path}.tcpSocket"), probe.at("tcpSocket"), container)?;
+            let port = self.port(&format!("{path}.tcpSocket"), probe.at("tcpSocket"), container);
             let host = optional_text(probe, "tcpSocket.host");
-            ProbeAction::Tcp { host, port }
+            port.map_or_else(ProbeAction::Fail, |port| ProbeAction::Tcp { host, port })
         } else {
             ProbeAction::Grpc {
                 port: number(probe, "grpc.port")?,
@@ -90,17 +98,19 @@ impl Translation<'_> {
                 ..ExecHook::default()
             }))
         } else if hook.has("httpGet") {
-            let request = self.request(path, hook.at("httpGet"), container, HOOK_AGENT)?;
-            Some(Hook::Http(HttpGet {
-                ignores_status: true,
-                ..request
-            }))
+            Some(match self.request(path, hook.at("httpGet"), container, HOOK_AGENT) {
+                Ok(request) => Hook::Http(HttpGet {
+                    ignores_status: true,
+                    ..request
+                }),
+                Err(reason) => Hook::Fail(reason),
+            })
         } else {
             seconds(hook, "sleep.seconds").map(Hook::Sleep)
         }
     }
 
-    fn request(&mut self, path: &str, request: &Value, container: &Value, agent: &str) -> Option<HttpGet> {
+    fn request(&mut self, path: &str, request: &Value, container: &Value, agent: &str) -> Result<HttpGet, String> {
         let header = |header: &Value| (header.text("name").to_string(), header.text("value").to_string());
         let encode = |byte: u8| match byte.is_ascii_graphic() {
             true => char::from(byte).to_string(),
@@ -110,7 +120,7 @@ impl Translation<'_> {
         if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent")) {
             headers.push(("User-Agent".to_string(), agent.to_string()));
         }
-        Some(HttpGet {
+        Ok(HttpGet {
             host: optional_text(request, "host"),
             port: self.port(&format!("{path}.httpGet"), request, container)?,
             path: absolute(request.text("path")).bytes().map(encode).collect(),
@@ -122,18 +132,16 @@ impl Translation<'_> {
     }
 
     /// Resolves the `port` of an action: a number, or the name of a port of the same container.
-    fn port(&mut self, path: &str, action: &Value, container: &Value) -> Option<u16> {
+    fn port(&mut self, path: &str, action: &Value, container: &Value) -> Result<u16, String> {
         let named = || {
             let name = action.at("port").as_str()?;
             let declared = container.items("ports").iter().find(|port| port.text("name") == name);
             declared.map_or_else(|| name.parse().ok(), |port| number(port, "containerPort"))
         };
-        let port = number(action, "port").or_else(named);
-        if port.is_none() {
-            let detail = "the container has no port with this name";
-            let error = FieldError::invalid(format!("{path}.port"), action.at("port"), detail);
-            self.errors.push(error);
-        }
-        port
+        number(action, "port").or_else(named).ok_or_else(|| {
+            let reason = format!("the container has no port named {:?}", action.text("port"));
+            self.warn(&format!("{path}.port"), &reason);
+            reason
+        })
     }
 }

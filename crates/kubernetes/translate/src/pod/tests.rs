@@ -125,6 +125,19 @@ fn probes_and_hooks_behave_like_those_of_the_kubelet() {
 }
 
 #[test]
+fn a_probe_for_an_undeclared_port_never_succeeds_and_restarts_nothing() {
+    let action = json!({"httpGet": {"port": "absent"}});
+    let container = json!({"name": "a", "startupProbe": action, "livenessProbe": action, "lifecycle": {"postStart": action}});
+    let (spec, errors, warnings) = run(json!({"containers": [container]}), &Value::Null);
+    assert_eq!((errors.len(), warnings.len()), (0, 3));
+    spec.validate().unwrap();
+    let first = spec.template.first();
+    let startup = first.probes.startup.as_ref().unwrap();
+    assert!(matches!(startup.action, ProbeAction::Fail(_)) && startup.failure_threshold == u32::MAX);
+    assert!(first.probes.liveness.is_none() && matches!(first.hooks.post_start[0], Hook::Fail(_)));
+}
+
+#[test]
 fn ports_of_sidecars_resolve_and_those_of_init_containers_do_not() {
     let spec = valid(json!({"containers": [{"name": "a"}], "initContainers": [
         {"name": "b", "ports": [{"name": "setup", "containerPort": 1}]},
@@ -245,11 +258,11 @@ fn unsupported_values_are_reported_with_their_paths() {
     });
     let (_, errors, warnings) = run(pod, &Value::Null);
     let expected = [
-        "spec.containers[0].startupProbe.tcpSocket.port",
         "spec.volumes[0].csi",
     ];
     assert_eq!(errors, expected);
     assert!(warnings[0].starts_with("spec.containers[0].resources: "));
+    assert!(warnings[1].starts_with("spec.containers[0].startupProbe.tcpSocket.port: "));
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
-use gantry_model::Timestamp;
+use gantry_model::container::PullPolicy;
+use gantry_model::{ImageReference, Timestamp};
 use gantry_model::object::{EphemeralContainer, Node, NodeStatus, Replica, ReplicaStatus, Service};
 use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
 use gantry_model::spec::{Container, ServiceSpec};
@@ -139,6 +140,8 @@ pub(super) enum Waiting {
     PodInitializing,
     ErrImagePull,
     ImagePullBackOff,
+    InvalidImageName,
+    ErrImageNeverPull,
     CreateContainerConfigError,
     CreateContainerError,
     RunContainerError,
@@ -160,8 +163,15 @@ pub(super) fn waiting(
         false => Waiting::PodInitializing,
     };
     let mut containers = spec.template.init_containers.iter().chain(&spec.template.containers);
+    let own = spec.template.get(observed.name.as_str());
+    let unpinned = own.filter(|own| own.spec.image_digest.is_none());
+    if let Some(Err(error)) = unpinned.map(|own| own.spec.image.parse::<ImageReference>()) {
+        return (Waiting::InvalidImageName, error.to_string());
+    }
     if awaits_images(spec, replica) && containers.any(is_next) {
+        let options = own.and_then(|own| spec.image_pull.images.get(&own.spec.image));
         let reason = match service.pull.attempts {
+            _ if options.is_some_and(|options| options.policy == PullPolicy::Never) => Waiting::ErrImageNeverPull,
             0 => creating,
             1 => Waiting::ErrImagePull,
             _ => Waiting::ImagePullBackOff,
@@ -347,6 +357,7 @@ impl Pod<'_> {
         status.set("ready", false);
         status.remove_at("started");
         let reason = match pull.attempts {
+            _ if container.spec.image.parse::<ImageReference>().is_err() => "InvalidImageName",
             _ if pull.failed => "ErrImageNeverPull",
             0 => return status,
             1 => "ErrImagePull",

@@ -167,6 +167,23 @@ fn a_written_reason_and_message_are_stored() {
 }
 
 #[test]
+fn a_pod_that_cannot_run_waits_with_the_reason() {
+    let mut cluster = Cluster::new();
+    for (pod, image, reason) in [
+        ("Pod/a", "image: 'A::1'", "InvalidImageName"),
+        ("Pod/b", "image: 'app:v9', imagePullPolicy: Never", "ErrImageNeverPull"),
+    ] {
+        cluster.apply(pod, &format!("spec: {{containers: [{{name: main, {image}}}]}}"));
+        let status = cluster.get(pod)["status"].take();
+        assert_eq!(status["containerStatuses"][0].text("state.waiting.reason"), reason);
+    }
+    let terms = "requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{}]}";
+    cluster.apply("Pod/c", &format!("spec: {{affinity: {{nodeAffinity: {{{terms}}}}}}}"));
+    cluster.assert_warned("no node can match it");
+    assert_eq!(condition(&cluster.get("Pod/c"), "PodScheduled"), "False Unschedulable");
+}
+
+#[test]
 fn the_start_of_a_container_has_the_events_of_the_kubelet() {
     let mut cluster = Cluster::new();
     cluster.apply("Pod/a", "{}");

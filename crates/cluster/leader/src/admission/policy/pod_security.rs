@@ -263,7 +263,7 @@ impl<'a> Checker<'a> {
         match action {
             ProbeAction::Http(request) => self.request(request),
             ProbeAction::Tcp { host, port: _ } => self.host(host.as_deref()),
-            ProbeAction::Exec(_) | ProbeAction::Grpc { port: _, service: _ } => {}
+            ProbeAction::Exec(_) | ProbeAction::Fail(_) | ProbeAction::Grpc { port: _, service: _ } => {}
         }
     }
 
@@ -305,7 +305,7 @@ impl<'a> Checker<'a> {
                 );
             }
             Hook::Http(request) => self.request(request),
-            Hook::Sleep(_) => {}
+            Hook::Sleep(_) | Hook::Fail(_) => {}
         }
     }
 

@@ -14,8 +14,8 @@ use gantry_lifecycle::Failure;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{BlobRef, LABEL_TRUSTED_FOR_IMAGES, ManifestMetadata};
 use gantry_model::resource::image_namespace;
-use gantry_model::spec::ContainerSpec;
-use gantry_model::{ApiError, ByteSize, Digest, ErrorCode, ImageReference};
+use gantry_model::spec::{Container, ContainerSpec};
+use gantry_model::{ApiError, ByteSize, Digest, ErrorCode, ImageReference, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api;
 use gantry_proto::internal;
@@ -507,5 +507,26 @@ impl Images for NodeImages {
             })
         });
         ready.await.map_err(|error| failure(reference, error.into()))
+    }
+
+    async fn pull_at_start(&self, replica: ReplicaId, container: &Container) -> Result<String, String> {
+        let call = |channel: tonic::transport::Channel| {
+            let request = internal::PullAtStartRequest {
+                replica_id: replica.to_string(),
+                container: container.name.to_string(),
+                image: container.spec.image.clone(),
+            };
+            async move { SessionClient::new(channel).with_limits().pull_at_start(request).await }
+        };
+        loop {
+            let reply = self.servers.call(Idempotency::Idempotent, &call).await;
+            let reply = reply.map_err(|error| error.reason)?;
+            if !reply.error.is_empty() {
+                return Err(reply.error);
+            }
+            if !reply.digest.is_empty() {
+                return Ok(reply.digest);
+            }
+        }
     }
 }

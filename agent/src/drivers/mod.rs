@@ -28,7 +28,7 @@ use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
 use gantry_model::container::AnonymousVolume;
 use gantry_model::net::Ipv4Net;
 use gantry_model::phase::Exit;
-use gantry_model::spec::{Behavior, ContainerSpec, Mount, Propagation, Resources, SharedVolume};
+use gantry_model::spec::{Behavior, Container, ContainerSpec, Mount, Propagation, Resources, SharedVolume};
 use gantry_model::{ApiError, Digest, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_netplan::Plan;
 use gantry_runtime::{DataFile, ExecSpec, HostFile, LaunchOptions};
@@ -310,6 +310,11 @@ pub trait Runtime: Send + Sync + 'static {
 pub trait Images: Send + Sync + 'static {
     /// Ensures that a container's image is ready, fetching it from another node if necessary.
     async fn ensure(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure>;
+
+    /// Returns the digest that the tag of a container means now, or why that image cannot be had.
+    async fn pull_at_start(&self, _replica: ReplicaId, _container: &Container) -> Result<String, String> {
+        Err("the node cannot pull images".to_string())
+    }
 }
 
 /// The network of a running container, as another container needs it.

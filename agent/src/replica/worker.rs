@@ -111,6 +111,8 @@ enum Outcome {
     Unblocked(usize),
     /// With the spec that names the container's new image.
     Fetched(usize, Box<ContainerSpec>),
+    /// With the image and what its tag means now.
+    Pulled(usize, String, Result<String, String>),
     Resized(usize, Attempt, Result<Box<Resources>, String>),
     ResizeDue,
     Event(Option<Event>),
@@ -271,6 +273,7 @@ impl Worker {
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),
             Wake::Task(Ok(Outcome::Blocked(index, event, changes))) => self.on_blocked(index, event, changes),
             Wake::Task(Ok(Outcome::Fetched(index, spec))) => self.on_fetched(index, spec),
+            Wake::Task(Ok(Outcome::Pulled(index, image, digest))) => self.on_pulled(index, &image, digest),
             Wake::Task(Ok(Outcome::Unblocked(index))) => {
                 if self.record.machine.containers()[index].is_preparing() {
                     self.prepare(index);
@@ -447,7 +450,7 @@ impl Worker {
     fn begin(&mut self, action: Action) {
         match action {
             Action::Save => self.save(),
-            Action::Container(index, ContainerAction::Prepare) => self.prepare(index),
+            Action::Container(index, ContainerAction::Prepare) => self.pull_and_prepare(index),
             Action::Container(index, ContainerAction::Start(attempt)) => self.start(index, attempt),
             Action::Container(index, ContainerAction::Process(attempt, operation)) => {
                 self.operate(index, attempt, operation);

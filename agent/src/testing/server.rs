@@ -18,7 +18,7 @@ use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AgentMessage, Assignments, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply,
     AuthorizeScrapeRequest, Heartbeat, Holder, IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply,
-    LocateImageReply, LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed, ServerMessage,
+    LocateImageReply, LocateImageRequest, PingReply, PingRequest, PullAtStartReply, PullAtStartRequest, RecordImagesRequest, Renewed, ServerMessage,
     Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
 };
 use gantry_rpc::{Credentials, WithLimits};
@@ -323,6 +323,10 @@ impl Session for Server {
 
     async fn issue_pod_token(&self, _: Request<IssuePodTokenRequest>) -> Result<Response<IssuePodTokenReply>, Status> {
         Err(Status::unimplemented("this server knows no service accounts"))
+    }
+
+    async fn pull_at_start(&self, _: Request<PullAtStartRequest>) -> Result<Response<PullAtStartReply>, Status> {
+        Err(Status::unimplemented("this server asks no registry"))
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {

@@ -26,6 +26,7 @@ pub use deletions::complete_deletions;
 pub use fanout::fan_out_changes;
 pub use previous_lease::expire_previous_lease;
 pub use pulls::pull_images;
+pub(crate) use pulls::{find_in_cluster, transfer};
 pub use servers::publish_servers;
 pub use standby::Standby;
 pub use tunnels::rotate_tunnel_keys;

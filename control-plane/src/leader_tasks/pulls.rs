@@ -206,7 +206,7 @@ async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -
 }
 
 /// Resolves the name that a reference to the cluster's own registry stands for.
-fn find_in_cluster(state: &State, pull: &Pull, name: &str) -> Result<String, ApiError> {
+pub(crate) fn find_in_cluster(state: &State, pull: &Pull, name: &str) -> Result<String, ApiError> {
     let reference = name.parse::<ImageReference>().ok();
     let digest = reference.and_then(|reference| image_access::resolve_exactly(state, &pull.namespace, &reference));
     digest.ok_or_else(|| {
@@ -277,7 +277,8 @@ async fn store_index(context: &Context, node: &Node, index: FetchedManifest) -> 
     node_images::images(context, node.id, &[stored]).await
 }
 
-async fn transfer(context: &Context, pull: &Pull, node: &Node, digest: Digest) -> Result<(), ApiError> {
+/// Has a node pull an image.
+pub(crate) async fn transfer(context: &Context, pull: &Pull, node: &Node, digest: Digest) -> Result<(), ApiError> {
     let object = format!("node {}", node.name);
     let unavailable = |reason: &str| node_failure(node, reason);
     let request = PullImageRequest {

@@ -7,6 +7,7 @@ mod open;
 mod origin;
 mod pod_list;
 mod pod_token;
+mod pull_at_start;
 mod registration;
 mod relay;
 pub(crate) mod report;
@@ -24,7 +25,7 @@ use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply, AuthorizeScrapeRequest,
     IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply,
-    PingRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server,
+    PingRequest, PullAtStartReply, PullAtStartRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server,
     session_server,
 };
 use gantry_rpc::status::from_error;
@@ -56,6 +57,7 @@ impl SessionService {
             context,
             udp_heartbeats,
             relay: Relay::default(),
+            pulls: pull_at_start::Pulls::new(),
         }))
     }
 
@@ -211,6 +213,12 @@ impl Session for SessionService {
         let node = agent_id(&request)?;
         let issued = pod_token::issue(&self.0.context, node, request.into_inner()).await;
         issued.map(Response::new).map_err(|error| from_error(&error))
+    }
+
+    async fn pull_at_start(&self, request: Request<PullAtStartRequest>) -> Result<Response<PullAtStartReply>, Status> {
+        let node = agent_id(&request)?;
+        let reply = self.0.pulls.serve(&self.0.context, node, request.get_ref()).await;
+        Ok(Response::new(reply))
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {

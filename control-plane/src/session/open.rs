@@ -34,6 +34,7 @@ pub(super) struct SessionOpener {
     pub context: Arc<Context>,
     pub udp_heartbeats: Arc<UdpHeartbeats>,
     pub relay: Relay,
+    pub pulls: Arc<super::pull_at_start::Pulls>,
 }
 
 /// Where a session is served.

@@ -1,10 +1,11 @@
-//! Restarts a container within its replica when its image has changed.
+//! Restarts a container within its replica when its image has changed, and pulls the image of a container that does so at each start.
 //!
 //! **Invariant:** the container keeps running until its new image is on the node, so a mistyped tag stops nothing.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use gantry_lifecycle::{ContainerEvent, Event, Stage};
+use gantry_lifecycle::{Action, ContainerEvent, Event, Stage};
 use gantry_model::DurationMs;
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::ContainerSpec;
@@ -56,12 +57,51 @@ impl Worker {
         if container.stage() == Stage::Starting || (container.is_preparing() && container.reason().is_none()) {
             return self.fetch(index, new);
         }
+        self.set_image(index, new.image, new.image_digest);
+        self.step(Event::Container(index, ContainerEvent::SpecChanged));
+    }
+
+    /// Prepares a container, after resolving its tag if it pulls at each start. Without a server, it starts the image that it has.
+    pub(super) fn pull_and_prepare(&mut self, index: usize) {
+        let container = self.record.container(index).0;
+        if !container.pulls_at_start || !self.shared.has_session.load(Ordering::Relaxed) {
+            return self.prepare(index);
+        }
+        let container = Box::new(container.clone());
+        let images = Arc::clone(&self.shared.drivers.images);
+        let id = self.id();
+        self.cancel_hooks(index);
+        self.tasks.spawn_boxed(async move {
+            let digest = images.pull_at_start(id, &container).await;
+            Outcome::Pulled(index, container.spec.image, digest)
+        });
+    }
+
+    pub(super) fn on_pulled(&mut self, index: usize, image: &str, digest: Result<String, String>) {
+        if !self.record.machine.containers()[index].is_preparing() {
+            return;
+        }
+        let own = &self.record.container(index).0.spec;
+        match digest {
+            Ok(digest) if own.image == image && own.image_digest.as_ref() != Some(&digest) => {
+                self.set_image(index, image.to_string(), Some(digest));
+                self.queue.push_back(Action::Save);
+            }
+            Ok(_) => {}
+            Err(reason) => {
+                let message = format!("starts the earlier image of {image}, which failed to pull: {reason}");
+                self.shared.outbox.warn(self.id(), message);
+            }
+        }
+        self.prepare(index);
+    }
+
+    fn set_image(&mut self, index: usize, image: String, digest: Option<String>) {
         let template = &mut Arc::make_mut(&mut self.record.item.spec).template;
         let mut containers = template.init_containers.iter_mut().chain(&mut template.containers);
         if let Some(own) = containers.nth(index) {
-            own.spec.image = new.image;
-            own.spec.image_digest = new.image_digest;
+            own.spec.image = image;
+            own.spec.image_digest = digest;
         }
-        self.step(Event::Container(index, ContainerEvent::SpecChanged));
     }
 }

@@ -14,13 +14,13 @@ use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
-    EphemeralContainer, LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, Replica, RevisionRecord,
+    EphemeralContainer, LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, PulledImage, Replica, RevisionRecord,
     Service, TemplateChanges,
 };
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{DataKind, ServiceSpec};
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, ReplicaId, ServiceId, Timestamp};
-use gantry_state::{Key, Object, Op, State};
+use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::admission::services::update_service;
 use crate::admission::update_cause::UpdateCause;
@@ -68,6 +68,10 @@ impl Pull {
                 (next.container.spec.image.as_str(), Some(position))
             }
         };
+        Self::of_image(state, service, image, ephemeral)
+    }
+
+    fn of_image(state: &State, service: &Service, image: &str, ephemeral: Option<(ReplicaId, usize)>) -> Option<Self> {
         let reference: ImageReference = image.parse().ok()?;
         let settings = &service.spec.image_pull;
         let named = |name| state.data_named(DataKind::Secret, &service.namespace, name);
@@ -312,6 +316,65 @@ impl Pull {
     }
 }
 
+/// The pull for a container that resolves its tag at each start. It moves no tag of the cluster, so it needs no permission.
+#[derive(Debug, Clone)]
+pub struct PullAtStart {
+    /// The reference and the credentials.
+    pub pull: Pull,
+    /// The digest of the container's previous start, or else that of its revision.
+    pub current: String,
+    replica: ReplicaId,
+    container: Name,
+}
+
+impl PullAtStart {
+    /// Returns the pull for a container of a replica, if that runs on `node` and has such a container.
+    #[must_use]
+    pub fn of(state: &State, node: NodeId, replica: ReplicaId, container: &str) -> Option<Self> {
+        let replica = state.replica(replica)?;
+        let revision = state.revision_of(replica.service, replica.revision)?;
+        let spec = replica.metadata().changes.applied(&revision.spec);
+        let is_assigned = replica.node == Some(node) && replica.holds_resources();
+        let container = spec.template.get(container).filter(|own| own.pulls_at_start && is_assigned)?;
+        Some(Self {
+            pull: Pull::of_image(state, state.service(replica.service)?, &container.spec.image, None)?,
+            current: container.spec.image_digest.clone()?,
+            replica: replica.id,
+            container: container.name.clone(),
+        })
+    }
+
+    /// Returns the digest if no registry is to be asked: the reference pins one, or names an image that the namespace has built.
+    #[must_use]
+    pub fn known_digest(&self, state: &State) -> Option<String> {
+        let Pull { namespace, reference, .. } = &self.pull;
+        if reference.digest().is_some() {
+            return Some(self.current.clone());
+        }
+        let pulled_as = image_access::private_tag(namespace, reference);
+        let own = image_access::own_tag(state, namespace, reference);
+        let is_built = own.is_some_and(|tag| Some(&tag.reference) != pulled_as.as_ref());
+        let resolve = || images::resolve(state, namespace, reference).unwrap_or_else(|| self.current.clone());
+        (is_built || !self.pull.asks_registry).then(resolve)
+    }
+
+    /// Returns the write that stores the digest in the replica.
+    #[must_use]
+    pub fn store(&self, state: &State, now: Timestamp, digest: &str) -> Decision {
+        let Some(replica) = state.replica(self.replica) else {
+            return Transaction::new(now, Vec::new()).into();
+        };
+        let mut changes = TemplateChanges::clone(&replica.metadata().changes);
+        changes.pulled.retain(|pulled| pulled.container != self.container);
+        changes.pulled.push(PulledImage {
+            container: self.container.clone(),
+            image: self.pull.image.clone(),
+            digest: digest.to_string(),
+        });
+        replicas::replace_changes(now, replica, changes).into()
+    }
+}
+
 /// Iterates over the ephemeral containers of a replica that wait for a pull, each with the replica's ID and its index.
 pub fn awaiting_images(replica: &Replica) -> impl Iterator<Item = ((ReplicaId, usize), &EphemeralContainer)> {
     let all = replica.metadata().changes.ephemeral_containers.iter().enumerate();
@@ -385,7 +448,10 @@ pub fn keep_tags(state: &State, decision: &mut Decision, may_move: impl Fn(&str)
             && service.pull.images.iter().any(is_refused)
         {
             service.pull.images.iter_mut().for_each(|pull| pull.refresh = false);
-            restricted.push(service.clone());
+            // Its containers get the registry's image anyway.
+            if !service.spec.template.all().any(|container| container.pulls_at_start) {
+                restricted.push(service.clone());
+            }
         }
     }
     if restricted.is_empty() {

@@ -48,6 +48,6 @@ pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutSt
 pub use service::{HISTORY_REVISIONS, JobEndReason, JobOutcome, JobStatus, RevisionRecord, Service, Suspension};
 pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};
-pub use template_changes::{EphemeralContainer, TemplateChanges};
+pub use template_changes::{EphemeralContainer, PulledImage, TemplateChanges};
 pub use token::{Role, TokenRecord};
 pub use volume::{BackupObstacle, BackupSeries, BackupStatus, VolumeRecord};

@@ -1,4 +1,4 @@
-//! What has changed in one replica since it was created from its template: its containers' sizes, and containers for debugging.
+//! What has changed in one replica since it was created from its template: its containers' sizes and images, and containers for debugging.
 //!
 //! **Invariant:** the changes end with the replica. Its successor starts from the template.
 //! **Invariant:** a node reserves and enforces only granted sizes.
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::PullStatus;
 use crate::boxed_or_default::static_default;
 use crate::spec::{Container, Resize, ServiceSpec, SharedVolume};
-use crate::{Bytes64, Timestamp};
+use crate::{Bytes64, Name, Timestamp};
 
 /// The differences between what a replica runs and its template.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +22,9 @@ pub struct TemplateChanges {
     /// The shared volumes that only they mount.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ephemeral_volumes: Vec<SharedVolume>,
+    /// The images of the containers that [pull at each start](Container::pulls_at_start), once their tags have moved.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pulled: Vec<PulledImage>,
     /// The sizes for which its node has room.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub granted: Vec<Resize>,
@@ -50,6 +53,18 @@ pub struct EphemeralContainer {
     pub pull: PullStatus,
 }
 
+/// What the tag of a container meant at its last start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PulledImage {
+    /// The container's name.
+    pub container: Name,
+    /// The image, written as in the container.
+    pub image: String,
+    /// The manifest digest.
+    pub digest: String,
+}
+
 static_default!(TemplateChanges);
 
 impl EphemeralContainer {
@@ -70,19 +85,33 @@ impl TemplateChanges {
         }
     }
 
+    /// Returns the digest of the image that a container runs.
+    #[must_use]
+    pub fn digest_of<'a>(&'a self, container: &'a Container) -> Option<&'a String> {
+        let mut all = self.pulled.iter();
+        let pulled = all.find(|pulled| pulled.container == container.name && pulled.image == container.spec.image);
+        pulled.map(|pulled| &pulled.digest).or(container.spec.image_digest.as_ref())
+    }
+
     /// Returns `spec` with the granted sizes.
     #[must_use]
     pub fn resized<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
         spec.changed(&self.granted, [])
     }
 
-    /// Returns `spec` with the granted sizes and the ephemeral containers.
+    /// Returns `spec` with the granted sizes, the ephemeral containers and the pulled images.
     #[must_use]
     pub fn applied<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
         let added = self.ephemeral_containers.iter();
         let mut spec = spec.changed(&self.granted, added.map(|ephemeral| &ephemeral.container));
         for volume in &self.ephemeral_volumes {
             spec.to_mut().template.declare(volume);
+        }
+        if !self.pulled.is_empty() {
+            for container in spec.to_mut().template.all_mut() {
+                let digest = self.digest_of(container).cloned();
+                container.spec.image_digest = digest;
+            }
         }
         spec
     }

@@ -109,6 +109,9 @@ pub struct Container {
     /// Init containers only: the container keeps running, and is restarted whenever it exits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sidecar: bool,
+    /// Before each start, the tag of its image is resolved again. The pinned digest is then only the fallback.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pulls_at_start: bool,
     /// An earlier entry of `containers` that must be ready before this one first starts. Like a sidecar, the container
     /// is then restarted whenever it exits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -407,6 +410,7 @@ impl Container {
             spec,
             resources: Resources::default(),
             sidecar: false,
+            pulls_at_start: false,
             start_after: None,
             ports: BoxedOrDefault::default(),
             probes: BoxedOrDefault::default(),

@@ -54,6 +54,7 @@ impl Translation<'_> {
             self.warn(&format!("{path}.image"), error);
         }
         self.pull_policy(source.text("image"), source.text("imagePullPolicy"));
+        container.pulls_at_start = source.text("imagePullPolicy") == "Always";
         container.resources = self.resources(path, source);
         container.probes = self.probes(path, source).into();
         container.hooks = self.hooks(path, source).into();

@@ -324,7 +324,7 @@ impl Pod<'_> {
             "ready": if is_init { has_succeeded(observed) } else { observed.ready && is_running },
             "restartCount": observed.restarts,
             "image": container.spec.image,
-            "imageID": container.spec.image_digest.as_deref().unwrap_or_default(),
+            "imageID": self.replica.metadata().changes.digest_of(container).map_or("", String::as_str),
             "started": is_running && !observed.is_starting,
         });
         if observed.started_at.is_some() {

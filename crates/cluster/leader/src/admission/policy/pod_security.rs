@@ -208,6 +208,8 @@ impl<'a> Checker<'a> {
                 joins,
                 ports: _,
                 sidecar: _,
+                // It moves no tag, and uses the credentials of the service.
+                pulls_at_start: _,
                 start_after: _,
                 // The node creates the file for the container.
                 termination_message: _,

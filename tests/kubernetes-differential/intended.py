@@ -6,8 +6,8 @@ MANAGED = r"metadata\.managedFields"
 
 # A reason, and patterns for the lines that `run` would print.
 DIFFERENCES = {
-    "Pods get no token volume in their spec": [
-        r" Pod .*: body\.spec\.(volumes|(initC|c)ontainers\[\d\]\.volumeMounts): kubernetes .*kube-api-access-",
+    "The name of the token volume is not random": [
+        r" Pod .*: body\.spec\.(volumes|(initC|c)ontainers\[\d\]\.volumeMounts)\S*: kubernetes .*kube-api-access-",
     ],
     "Gantry rejects what it cannot carry out": [
         r"code: kubernetes 20\d, gantry 422 .*gantry: .*(Gantry|emptyDir\.medium"

@@ -132,7 +132,13 @@ impl Sandboxes {
         let create = || -> io::Result<()> {
             unshare(CloneFlags::CLONE_NEWIPC)?;
             let none: Option<&str> = None;
-            Ok(mount(Some("/proc/thread-self/ns/ipc"), path, none, MsFlags::MS_BIND, none)?)
+            Ok(mount(
+                Some("/proc/thread-self/ns/ipc"),
+                path,
+                none,
+                MsFlags::MS_BIND,
+                none,
+            )?)
         };
         // The thread that enters the namespace cannot be reused.
         std::thread::scope(|scope| {

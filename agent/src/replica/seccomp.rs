@@ -15,7 +15,11 @@ pub(super) fn load(dir: &Path, container: &mut ContainerSpec) -> Result<(), Stri
     };
     let is_plain = |part: Component<'_>| matches!(part, Component::Normal(_) | Component::CurDir);
     if !name.components().all(is_plain) {
-        return Err(format!("seccomp profile {} is outside {}", name.display(), dir.display()));
+        return Err(format!(
+            "seccomp profile {} is outside {}",
+            name.display(),
+            dir.display()
+        ));
     }
     let path = dir.join(name);
     let text = fs::read_to_string(&path);

@@ -18,8 +18,9 @@ use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AgentMessage, Assignments, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply,
     AuthorizeScrapeRequest, Heartbeat, Holder, IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply,
-    LocateImageReply, LocateImageRequest, PingReply, PingRequest, PullAtStartReply, PullAtStartRequest, RecordImagesRequest, Renewed, ServerMessage,
-    Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
+    LocateImageReply, LocateImageRequest, PingReply, PingRequest, PullAtStartReply, PullAtStartRequest,
+    RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest,
+    Welcome, agent_message, server_message,
 };
 use gantry_rpc::{Credentials, WithLimits};
 use tokio::net::TcpListener;

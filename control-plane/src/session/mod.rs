@@ -25,8 +25,8 @@ use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply, AuthorizeScrapeRequest,
     IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply,
-    PingRequest, PullAtStartReply, PullAtStartRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server,
-    session_server,
+    PingRequest, PullAtStartReply, PullAtStartRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply,
+    SyncImageNamesRequest, relay_server, session_server,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};

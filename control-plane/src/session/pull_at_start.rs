@@ -73,7 +73,12 @@ impl Pulls {
         let replica: ReplicaId = gantry_proto::parse_id("replica_id", &request.replica_id)?;
         let state = context.raft.linearizable().await?;
         let start = PullAtStart::of(&state, node, replica, &request.container);
-        let start = start.filter(|start| request.image.parse::<ImageReference>().is_ok_and(|image| image == start.pull.reference));
+        let start = start.filter(|start| {
+            request
+                .image
+                .parse::<ImageReference>()
+                .is_ok_and(|image| image == start.pull.reference)
+        });
         let (start, node) = start
             .zip(state.node(node).cloned())
             .ok_or_else(|| ApiError::conflict("", "the replica has no such container on this node"))?;
@@ -121,7 +126,13 @@ impl Pulls {
             answer
         };
         let answer = tokio::time::timeout(WAIT_MAX, Box::pin(ask)).await;
-        answer.unwrap_or_else(|_| Err(ApiError::new(ErrorCode::Timeout, "", "the registry did not respond in time")))
+        answer.unwrap_or_else(|_| {
+            Err(ApiError::new(
+                ErrorCode::Timeout,
+                "",
+                "the registry did not respond in time",
+            ))
+        })
     }
 
     fn answers_of(&self, namespace: &Name) -> Arc<Answers> {
@@ -144,7 +155,11 @@ impl Pulls {
         let pull = pull.clone();
         let run = async move {
             let result = transfer(&context, &pull, &node, digest).await;
-            pulls.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+            pulls
+                .transfers
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .remove(&key);
             result
         };
         let running = run.boxed().shared();

@@ -104,7 +104,9 @@ impl<'a> Values<'a> {
         };
         self.service_links(spec.service_links, &mut variables)?;
         for all in spec.env_from.iter() {
-            let Some(record) = self.record(&all.source)? else { continue };
+            let Some(record) = self.record(&all.source)? else {
+                continue;
+            };
             for key in record.data.keys() {
                 if let Some(text) = as_variable(record, key) {
                     variables.set(&format!("{}{key}", all.prefix), &text)?;

@@ -137,14 +137,18 @@ impl Worker {
         let total = |amount: fn(&Resources) -> Option<u64>| {
             let share = |container: &Container| -> Option<u64> {
                 let mut members = machine.policy().members.iter();
-                let index = members.position(|member| member.name == container.name && member.policy.role != Role::Ephemeral);
+                let index =
+                    members.position(|member| member.name == container.name && member.policy.role != Role::Ephemeral);
                 let Some(index) = index else { return Some(0) };
                 let actual = machine.sizes().get(&index).filter(|_| resized != Some(index));
                 let actual = actual.map_or(Some(0), |size| amount(&size.resources))?;
                 Some(amount(&container.resources)?.max(actual))
             };
             let is_limited = spec.template.all().all(|container| share(container).is_some());
-            is_limited.then(|| spec.template.peak_of_containers(|container| share(container).unwrap_or(0)))
+            is_limited.then(|| {
+                spec.template
+                    .peak_of_containers(|container| share(container).unwrap_or(0))
+            })
         };
         Some(Box::new(Resources {
             cpu_limit: total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu),

@@ -40,8 +40,7 @@ fn next_agent_updates_a_projected_volume_but_not_subpaths_or_variables() {
         host.server.send(vec![item.clone(), secret(1, "old")], vec![], 0);
         let pid = host.until_phase(1, Phase::Running).await.pid;
         assert_eq!(exec(&mut client, 1, &["sh", "-c", READ], b"").await.0, "old\noldold");
-        let inspect =
-            "hostname; touch /scratch/new; busybox stat -Lc %a:%g /etc/key/content; busybox stat -c %g /scratch/new; busybox stat -c %a /etc/key";
+        let inspect = "hostname; touch /scratch/new; busybox stat -Lc %a:%g /etc/key/content; busybox stat -c %g /scratch/new; busybox stat -c %a /etc/key";
         assert_eq!(
             exec(&mut client, 1, &["sh", "-c", inspect], b"").await.0,
             "app\n440:7\n7\n1777"
@@ -97,7 +96,10 @@ fn namespaces_and_limits_are_shared_and_outlive_the_first_container() {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(first), nix::sys::signal::Signal::SIGKILL).expect("killed");
         until("the restart", || sleepers().len() == 2 && !sleepers().contains(&first)).await;
         let after = sleepers();
-        assert!(after.iter().any(|pid| before.contains(pid)), "the second container has ended");
+        assert!(
+            after.iter().any(|pid| before.contains(pid)),
+            "the second container has ended"
+        );
         assert!(after.iter().all(|pid| namespaces(*pid) == shared));
 
         host.server.send(vec![], vec![AssignmentKey::Replica(ReplicaId(1))], 0);

@@ -52,7 +52,10 @@ const BACKLOG: i32 = 64;
 /// The shim's entry point. Stdin is a socket that delivers the task and receives the single response. Stderr is
 /// redirected to a file.
 pub fn run() -> ExitCode {
-    if std::env::args_os().next().is_some_and(|name| name == reaper::PAUSE_PROGRAM) {
+    if std::env::args_os()
+        .next()
+        .is_some_and(|name| name == reaper::PAUSE_PROGRAM)
+    {
         reaper::pause();
     }
     run_commands().unwrap_or_else(|failure| {

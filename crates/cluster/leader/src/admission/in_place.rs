@@ -88,7 +88,8 @@ fn ephemeral(
 ) -> EphemeralContainer {
     let total = |limit: fn(&Resources) -> Option<u64>| {
         let is_limited = spec.template.all().all(|own| limit(&own.resources).is_some());
-        (is_limited && !spec.behavior.containers_share_limits).then(|| spec.template.peak(|resources| limit(resources).unwrap_or(0)))
+        (is_limited && !spec.behavior.containers_share_limits)
+            .then(|| spec.template.peak(|resources| limit(resources).unwrap_or(0)))
     };
     container.resources = Resources {
         cpu_limit: total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu),

@@ -14,12 +14,14 @@ use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
-    EphemeralContainer, LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, PulledImage, Replica, RevisionRecord,
-    Service, TemplateChanges,
+    EphemeralContainer, LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, PulledImage, Replica,
+    RevisionRecord, Service, TemplateChanges,
 };
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{DataKind, ServiceSpec};
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{
+    ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, NodeId, ReplicaId, ServiceId, Timestamp,
+};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::admission::services::update_service;
@@ -335,7 +337,10 @@ impl PullAtStart {
         let revision = state.revision_of(replica.service, replica.revision)?;
         let spec = replica.metadata().changes.applied(&revision.spec);
         let is_assigned = replica.node == Some(node) && replica.holds_resources();
-        let container = spec.template.get(container).filter(|own| own.pulls_at_start && is_assigned)?;
+        let container = spec
+            .template
+            .get(container)
+            .filter(|own| own.pulls_at_start && is_assigned)?;
         Some(Self {
             pull: Pull::of_image(state, state.service(replica.service)?, &container.spec.image, None)?,
             current: container.spec.image_digest.clone()?,
@@ -347,7 +352,9 @@ impl PullAtStart {
     /// Returns the digest if no registry is to be asked: the reference pins one, or names an image that the namespace has built.
     #[must_use]
     pub fn known_digest(&self, state: &State) -> Option<String> {
-        let Pull { namespace, reference, .. } = &self.pull;
+        let Pull {
+            namespace, reference, ..
+        } = &self.pull;
         if reference.digest().is_some() {
             return Some(self.current.clone());
         }

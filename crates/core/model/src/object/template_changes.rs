@@ -90,7 +90,9 @@ impl TemplateChanges {
     pub fn digest_of<'a>(&'a self, container: &'a Container) -> Option<&'a String> {
         let mut all = self.pulled.iter();
         let pulled = all.find(|pulled| pulled.container == container.name && pulled.image == container.spec.image);
-        pulled.map(|pulled| &pulled.digest).or(container.spec.image_digest.as_ref())
+        pulled
+            .map(|pulled| &pulled.digest)
+            .or(container.spec.image_digest.as_ref())
     }
 
     /// Returns `spec` with the granted sizes.

@@ -11,7 +11,8 @@ use crate::limits::{
     ARGUMENT_BYTES_MAX, CONTAINERS_MAX, DURATION_MAX, HOOKS_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX,
 };
 use crate::spec::{
-    Container, ExecHook, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Probe, ProbeAction, ReplicaTemplate, ServiceSpec,
+    Container, ExecHook, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Probe, ProbeAction, ReplicaTemplate,
+    ServiceSpec,
 };
 use crate::{ByteSize, DurationMs, Name};
 
@@ -90,7 +91,10 @@ fn container(at: Field<'_>, container: &Container, spec: &ServiceSpec, names: &m
     }
     let image = &container.spec.image;
     // The replicas wait for an image that is not a valid reference, as for one that does not exist.
-    match spec.behavior.retries_rejected_pulls && image.len() <= IDENTIFIER_BYTES_MAX && !image.contains(char::is_control) {
+    match spec.behavior.retries_rejected_pulls
+        && image.len() <= IDENTIFIER_BYTES_MAX
+        && !image.contains(char::is_control)
+    {
         true => check_settings(at.key("spec"), &container.spec),
         false => check_container(at.key("spec"), &container.spec),
     }

@@ -51,16 +51,18 @@ pub(crate) fn ephemeral_container(
         if volume.is_some_and(|volume| volume.has("persistentVolumeClaim") || volume.has("image")) {
             let detail = "a claim or image must be mounted by another container of the pod";
             let path = format!("{path}.volumeMounts[{position}].name");
-            translation.errors.push(FieldError::invalid(path, mount.at("name"), detail));
+            translation
+                .errors
+                .push(FieldError::invalid(path, mount.at("name"), detail));
         }
         own_mounts.push(mount.clone());
     }
     let mut rest = source.clone();
     rest.set_or_omit("volumeMounts", own_mounts);
     let mut container = translation.container(&path, &rest).unwrap_or_default();
-    container
-        .shared_mounts
-        .retain(|own| reused.shared_mounts.iter().all(|other| other.target != own.target) && !reused.spec.mounts_at(&own.target));
+    container.shared_mounts.retain(|own| {
+        reused.shared_mounts.iter().all(|other| other.target != own.target) && !reused.spec.mounts_at(&own.target)
+    });
     container.shared_mounts.extend(reused.shared_mounts.into_inner());
     container.spec.mounts.extend(reused.spec.mounts);
     container.spec.image_mounts = reused.spec.image_mounts;

@@ -4,8 +4,8 @@ use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::limits::DURATION_MAX;
 use gantry_model::spec::{
-    Affinity, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread, Placement, ServiceAffinityRule,
-    ServiceSpec, Taint, TaintEffect, Toleration,
+    Affinity, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread, Placement,
+    ServiceAffinityRule, ServiceSpec, Taint, TaintEffect, Toleration,
 };
 use gantry_model::{DurationMs, Name};
 use serde_json::{Value, json};

@@ -127,7 +127,8 @@ fn probes_and_hooks_behave_like_those_of_the_kubelet() {
 #[test]
 fn a_probe_for_an_undeclared_port_never_succeeds_and_restarts_nothing() {
     let action = json!({"httpGet": {"port": "absent"}});
-    let container = json!({"name": "a", "startupProbe": action, "livenessProbe": action, "lifecycle": {"postStart": action}});
+    let container =
+        json!({"name": "a", "startupProbe": action, "livenessProbe": action, "lifecycle": {"postStart": action}});
     let (spec, errors, warnings) = run(json!({"containers": [container]}), &Value::Null);
     assert_eq!((errors.len(), warnings.len()), (0, 3));
     spec.validate().unwrap();
@@ -257,9 +258,7 @@ fn unsupported_values_are_reported_with_their_paths() {
         }],
     });
     let (_, errors, warnings) = run(pod, &Value::Null);
-    let expected = [
-        "spec.volumes[0].csi",
-    ];
+    let expected = ["spec.volumes[0].csi"];
     assert_eq!(errors, expected);
     assert!(warnings[0].starts_with("spec.containers[0].resources: "));
     assert!(warnings[1].starts_with("spec.containers[0].startupProbe.tcpSocket.port: "));

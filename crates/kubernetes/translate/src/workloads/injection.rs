@@ -107,35 +107,56 @@ fn first_pod(state: &State, workload: &Value, existing: Option<&Service>, templa
 /// Adds what Kubernetes has added to a pod before webhooks see it: the volumes of claim templates, the account, its token and defaults.
 pub(crate) fn complete(state: &State, pod: &mut Value) {
     let account_name = service_account(pod.at("spec")).to_string();
-    let account = document::read(state, "ServiceAccount", pod.text("metadata.namespace"), &account_name);
-    let settings = [pod.at("spec"), account.as_ref().unwrap_or(&Value::Null)];
-    let settings = settings.map(|object| object.at("automountServiceAccountToken").as_bool());
-    let mounts_token = settings.into_iter().flatten().next().unwrap_or(true);
-    for list in CONTAINER_LISTS {
-        for container in pod.items_mut(list) {
-            let mut mounts = container.items("volumeMounts").to_vec();
-            if mounts_token && mounts.iter().all(|mount| mount.text("mountPath") != TOKEN_DIRECTORY) {
-                mounts.push(json!({"name": TOKEN_VOLUME, "readOnly": true, "mountPath": TOKEN_DIRECTORY}));
-                container.set("volumeMounts", mounts);
-            }
-        }
-    }
+    mount_token(state, pod, TOKEN_VOLUME);
     let mut volumes = pod.items("spec.volumes").to_vec();
     for name in mounted_volumes(pod) {
         if volumes.iter().any(|volume| volume.text("name") == name) {
             continue;
         }
-        volumes.push(if name == TOKEN_VOLUME {
-            token_volume(TOKEN_VOLUME)
-        } else {
-            let claim = format!("{name}-{}0", pod.text("metadata.generateName"));
-            json!({"name": name, "persistentVolumeClaim": {"claimName": claim}})
-        });
+        let claim = format!("{name}-{}0", pod.text("metadata.generateName"));
+        volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": claim}}));
     }
     pod.set_or_omit("spec.volumes", volumes);
     pod.set("spec.serviceAccountName", account_name.as_str());
     pod.set("spec.serviceAccount", account_name);
     defaults::apply(ResourceType::named("Pod"), pod);
+}
+
+/// Gives a pod that is being submitted the volume with its token, or the one that it has already to containers that lack it.
+pub(super) fn add_token(state: &State, pod: &mut Value) {
+    let mut names = pod.items("spec.volumes").iter().map(|volume| volume.text("name"));
+    let name = names.find(|name| name.starts_with("kube-api-access-"));
+    let name = name.unwrap_or(SHOWN_TOKEN_VOLUME).to_string();
+    mount_token(state, pod, &name);
+    defaults::apply(ResourceType::named("Pod"), pod);
+}
+
+/// Mounts the volume `name` in the containers that have nothing at the token's path, unless the pod or its account opts out.
+fn mount_token(state: &State, pod: &mut Value, name: &str) {
+    let account_name = service_account(pod.at("spec"));
+    let account = document::read(state, "ServiceAccount", pod.text("metadata.namespace"), account_name);
+    let settings = [pod.at("spec"), account.as_ref().unwrap_or(&Value::Null)];
+    let settings = settings.map(|object| object.at("automountServiceAccountToken").as_bool());
+    if settings.into_iter().flatten().next() == Some(false) {
+        return;
+    }
+    for list in CONTAINER_LISTS {
+        for container in pod.items_mut(list) {
+            let mut mounts = container.items("volumeMounts").to_vec();
+            if mounts
+                .iter()
+                .all(|mount| mount.text("mountPath").trim_end_matches('/') != TOKEN_DIRECTORY)
+            {
+                mounts.push(json!({"name": name, "readOnly": true, "mountPath": TOKEN_DIRECTORY}));
+                container.set("volumeMounts", mounts);
+            }
+        }
+    }
+    let mut volumes = pod.items("spec.volumes").to_vec();
+    if mounted_volumes(pod).contains(&name) && volumes.iter().all(|volume| volume.text("name") != name) {
+        volumes.push(token_volume(name));
+        pod.set("spec.volumes", volumes);
+    }
 }
 
 /// Adds the volume with the token to the pod of a workload, and its mount to the containers that have it in `spec`.

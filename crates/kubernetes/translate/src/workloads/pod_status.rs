@@ -3,11 +3,11 @@
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
 use gantry_model::container::PullPolicy;
-use gantry_model::{ImageReference, Timestamp};
 use gantry_model::object::{EphemeralContainer, Node, NodeStatus, Replica, ReplicaStatus, Service};
 use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
 use gantry_model::spec::{Container, ServiceSpec};
 use gantry_model::system_ports::host_of;
+use gantry_model::{ImageReference, Timestamp};
 use serde_json::{Value, json};
 
 use crate::messages;

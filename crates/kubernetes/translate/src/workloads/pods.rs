@@ -86,6 +86,7 @@ pub fn admit(state: &State, resource: &ResourceType, old: Option<&Value>, new: &
     }
     crate::tolerations::add_defaults(new.at_mut("spec"));
     let Some(old) = old else {
+        super::injection::add_token(state, new);
         let admitted = crate::priority::admit(state, new);
         return admitted.map_err(|why| Status::forbidden(resource, new.text("metadata.name"), why));
     };

@@ -13,7 +13,8 @@ fn an_ephemeral_container_shares_the_limits_and_mounts_volumes_that_no_other_doe
     let main = "{name: main, resources: {limits: {memory: 64Mi}}}";
     cluster.apply("Pod/a", &format!("spec: {{volumes: {volumes}, containers: [{main}]}}"));
     let mut debug = |volume: &str| {
-        let container = format!("{{name: {volume}, image: 'app:v1', volumeMounts: [{{name: {volume}, mountPath: /v}}]}}");
+        let container =
+            format!("{{name: {volume}, image: 'app:v1', volumeMounts: [{{name: {volume}, mountPath: /v}}]}}");
         let patch = format!("spec: {{ephemeralContainers: [{container}]}}");
         cluster.try_patch("Pod/a", "ephemeralcontainers", &patch)
     };

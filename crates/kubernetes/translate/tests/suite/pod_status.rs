@@ -184,6 +184,22 @@ fn a_pod_that_cannot_run_waits_with_the_reason() {
 }
 
 #[test]
+fn a_submitted_pod_has_the_token_volume_unless_it_opts_out() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", "{}");
+    cluster.apply("Pod/a", "metadata: {labels: {seen: 'yes'}}");
+    let spec = cluster.get("Pod/a")["spec"].take();
+    assert_eq!(spec.items("volumes").len(), 1);
+    assert!(spec["volumes"][0].text("name").starts_with("kube-api-access-"));
+    assert_eq!(
+        spec["containers"][0]["volumeMounts"][0]["name"],
+        spec["volumes"][0]["name"]
+    );
+    cluster.apply("Pod/b", "spec: {automountServiceAccountToken: false}");
+    assert!(!cluster.get("Pod/b").has("spec.volumes"));
+}
+
+#[test]
 fn the_start_of_a_container_has_the_events_of_the_kubelet() {
     let mut cluster = Cluster::new();
     cluster.apply("Pod/a", "{}");

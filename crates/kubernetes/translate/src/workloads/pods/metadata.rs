@@ -124,7 +124,9 @@ impl Update<'_> {
         }
         if self.is_status {
             requested.conditions = self.read_conditions(write);
-            let changed = STATUS_TEXTS.into_iter().filter(|path| self.old.at(path) != self.new.at(path));
+            let changed = STATUS_TEXTS
+                .into_iter()
+                .filter(|path| self.old.at(path) != self.new.at(path));
             set_fields(&mut requested, changed.map(|path| (path, self.new.at(path).clone())));
         }
         let decision = replicas::set_metadata(&state, write.env, replica, requested, has_controller);
@@ -160,7 +162,10 @@ impl Update<'_> {
         let track = |owner| document::track_owner(state, Some(&replica.namespace), owner);
         own.owners = owners.iter().filter_map(track).collect();
         let managed_fields = self.new.at("metadata.managedFields").clone();
-        set_fields(own, [("ownerReferences", owners.into()), ("managedFields", managed_fields)]);
+        set_fields(
+            own,
+            [("ownerReferences", owners.into()), ("managedFields", managed_fields)],
+        );
         Ok(has_controller)
     }
 

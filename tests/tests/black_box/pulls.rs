@@ -186,6 +186,43 @@ fn push_index(cluster: &Cluster) -> String {
         .to_string()
 }
 
+/// Pushes an image whose file `/marker` has this text. The cluster keeps none of its tags.
+fn push_with_marker(cluster: &Cluster, marker: &str, tags: &[&str]) {
+    let run = |host: &str, line: &str| cluster.gantry_on(host, &line.split(' ').collect::<Vec<_>>());
+    let dockerfile = format!("FROM busybox:v1\nRUN echo {marker} > /marker\n");
+    let dockerfile = cluster.lab.write("h2", "app/Dockerfile", &dockerfile);
+    let context = dockerfile.trim_end_matches("/Dockerfile");
+    let _ = run("h2", &format!("build -t {} {context}", tags.join(" -t "))).ok();
+    for tag in tags {
+        let _ = run("h2", &format!("image push --plain-http --uncompressed {tag}")).ok();
+    }
+    for tag in tags {
+        let _ = run("h1", &format!("image rm {tag}")).ok();
+    }
+}
+
+fn assert_restart_follows_the_tag(cluster: &Cluster) {
+    let pod = "apiVersion: v1\nkind: Pod\nmetadata: {name: always, namespace: default}\nspec:\n  terminationGracePeriodSeconds: 0\n  \
+               containers: [{name: main, image: '127.0.0.1:5000/app:v1', imagePullPolicy: Always, \
+               command: [sh, -c, 'until [ -e /stop ]; do sleep 0.1; done']}]\n";
+    let _ = cluster
+        .gantry(&["apply", "-f", &cluster.manifest("pod.yaml", pod)])
+        .ok();
+    let exec = |program: &str, file: &str| cluster.gantry(&["exec", "-n", "default", "always", "--", program, file]);
+    let until_marker = |expected: &str| {
+        until(expected, || {
+            let output = exec("cat", "/marker");
+            (output.out.trim() == expected)
+                .then_some(())
+                .ok_or(format!("{output:?}"))
+        });
+    };
+    until_marker("genuine");
+    push_with_marker(cluster, "moved", &["10.77.0.1:5000/app:v1", "10.77.0.2:5000/app:moved"]);
+    let _ = exec("touch", "/stop");
+    until_marker("moved");
+}
+
 #[test]
 fn the_server_decides_what_a_tag_means_and_every_node_checks_a_pinned_index() {
     let cluster = &Cluster::start(ClusterSpec {
@@ -200,21 +237,12 @@ fn the_server_decides_what_a_tag_means_and_every_node_checks_a_pinned_index() {
         serve_on(cluster, host, storage);
     }
     cluster.import_busybox(&["busybox:v1"]);
-    for (marker, tags) in [
-        ("genuine", &["10.77.0.1:5000/app:v1", "10.77.0.2:5000/app:genuine"][..]),
-        ("substitute", &["10.77.0.2:5000/app:v1"][..]),
-    ] {
-        let dockerfile = format!("FROM busybox:v1\nRUN echo {marker} > /marker\n");
-        let dockerfile = cluster.lab.write("h2", "app/Dockerfile", &dockerfile);
-        let context = dockerfile.trim_end_matches("/Dockerfile");
-        let _ = run("h2", &format!("build -t {} {context}", tags.join(" -t "))).ok();
-        for tag in tags {
-            let _ = run("h2", &format!("image push --plain-http --uncompressed {tag}")).ok();
-        }
-        for tag in tags {
-            let _ = run("h1", &format!("image rm {tag}")).ok();
-        }
-    }
+    push_with_marker(
+        cluster,
+        "genuine",
+        &["10.77.0.1:5000/app:v1", "10.77.0.2:5000/app:genuine"],
+    );
+    push_with_marker(cluster, "substitute", &["10.77.0.2:5000/app:v1"]);
 
     let refused = run("h1", "image pull 127.0.0.1:5000/app:v1").fails_with(1);
     assert!(refused.contains("another image than the registry has"), "{refused}");
@@ -238,4 +266,5 @@ fn the_server_decides_what_a_tag_means_and_every_node_checks_a_pinned_index() {
             );
         }
     }
+    assert_restart_follows_the_tag(cluster);
 }

@@ -173,6 +173,13 @@ fn assert_debugs(cluster: &Kubernetes) {
         cluster.kubectl(&["logs", "app", "-c", "look", "--tail", "1"]).ok(),
         "500000\n"
     );
+    let script = r#"kubectl create secret generic late --from-literal WORD=hush >&2
+        echo '{"envFrom": [{"secretRef": {"name": "late"}}]}' > custom.json
+        kubectl debug app -q --image busybox:1 --profile baseline --custom custom.json -c late -- sh -c 'test $WORD = hush'"#;
+    let _ = shell(cluster, &[], script).ok();
+    cluster.until_get("the use of a secret that the pod lacks", &["pod/app"], |pod| {
+        pod["status"]["ephemeralContainerStatuses"][1]["state"]["terminated"]["exitCode"] == 0
+    });
     let script = "kubectl label namespace default pod-security.kubernetes.io/enforce=baseline --overwrite >&2
         kubectl debug app --image busybox:1 --profile sysadmin -- true";
     assert!(shell(cluster, &[], script).fails_with(1).contains("privileged"));

@@ -81,7 +81,7 @@ impl<'a> Allowance<'a> {
         for account in self.quotas.iter().filter(|account| account.quota.applies_to(spec)) {
             let name = account.stored.metadata.name.as_str();
             for ((measure, hard), used) in account.quota.hard.iter().zip(&account.used) {
-                let requested = measure.of(&spec.template);
+                let requested = measure.of(spec);
                 if requested > 0 && used.saturating_add(requested) > *hard {
                     let amounts = [requested, *used, *hard].map(|amount| measure.format(amount));
                     return Err(Refusal::exceeded(name, &measure.to_string(), &amounts));
@@ -95,7 +95,7 @@ impl<'a> Allowance<'a> {
     pub(crate) fn charge(&mut self, spec: &ServiceSpec) {
         for account in self.quotas.iter_mut().filter(|account| account.quota.applies_to(spec)) {
             for ((measure, _), used) in account.quota.hard.iter().zip(&mut account.used) {
-                *used = used.saturating_add(measure.of(&spec.template));
+                *used = used.saturating_add(measure.of(spec));
                 account.is_charged = true;
             }
         }
@@ -186,7 +186,7 @@ pub(crate) fn check_required(state: &State, namespace: &Name, spec: &ServiceSpec
 /// Names the first that is missing.
 pub fn check_specified(name: &str, quota: &ReplicaQuota, spec: &ServiceSpec) -> Result<(), Refusal> {
     for (measure, _) in quota.hard.iter().filter(|_| quota.applies_to(spec)) {
-        let missing = measure.unspecified(&spec.template).join(",");
+        let missing = measure.unspecified(spec).join(",");
         if !missing.is_empty() {
             return Err(Refusal::Spec(format!(
                 "failed quota: {name}: must specify {measure} for: {missing}"
@@ -200,7 +200,7 @@ pub fn check_specified(name: &str, quota: &ReplicaQuota, spec: &ServiceSpec) -> 
 #[must_use]
 pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measure: &Measure) -> u64 {
     let amount = |spec: &ServiceSpec| match quota.applies_to(spec) {
-        true => measure.of(&spec.template),
+        true => measure.of(spec),
         false => 0,
     };
     sum_over_services(state.services_in(namespace), |service| {

@@ -91,7 +91,7 @@ const fn remedy(cause: &Cause) -> Option<&'static str> {
         Cause::Quota | Cause::ReplicaQuota { .. } => {
             "scale down or delete workloads, let rollouts complete, or ask an administrator to raise the quota"
         }
-        Cause::LimitRequired => "set resources.limits for every container, and sizeLimit for every emptyDir in memory",
+        Cause::LimitRequired => "set resources.limits for every container",
         Cause::SharedVolume => "use separate claims, such as those from the volumeClaimTemplates of a StatefulSet",
         Cause::LocalData => "",
         Cause::Taken => "choose another one",

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::compute::{CPU, MEMORY, Setting, format_amount};
-use crate::spec::{ReplicaTemplate, ServiceSpec};
+use crate::spec::ServiceSpec;
 
 /// The limits of a ResourceQuota on replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,12 +81,13 @@ impl ScopeProperty {
 impl Measure {
     /// Returns what one replica adds to the total.
     #[must_use]
-    pub fn of(&self, template: &ReplicaTemplate) -> u64 {
+    pub fn of(&self, spec: &ServiceSpec) -> u64 {
+        let template = &spec.template;
         let Self::Compute(setting, resource) = self else {
             return 1;
         };
         let containers = setting.of_replica(template, resource);
-        match self.is_memory_limit() {
+        match containers > 0 && self.counts_volumes(spec) {
             true => template
                 .memory_volume_sizes()
                 .flatten()
@@ -97,14 +98,15 @@ impl Measure {
 
     /// Returns the names of the containers that must have the setting and lack it, and of the volumes in memory that need a size.
     #[must_use]
-    pub fn unspecified<'a>(&self, template: &'a ReplicaTemplate) -> Vec<&'a str> {
+    pub fn unspecified<'a>(&self, spec: &'a ServiceSpec) -> Vec<&'a str> {
+        let template = &spec.template;
         let (setting, resource) = match self {
             Self::Compute(setting, resource) if resource == CPU || resource == MEMORY => (setting, resource),
             Self::Compute(..) | Self::Count | Self::CountWithEnded => return Vec::new(),
         };
         let containers = template.all().filter(|container| setting.of(container, resource) == 0);
         let mut names: Vec<&str> = containers.map(|container| container.name.as_str()).collect();
-        if self.is_memory_limit() {
+        if names.is_empty() && self.counts_volumes(spec) {
             let volumes = template.volumes.iter();
             let unlimited =
                 volumes.filter(|volume| volume.memory && volume.projection.is_none() && volume.size.is_none());
@@ -122,8 +124,10 @@ impl Measure {
         }
     }
 
-    fn is_memory_limit(&self) -> bool {
-        matches!(self, Self::Compute(Setting::Limit, resource) if resource == MEMORY)
+    /// Volumes in memory count unless the limits of the containers bind them too.
+    fn counts_volumes(&self, spec: &ServiceSpec) -> bool {
+        let is_memory_limit = matches!(self, Self::Compute(Setting::Limit, resource) if resource == MEMORY);
+        is_memory_limit && !spec.behavior.containers_share_limits
     }
 }
 

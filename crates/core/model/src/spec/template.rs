@@ -377,6 +377,16 @@ impl ReplicaTemplate {
     /// Returns the sizes that the volumes in memory can reach; `None` is unlimited. Their content outlives the limit of the container
     /// that wrote it.
     pub fn memory_volume_sizes(&self) -> impl Iterator<Item = Option<u64>> {
+        let volumes = self.volumes.iter();
+        volumes
+            .filter(|volume| volume.memory && volume.projection.is_none())
+            .map(|volume| volume.size.map(|size| size.0))
+            .chain([Some(self.projected_size())])
+    }
+
+    /// Returns the size that the projected volumes can reach. The node writes them, so no container's limit binds them.
+    #[must_use]
+    pub fn projected_size(&self) -> u64 {
         // A config or secret can grow without a write of the service. Credentials and short fields are not counted.
         let large = self.projected_files().filter(|file| {
             file.source.reference().is_some()
@@ -385,12 +395,7 @@ impl ReplicaTemplate {
                     FileSource::Field(PodField::Labels | PodField::Annotation { .. } | PodField::Annotations { .. })
                 )
         });
-        let projected = (large.count() * PROJECTED_ENTRY_BYTES).min(MOUNTED_BYTES_MAX) as u64;
-        let volumes = self.volumes.iter();
-        volumes
-            .filter(|volume| volume.memory && volume.projection.is_none())
-            .map(|volume| volume.size.map(|size| size.0))
-            .chain([Some(projected)])
+        (large.count() * PROJECTED_ENTRY_BYTES).min(MOUNTED_BYTES_MAX) as u64
     }
 }
 

@@ -61,8 +61,7 @@ impl Translation<'_> {
             self.declare(&mount.volume, true, None, Some(self.token_projection()));
             container.shared_mounts.push(mount);
         }
-        let has_peers = self.pod.items("containers").len() + self.pod.items("initContainers").len() > 1;
-        if has_peers && !self.pod.is_true("hostIPC") && is_free("/dev/shm") {
+        if !self.pod.is_true("hostIPC") && is_free("/dev/shm") {
             let mount = shared("dev.shm", "/dev/shm", false);
             self.declare(&mount.volume, true, Some(SHM_SIZE), None);
             container.shared_mounts.push(mount);

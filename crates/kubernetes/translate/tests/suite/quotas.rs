@@ -418,3 +418,23 @@ fn new_defaults_replace_no_pod_and_apply_to_the_next_template() {
     let limits = cluster.list("Pod")[0].items("spec.containers")[0]["resources"]["limits"].clone();
     assert_eq!(limits, json!({"cpu": "700m", "memory": "1Gi"}));
 }
+
+#[test]
+fn volumes_in_memory_need_no_size_and_do_not_count() {
+    let mut cluster = limited(QUOTA, "spec: {hard: {limits.memory: 1Gi}}");
+    let yaml = "
+spec:
+  containers:
+    - name: main
+      resources: {limits: {memory: 1Gi}}
+      volumeMounts: [{name: cache, mountPath: /cache}, {name: settings, mountPath: /settings}]
+  volumes: [{name: cache, emptyDir: {medium: Memory}}, {name: settings, configMap: {name: settings, optional: true}}]";
+    cluster.apply("Pod/a", yaml);
+    assert_eq!(used(&cluster)["limits.memory"], "1Gi");
+    assert!(
+        cluster
+            .state()
+            .services()
+            .all(|service| service.spec.behavior.containers_share_limits)
+    );
+}

@@ -352,7 +352,9 @@ impl Quantity {
 
     /// Returns the sizes of the shared volumes that use this quantity.
     fn volume_sizes(self, spec: &ServiceSpec) -> impl Iterator<Item = Option<u64>> {
-        let sizes = spec.template.memory_volume_sizes();
-        sizes.filter(move |_| matches!(self, Self::Memory))
+        let is_bound = spec.behavior.containers_share_limits;
+        let all = spec.template.memory_volume_sizes().filter(move |_| !is_bound);
+        let projected = is_bound.then(|| Some(spec.template.projected_size()));
+        all.chain(projected).filter(move |_| matches!(self, Self::Memory))
     }
 }

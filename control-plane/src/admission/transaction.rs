@@ -98,7 +98,7 @@ impl<'a> TransactionReview<'a> {
                 Extent::Pods => Vec::new(),
             };
             if self.rules.matches_pods() {
-                requests.extend(effects.pods());
+                requests.extend(effects.pods(self.extent == Extent::Everything));
             }
             Ok((effects.state().clone(), requests))
         };
@@ -135,8 +135,10 @@ impl<'a> TransactionReview<'a> {
         added.map_err(|status| ApiError::conflict("", status.message))?;
         for (request, patched) in patches {
             amend(&mut write, &request, patched).map_err(|status| {
-                denial(&request, &status)
-                    .hint("deploy it with a Kubernetes manifest, or exclude it with a selector of the webhook")
+                denial(&request, &status).hint(match request.restored {
+                    Some(_) => "use `kubectl rollout undo`",
+                    None => "deploy it with a Kubernetes manifest, or exclude it with a selector of the webhook",
+                })
             })?;
         }
         Ok(write.finish().0)

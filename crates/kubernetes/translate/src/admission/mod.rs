@@ -7,4 +7,4 @@ mod requests;
 
 pub use authorizer::is_authorized;
 pub use parameters::parameters;
-pub use requests::{Effects, Request, amend, controller_of};
+pub use requests::{Effects, Request, Restored, amend, controller_of};

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::native_template;
 use crate::appearance::{identity, service_of};
-use crate::workloads::{injection, is_orphan, pods};
+use crate::workloads::{injection, is_mutated, is_orphan, pods};
 use crate::{ObjectKey, Source, Write, accounts, document, operations};
 
 /// The kinds that the native API writes, apart from the objects that a service appears as.
@@ -54,8 +54,19 @@ pub struct Request {
     pub controller: Option<Principal>,
     /// Whether mutating webhooks have had their turn.
     pub is_mutated: bool,
+    /// Set for the pod of a revision that a native rollback returns to.
+    pub restored: Option<Restored>,
     /// Whether it is only something that the cluster may do later because of the transaction. It is submitted as a dry run.
     pub is_possibility: bool,
+}
+
+/// What mutating webhooks did to the template of an earlier revision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Restored {
+    /// They left it as it was submitted, or did not exist.
+    Unchanged,
+    /// They changed it.
+    Injected,
 }
 
 impl Request {
@@ -69,6 +80,7 @@ impl Request {
             new,
             controller: None,
             is_mutated: false,
+            restored: None,
             is_possibility: false,
         }
     }
@@ -179,21 +191,34 @@ impl<'a> Effects<'a> {
         })
     }
 
-    /// Returns the creation of one pod for each service that gets new pods.
+    /// Returns the creation of one pod for each service that gets new pods. A native transaction has translated no template, so the
+    /// mutating webhooks have yet to see one that it returns to.
     #[must_use]
-    pub fn pods(&self) -> Vec<Request> {
+    pub fn pods(&self, is_native: bool) -> Vec<Request> {
         let starting = self.services().filter(|(old, new)| starts_pods(*old, new));
-        let request = |(_, service): (Option<&Service>, &Service)| {
+        let request = |(old, service): (Option<&Service>, &Service)| {
+            let restored = old.filter(|_| is_native).and_then(|old| self.restored(old, service));
             let pod = next_pod(&self.after, service);
             let key = ObjectKey::of(&pod);
             Request {
                 controller: Some(controller_of(&pod)),
                 // The translation of a pod template has included that.
-                is_mutated: !service.spec.source.is_empty(),
+                is_mutated: !service.spec.source.is_empty() && restored.is_none(),
+                restored,
                 ..Request::new(Operation::Create, ResourceType::named("Pod"), key, [Value::Null, pod])
             }
         };
         starting.map(request).collect()
+    }
+
+    /// Returns `None` unless a workload returns to an earlier revision that has no pods. Aborting a rollout thus needs no webhook.
+    fn restored(&self, old: &Service, new: &Service) -> Option<Restored> {
+        let is_earlier = old.revision != new.revision && self.before.revision_of(new.id, new.revision).is_some();
+        let mut replicas = self.before.replicas_of(new.id);
+        if new.spec.source.is_empty() || !is_earlier || replicas.any(|replica| replica.revision == new.revision && replica.is_active()) {
+            return None;
+        }
+        Some(if is_mutated(&new.spec) { Restored::Injected } else { Restored::Unchanged })
     }
 
     /// Iterates over the written services, each with its previous version.
@@ -375,6 +400,19 @@ fn scale_request(update: &Request) -> Option<Request> {
 /// Fails if the patched object is invalid, or if the native object cannot take the patch.
 pub fn amend(write: &mut Write<'_>, request: &Request, mut patched: Value) -> Result<(), Status> {
     let Request { resource, key, new, .. } = request;
+    let containers = |pod: &Value| {
+        let all = pod.items("spec.containers").iter().chain(pod.items("spec.initContainers"));
+        BTreeSet::from_iter(all.map(|container| container.text("name").to_string()))
+    };
+    match request.restored {
+        // An injector may repeat what it has done.
+        Some(Restored::Injected) if containers(&patched) == containers(new) => return Ok(()),
+        Some(_) => {
+            let why = "a mutating admission webhook changes the pods of that revision, which a native rollback cannot carry out";
+            return Err(Status::forbidden(resource, &key.name, why));
+        }
+        None => {}
+    }
     let mut unlabeled = patched.clone();
     unlabeled.set("metadata", new.at("metadata").clone());
     // A service has already been given its pod template, and the versions of its configs and secrets.

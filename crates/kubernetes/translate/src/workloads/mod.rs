@@ -33,6 +33,7 @@ use crate::appearance::{identity, is_view, kind_by_mode};
 use crate::{Entry, ObjectKey, Write, document, uid};
 
 pub use crate::appearance::{object_of, service_of};
+pub(crate) use template::is_mutated;
 pub(crate) use objects::Workloads;
 pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, expired_revisions};
 

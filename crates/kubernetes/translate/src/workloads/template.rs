@@ -84,7 +84,7 @@ pub(super) fn of_pods(spec: &ServiceSpec) -> Option<Value> {
 }
 
 /// Returns whether mutating webhooks have changed the template of a spec.
-pub(super) fn is_mutated(spec: &ServiceSpec) -> bool {
+pub(crate) fn is_mutated(spec: &ServiceSpec) -> bool {
     let fields = spec.source.strip_prefix("{\"");
     fields.is_some_and(|fields| fields.starts_with(MUTATED))
 }

@@ -1,5 +1,10 @@
 //! The changes of mutating webhooks to the pods of workloads.
 
+use gantry_auth::Principal;
+use gantry_env::Seeded;
+use gantry_kube_translate::Write;
+use gantry_kube_translate::admission::{Effects, amend};
+use gantry_leader::admission::rollback;
 use gantry_kube_objects::{Json, ResourceType, defaults};
 use serde_json::{Value, json};
 
@@ -89,4 +94,28 @@ fn a_change_that_takes_pods_from_their_workload_is_refused() {
     let mut cluster = Cluster::new();
     cluster.mutator = Some(|pod| pod.set("metadata.labels.app", "other"));
     assert_refused(cluster.try_apply(WEB, "{}"), 403, "the label app has changed");
+}
+
+#[test]
+fn a_native_rollback_is_refused_if_its_revision_lacks_the_sidecar() {
+    let mut cluster = Cluster::new();
+    cluster.apply(WEB, "{}");
+    cluster.mutator = Some(inject);
+    for time in ["first", "second"] {
+        cluster.apply(WEB, &format!("spec: {{template: {{metadata: {{annotations: {{at: {time}}}}}}}}}"));
+    }
+    let state = cluster.state();
+    let env = &Seeded::new(2, cluster.now());
+    let service = state.services_from("default", "web").next().expect("a service");
+    let principal = Principal::task("test");
+    for (revision, is_accepted) in [(1, false), (2, true)] {
+        let decision = rollback(state, env, service, revision).expect("the revision is kept");
+        let request = Effects::of(state, &decision.transaction).expect("it applies").pods(true).remove(0);
+        assert!(!request.is_mutated);
+        let mut patched = request.new.clone();
+        let containers = [patched.items("spec.containers"), &[json!({"name": "proxy"})]].concat();
+        patched.set("spec.containers", containers);
+        let amended = amend(&mut Write::new(state, env, &principal, &[]), &request, patched);
+        assert_eq!(amended.is_ok(), is_accepted, "{amended:?}");
+    }
 }

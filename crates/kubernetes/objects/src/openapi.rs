@@ -1,9 +1,9 @@
-//! The OpenAPI documents. They are built in version 3, from which version 2 is converted. Of built-in types, only the fields that all
-//! objects share have descriptions.
+//! The OpenAPI documents. They are built in version 3, from which version 2 is converted.
 //!
 //! kubectl computes the patch of `apply` from the `x-kubernetes-patch-*` keywords, and leaves field validation to the server if a
 //! kind's `patch` operation has the parameter `fieldValidation`.
 
+mod descriptions;
 mod gnostic;
 mod v2;
 
@@ -12,6 +12,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde_json::{Map, Value, json};
 
+use self::descriptions::Descriptions;
 pub use self::gnostic::encode as to_protobuf;
 pub use self::v2::{merge as merge_swagger, part as swagger_part};
 use crate::schema::{Kind, Node, table, version_of};
@@ -26,33 +27,16 @@ const KEYWORDS: [(&str, &str); 4] = [
     ("patch", "x-kubernetes-patch-strategy"),
 ];
 
-/// The descriptions of shared fields, by the name of their struct, which is empty for any whole object.
-const DESCRIPTIONS: [(&str, &str, &str); 6] = [
+/// The descriptions of the fields that every object has.
+const DESCRIPTIONS: [(&str, &str); 3] = [
     (
-        "",
         "apiVersion",
         "APIVersion defines the group and version of the schema that the object follows.",
     ),
-    ("", "kind", "Kind is the name of the object's type."),
+    ("kind", "Kind is the name of the object's type."),
     (
-        "",
         "metadata",
         "Standard object's metadata, such as its name, labels and owners.",
-    ),
-    (
-        "ObjectMeta",
-        "creationTimestamp",
-        "CreationTimestamp is a timestamp that the server sets when it creates the object.",
-    ),
-    (
-        "ObjectMeta",
-        "name",
-        "Name identifies the object among those of its type and namespace.",
-    ),
-    (
-        "ObjectMeta",
-        "resourceVersion",
-        "ResourceVersion changes with every write. An update of an older version conflicts.",
     ),
 ];
 
@@ -88,7 +72,7 @@ pub fn document(types: &[ResourceType], path: &str) -> Option<Value> {
         .iter()
         .filter(|resource| prefix(resource) == wanted)
         .for_each(|resource| builder.resource(resource));
-    let Builder { paths, schemas } = builder;
+    let Builder { paths, schemas, .. } = builder;
     let info = json!({"title": "Kubernetes", "version": "unversioned"});
     (!paths.is_empty())
         .then(|| json!({"openapi": "3.0.0", "info": info, "paths": paths, "components": {"schemas": schemas}}))
@@ -116,6 +100,7 @@ fn prefix(resource: &ResourceType) -> String {
 struct Builder {
     paths: Map<String, Value>,
     schemas: Map<String, Value>,
+    descriptions: Descriptions,
 }
 
 /// What an operation reads and writes.
@@ -194,7 +179,7 @@ impl Builder {
             "properties.metadata",
             json!({"allOf": [self.shared("meta.v1.ObjectMeta")]}),
         );
-        describe(schema, "");
+        describe(schema);
     }
 
     /// Declares those fields in the embedded resources of a custom schema.
@@ -215,7 +200,7 @@ impl Builder {
         let name = self.add_struct(table::of_kind(api_version, kind)?);
         let (group, version) = split_api_version(api_version);
         let kind = json!({"group": group, "kind": kind, "version": version});
-        describe(&mut self.schemas[&name], "");
+        describe(&mut self.schemas[&name]);
         self.schemas[&name].set("x-kubernetes-group-version-kind", json!([kind]));
         Some(Subject {
             name,
@@ -316,7 +301,7 @@ impl Builder {
         for field in named.fields() {
             schema["properties"][&field.name] = self.property(&field.node);
         }
-        describe(&mut schema, named.short_name());
+        self.descriptions.add(named.name, &mut schema);
         if table::marker(named.markers, "atomic").is_some() {
             schema.set("x-kubernetes-map-type", "atomic");
         }
@@ -383,11 +368,11 @@ impl Builder {
     }
 }
 
-/// Adds the descriptions of a struct's fields.
-fn describe(schema: &mut Value, owner: &str) {
-    for (_, field, description) in DESCRIPTIONS.into_iter().filter(|(name, ..)| *name == owner) {
+/// Describes the fields that every object has, unless they have a description.
+fn describe(schema: &mut Value) {
+    for (field, description) in DESCRIPTIONS {
         if let Some(property) = schema.existing_mut(&format!("properties.{field}")) {
-            property.set("description", description);
+            property.set_default("description", description);
         }
     }
 }

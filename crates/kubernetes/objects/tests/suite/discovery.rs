@@ -107,3 +107,25 @@ fn openapi_v2_includes_only_the_registered_version_of_another_server() {
     assert_eq!(merged["definitions"]["Thing"]["type"], "object");
     assert_eq!(merged["definitions"][METADATA]["type"], "object");
 }
+
+#[test]
+fn built_in_types_and_their_fields_have_descriptions() {
+    let document = openapi::document(ResourceType::built_in(), "/openapi/v3/api/v1").unwrap();
+    let schema = |name: &str| &document["components"]["schemas"][format!("io.k8s.api.core.v1.{name}")];
+    assert!(schema("Pod").text("description").contains("containers"));
+    assert!(
+        schema("ContainerPort")
+            .text("properties.hostIP.description")
+            .contains("IP")
+    );
+    assert!(
+        schema("ContainerPort")
+            .text("properties.containerPort.description")
+            .contains("< 65536")
+    );
+    assert!(
+        schema("Volume")
+            .text("properties.emptyDir.description")
+            .contains("temporary")
+    );
+}

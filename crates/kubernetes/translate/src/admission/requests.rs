@@ -215,10 +215,17 @@ impl<'a> Effects<'a> {
     fn restored(&self, old: &Service, new: &Service) -> Option<Restored> {
         let is_earlier = old.revision != new.revision && self.before.revision_of(new.id, new.revision).is_some();
         let mut replicas = self.before.replicas_of(new.id);
-        if new.spec.source.is_empty() || !is_earlier || replicas.any(|replica| replica.revision == new.revision && replica.is_active()) {
+        if new.spec.source.is_empty()
+            || !is_earlier
+            || replicas.any(|replica| replica.revision == new.revision && replica.is_active())
+        {
             return None;
         }
-        Some(if is_mutated(&new.spec) { Restored::Injected } else { Restored::Unchanged })
+        Some(if is_mutated(&new.spec) {
+            Restored::Injected
+        } else {
+            Restored::Unchanged
+        })
     }
 
     /// Iterates over the written services, each with its previous version.
@@ -401,7 +408,10 @@ fn scale_request(update: &Request) -> Option<Request> {
 pub fn amend(write: &mut Write<'_>, request: &Request, mut patched: Value) -> Result<(), Status> {
     let Request { resource, key, new, .. } = request;
     let containers = |pod: &Value| {
-        let all = pod.items("spec.containers").iter().chain(pod.items("spec.initContainers"));
+        let all = pod
+            .items("spec.containers")
+            .iter()
+            .chain(pod.items("spec.initContainers"));
         BTreeSet::from_iter(all.map(|container| container.text("name").to_string()))
     };
     match request.restored {

@@ -33,9 +33,9 @@ use crate::appearance::{identity, is_view, kind_by_mode};
 use crate::{Entry, ObjectKey, Write, document, uid};
 
 pub use crate::appearance::{object_of, service_of};
-pub(crate) use template::is_mutated;
 pub(crate) use objects::Workloads;
 pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, expired_revisions};
+pub(crate) use template::is_mutated;
 
 /// Whether the service has outlived its object, which was deleted with the policy `Orphan`.
 pub(crate) fn is_orphan(service: &Service) -> bool {

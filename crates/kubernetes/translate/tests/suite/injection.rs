@@ -2,10 +2,10 @@
 
 use gantry_auth::Principal;
 use gantry_env::Seeded;
+use gantry_kube_objects::{Json, ResourceType, defaults};
 use gantry_kube_translate::Write;
 use gantry_kube_translate::admission::{Effects, amend};
 use gantry_leader::admission::rollback;
-use gantry_kube_objects::{Json, ResourceType, defaults};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, assert_refused};
@@ -102,7 +102,10 @@ fn a_native_rollback_is_refused_if_its_revision_lacks_the_sidecar() {
     cluster.apply(WEB, "{}");
     cluster.mutator = Some(inject);
     for time in ["first", "second"] {
-        cluster.apply(WEB, &format!("spec: {{template: {{metadata: {{annotations: {{at: {time}}}}}}}}}"));
+        cluster.apply(
+            WEB,
+            &format!("spec: {{template: {{metadata: {{annotations: {{at: {time}}}}}}}}}"),
+        );
     }
     let state = cluster.state();
     let env = &Seeded::new(2, cluster.now());
@@ -110,7 +113,10 @@ fn a_native_rollback_is_refused_if_its_revision_lacks_the_sidecar() {
     let principal = Principal::task("test");
     for (revision, is_accepted) in [(1, false), (2, true)] {
         let decision = rollback(state, env, service, revision).expect("the revision is kept");
-        let request = Effects::of(state, &decision.transaction).expect("it applies").pods(true).remove(0);
+        let request = Effects::of(state, &decision.transaction)
+            .expect("it applies")
+            .pods(true)
+            .remove(0);
         assert!(!request.is_mutated);
         let mut patched = request.new.clone();
         let containers = [patched.items("spec.containers"), &[json!({"name": "proxy"})]].concat();

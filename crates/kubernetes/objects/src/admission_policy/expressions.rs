@@ -56,12 +56,13 @@ pub fn type_checking(policy: &Value, types: &[ResourceType]) -> Value {
             let object = match &resource.definition {
                 Some(definition) => {
                     Type::of_custom(version_of(definition, &resource.version).at("schema.openAPIV3Schema"))
+                        .unwrap_or(Type::DYN)
                 }
                 None => Type::of_built_in(schemas.root()),
             };
             let typed = VARIABLES.map(|name| match name {
-                "object" | "oldObject" => (name, object),
-                _ => (name, Type::Unknown),
+                "object" | "oldObject" => (name, object.clone()),
+                _ => (name, Type::DYN),
             });
             if let Err(error) = custom::check_types(source, &typed, &mut budget) {
                 let kind = &resource.kind;

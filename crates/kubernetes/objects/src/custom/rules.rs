@@ -12,6 +12,9 @@ use crate::{FieldError, Json};
 
 /// Longest result of a `messageExpression` in bytes, as in kube-apiserver.
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
+/// Maximum estimated cost of an expression, and of all those of a schema, as in kube-apiserver.
+const EXPRESSION_COST_MAX: u64 = 10_000_000;
+const SCHEMA_COST_MAX: u64 = 100_000_000;
 /// The values of `reason`.
 const REASONS: [&str; 4] = [
     "FieldValueDuplicate",
@@ -89,7 +92,7 @@ impl<'a> Rules<'a> {
         rule: &'a Value,
         inputs: &mut Option<cel::Inputs>,
     ) -> Result<Option<FieldError>, String> {
-        let program = self.program(rule.text("rule"), site.schema)?;
+        let program = self.program(rule.text("rule"))?;
         let old = site.old.filter(|old| !old.is_null());
         let is_optional = rule.is_true("optionalOldSelf");
         let applies = if program.uses_old_self {
@@ -109,7 +112,7 @@ impl<'a> Rules<'a> {
             return Ok(None);
         }
         let source = rule["messageExpression"].as_str();
-        let computed = source.and_then(|source| self.program(source, site.schema).ok()?.text(inputs, self.budget));
+        let computed = source.and_then(|source| self.program(source).ok()?.text(inputs, self.budget));
         let computed =
             computed.filter(|text| !text.trim().is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n'));
         let message = computed.or_else(|| rule["message"].as_str().map(String::from));
@@ -121,12 +124,12 @@ impl<'a> Rules<'a> {
         )))
     }
 
-    fn program(&mut self, source: &'a str, schema: &Value) -> Result<Rc<Program>, String> {
+    fn program(&mut self, source: &'a str) -> Result<Rc<Program>, String> {
         self.budget.charge(1 + source.len() / 64)?;
         if let Some(program) = self.programs.get(source) {
             return Ok(Rc::clone(program));
         }
-        let program = Rc::new(Program::compile(source, schema, self.budget)?);
+        let program = Rc::new(Program::compile(source, self.budget)?);
         Ok(Rc::clone(self.programs.entry(source).or_insert(program)))
     }
 }
@@ -164,43 +167,95 @@ fn follow(mut schema: &Value, path: &str, mut rest: &str) -> Option<String> {
     Some(path)
 }
 
-/// Checks a rule of a definition. `has_old_value` is false inside a list whose items have no keys.
+/// The place of a schema in that of a definition.
+#[derive(Clone, Copy)]
+pub(super) struct Place<'a> {
+    /// The schema of the whole object.
+    pub(super) resource: &'a Value,
+    /// False inside a list whose items have no keys.
+    pub(super) has_old_value: bool,
+    /// How many values it can have in one object; `None` inside a list or map without a limit.
+    pub(super) occurrences: Option<u64>,
+}
+
+/// Checks the estimated cost of all rules of a schema.
+pub(super) fn check_total(path: &str, cost: u64) -> Option<FieldError> {
+    check_cost(path, "total cost of the rules", cost, SCHEMA_COST_MAX)
+}
+
+fn check_cost(path: &str, subject: &str, cost: u64, limit: u64) -> Option<FieldError> {
+    let factor = match cost.div_ceil(limit / 10) {
+        ..=10 => return None,
+        tenths @ 11..=1000 => format!("{}.{}", tenths / 10, tenths % 10),
+        _ => "more than 100".to_string(),
+    };
+    let advice = "limit the lists, maps and strings that it reads with maxItems, maxProperties and maxLength";
+    Some(FieldError::forbidden(
+        path,
+        format!("estimated {subject} exceeds budget by factor of {factor}x: {advice}"),
+    ))
+}
+
+/// Checks a rule of a definition, and returns its estimated cost too.
 pub(super) fn check(
     rule: &Value,
     schema: &Value,
     path: &str,
-    has_old_value: bool,
+    place: Place<'_>,
     budget: &mut Budget,
-) -> Vec<FieldError> {
+) -> (Vec<FieldError>, u64) {
     let invalid = |key: &str, detail: &str| FieldError::invalid(join(path, key), &rule[key], detail);
+    let occurrences = place
+        .occurrences
+        .or_else(|| cel::occurrences_max(schema, budget).ok())
+        .unwrap_or(1);
+    let mut compile = |source: &str, result: &str| -> Result<(bool, u64), String> {
+        let program = Program::compile(source, budget)?;
+        let cost = program.estimate(
+            (schema, place.resource),
+            rule.is_true("optionalOldSelf"),
+            result,
+            budget,
+        )?;
+        Ok((program.uses_old_self, cost))
+    };
     let mut errors = Vec::new();
-    match Program::compile(rule.text("rule"), schema, budget) {
+    let mut total = 0;
+    match compile(rule.text("rule"), "bool") {
         _ if rule.text("rule").trim().is_empty() => {
             errors.push(FieldError::required(join(path, "rule"), "rule is not specified"))
         }
         Err(error) => errors.push(invalid("rule", &format!("compilation failed: {error}"))),
-        Ok(program) if program.uses_old_self && !has_old_value => {
+        Ok((true, _)) if !place.has_old_value => {
             errors.push(invalid(
                 "rule",
                 "oldSelf cannot be used on the uncorrelatable portion of the schema",
             ));
         }
-        Ok(program) if !program.uses_old_self && rule.has("optionalOldSelf") => {
+        Ok((false, _)) if rule.has("optionalOldSelf") => {
             errors.push(invalid(
                 "optionalOldSelf",
                 "may not be set if oldSelf is not used in rule",
             ));
         }
-        Ok(_) => {}
+        Ok((_, cost)) => {
+            total = cost.saturating_mul(occurrences);
+            errors.extend(check_cost(&join(path, "rule"), "rule cost", total, EXPRESSION_COST_MAX));
+        }
     }
-    if let Some(Err(error)) = rule["messageExpression"]
-        .as_str()
-        .map(|source| Program::compile(source, schema, budget))
-    {
-        errors.push(invalid(
-            "messageExpression",
-            &format!("messageExpression compilation failed: {error}"),
-        ));
+    let key = "messageExpression";
+    match rule[key].as_str().map(|source| compile(source, "string")) {
+        Some(Err(error)) => errors.push(invalid(key, &format!("{key} compilation failed: {error}"))),
+        Some(Ok((_, cost))) => {
+            total = total.saturating_add(cost);
+            errors.extend(check_cost(
+                &join(path, key),
+                "messageExpression cost",
+                cost,
+                EXPRESSION_COST_MAX,
+            ));
+        }
+        None => {}
     }
     if rule.text("message").trim().contains(['\r', '\n']) {
         errors.push(invalid("message", "must not contain line breaks"));
@@ -211,5 +266,5 @@ pub(super) fn check(
     if follow(schema, "", rule.text("fieldPath")).is_none() {
         errors.push(invalid("fieldPath", "must be a valid path"));
     }
-    errors
+    (errors, total)
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::budget::Budget;
+use super::rules::Place;
 use super::{entries, join, rules, values};
 use crate::normalize::{normalize, size};
 use crate::schema::{Schema, compile};
@@ -42,6 +43,7 @@ pub(super) fn check(schema: &Value, path: &str, budget: &mut Budget) -> Vec<Fiel
     let mut check = Check {
         budget,
         errors: Vec::new(),
+        cost: 0,
     };
     if !matches!(schema.text("type"), "" | "object") {
         check.invalid(schema, path, "type", "must be object at the root");
@@ -62,17 +64,25 @@ pub(super) fn check(schema: &Value, path: &str, budget: &mut Budget) -> Vec<Fiel
         entries(schema.at("properties.metadata.properties")).any(|(name, _)| name != "name" && name != "generateName");
     let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
     check.forbid(restricts, path, "properties[metadata]", detail);
-    check.node(schema, path, true);
+    let place = Place {
+        resource: schema,
+        has_old_value: true,
+        occurrences: Some(1),
+    };
+    check.node(schema, path, place);
+    check.errors.extend(rules::check_total(path, check.cost));
     check.errors
 }
 
 struct Check<'a> {
     budget: &'a mut Budget,
     errors: Vec<FieldError>,
+    /// The estimated cost of the rules so far.
+    cost: u64,
 }
 
 impl Check<'_> {
-    fn node(&mut self, schema: &Value, path: &str, has_old_value: bool) {
+    fn node(&mut self, schema: &Value, path: &str, place: Place<'_>) {
         if self.errors.len() >= 100 {
             return;
         }
@@ -83,16 +93,23 @@ impl Check<'_> {
         self.default(schema, path);
         for (index, rule) in schema.items("x-kubernetes-validations").iter().enumerate() {
             let path = format!("{path}.x-kubernetes-validations[{index}]");
-            let errors = rules::check(rule, schema, &path, has_old_value, self.budget);
+            let (errors, cost) = rules::check(rule, schema, &path, place, self.budget);
+            self.cost = self.cost.saturating_add(cost);
             self.errors
                 .extend(errors.into_iter().take(100_usize.saturating_sub(self.errors.len())));
         }
         for (name, property) in entries(&schema["properties"]) {
-            self.node(property, &join(path, &format!("properties[{name}]")), has_old_value);
+            self.node(property, &join(path, &format!("properties[{name}]")), place);
         }
-        for (key, is_keyed) in [("additionalProperties", true), ("items", schema[LIST_TYPE] == "map")] {
+        for (key, limit) in [("additionalProperties", "maxProperties"), ("items", "maxItems")] {
             if schema[key].is_object() {
-                self.node(&schema[key], &join(path, key), has_old_value && is_keyed);
+                let counts = place.occurrences.zip(schema[limit].as_u64());
+                let inner = Place {
+                    has_old_value: place.has_old_value && (key != "items" || schema[LIST_TYPE] == "map"),
+                    occurrences: counts.map(|(outer, own)| outer.saturating_mul(own)),
+                    ..place
+                };
+                self.node(&schema[key], &join(path, key), inner);
             }
         }
     }

@@ -86,10 +86,57 @@ fn a_costly_rule_makes_the_object_invalid() {
 
 #[test]
 fn the_cost_of_nested_loops_is_bounded() {
-    let resource = with_rule("self.all(a, self.all(b, self.all(c, self != [])))").unwrap();
+    let rule = "self.all(a, self.all(b, self.all(c, self != [])))";
+    assert!(with_rule(rule).unwrap_err()[0].message.contains("exceeds budget"));
+    // The limit at run time does not rely on that estimate.
+    let mut resource = with_rule("true").unwrap();
+    let definition = Arc::make_mut(resource.definition.as_mut().unwrap());
+    let schema = definition.items_mut("spec.versions")[0].at_mut("schema.openAPIV3Schema.properties.x");
+    schema.set("x-kubernetes-validations", json!([{"rule": rule}]));
     assert_eq!(submit(&resource, None, &json!([1, 2])).1, []);
     let (_, errors) = submit(&resource, None, &(0..2000).collect());
     assert!(errors[0].message.contains("cost budget"), "{errors:?}");
+}
+
+/// The fixture has a schema, and after it the rules for it, each with its error or its estimated cost in kube-apiserver.
+#[test]
+fn rules_have_the_types_and_costs_that_they_have_in_kubernetes() {
+    let mut schema = Value::Null;
+    let mut differences = Vec::new();
+    for line in crate::recorded("rules.jsonl") {
+        if line.has("schema") {
+            schema = line["schema"].clone();
+            continue;
+        }
+        schema.set("x-kubernetes-validations", json!([{"rule": line["rule"]}]));
+        let error = |count: i64| {
+            let errors = define(&json!({"type": "array", "maxItems": count, "items": schema})).err();
+            errors.map(|errors| errors[0].message.clone())
+        };
+        let allowed = line.integer("cost").map_or(0, |cost| 10_000_000 / cost);
+        let expected = line["error"].as_str().unwrap_or("exceeds budget");
+        let first = (allowed > 0).then(|| error(allowed)).flatten();
+        let second = error(allowed + 1);
+        if first.is_some() || !second.as_ref().is_some_and(|message| message.contains(expected)) {
+            differences.push(format!("{line}: {first:?} {second:?}"));
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+#[test]
+fn the_cost_of_all_rules_and_the_type_of_a_message_are_checked() {
+    let text = |rules: Value| define(&json!({"type": "string", "x-kubernetes-validations": rules}));
+    let search = json!({"rule": format!("self.matches('{}')", "a".repeat(120))});
+    assert!(text(vec![search.clone(); 10].into()).is_ok());
+    assert!(
+        text(vec![search; 11].into()).unwrap_err()[0]
+            .message
+            .contains("total cost")
+    );
+    let counting = text(json!([{"rule": "true", "messageExpression": "size(self)"}]));
+    assert!(counting.unwrap_err()[0].message.contains("must evaluate to a string"));
+    assert!(text(json!([{"rule": "oldSelf.orValue(self) == self", "optionalOldSelf": true}])).is_ok());
 }
 
 #[test]

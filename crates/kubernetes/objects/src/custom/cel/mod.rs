@@ -1,10 +1,12 @@
 //! The Common Expression Language with the libraries of Kubernetes.
 //!
 //! The `cel` crate parses expressions and implements the standard functions. It has no limit on cost, so `evaluate` walks the tree
-//! and charges each call before it is made. There is no type checker: compiling finds unknown variables, functions and fields, and a
-//! wrong type is an error when the rule is evaluated.
+//! and charges each call before it is made. Compiling finds unknown variables and functions. `check` finds wrong types and
+//! estimates the cost, when a definition or policy is written.
 
 mod authorizer;
+mod check;
+mod cost;
 mod evaluate;
 mod library;
 mod objects;
@@ -22,6 +24,8 @@ use cel::{IdedExpr, Value};
 use serde_json::Value as JsonValue;
 
 pub use self::authorizer::AccessCheck;
+use self::check::Checker;
+pub(super) use self::cost::occurrences_max;
 pub(crate) use self::scope::Scope;
 pub(crate) use self::types::Type;
 use super::budget::Budget;
@@ -80,34 +84,13 @@ impl Inputs {
 }
 
 impl Program {
-    /// Compiles an expression whose `self` has `schema`.
-    pub(super) fn compile(source: &str, schema: &JsonValue, budget: &mut Budget) -> Outcome<Self> {
-        Self::compile_for(
-            source,
-            Checker {
-                schema: Some(schema),
-                locals: Vec::new(),
-                uses_old_self: false,
-            },
-            budget,
-        )
+    /// Compiles a rule of a definition, which has `self` and `oldSelf`.
+    pub(super) fn compile(source: &str, budget: &mut Budget) -> Outcome<Self> {
+        Self::condition(source, &["self", "oldSelf"], budget)
     }
 
-    /// Compiles an expression that has `variables` of any type instead of `self`.
+    /// Compiles an expression with these variables.
     fn condition(source: &str, variables: &[&str], budget: &mut Budget) -> Outcome<Self> {
-        let locals = variables.iter().map(ToString::to_string).collect();
-        Self::compile_for(
-            source,
-            Checker {
-                schema: None,
-                locals,
-                uses_old_self: false,
-            },
-            budget,
-        )
-    }
-
-    fn compile_for(source: &str, mut checker: Checker<'_>, budget: &mut Budget) -> Outcome<Self> {
         budget.charge(source.len() * 4)?;
         if source.bytes().filter(u8::is_ascii_punctuation).count() + source.matches("in").count() > OPERATORS_MAX {
             return Err("the expression is too long".into());
@@ -124,11 +107,50 @@ impl Program {
                 .unwrap_or_default()
         })?;
 
-        checker.check(&mut root, 0)?;
+        let mut resolver = Resolver {
+            variables,
+            locals: Vec::new(),
+            uses_old_self: false,
+        };
+        resolver.resolve(&mut root, 0)?;
         Ok(Self {
             root,
-            uses_old_self: checker.uses_old_self,
+            uses_old_self: resolver.uses_old_self,
         })
+    }
+
+    /// Checks that a rule has the type with the name `result`, and returns its estimated cost. `schema` is that of `self`, and `resource`
+    /// that of the whole object.
+    pub(super) fn estimate(
+        &self,
+        (schema, resource): (&JsonValue, &JsonValue),
+        is_old_optional: bool,
+        result: &str,
+        budget: &mut Budget,
+    ) -> Outcome<u64> {
+        let mut checker = Checker {
+            budget,
+            root: schema,
+            resource,
+            metadata: Type::Metadata,
+            variables: Vec::new(),
+            allows_mixed_lists: false,
+        };
+        let kind = Type::of_custom(schema).unwrap_or(Type::DYN);
+        checker.declare("self", kind.clone())?;
+        checker.declare(
+            "oldSelf",
+            if is_old_optional {
+                Type::Optional(kind.into())
+            } else {
+                kind
+            },
+        )?;
+        let estimate = checker.check(&self.root)?;
+        if !estimate.kind.may_be(result) {
+            return Err(format!("cel expression must evaluate to a {result}"));
+        }
+        Ok(estimate.cost)
     }
 
     pub(super) fn test(&self, inputs: &Inputs, budget: &mut Budget) -> Outcome<bool> {
@@ -168,7 +190,22 @@ pub(crate) fn check_condition(source: &str, variables: &[&str], budget: &mut Bud
 pub(crate) fn check_types(source: &str, variables: &[(&str, Type<'_>)], budget: &mut Budget) -> Outcome<()> {
     let names: Vec<&str> = variables.iter().map(|(name, _)| *name).collect();
     let program = Program::condition(source, &names, budget)?;
-    types::infer(&program.root, variables).map(drop)
+    let resource = variables.iter().find_map(|(_, kind)| match kind {
+        Type::Custom(schema) => Some(*schema),
+        _ => None,
+    });
+    let mut checker = Checker {
+        budget,
+        root: &JsonValue::Null,
+        resource: resource.unwrap_or(&JsonValue::Null),
+        metadata: Type::DYN,
+        variables: Vec::new(),
+        allows_mixed_lists: false,
+    };
+    for (name, kind) in variables {
+        checker.declare(name, kind.clone())?;
+    }
+    checker.check(&program.root).map(drop)
 }
 
 /// Calls into the `cel` crate. A panic there must not take the server down, because the input comes from a client.
@@ -215,50 +252,42 @@ fn convert(schema: &JsonValue, value: &JsonValue, budget: &mut Budget) -> Outcom
 }
 
 /// Resolves names. It turns `sets.contains(a, b)` into a call without a target, and `__dash__` in a field name into `-`.
-struct Checker<'a> {
-    /// The schema of `self`, if that exists.
-    schema: Option<&'a JsonValue>,
+struct Resolver<'a> {
+    variables: &'a [&'a str],
     locals: Vec<String>,
     uses_old_self: bool,
 }
 
-impl<'a> Checker<'a> {
-    /// Returns the schema of the expression where it is a path from `self`, and otherwise null.
-    fn check(&mut self, expression: &mut IdedExpr, depth: usize) -> Outcome<&'a JsonValue> {
+impl Resolver<'_> {
+    fn resolve(&mut self, expression: &mut IdedExpr, depth: usize) -> Outcome<()> {
         let depth = Some(depth + 1)
             .filter(|depth| *depth <= DEPTH_MAX)
             .ok_or("the expression is nested too deeply")?;
         match &mut expression.expr {
             Expr::Literal(_) => {}
             Expr::Ident(name) if self.locals.contains(name) || TYPE_NAMES.contains(&name.as_str()) => {}
-            Expr::Ident(name)
-                if let Some(schema) = self.schema
-                    && (name == "self" || name == "oldSelf") =>
-            {
-                self.uses_old_self |= name == "oldSelf";
-                return Ok(schema);
-            }
+            Expr::Ident(name) if self.variables.contains(&name.as_str()) => self.uses_old_self |= name == "oldSelf",
             Expr::Ident(name) => return Err(format!("undeclared reference to '{name:.64}'")),
             Expr::Select(select) => {
                 select.field = unescape(&select.field);
-                return field_schema(self.check(&mut select.operand, depth)?, &select.field);
+                self.resolve(&mut select.operand, depth)?;
             }
             Expr::Call(call) => self.call(call, depth)?,
             Expr::List(list) => list
                 .elements
                 .iter_mut()
-                .try_for_each(|element| self.check(element, depth).map(drop))?,
+                .try_for_each(|element| self.resolve(element, depth))?,
             Expr::Map(map) => {
                 for entry in &mut map.entries {
                     if let EntryExpr::MapEntry(entry) = &mut entry.expr {
-                        self.check(&mut entry.key, depth)
-                            .and(self.check(&mut entry.value, depth))?;
+                        self.resolve(&mut entry.key, depth)
+                            .and(self.resolve(&mut entry.value, depth))?;
                     }
                 }
             }
             Expr::Comprehension(fold) => {
-                self.check(&mut fold.iter_range, depth)
-                    .and(self.check(&mut fold.accu_init, depth))?;
+                self.resolve(&mut fold.iter_range, depth)
+                    .and(self.resolve(&mut fold.accu_init, depth))?;
                 let names = vec![fold.accu_var.clone(), fold.iter_var.clone()];
                 self.scoped(
                     names,
@@ -268,7 +297,7 @@ impl<'a> Checker<'a> {
             }
             Expr::Struct(_) | Expr::Unspecified => return Err("messages cannot be constructed".into()),
         }
-        Ok(&JsonValue::Null)
+        Ok(())
     }
 
     fn call(&mut self, call: &mut CallExpr, depth: usize) -> Outcome<()> {
@@ -280,7 +309,7 @@ impl<'a> Checker<'a> {
             call.target = None;
         }
         if let Some(target) = &mut call.target {
-            self.check(target, depth)?;
+            self.resolve(target, depth)?;
         }
         let bound = evaluate::bound_variables(call);
         if bound.is_empty() && !library::is_known(&call.func_name) {
@@ -298,17 +327,9 @@ impl<'a> Checker<'a> {
         let outer = self.locals.len();
         self.locals.extend(names);
         body.into_iter()
-            .try_for_each(|expression| self.check(expression, depth).map(drop))?;
+            .try_for_each(|expression| self.resolve(expression, depth))?;
         self.locals.truncate(outer);
         Ok(())
-    }
-}
-
-fn field_schema<'a>(object: &'a JsonValue, name: &str) -> Outcome<&'a JsonValue> {
-    match property(object, name) {
-        _ if matches!(name, "apiVersion" | "kind" | "metadata") => Ok(&JsonValue::Null),
-        JsonValue::Null if object.has("properties") => Err(format!("undefined field '{name:.64}'")),
-        schema => Ok(schema),
     }
 }
 

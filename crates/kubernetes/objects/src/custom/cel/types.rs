@@ -1,136 +1,225 @@
-//! Finds the fields that a schema lacks, and the operators whose operands cannot match. What has no known type is accepted.
+//! The types of expressions, and the signatures of functions. `dyn` matches every type.
 
-use cel::IdedExpr;
-use cel::common::ast::{CallExpr, Expr, LiteralValue, operators};
+use std::fmt;
+
 use serde_json::Value as JsonValue;
 
-use super::evaluate::bound_variables;
-use super::{Outcome, field_schema};
+use super::Outcome;
 use crate::Json;
 use crate::schema::{Kind, Schema};
 
+/// Each line has functions, then their overloads as `ARGUMENTS>RESULT`. A target is the first argument. `same` is its type, and `item` that
+/// of its items. Functions that are generic in other ways are in `check`, and any other returns `dyn`.
+const SIGNATURES: &str = "\
+!_ @not_strictly_false: bool>bool
+-_: int>int double>double
+_+_: int,int>int uint,uint>uint double,double>double string,string>string bytes,bytes>bytes duration,duration>duration \
+    timestamp,duration>timestamp duration,timestamp>timestamp list,list>same
+_-_: int,int>int uint,uint>uint double,double>double duration,duration>duration timestamp,timestamp>duration timestamp,duration>timestamp
+_*_ _/_: int,int>int uint,uint>uint double,double>double
+_%_: int,int>int uint,uint>uint
+_<_ _<=_ _>_ _>=_: int|uint|double,int|uint|double>bool string,string>bool bytes,bytes>bool bool,bool>bool duration,duration>bool \
+    timestamp,timestamp>bool
+size: string|bytes|list|map>int
+bool: bool|string>bool
+bytes: bytes|string>bytes
+double: int|uint|double|string>double
+int: int|uint|double|string|duration|timestamp>int
+uint: int|uint|double|string>uint
+string: bool|int|uint|double|string|bytes|duration|timestamp|ip|cidr>string
+duration: int|string|duration>duration
+timestamp: int|string|timestamp>timestamp
+getDate getDayOfMonth getDayOfWeek getDayOfYear getFullYear getMonth: timestamp>int timestamp,string>int
+getHours getMinutes getSeconds getMilliseconds: timestamp|duration>int timestamp,string>int
+contains startsWith endsWith matches: string,string>bool
+lowerAscii upperAscii trim strings.quote: string>string
+charAt: string,int>string
+substring: string,int>string string,int,int>string
+indexOf lastIndexOf: string,string>int string,string,int>int list,dyn>int
+replace: string,string,string>string string,string,string,int>string
+split findAll: string,string>strings string,string,int>strings
+find: string,string>string
+join: list>string list,string>string
+format: string,list>string
+isSorted: list>bool
+sum min max: list>item
+distinct sort: list>same
+slice: list,int,int>same
+reverse: list|string>same
+sets.contains sets.equivalent sets.intersects: list,list>bool
+isQuantity isURL isIP isCIDR ip.isCanonical: string>bool
+quantity: string>quantity
+add sub: quantity,quantity|int>quantity
+sign asInteger: quantity>int
+isInteger: quantity>bool
+asApproximateFloat: quantity>double
+compareTo: quantity,quantity>int semver,semver>int
+isGreaterThan isLessThan: quantity,quantity>bool semver,semver>bool
+semver: string>semver string,bool>semver
+isSemver: string>bool string,bool>bool
+major minor patch: semver>int
+url: string>url
+getScheme getHost getHostname getPort getEscapedPath: url>string
+ip: string|cidr>ip
+family: ip>int
+isGlobalUnicast isLinkLocalMulticast isLinkLocalUnicast isLoopback isUnspecified: ip>bool
+cidr: string>cidr
+masked: cidr>cidr
+prefixLength: cidr>int
+containsIP: cidr,ip|string>bool
+containsCIDR: cidr,cidr|string>bool
+hasValue: optional>bool";
+
 /// The type of an expression.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) enum Type<'a> {
-    Unknown,
-    /// By its name in CEL.
-    Scalar(&'static str),
-    /// An object, map or list of a built-in kind.
+    /// A type without parameters or fields. The items of an empty literal have no name, and take any type.
+    Named(&'static str),
+    List(Box<Type<'a>>),
+    /// With the name of the type of its keys.
+    Map(&'static str, Box<Type<'a>>),
+    Optional(Box<Type<'a>>),
+    /// A struct of a built-in kind.
     BuiltIn(Schema<'a>),
-    /// An object, map or list with an OpenAPI schema.
+    /// An object with an OpenAPI schema.
     Custom(&'a JsonValue),
+    /// The metadata of a resource as rules see it: only its names.
+    Metadata,
 }
 
 impl<'a> Type<'a> {
+    pub(crate) const DYN: Self = Self::Named("dyn");
+    pub(super) const BOOL: Self = Self::Named("bool");
+    pub(super) const UNBOUND: Self = Self::Named("");
+
     pub(crate) fn of_built_in(schema: Schema<'a>) -> Self {
         match &schema.0.kind {
-            Kind::Leaf("string") => Self::Scalar("string"),
-            Kind::Leaf("int32" | "int64") => Self::Scalar("int"),
-            Kind::Leaf("bool") => Self::Scalar("bool"),
-            Kind::List(_) | Kind::Map(_) | Kind::BuiltIn(_) => Self::BuiltIn(schema),
-            _ => Self::Unknown,
+            Kind::Leaf("string") => Self::Named("string"),
+            Kind::Leaf("int32" | "int64") => Self::Named("int"),
+            Kind::Leaf("bool") => Self::BOOL,
+            Kind::List(items) => Self::List(Self::of_built_in(Schema(items)).into()),
+            Kind::Map(values) => Self::Map("string", Self::of_built_in(Schema(values)).into()),
+            Kind::BuiltIn(_) => Self::BuiltIn(schema),
+            _ => Self::DYN,
         }
     }
 
-    pub(crate) fn of_custom(schema: &'a JsonValue) -> Self {
-        match schema.text("type") {
-            "string" if !schema.has("format") => Self::Scalar("string"),
-            "integer" => Self::Scalar("int"),
-            "number" => Self::Scalar("double"),
-            "boolean" => Self::Scalar("bool"),
-            "object" | "array" => Self::Custom(schema),
-            _ => Self::Unknown,
-        }
+    /// Returns `None` if the schema has no type, so that expressions cannot refer to its values.
+    pub(crate) fn of_custom(schema: &'a JsonValue) -> Option<Self> {
+        let values = &schema["additionalProperties"];
+        Some(match (schema.text("type"), schema.text("format")) {
+            _ if schema.is_true("x-kubernetes-int-or-string") => Self::DYN,
+            ("string", "byte") => Self::Named("bytes"),
+            ("string", "duration") => Self::Named("duration"),
+            ("string", "date" | "date-time") => Self::Named("timestamp"),
+            ("string", _) => Self::Named("string"),
+            ("integer", _) => Self::Named("int"),
+            ("number", _) => Self::Named("double"),
+            ("boolean", _) => Self::BOOL,
+            ("array", _) => Self::List(Self::of_custom(&schema["items"])?.into()),
+            ("object", _) if values.is_object() => Self::Map("string", Self::of_custom(values)?.into()),
+            ("object", _) => Self::Custom(schema),
+            _ => return None,
+        })
     }
 
-    fn field(self, name: &str) -> Outcome<Self> {
+    /// Returns the name without parameters.
+    pub(super) const fn name(&self) -> &'static str {
         match self {
-            Self::BuiltIn(schema) => {
-                let found = schema.field(name).map(Self::of_built_in);
-                found.ok_or_else(|| format!("undefined field '{name:.64}'"))
+            Self::Named(name) if name.is_empty() => "dyn",
+            Self::Named(name) => name,
+            Self::List(_) => "list",
+            Self::Map(..) => "map",
+            Self::Optional(_) => "optional",
+            Self::BuiltIn(_) | Self::Custom(_) | Self::Metadata => "object",
+        }
+    }
+
+    /// Returns whether a value of it may be of the type with this name.
+    pub(super) fn may_be(&self, name: &str) -> bool {
+        name == "dyn" || self.name() == "dyn" || self.name() == name
+    }
+
+    /// Returns the type of its items, its values or its content.
+    pub(super) fn item(&self) -> Self {
+        match self {
+            Self::List(item) | Self::Map(_, item) | Self::Optional(item) => Self::clone(item),
+            _ => Self::DYN,
+        }
+    }
+
+    /// Returns the type that includes both, if they are compatible.
+    pub(super) fn unify(&self, other: &Self) -> Option<Self> {
+        Some(match (self, other) {
+            (Self::Named(""), known) | (known, Self::Named("")) => known.clone(),
+            (Self::Named("dyn"), _) | (_, Self::Named("dyn")) => Self::DYN,
+            (Self::Named("null"), known) | (known, Self::Named("null")) => match known.name() {
+                "bool" | "bytes" | "double" | "int" | "list" | "map" | "string" | "uint" => return None,
+                _ => known.clone(),
+            },
+            (Self::List(left), Self::List(right)) => Self::List(left.unify(right)?.into()),
+            (Self::Optional(left), Self::Optional(right)) => Self::Optional(left.unify(right)?.into()),
+            (Self::Map(left_key, left), Self::Map(right_key, right)) => {
+                let key = Self::Named(left_key).unify(&Self::Named(right_key))?;
+                Self::Map(key.name(), left.unify(right)?.into())
             }
-            Self::Custom(schema) => field_schema(schema, name).map(Self::of_custom),
-            Self::Scalar(scalar) => Err(format!("type '{scalar}' does not support field selection")),
-            Self::Unknown => Ok(self),
-        }
+            (Self::Custom(left), Self::Custom(right)) if !std::ptr::eq(*left, *right) => return None,
+            _ if self.name() == other.name() => self.clone(),
+            _ => return None,
+        })
     }
 
-    /// Returns the type of a list's items.
-    fn item(self) -> Self {
-        match self {
-            Self::BuiltIn(schema) => schema.items().map_or(Self::Unknown, Self::of_built_in),
-            Self::Custom(schema) => Self::of_custom(&schema["items"]),
-            Self::Scalar(_) | Self::Unknown => Self::Unknown,
-        }
+    /// Returns the type of a field. `resource` is the schema of the whole object, and `metadata` the type of its metadata.
+    pub(super) fn field(&self, name: &str, resource: &JsonValue, metadata: &Self) -> Outcome<Self> {
+        let found = match self {
+            Self::Optional(inner) => Some(Self::Optional(inner.field(name, resource, metadata)?.into())),
+            Self::Map(..) | Self::Named("" | "dyn") => Some(self.item()),
+            Self::BuiltIn(schema) => schema.field(name).map(Self::of_built_in),
+            Self::Custom(schema) => {
+                let is_resource = std::ptr::eq(*schema, resource) || schema.is_true("x-kubernetes-embedded-resource");
+                match name {
+                    "apiVersion" | "kind" if is_resource => Some(Self::Named("string")),
+                    "metadata" if is_resource => Some(metadata.clone()),
+                    _ => Self::of_custom(&schema["properties"][name]),
+                }
+            }
+            Self::Metadata => matches!(name, "name" | "generateName").then_some(Self::Named("string")),
+            Self::Named(_) | Self::List(_) => return Err(format!("type '{self}' does not support field selection")),
+        };
+        found.ok_or_else(|| format!("undefined field '{name:.64}'"))
+    }
+
+    /// Returns the result of a function that is not generic; `None` if no overload matches.
+    pub(super) fn of_call(name: &str, arguments: &[&Self]) -> Option<Self> {
+        let mut lines = SIGNATURES.lines().filter_map(|line| line.split_once(": "));
+        let Some((_, overloads)) = lines.find(|(names, _)| names.split(' ').any(|known| known == name)) else {
+            return Some(Self::DYN);
+        };
+        let accepts = |parameters: &str| {
+            let mut pairs = parameters.split(',').zip(arguments);
+            parameters.split(',').count() == arguments.len()
+                && pairs.all(|(choices, argument)| choices.split('|').any(|choice| argument.may_be(choice)))
+        };
+        let overloads = overloads.split(' ').filter_map(|overload| overload.split_once('>'));
+        let results = overloads
+            .filter(|(parameters, _)| accepts(parameters))
+            .map(|(_, result)| match result {
+                "same" => arguments[0].clone(),
+                "item" => arguments[0].item(),
+                "strings" => Self::List(Self::Named("string").into()),
+                other => Self::Named(other),
+            });
+        results.reduce(|left, right| left.unify(&right).unwrap_or(Self::DYN))
     }
 }
 
-/// Returns the type of a compiled expression, or its first error. The innermost of `variables` is last.
-pub(super) fn infer<'a>(expression: &IdedExpr, variables: &[(&str, Type<'a>)]) -> Outcome<Type<'a>> {
-    Ok(match &expression.expr {
-        Expr::Literal(LiteralValue::Boolean(_)) => Type::Scalar("bool"),
-        Expr::Literal(LiteralValue::Double(_)) => Type::Scalar("double"),
-        Expr::Literal(LiteralValue::Int(_)) => Type::Scalar("int"),
-        Expr::Literal(LiteralValue::String(_)) => Type::Scalar("string"),
-        Expr::Ident(name) => {
-            let found = variables.iter().rfind(|(variable, _)| *variable == name.as_str());
-            found.map_or(Type::Unknown, |(_, known)| *known)
+impl fmt::Display for Type<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::List(item) => write!(formatter, "list({item})"),
+            Self::Map(key, value) => write!(formatter, "map({key}, {value})"),
+            Self::Optional(inner) => write!(formatter, "optional_type({inner})"),
+            _ => formatter.write_str(self.name()),
         }
-        Expr::Select(select) => {
-            let field = infer(&select.operand, variables)?.field(&select.field)?;
-            if select.test { Type::Scalar("bool") } else { field }
-        }
-        Expr::Call(call) => infer_call(call, variables)?,
-        Expr::Comprehension(fold) => {
-            let item = infer(&fold.iter_range, variables)?.item();
-            let mut inner = variables.to_vec();
-            inner.push((fold.iter_var.as_str(), item));
-            infer(&fold.loop_step, &inner)?;
-            Type::Unknown
-        }
-        _ => Type::Unknown,
-    })
-}
-
-fn infer_call<'a>(call: &CallExpr, variables: &[(&str, Type<'a>)]) -> Outcome<Type<'a>> {
-    if let Some(target) = &call.target {
-        infer(target, variables)?;
-    }
-    let mut inner = variables.to_vec();
-    for name in bound_variables(call) {
-        inner.push((name, Type::Unknown));
-    }
-    let arguments = call.args.iter().map(|argument| infer(argument, &inner));
-    let arguments = arguments.collect::<Outcome<Vec<_>>>()?;
-    let name = call.func_name.as_str();
-    let is_ordering = [
-        operators::LESS,
-        operators::LESS_EQUALS,
-        operators::GREATER,
-        operators::GREATER_EQUALS,
-    ]
-    .contains(&name);
-    let is_comparison = is_ordering || [operators::EQUALS, operators::NOT_EQUALS].contains(&name);
-    let is_arithmetic = [
-        operators::ADD,
-        operators::SUBSTRACT,
-        operators::MULTIPLY,
-        operators::DIVIDE,
-        operators::MODULO,
-    ]
-    .contains(&name);
-    match arguments[..] {
-        [Type::Scalar(left), Type::Scalar(right)] if is_comparison || is_arithmetic => {
-            let are_numbers = [left, right].iter().all(|scalar| matches!(*scalar, "int" | "double"));
-            if left == right || (is_ordering && are_numbers) {
-                return Ok(Type::Scalar(if is_comparison { "bool" } else { left }));
-            }
-            Err(format!(
-                "found no matching overload for '{name}' applied to '({left}, {right})'"
-            ))
-        }
-        [list, _] if name == operators::INDEX => Ok(list.item()),
-        _ if name == "size" => Ok(Type::Scalar("int")),
-        _ => Ok(Type::Unknown),
     }
 }

@@ -172,8 +172,14 @@ pub fn modified(request: &Request, name: &str) -> Status {
 /// Returns whether a client that has this version of an object has seen every change of it.
 ///
 /// The records behind an object can change without changing the object, and watchers are not told that version. It is therefore the
-/// renderings that are compared. Once the history has expired, only the writes of clients are known to count.
-pub async fn is_latest(request: &Request, version: &str, object: &Object, state: &State) -> Result<bool, Status> {
+/// renderings that are compared. Once the history has expired, only the status in a `submitted` object can show that it is current.
+pub async fn is_latest(
+    request: &Request,
+    version: &str,
+    submitted: Option<&Value>,
+    object: &Object,
+    state: &State,
+) -> Result<bool, Status> {
     let decoded = gantry_kube_translate::version::decode(version);
     let Some((revision, _)) = decoded.filter(|(revision, _)| (object.written..=state.revision()).contains(revision))
     else {
@@ -185,7 +191,7 @@ pub async fn is_latest(request: &Request, version: &str, object: &Object, state:
     let compare = || {
         let resource = request.resource();
         let Ok((past, _)) = history::rewind(&request.context, resource, state.clone(), revision) else {
-            return Ok(true);
+            return Ok(submitted.is_some_and(|submitted| submitted.at("status") == object.value.at("status")));
         };
         let seen = operations::get(&past, resource, &ObjectKey::of(&object.value));
         Ok(seen.is_some_and(|seen| seen.value == object.value))

@@ -215,7 +215,7 @@ impl Deletion {
                 "the UID in the precondition ({uid:.256}) does not match the UID in record ({stored_uid}). The object might have been \
                  deleted and then recreated"
             ),
-            (_, Some(version)) if !is_latest(request, version, old, state).await? => format!(
+            (_, Some(version)) if !is_latest(request, version, None, old, state).await? => format!(
                 "the ResourceVersion in the precondition ({version:.256}) does not match the ResourceVersion in record \
                  ({stored_version}). The object might have been modified"
             ),

@@ -203,6 +203,8 @@ async fn check_preconditions(request: &Request, state: &State, old: &Object, new
     let is_required = target.verb == Verb::Update
         && target.subresource != "scale"
         && !strategy::allows_unconditional_update(resource);
+    // The result of a patch has the current status, whatever its client has seen.
+    let submitted = (target.verb == Verb::Update && target.subresource != "scale").then_some(new);
     match new.text("metadata.resourceVersion") {
         "" | "0" if is_required => {
             let cause = FieldError::invalid(
@@ -213,7 +215,7 @@ async fn check_preconditions(request: &Request, state: &State, old: &Object, new
             Err(Status::invalid(resource, &target.name, &[cause]))
         }
         "" | "0" => Ok(()),
-        version if is_latest(request, version, old, state).await? => Ok(()),
+        version if is_latest(request, version, submitted, old, state).await? => Ok(()),
         _ => Err(modified(request, &target.name)),
     }
 }

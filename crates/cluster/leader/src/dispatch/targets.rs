@@ -21,6 +21,9 @@ pub struct Target<'a> {
     pub replica: Option<&'a Replica>,
     /// Whether it receives traffic. Nothing on a node without a lease does.
     pub is_served: bool,
+    /// Whether clients that choose among the addresses themselves get it. A frontend that includes unready replicas also publishes those
+    /// that are stopping.
+    pub is_published: bool,
     origin: Origin<'a>,
 }
 
@@ -45,10 +48,13 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
         };
         // The client that lists a replica decides whether it is ready.
         let ignores_readiness = frontend.includes_unready || matches!(origin, Origin::Listed(_));
+        let is_served = (replica.is_endpoint() || (ignores_readiness && replica.is_active())) && state.is_ready(node);
+        let is_kept = frontend.includes_unready && !matches!(origin, Origin::Listed(_)) && state.is_ready(node);
         Some(Target {
             address,
             replica: Some(replica),
-            is_served: (replica.is_endpoint() || (ignores_readiness && replica.is_active())) && state.is_ready(node),
+            is_served,
+            is_published: is_served || is_kept,
             origin,
         })
     };
@@ -81,6 +87,7 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
                 address: endpoint.address,
                 replica: None,
                 is_served: true,
+                is_published: true,
                 origin: Origin::Listed(endpoint),
             }),
         }));

@@ -124,6 +124,23 @@ fn a_named_port_is_resolved_in_each_revision() {
     }
 }
 
+#[test]
+fn a_stopping_replica_keeps_its_name_in_a_frontend_for_unready_ones_but_not_its_virtual_ip() {
+    for (mode, expected) in [("dnsrr", 1), ("vip", 0)] {
+        let mut cluster = Cluster::with_db();
+        let spec = json!({"selector": {"app": "db"}, "includes_unready": true, "endpoint_mode": mode});
+        let id = cluster.store(&frontend("shop/peers", spec), false);
+        let drain = Op::SetDesiredState {
+            replica: ReplicaId(1),
+            desired: gantry_model::phase::Desired::Drain,
+            reason: "scaled in".into(),
+        };
+        cluster.commit(&Transaction::new(Timestamp(1), vec![drain]));
+        let assigned = cluster.assigned(id.expect("an editor may use the pod network"));
+        assert_eq!(assigned.endpoints.len(), expected, "{mode}");
+    }
+}
+
 /// A frontend with port 80 and this `selector` or these `endpoints`.
 fn frontend(qualified: &str, mut spec: Value) -> Resource {
     spec["networks"] = json!([{"name": POD_NETWORK}]);

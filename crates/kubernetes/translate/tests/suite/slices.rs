@@ -124,9 +124,8 @@ fn a_terminating_pod_is_serving_but_not_ready() {
     );
 }
 
-/// Differs: in Kubernetes, the terminating pod stays ready.
 #[test]
-fn publishing_unready_addresses_forces_ready_until_the_pod_terminates() {
+fn publishing_unready_addresses_forces_ready_also_while_the_pod_terminates() {
     let mut cluster = Cluster::new();
     cluster.apply(WEB, "spec: {ports: [{port: 80}], publishNotReadyAddresses: true}");
     cluster.apply("Pod/a", LABELS);
@@ -139,8 +138,10 @@ fn publishing_unready_addresses_forces_ready_until_the_pod_terminates() {
     cluster.delete("Pod/a");
     assert_eq!(
         conditions(&cluster),
-        json!({"ready": false, "serving": false, "terminating": true})
+        json!({"ready": true, "serving": false, "terminating": true})
     );
+    assert_eq!(cluster.get("Endpoints/web")["subsets"][0].items("addresses").len(), 1);
+    assert_eq!(cluster.target_ports("web", 80), [0_u16; 0]);
 }
 
 #[test]

@@ -184,7 +184,7 @@ async fn no_token_outlives_the_maximum_of_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_account_gains_no_host_access_and_grants_only_its_own_permissions() {
+async fn an_account_cannot_gain_permissions_through_pods_or_roles() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.admin();
     let rule =
@@ -201,6 +201,10 @@ async fn an_account_gains_no_host_access_and_grants_only_its_own_permissions() {
         json!({"metadata": {"name": name}, "spec": {"selector": {"matchLabels": {"app": name}}, "template": template}})
     };
     account
+        .post(DEPLOYMENTS, &deployment("a", "other", false))
+        .await
+        .expect(403);
+    account
         .post(DEPLOYMENTS, &deployment("a", "own", true))
         .await
         .expect(403);
@@ -209,12 +213,18 @@ async fn an_account_gains_no_host_access_and_grants_only_its_own_permissions() {
         .await
         .expect(201);
 
-    // As in Kubernetes, the author of a pod needs no permission for the Secrets that it refers to.
-    let url = format!("{DEPLOYMENTS}/a");
+    admin
+        .post(DEPLOYMENTS, &deployment("b", "other", false))
+        .await
+        .expect(201);
+    let url = format!("{DEPLOYMENTS}/b");
+    let mut changed = deployment("b", "other", false);
     account
-        .http("PATCH", &url, &[MERGE], &deployment("a", "other", false))
+        .http("PATCH", &url, &[MERGE], &json!({"spec": {"replicas": 2}}))
         .await
         .expect(200);
+    changed.items_mut("spec.template.spec.containers")[0].set("command", vec!["env"]);
+    account.http("PATCH", &url, &[MERGE], &changed).await.expect(403);
 
     let all = json!([{"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]}]);
     account

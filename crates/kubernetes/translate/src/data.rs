@@ -173,7 +173,7 @@ pub(crate) fn may_get(write: &Write<'_>, namespace: &str, kind: DataKind, name: 
         || Authorizer::new(write.state().rbac()).allows(write.principal, &native)
 }
 
-const fn plural(kind: DataKind) -> &'static str {
+pub(crate) const fn plural(kind: DataKind) -> &'static str {
     match kind {
         DataKind::Config => "configmaps",
         DataKind::Secret => "secrets",

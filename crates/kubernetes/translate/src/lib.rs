@@ -31,6 +31,7 @@ pub mod polled_autoscalers;
 mod priority;
 mod provided;
 pub mod rbac;
+mod references;
 mod runtime_classes;
 mod storage;
 pub mod support;

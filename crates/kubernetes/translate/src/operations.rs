@@ -107,6 +107,7 @@ pub fn put(
             write.warn(warning);
         }
     }
+    crate::references::check(write, resource, old, new)?;
     crate::storage::authorize(write, resource, old, new)?;
     let mut new = unversioned(new);
     if old.is_none() {
@@ -114,6 +115,7 @@ pub fn put(
         crate::runtime_classes::admit_pod(write.state(), resource, &mut new)?;
     }
     if old.is_none_or(|old| unversioned(old) != new) {
+        crate::policy::authorize(write, resource, &key)?;
         let put = Put {
             resource,
             subresource,
@@ -153,6 +155,7 @@ pub fn delete(
     old: &Value,
     options: &DeleteOptions,
 ) -> Result<Option<Object>, Status> {
+    crate::policy::authorize(write, resource, &ObjectKey::of(old))?;
     handler_of(resource).delete(write, resource, old, options)?;
     // kubectl waits until the returned uid is gone, so a successor of the same name must not be returned.
     let remains = |found: &Object| {

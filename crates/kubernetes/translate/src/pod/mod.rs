@@ -15,9 +15,11 @@ mod security;
 mod tests;
 mod volumes;
 
-use gantry_kube_objects::{FieldError, Json, Status};
+use std::collections::BTreeSet;
+
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
-use gantry_model::spec::{Behavior, Identity, RestartCondition, RestartPolicy, ServiceSpec};
+use gantry_model::spec::{Behavior, DataKind, Identity, PodNaming, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
 
@@ -93,6 +95,35 @@ pub fn translate(
     network::attach(input, &mut translation.spec)?;
     crate::provided::keep_referenced(write, input.namespace.as_str(), &translation.spec)?;
     Ok(translation.spec)
+}
+
+/// Returns the configs and secrets that the containers of `pod`, a `PodSpec` in `object`, can read. Fails with 422 if it is too
+/// large to find all of them.
+pub(crate) fn references(
+    resource: &ResourceType,
+    object: &Value,
+    pod: &Value,
+) -> Result<BTreeSet<(DataKind, String)>, Status> {
+    let Ok(namespace) = Name::new(object.text("metadata.namespace")) else {
+        return Ok(BTreeSet::new());
+    };
+    let input = Input {
+        namespace: &namespace,
+        resource,
+        name: object.text("metadata.name"),
+        template: &serde_json::json!({"spec": pod}),
+        path: "spec",
+        naming: PodNaming::Fixed(String::new()),
+        claim_templates: object.items("spec.volumeClaimTemplates"),
+    };
+    let translation = Translation::of(&input, &Value::Null);
+    if translation.bytes_left.is_none() {
+        return Err(Status::invalid(resource, input.name, &translation.errors));
+    }
+    let references = translation.spec.template.references();
+    Ok(references
+        .map(|reference| (reference.kind, reference.name.clone()))
+        .collect())
 }
 
 /// Returns the name of the service account of a `PodSpec`.

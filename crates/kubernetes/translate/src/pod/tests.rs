@@ -1,9 +1,8 @@
 //! Tests of the translation of containers and volumes. `agent/src/replica` tests what nodes resolve.
 
-use gantry_kube_objects::ResourceType;
 use gantry_model::spec::{
-    DataKind, EnvValue, FileSource, Hook, MountKind, PodField, PodNaming, ProbeAction, Protocol, RestartCondition,
-    ValueSource, WritableLayer,
+    DataKind, EnvValue, FileSource, Hook, MountKind, PodField, ProbeAction, Protocol, RestartCondition, ValueSource,
+    WritableLayer,
 };
 use gantry_model::{ByteSize, MilliCpu};
 use serde_json::json;

@@ -22,7 +22,7 @@ use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write
 pub use autoscaler::usage::record_usage;
 pub(crate) use budget::eviction_blocker;
 pub(crate) use limits::{LimitRanges, keep_defaults, limit_claim, show_defaults, with_defaults};
-pub(crate) use quota::Quotas;
+pub(crate) use quota::{Quotas, authorize};
 
 /// The kinds that have a replica count.
 const SCALED_KINDS: [&str; 4] = ["Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"];

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use gantry_auth::verb::UPDATE;
+use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::object::Service;
@@ -17,7 +19,7 @@ use gantry_state::{Change, Key, Object as Record, Op, Outcome, State, Table, Tra
 use serde_json::{Value, json};
 
 use super::usage::{self, Lister};
-use crate::{Entry, Handler, Object, Put, Source, Write, document};
+use crate::{Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of};
 
 /// The handler of ResourceQuotas.
 pub(crate) struct Quotas(pub Lister);
@@ -184,4 +186,14 @@ fn check_service(state: &State, service: &Service) -> Result<(), Refusal> {
     }
     let mut quotas = replica_quotas(state, &service.namespace);
     quotas.try_for_each(|(stored, quota)| check_specified(stored.metadata.name.as_str(), &quota, spec))
+}
+
+/// Checks that the caller may write or delete an object that limits its namespace. Other kinds need nothing.
+pub(crate) fn authorize(write: &Write<'_>, resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
+    if !matches!(resource.built_in_kind(), "LimitRange" | "ResourceQuota") {
+        return Ok(());
+    }
+    let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(&key.namespace);
+    let allowed = Authorizer::new(write.state().rbac()).authorize(write.principal, &update);
+    allowed.map_err(|error| status_of(resource, &key.name, &error))
 }

@@ -1,6 +1,6 @@
 //! ResourceQuotas and LimitRanges.
 
-use gantry_auth::{Attributes, Authorizer, GROUP_AUTHENTICATED, Principal, Scope};
+use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::Json;
 use gantry_model::{ErrorCode, MilliCpu};
 use serde_json::{Value, json};
@@ -295,29 +295,36 @@ fn a_quota_that_is_deleted_with_its_owner_is_lifted() {
 }
 
 #[test]
-fn the_admin_of_a_namespace_writes_no_quota_or_limit_range_without_a_role_for_them() {
+fn every_quota_and_limit_range_needs_the_permission_to_update_the_namespace() {
     let mut cluster = limited(QUOTA, "spec: {hard: {pods: 1}}");
-    let binding = "{roleRef: {kind: ClusterRole, name: admin}, subjects: [{kind: User, name: alice}]}";
-    cluster.apply("RoleBinding/alice", binding);
-    let alice = Principal {
-        name: "alice".to_string(),
+    let owned = cluster.create_owner();
+    let limits = ["ResourceQuota/requests", RANGE];
+    cluster.apply(limits[0], "spec: {hard: {requests.cpu: 1}}");
+    cluster.apply(RANGE, "spec: {limits: [{type: Container, max: {cpu: 500m}}]}");
+    cluster.apply(
+        "Role/quotas",
+        "rules: [{apiGroups: ['*'], resources: ['*'], verbs: ['*']}]",
+    );
+    cluster.apply(
+        "RoleBinding/quotas",
+        "{roleRef: {kind: Role, name: quotas}, subjects: [{kind: User, name: editor}]}",
+    );
+    cluster.principal = Principal {
+        name: "editor".to_string(),
         groups: vec![GROUP_AUTHENTICATED.to_string()],
     };
-    for plural in ["resourcequotas", "limitranges"] {
-        let allows = |verb: &str| {
-            let request = Attributes {
-                api_group: String::new(),
-                ..Attributes::new(verb, plural, Scope::of("default"))
-            };
-            Authorizer::new(cluster.state().rbac()).allows(&alice, &request)
-        };
-        assert!(allows("get"));
-        assert!(!["create", "update", "patch", "delete"].into_iter().any(allows));
+    assert_refused(cluster.try_apply(QUOTA, &owned), 403, "namespace");
+    assert_refused(cluster.try_apply(QUOTA, "spec: {hard: {pods: 2}}"), 403, "namespace");
+    for object in limits {
+        assert_refused(cluster.try_apply(object, &owned), 403, "cannot update namespaces");
+        let deleted = cluster.try_delete(object, Default::default());
+        assert_refused(deleted, 403, "cannot update namespaces");
     }
-    // The permission for the request itself is all that a write needs.
-    cluster.principal = alice;
-    cluster.apply(QUOTA, "spec: {hard: {pods: 2}}");
-    cluster.delete(QUOTA);
+    cluster.principal = Principal::admin("test");
+    for object in limits {
+        cluster.delete(object);
+        assert_eq!(cluster.find(object), None);
+    }
 }
 
 #[test]

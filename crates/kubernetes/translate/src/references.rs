@@ -1,0 +1,55 @@
+//! Checks that the author of a pod template or an Ingress may read the ConfigMaps and Secrets that it refers to.
+//!
+//! The native API has the same rule, since a user who controls a container can read what it mounts. The token of a service account in the
+//! same namespace needs no permission, as in Kubernetes.
+
+use std::collections::BTreeSet;
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::spec::DataKind;
+use serde_json::Value;
+
+use crate::data::{may_get, plural};
+use crate::{ObjectKey, Write, pod};
+
+/// Checks a write. One that leaves the pod's spec or the certificates as they are, such as a change of scale, needs nothing.
+pub(crate) fn check(
+    write: &Write<'_>,
+    resource: &ResourceType,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<(), Status> {
+    let path = match resource.built_in_kind() {
+        "Ingress" | "Pod" => "spec",
+        "CronJob" => "spec.jobTemplate.spec.template.spec",
+        "DaemonSet" | "Deployment" | "Job" | "ReplicaSet" | "ReplicationController" | "StatefulSet" => {
+            "spec.template.spec"
+        }
+        _ => return Ok(()),
+    };
+    if old.is_some_and(|old| old.at(path) == new.at(path)) {
+        return Ok(());
+    }
+    let key = ObjectKey::of(new);
+    let may_get = |kind: DataKind, name: &str| may_get(write, &key.namespace, kind, name);
+    if may_get(DataKind::Config, "") && may_get(DataKind::Secret, "") {
+        return Ok(());
+    }
+    let references = match resource.built_in_kind() {
+        "Ingress" => certificates(new),
+        _ => pod::references(resource, new, new.at(path))?,
+    };
+    let Some((kind, name)) = references.iter().find(|(kind, name)| !may_get(*kind, name)) else {
+        return Ok(());
+    };
+    let user = &write.principal.name;
+    let plural = plural(*kind);
+    let why = format!("it refers to {plural} {name:?}, which User {user:?} cannot get");
+    Err(Status::forbidden(resource, &key.name, why))
+}
+
+fn certificates(ingress: &Value) -> BTreeSet<(DataKind, String)> {
+    let names = ingress.items("spec.tls").iter().map(|tls| tls.text("secretName"));
+    let names = names.filter(|name| !name.is_empty());
+    names.map(|name| (DataKind::Secret, name.to_string())).collect()
+}

@@ -115,7 +115,7 @@ impl State {
                 is_missing: false,
                 renamed_from: None,
                 created_at: None,
-                is_unlisted: false,
+                document: Default::default(),
             })
         });
         records.collect()

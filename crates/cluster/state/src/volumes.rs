@@ -60,7 +60,7 @@ impl VolumeClaim {
             is_missing: false,
             renamed_from: None,
             created_at: None,
-            is_unlisted: false,
+            document: Default::default(),
         }
     }
 }
@@ -293,7 +293,10 @@ impl State {
         {
             record.user = old.user.clone();
         }
-        record.created_at = kept.as_ref().and_then(|old| old.created_at).or(record.created_at);
+        if let Some(old) = &kept {
+            record.created_at = old.created_at.or(record.created_at);
+            record.document.clone_from(&old.document);
+        }
         record.backup = kept.and_then(|old| old.backup);
         // Other services may still be pinned by a shared record.
         let is_needed = |old: &VolumeRecord| {

@@ -186,7 +186,7 @@ impl Selection {
             is_missing: false,
             renamed_from: None,
             created_at: None,
-            is_unlisted: false,
+            document: Default::default(),
         }
     }
 }

@@ -46,7 +46,6 @@ pub fn release(
         },
         deleted_at: record.deleted_at.or(is_deleted.then_some(now)),
         requested_size: Some(size),
-        is_unlisted: false,
         // Only a recovery of the deleted volume puts it in force again.
         backup: record.backup.clone().filter(|_| is_deleted),
         ..record.clone()

@@ -8,7 +8,7 @@ use crate::claim_volumes::{original_name, released_key};
 use crate::spec::{BackupPolicy, LocalKind, ProjectMount};
 use crate::volume_copy::Lineage;
 use crate::volume_move::Transfer;
-use crate::{ByteSize, Name, NodeId, QualifiedName, Timestamp};
+use crate::{ByteSize, Bytes64, Name, NodeId, QualifiedName, Timestamp};
 
 /// Binds node-local data to a node. It is created when the first replica that uses the data is placed, and outlives replicas and,
 /// except for anonymous volumes, services.
@@ -57,9 +57,9 @@ pub struct VolumeRecord {
     /// When the first replica was placed on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_at: Option<Timestamp>,
-    /// Whether its PersistentVolume was deleted while its data is retained.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_unlisted: bool,
+    /// What clients have written to its PersistentVolume, including its deletion. Only the Kubernetes API reads this.
+    #[serde(default, skip_serializing_if = "Bytes64::is_empty")]
+    pub document: Bytes64,
 }
 
 /// A volume's backup policy, and the outcome of its backups.

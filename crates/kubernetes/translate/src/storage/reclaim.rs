@@ -1,15 +1,16 @@
 //! Which PersistentVolume a claim has, and what happens to it when the claim is gone.
 //!
 //! A PersistentVolume is a view, so what Kubernetes stores in it is in the status of the claim's document, which no client sees.
+//! Only its metadata is in the volume's record, since that must outlast the claim.
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::volumes::deletion;
 use gantry_model::claim_volumes::{claim_of, released_key, volume_of, volume_of_resource};
 use gantry_model::object::VolumeRecord;
-use gantry_model::plural;
 use gantry_model::resource::Resource;
+use gantry_model::{Bytes64, plural};
 use gantry_state::{Key, Object as Record, Op, State};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::policies::size_of_claim;
 use super::{class_of, records};
@@ -52,6 +53,14 @@ pub(super) fn claim_of_record(state: &State, record: &VolumeRecord) -> Option<Va
 pub(super) fn volume_name(state: &State, record: &VolumeRecord) -> String {
     let key = claim_of_record(state, record).map(|claim| key_after_release(&claim, record));
     format!("pvc-{}", uid::of_view(0, key.as_ref().unwrap_or(&record.key)))
+}
+
+/// Returns the metadata that clients have written to the PersistentVolume of a record. Recovered data gets a new PersistentVolume, and
+/// so has none.
+pub(super) fn written_metadata(state: &State, record: &VolumeRecord) -> Value {
+    let stored = serde_json::from_slice::<Value>(&record.document.0).ok();
+    let own = stored.filter(|metadata| metadata.text("name") == volume_name(state, record));
+    own.unwrap_or_else(|| json!({}))
 }
 
 fn key_after_release(claim: &Value, record: &VolumeRecord) -> String {
@@ -121,9 +130,11 @@ pub(super) fn bind(
     }
     claim.set(VOLUME_ID, &record.key[prefix.len()..]);
     claim.set(POLICY, RETAIN);
+    let mut metadata = written_metadata(&state, record);
+    metadata.remove_at("deletionTimestamp");
     let bound = VolumeRecord {
         key: volume.clone(),
-        is_unlisted: false,
+        document: Bytes64(metadata.to_string().into_bytes()),
         ..record.renamed(&volume)
     };
     write.depend_on(Key::Volume(volume.clone()));

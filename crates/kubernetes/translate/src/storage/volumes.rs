@@ -4,13 +4,14 @@ use gantry_auth::{Attributes, Authorizer, Scope, verb};
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission::resources;
+use gantry_model::Bytes64;
 use gantry_model::claim_volumes::{claim_of, original_name, volume_of_resource};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{Kind, format_amount};
 use gantry_state::{Change, Key, Object as Record, Op, State, Table};
 use serde_json::{Value, json};
 
-use super::reclaim::{self, DELETE, RETAIN, VOLUME_POLICY as POLICY, volume_name};
+use super::reclaim::{self, DELETE, RETAIN, VOLUME_POLICY as POLICY, volume_name, written_metadata};
 use super::{CLASS, PROVISIONED_BY, PROVISIONER, binding, mounts, records};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
@@ -19,6 +20,9 @@ const DRIVER: &str = "local.gantry.io";
 
 /// The annotation with the name that `gantry volume` has for the data. Unlike the handle, that can change.
 const NATIVE_NAME: &str = "gantry.io/volume";
+
+/// The fields of the metadata that the record of a provisioned volume stores.
+const WRITTEN_METADATA: [&str; 4] = ["name", "labels", "annotations", "deletionTimestamp"];
 
 pub(crate) struct Volumes;
 
@@ -81,7 +85,7 @@ impl Handler for Volumes {
         };
         let policy = new.text(POLICY);
         if fixed_fields(old) != fixed_fields(new) || ![DELETE, RETAIN].contains(&policy) {
-            let why = "only the reclaim policy of a provisioned volume can be changed, to Delete or Retain";
+            let why = "only the labels, annotations and reclaim policy (Delete or Retain) of a provisioned volume can be changed";
             return Err(Status::forbidden(resource, name, why));
         }
         if old.at("spec.claimRef") != new.at("spec.claimRef") {
@@ -89,6 +93,11 @@ impl Handler for Volumes {
             write.warn(format!(
                 "spec.claimRef is unchanged: to bind a released volume, name it in spec.volumeName of a claim {claim:?}"
             ));
+        }
+        if old.at("metadata.labels") != new.at("metadata.labels")
+            || old.at("metadata.annotations") != new.at("metadata.annotations")
+        {
+            store_metadata(write, &record, new)?;
         }
         match reclaim::claim_of_record(write.state(), &record) {
             _ if policy == old.text(POLICY) => Ok(()),
@@ -121,27 +130,37 @@ impl Handler for Volumes {
             return document::delete(write, resource, old, options);
         };
         if old.has("spec.claimRef.uid") {
-            return Err(Status::forbidden(
-                resource,
-                &key.name,
-                "it is bound: delete its claim first",
+            write.warn(format!(
+                "it remains until its claim {:?} is deleted",
+                old.text("spec.claimRef.name")
+            ));
+        } else if old.text(POLICY) == DELETE || record.lost.is_some() {
+            return delete_data(write, resource, &key.name, &record);
+        } else {
+            write.warn(format!(
+                "the data is retained on node {}; `gantry volume rm {}` deletes it",
+                write.state().node_name(record.node),
+                record.name
             ));
         }
-        if old.text(POLICY) == DELETE || record.lost.is_some() {
-            return delete_data(write, resource, &key.name, &record);
-        }
-        write.warn(format!(
-            "the data is retained on node {}; `gantry volume rm {}` deletes it",
-            write.state().node_name(record.node),
-            record.name
-        ));
-        write.depend_on(Key::Volume(record.key.clone()));
-        let unlisted = VolumeRecord {
-            is_unlisted: true,
-            ..record
-        };
-        write.add_ops(vec![Op::put(Record::Volume(Box::new(unlisted)))])
+        let mut deleted = old.clone();
+        deleted.set_default("metadata.deletionTimestamp", format_time(write.env.now().0));
+        store_metadata(write, &record, &deleted)
     }
+}
+
+/// Stores the metadata of a provisioned volume in its record.
+fn store_metadata(write: &mut Write<'_>, record: &VolumeRecord, volume: &Value) -> Result<(), Status> {
+    let mut metadata = json!({});
+    for field in WRITTEN_METADATA {
+        metadata.set_or_omit(field, volume.at("metadata").at(field).clone());
+    }
+    let updated = VolumeRecord {
+        document: Bytes64(metadata.to_string().into_bytes()),
+        ..record.clone()
+    };
+    write.depend_on(Key::Volume(record.key.clone()));
+    write.add_ops(vec![Op::put(Record::Volume(Box::new(updated)))])
 }
 
 /// Deletes the data of the provisioned volume `name`.
@@ -193,11 +212,11 @@ fn put_submitted(
 }
 
 /// Returns what a client cannot change in a provisioned volume.
-fn fixed_fields(volume: &Value) -> [Value; 4] {
+fn fixed_fields(volume: &Value) -> [Value; 2] {
     let mut volume = volume.clone();
     volume.remove_at(POLICY);
     volume.remove_at("spec.claimRef");
-    ["spec", "metadata.labels", "metadata.annotations", "metadata.finalizers"].map(|path| volume.at(path).clone())
+    ["spec", "metadata.finalizers"].map(|path| volume.at(path).clone())
 }
 
 pub(super) fn record_named<'a>(state: &'a State, name: &str) -> Option<&'a VolumeRecord> {
@@ -205,9 +224,10 @@ pub(super) fn record_named<'a>(state: &'a State, name: &str) -> Option<&'a Volum
     all.find(|record| claim_of(&record.name).is_some() && volume_name(state, record) == name)
 }
 
-/// Returns whether a record has a PersistentVolume.
+/// Returns whether a record has a PersistentVolume. A deleted one remains while it is bound.
 fn is_listed(state: &State, record: &VolumeRecord) -> bool {
-    claim_of(&record.name).is_some() && (!record.is_unlisted || reclaim::claim_of_record(state, record).is_some())
+    let is_deleted = || written_metadata(state, record).has("deletionTimestamp");
+    claim_of(&record.name).is_some() && (!is_deleted() || reclaim::claim_of_record(state, record).is_some())
 }
 
 fn entry(state: &State, record: &VolumeRecord) -> Option<Entry> {
@@ -219,7 +239,6 @@ fn entry(state: &State, record: &VolumeRecord) -> Option<Entry> {
 
 fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option<Object> {
     let (namespace, name) = claim_of(&record.name).filter(|_| is_listed(state, record))?;
-    let annotations = json!({PROVISIONED_BY: PROVISIONER, NATIVE_NAME: record.name});
     let own_name = volume_name(state, record);
     let claim = reclaim::claim_of_record(state, record);
     let policy = match &claim {
@@ -227,7 +246,11 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
         None if record.deleted_at.is_some() => DELETE,
         None => RETAIN,
     };
-    let metadata = json!({"name": own_name, "uid": uid::of_view(0, &own_name), "annotations": annotations});
+    let mut metadata = written_metadata(state, record);
+    metadata.set("name", own_name.as_str());
+    metadata.set("uid", uid::of_view(0, &own_name));
+    metadata.at_mut("annotations")[PROVISIONED_BY] = PROVISIONER.into();
+    metadata.at_mut("annotations")[NATIVE_NAME] = record.name.as_str().into();
     let mut value = Object::constant(state, resource, metadata).value;
     if let Some(at) = record.created_at {
         value.set("metadata.creationTimestamp", format_time(at.0));
@@ -266,10 +289,9 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
         None => json!({"phase": "Available"}),
     };
     value.set("status", status);
-    value.set_or_omit(
-        "metadata.deletionTimestamp",
-        record.deleted_at.map(|at| format_time(at.0)),
-    );
+    if let Some(at) = record.deleted_at {
+        value.set("metadata.deletionTimestamp", format_time(at.0));
+    }
     let written = state.modified(&Key::Volume(record.key.clone()));
     let version = written.max(state.modified(&Key::Resource(document::key_of(claims, &key))));
     Some(Object {

@@ -67,11 +67,6 @@ fn a_deleted_claim_serves_no_new_pod_and_takes_its_volume_along_when_its_pod_has
     cluster.apply(CLAIM, "{}");
     cluster.apply("Pod/a", MOUNT);
     let volume = volume_of(&cluster, "data");
-    assert_refused(
-        cluster.try_delete(&volume, DeleteOptions::default()),
-        403,
-        "it is bound",
-    );
     cluster.delete(CLAIM);
     cluster.assert_warned("gantry volume undelete default_PVC.data");
     cluster.apply("Pod/b", MOUNT);
@@ -208,6 +203,35 @@ fn a_retained_volume_keeps_its_age_and_its_data_outlives_it() {
     let name = volume.trim_start_matches("PersistentVolume/");
     cluster.apply(CLAIM, &format!("spec: {{volumeName: {name}}}"));
     assert_eq!(cluster.get(&volume).text("status.phase"), "Bound");
+}
+
+#[test]
+fn a_deleted_volume_keeps_its_labels_and_serves_its_claim_until_that_is_gone() {
+    for (policy, records) in [("Delete", 0), ("Retain", 1)] {
+        let mut cluster = Cluster::new();
+        cluster.apply(CLAIM, "{}");
+        cluster.apply("Pod/a", MOUNT);
+        let volume = volume_of(&cluster, "data");
+        let patch =
+            format!("{{metadata: {{labels: {{tier: gold}}}}, spec: {{persistentVolumeReclaimPolicy: {policy}}}}}");
+        cluster.apply(&volume, &patch);
+        cluster.delete(&volume);
+        cluster.delete("Pod/a");
+        cluster.apply("Pod/a", MOUNT);
+        assert_eq!(cluster.named_pods(), "a v1 Ready");
+        let terminating = cluster.get(&volume);
+        assert!(terminating.has("metadata.deletionTimestamp"));
+        assert_eq!(
+            ["metadata.labels.tier", "status.phase"].map(|path| terminating.text(path)),
+            ["gold", "Bound"]
+        );
+        cluster.delete("Pod/a");
+        cluster.delete(CLAIM);
+        assert_eq!(
+            (cluster.find(&volume), cluster.state().volumes("").count()),
+            (None, records)
+        );
+    }
 }
 
 #[test]

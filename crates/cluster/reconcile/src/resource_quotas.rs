@@ -209,7 +209,8 @@ pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measur
         });
         let charges = counted.filter_map(|replica| {
             let revision = state.revision_of(service.id, replica.revision)?;
-            Some(replica.metadata().changes.charge(&revision.spec, amount))
+            let charge = replica.metadata().changes.charge(&revision.spec, amount);
+            Some(charge.max(in_effect(replica, &revision.spec).map_or(0, |spec| amount(&spec))))
         });
         let actual = charges.fold(0, u64::saturating_add);
         match service.spec.behavior.limits_bind_replicas || has_failed_for_good(state, service) {
@@ -217,6 +218,26 @@ pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measur
             false => actual.max(peak_total(state, service, amount)),
         }
     })
+}
+
+/// Returns the spec of a resized replica with the sizes that its node reports. A limit is not lowered below the usage, so these can
+/// exceed the granted ones for any time.
+fn in_effect(replica: &Replica, spec: &ServiceSpec) -> Option<ServiceSpec> {
+    if replica.metadata().changes.granted.is_empty() || replica.node.is_none() {
+        return None;
+    }
+    let mut spec = spec.clone();
+    for container in spec.template.all_mut() {
+        let observed = replica
+            .observed
+            .containers
+            .iter()
+            .find(|observed| observed.name == container.name);
+        if let Some(reported) = observed.and_then(|observed| observed.resources.as_deref()) {
+            container.resources = container.resources.resized(reported);
+        }
+    }
+    Some(spec)
 }
 
 /// A replica counts until it has ended. One that was given up with its node does not hold up its successor.

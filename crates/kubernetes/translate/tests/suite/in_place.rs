@@ -39,3 +39,33 @@ fn a_pod_without_a_node_is_placed_with_its_new_size() {
     }
     assert_eq!(cluster.named_pods(), "a v1 Ready, b v1 Pending");
 }
+
+#[test]
+fn a_lower_limit_frees_no_quota_for_memory_that_is_still_held() {
+    let size = |memory: &str| {
+        format!("{{name: main, resources: {{limits: {{memory: {memory}}}, requests: {{memory: {memory}}}}}}}")
+    };
+    let lower = format!("spec: {{containers: [{}]}}", size("256Mi"));
+    let mut cluster = Cluster::new();
+    cluster.apply("ResourceQuota/team", "spec: {hard: {limits.memory: 2Gi}}");
+    for pod in ["Pod/plain", "Pod/cached"] {
+        let mounted =
+            "{name: main, resources: {limits: {memory: 1Gi}}, volumeMounts: [{name: cache, mountPath: /cache}]}";
+        let medium = if pod == "Pod/cached" { "Memory" } else { "''" };
+        cluster.apply(
+            pod,
+            &format!("spec: {{containers: [{mounted}], volumes: [{{name: cache, emptyDir: {{medium: {medium}}}}}]}}"),
+        );
+    }
+    assert_refused(
+        cluster.try_patch("Pod/cached", "resize", &lower),
+        403,
+        "volume cache is in memory",
+    );
+    // The node reports no new size.
+    assert_eq!(cluster.try_patch("Pod/plain", "resize", &lower), Ok(()));
+    assert_eq!(
+        cluster.get("ResourceQuota/team").at("status.used")["limits.memory"],
+        "2Gi"
+    );
+}

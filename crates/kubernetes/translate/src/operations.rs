@@ -109,6 +109,9 @@ pub fn put(
     }
     crate::references::check(write, resource, old, new)?;
     crate::storage::authorize(write, resource, old, new)?;
+    if subresource == "ephemeralcontainers" {
+        crate::workloads::required::admit_ephemeral(write.state(), resource, new)?;
+    }
     let mut new = unversioned(new);
     if old.is_none() {
         crate::workloads::required::admit_pod(write.state(), resource, &new)?;

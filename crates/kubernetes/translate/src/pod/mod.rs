@@ -6,6 +6,7 @@ mod claims;
 mod container;
 mod environment;
 pub(crate) mod in_place;
+pub(crate) mod mountable_secrets;
 pub(crate) mod network;
 mod placement;
 mod probes;
@@ -70,6 +71,9 @@ pub fn translate(
             .flat_map(|container| container.shared_mounts.iter());
         let has_token = mounts.any(|mount| mount.volume.as_str() == TOKEN_SHARED_VOLUME);
         account.set("automountServiceAccountToken", has_token);
+    } else {
+        let checked = mountable_secrets::check(&account, input.template.at("spec"));
+        checked.map_err(|why| Status::forbidden(input.resource, input.name, why))?;
     }
     crate::storage::check_templates(write, input)?;
     let classed = runtime_classes::complete_template(write.state(), input)?;

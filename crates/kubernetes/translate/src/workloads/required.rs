@@ -10,11 +10,11 @@ use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, Name};
 use gantry_reconcile::check_account;
 use gantry_state::State;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{identity, service, services, template};
-use crate::pod::service_account;
-use crate::{ObjectKey, Write, operations, status_of};
+use crate::pod::{mountable_secrets, service_account};
+use crate::{ObjectKey, Write, document, operations, status_of};
 
 /// The fields of an account that its pods get.
 const SETTINGS: [&str; 2] = ["automountServiceAccountToken", "imagePullSecrets"];
@@ -30,6 +30,15 @@ pub(crate) fn admit_pod(state: &State, resource: &ResourceType, pod: &Value) -> 
         Some(service_account(pod.at("spec"))),
     );
     checked.map_err(|refusal| Status::forbidden(resource, pod.text("metadata.name"), refusal.to_string()))
+}
+
+/// Checks that the account of a Pod allows the Secrets of its ephemeral containers.
+pub(crate) fn admit_ephemeral(state: &State, resource: &ResourceType, pod: &Value) -> Result<(), Status> {
+    let key = ObjectKey::of(pod);
+    let account = document::read(state, "ServiceAccount", &key.namespace, service_account(pod.at("spec")));
+    let added = json!({"ephemeralContainers": pod.at("spec.ephemeralContainers")});
+    let checked = mountable_secrets::check(&account.unwrap_or_default(), &added);
+    checked.map_err(|why| Status::forbidden(resource, &key.name, why))
 }
 
 /// Gives the workloads of an account that has just been written its settings, for their later pods.

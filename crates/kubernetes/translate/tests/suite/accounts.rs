@@ -407,3 +407,25 @@ fn a_workload_gets_pods_once_its_account_exists_and_follows_its_pull_secrets() {
         assert_eq!(service.spec.image_pull.secrets, [Name::new("login").unwrap()]);
     }
 }
+
+#[test]
+fn an_account_can_limit_its_pods_to_the_secrets_that_it_lists() {
+    let mut cluster = Cluster::new();
+    let enforced =
+        "{metadata: {annotations: {kubernetes.io/enforce-mountable-secrets: 'true'}}, secrets: [{name: own}]}";
+    cluster.apply("ServiceAccount/default", enforced);
+    let container = |name: &str, secret: &str| {
+        format!("{{name: {name}, image: 'app:v1', envFrom: [{{secretRef: {{name: {secret}}}}}]}}")
+    };
+    let pod = |secret: &str| format!("{{spec: {{containers: [{}]}}}}", container("main", secret));
+    let denial = "secret \"other\" is not allowed";
+    assert_refused(cluster.try_apply("Pod/a", &pod("other")), 403, denial);
+    assert_refused(
+        cluster.try_apply("Deployment/web", &format!("spec: {{template: {}}}", pod("other"))),
+        403,
+        denial,
+    );
+    cluster.apply("Pod/a", &pod("own"));
+    let debug = format!("spec: {{ephemeralContainers: [{}]}}", container("debug", "other"));
+    assert_refused(cluster.try_patch("Pod/a", "ephemeralcontainers", &debug), 403, denial);
+}

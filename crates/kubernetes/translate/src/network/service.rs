@@ -70,7 +70,8 @@ impl Handler for Services {
         check_writable(write.state(), resource, key)?;
         let mut service = new.clone();
         keep_written_addresses(write.state(), resource, old, &mut service);
-        if !subresource.is_empty() {
+        let is_rebalanced = old.is_some_and(|old| old.at("status.loadBalancer") != new.at("status.loadBalancer"));
+        if !subresource.is_empty() && !is_rebalanced {
             return document::put(write, resource, &service);
         }
         let part = frontend_of(key);
@@ -85,10 +86,11 @@ impl Handler for Services {
             publish_load_balancer(write, part, &mut frontend);
         }
         publish_external_addresses(&mut frontend);
-        if service.text("spec.type") != "LoadBalancer" {
+        if subresource.is_empty() && service.text("spec.type") != "LoadBalancer" {
             service.set("status.loadBalancer", json!({}));
         }
         document::put(write, resource, &service)?;
+        publish_written_addresses(write, part, &service, &mut frontend);
         part.sync(write, Some(Spec::Frontend(Box::new(frontend))))?;
         // An update that removes the last finalizer deletes the object.
         release_endpoints(write, key)?;
@@ -341,6 +343,28 @@ fn publish_load_balancer(write: &mut Write<'_>, part: Part<'_>, frontend: &mut F
     }
 }
 
+/// Treats the addresses that another controller has given a load balancer as external IPs, as kube-proxy does. The controller's write
+/// stands even if they cannot be published.
+fn publish_written_addresses(write: &mut Write<'_>, part: Part<'_>, service: &Value, frontend: &mut FrontendSpec) {
+    let written = service.items("status.loadBalancer.ingress").iter();
+    let routed = written.filter(|ingress| ingress["ipMode"] != "Proxy" && service.text("spec.type") == "LoadBalancer");
+    let addresses: BTreeSet<Ipv4Addr> = routed.filter_map(|ingress| ingress.text("ip").parse().ok()).collect();
+    if addresses.is_subset(&frontend.traffic.external_addresses) {
+        return;
+    }
+    let mut extended = frontend.clone();
+    extended.traffic.external_addresses.extend(addresses);
+    publish_external_addresses(&mut extended);
+    let step = |trial: &mut Write<'_>| part.sync(trial, Some(Spec::Frontend(Box::new(extended.clone()))));
+    match write.dry_run(step, |error| part.status(error)) {
+        Ok(()) => *frontend = extended,
+        Err(status) => write.warn(format!(
+            "the nodes do not answer at the addresses in status.loadBalancer: {}",
+            status.message
+        )),
+    }
+}
+
 /// Publishes the Service's own ports at its external IPs, unless they are published at every address.
 fn publish_external_addresses(frontend: &mut FrontendSpec) {
     for mapping in &frontend.ports {
@@ -349,10 +373,13 @@ fn publish_external_addresses(frontend: &mut FrontendSpec) {
             continue;
         }
         for address in &frontend.traffic.external_addresses {
-            frontend.published.push(PortSpec {
+            let port = PortSpec {
                 host_ip: Some(IpAddr::V4(*address)),
                 ..everywhere.clone()
-            });
+            };
+            if !frontend.published.contains(&port) {
+                frontend.published.push(port);
+            }
         }
     }
 }

@@ -43,3 +43,27 @@ fn ip_addresses_are_those_of_services_and_the_stored_ones() {
     assert_eq!(cluster.names("IPAddress"), [""; 0]);
     assert_refused(cluster.try_apply(&object, PARENT), 403, "service pool");
 }
+
+#[test]
+fn a_load_balancer_of_another_class_gets_the_address_that_its_controller_writes() {
+    let mut cluster = Cluster::new();
+    let object = "Service/web";
+    cluster.apply(
+        object,
+        "spec: {type: LoadBalancer, loadBalancerClass: example.com/other, ports: [{port: 8080}]}",
+    );
+    assert!(!cluster.get(object).has("status.loadBalancer.ingress"));
+    let status = "status: {loadBalancer: {ingress: [{ip: 198.51.100.7}]}}";
+    assert_eq!(cluster.try_patch(object, "status", status), Ok(()));
+    cluster.apply(object, "metadata: {labels: {team: a}}");
+    assert_eq!(
+        cluster.get(object).items("status.loadBalancer.ingress")[0]["ip"],
+        "198.51.100.7"
+    );
+    let mut frontends = cluster
+        .state()
+        .all_claimants()
+        .filter_map(|claimant| claimant.frontend());
+    let address = std::net::Ipv4Addr::new(198, 51, 100, 7);
+    assert!(frontends.any(|frontend| frontend.traffic.external_addresses.contains(&address)));
+}

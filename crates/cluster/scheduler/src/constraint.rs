@@ -1,6 +1,6 @@
 //! Static filters on a node's record: constraints, taints, image platform, devices and agent version.
 //!
-//! As in Swarm, values are compared case-insensitively, and a missing label equals no value.
+//! As in Swarm, values are compared case-insensitively unless the operator is exact, and a missing label equals no value.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -45,6 +45,8 @@ pub(crate) fn holds(constraint: &Constraint, node: &Node) -> bool {
         ConstraintOp::NotEqual => !is(&constraint.value),
         ConstraintOp::In => constraint.values().any(is),
         ConstraintOp::NotIn => !constraint.values().any(is),
+        ConstraintOp::InExactly => constraint.values().any(|wanted| value.as_deref() == Some(wanted)),
+        ConstraintOp::NotInExactly => constraint.values().all(|wanted| value.as_deref() != Some(wanted)),
         ConstraintOp::Exists => value.is_some(),
         ConstraintOp::Missing => value.is_none(),
         ConstraintOp::Number(bound) => {

@@ -32,9 +32,8 @@ fn constraint(key: ConstraintKey, operator: &str, values: &[String]) -> Option<C
     let (op, values) = match (operator, values) {
         ("In", [only]) if only.is_empty() => (ConstraintOp::Exists, &[][..]),
         ("NotIn", [only]) if only.is_empty() => (ConstraintOp::Missing, &[][..]),
-        ("In", [_]) => (ConstraintOp::Equal, values),
-        ("In", _) => (ConstraintOp::In, values),
-        ("NotIn", _) => (ConstraintOp::NotIn, values),
+        ("In", _) => (ConstraintOp::InExactly, values),
+        ("NotIn", _) => (ConstraintOp::NotInExactly, values),
         ("Exists", _) => (ConstraintOp::Exists, values),
         ("DoesNotExist", _) => (ConstraintOp::Missing, values),
         ("Gt", _) => (ConstraintOp::Number(Bound::Above), values),

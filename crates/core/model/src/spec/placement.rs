@@ -544,6 +544,10 @@ pub enum ConstraintOp {
     In,
     /// `not in (a, b)`
     NotIn,
+    /// `in exactly (a, b)`: like [`Self::In`], but case-sensitive.
+    InExactly,
+    /// `not in exactly (a, b)`: like [`Self::NotIn`], but case-sensitive.
+    NotInExactly,
     /// `exists`
     Exists,
     /// `missing`
@@ -554,7 +558,7 @@ pub enum ConstraintOp {
     Version(Bound),
 }
 
-/// A hard constraint such as `node.labels.disk==ssd`. Values are compared case-insensitively, as in Swarm.
+/// A hard constraint such as `node.labels.disk==ssd`. Unless the operator is exact, values are compared case-insensitively, as in Swarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Constraint {
     /// The attribute of the node.
@@ -580,6 +584,8 @@ impl fmt::Display for Constraint {
             ConstraintOp::NotEqual => write!(formatter, "{key}!={value}"),
             ConstraintOp::In => write!(formatter, "{key} in ({})", value.replace(',', ", ")),
             ConstraintOp::NotIn => write!(formatter, "{key} not in ({})", value.replace(',', ", ")),
+            ConstraintOp::InExactly => write!(formatter, "{key} in exactly ({})", value.replace(',', ", ")),
+            ConstraintOp::NotInExactly => write!(formatter, "{key} not in exactly ({})", value.replace(',', ", ")),
             ConstraintOp::Exists => write!(formatter, "{key} exists"),
             ConstraintOp::Missing => write!(formatter, "{key} missing"),
             ConstraintOp::Number(bound) => write!(formatter, "{key} {} {value}", bound.as_str()),
@@ -622,7 +628,7 @@ impl FromStr for Constraint {
         let valid = match op {
             ConstraintOp::Number(_) => value.parse::<f64>().is_ok_and(f64::is_finite),
             ConstraintOp::Version(_) => version_parts(&value).is_some(),
-            ConstraintOp::Equal | ConstraintOp::NotEqual | ConstraintOp::In | ConstraintOp::NotIn => true,
+            ConstraintOp::Equal | ConstraintOp::NotEqual | ConstraintOp::In | ConstraintOp::NotIn | ConstraintOp::InExactly | ConstraintOp::NotInExactly => true,
             ConstraintOp::Exists | ConstraintOp::Missing => value.is_empty(),
         };
         if (wants_value && value.is_empty()) || !valid {
@@ -659,16 +665,15 @@ fn split_constraint(text: &str) -> Result<(&str, ConstraintOp, String), Placemen
             .collect();
         Some(values.join(","))
     };
-    let in_list = rest.strip_prefix("in").and_then(listed);
-    let not_in_list = rest
-        .strip_prefix("not")
-        .and_then(|rest| rest.trim_start().strip_prefix("in"))
-        .and_then(listed);
-    match (rest, in_list, not_in_list) {
-        ("exists", ..) => Ok((key, ConstraintOp::Exists, String::new())),
-        ("missing", ..) => Ok((key, ConstraintOp::Missing, String::new())),
-        (_, Some(values), _) => Ok((key, ConstraintOp::In, values)),
-        (_, _, Some(values)) => Ok((key, ConstraintOp::NotIn, values)),
+    let (words, list) = rest.split_at(rest.find('(').unwrap_or(rest.len()));
+    let words: Vec<&str> = words.split_whitespace().collect();
+    match (words.as_slice(), listed(list)) {
+        (["exists"], _) if list.is_empty() => Ok((key, ConstraintOp::Exists, String::new())),
+        (["missing"], _) if list.is_empty() => Ok((key, ConstraintOp::Missing, String::new())),
+        (["in"], Some(values)) => Ok((key, ConstraintOp::In, values)),
+        (["not", "in"] | ["notin"], Some(values)) => Ok((key, ConstraintOp::NotIn, values)),
+        (["in", "exactly"], Some(values)) => Ok((key, ConstraintOp::InExactly, values)),
+        (["not", "in", "exactly"], Some(values)) => Ok((key, ConstraintOp::NotInExactly, values)),
         _ => Err(PlacementError::Operator(text.to_string())),
     }
 }
@@ -688,6 +693,8 @@ mod tests {
             "node.platform.os==linux",
             "node.labels.disk in (ssd, nvme)",
             "node.labels.disk not in (hdd)",
+            "node.labels.disk in exactly (SSD)",
+            "node.labels.disk not in exactly (HDD, tape)",
             "node.labels.gpu exists",
             "engine.labels.old missing",
             "node.labels.cores >= 8",

@@ -380,3 +380,12 @@ fn a_preempted_pod_with_a_finalizer_shows_why() {
     cluster.apply("Pod/a", "metadata: {finalizers: null}");
     assert_eq!(cluster.state().services().count(), 1);
 }
+
+#[test]
+fn the_values_of_node_labels_are_case_sensitive() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Node/n1", "metadata: {labels: {disk: SSD}}");
+    cluster.apply("Pod/a", "spec: {nodeSelector: {disk: ssd}}");
+    cluster.apply("Pod/b", "spec: {nodeSelector: {disk: SSD}}");
+    assert_eq!(cluster.named_pods(), "a v1 Pending, b v1 Ready");
+}

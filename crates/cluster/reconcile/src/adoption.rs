@@ -143,11 +143,35 @@ pub fn outlives_service(state: &State, service: &Service, replica: &Replica) -> 
 pub(crate) fn release_survivors(builder: &mut PlanBuilder<'_>) -> bool {
     let state = builder.view.state;
     let service = builder.service;
-    let survivors = builder
-        .replicas()
-        .filter(|replica| outlives_service(state, service, replica));
-    let survivors: Vec<&Replica> = survivors.take(RELEASES_MAX).collect();
-    for replica in &survivors {
+    release_next(builder, &|replica| outlives_service(state, service, replica))
+}
+
+/// Releases the next replicas that a new selector does not select. Returns whether there are any.
+pub(crate) fn release_unselected(builder: &mut PlanBuilder<'_>) -> bool {
+    let state = builder.view.state;
+    let service = builder.service;
+    if !service.metadata.has_new_selector {
+        return false;
+    }
+    let must_leave = |replica: &Replica| {
+        let revision = state.revision_of(service.id, replica.revision);
+        revision.filter(|_| replica.is_active()).is_some_and(|revision| {
+            !selects_replica(service, &revision.spec, &state.replica_labels(replica))
+                && release_obstacle(service, &revision.spec).is_none()
+        })
+    };
+    builder.require_unchanged_service();
+    let releases = release_next(builder, &must_leave);
+    builder.edit_service().metadata.has_new_selector = releases;
+    releases
+}
+
+/// Releases as many of the replicas that must leave as one plan may. Returns whether there are any.
+fn release_next(builder: &mut PlanBuilder<'_>, must_leave: &dyn Fn(&Replica) -> bool) -> bool {
+    let service = builder.service;
+    let leaving = builder.replicas().filter(|replica| must_leave(replica));
+    let leaving: Vec<&Replica> = leaving.take(RELEASES_MAX).collect();
+    for replica in &leaving {
         let single = SingleReplica {
             labels: replica.metadata().labels.clone(),
             annotations: replica.metadata().annotations.clone(),
@@ -161,7 +185,7 @@ pub(crate) fn release_survivors(builder: &mut PlanBuilder<'_>) -> bool {
             builder.push(op);
         }
     }
-    !survivors.is_empty()
+    !leaving.is_empty()
 }
 
 /// Returns a spec with the same template, one slot, and none of the settings that concern a whole workload.

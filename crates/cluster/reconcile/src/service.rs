@@ -40,7 +40,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         builder.requeue_at(view.now);
         return builder.finish_plan();
     }
-    if adoption::adopt(&mut builder) {
+    if adoption::release_unselected(&mut builder) || adoption::adopt(&mut builder) {
         // An adopter that changes its mind does not queue the service that waits for it.
         builder.requeue_at(view.now.after(ADOPTION_RECHECK_INTERVAL));
         return builder.finish_plan();

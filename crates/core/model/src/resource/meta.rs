@@ -84,6 +84,9 @@ pub struct RecordMeta {
     /// The key of a label that names a revision. A selected replica must also have its template's value of this label.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision_label: Option<String>,
+    /// The selector has changed, and the replicas that it does not select have yet to be released.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_new_selector: bool,
     /// The deletion of the service releases its replicas instead of stopping them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub orphans_replicas: bool,

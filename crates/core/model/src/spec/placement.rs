@@ -628,7 +628,12 @@ impl FromStr for Constraint {
         let valid = match op {
             ConstraintOp::Number(_) => value.parse::<f64>().is_ok_and(f64::is_finite),
             ConstraintOp::Version(_) => version_parts(&value).is_some(),
-            ConstraintOp::Equal | ConstraintOp::NotEqual | ConstraintOp::In | ConstraintOp::NotIn | ConstraintOp::InExactly | ConstraintOp::NotInExactly => true,
+            ConstraintOp::Equal
+            | ConstraintOp::NotEqual
+            | ConstraintOp::In
+            | ConstraintOp::NotIn
+            | ConstraintOp::InExactly
+            | ConstraintOp::NotInExactly => true,
             ConstraintOp::Exists | ConstraintOp::Missing => value.is_empty(),
         };
         if (wants_value && value.is_empty()) || !valid {

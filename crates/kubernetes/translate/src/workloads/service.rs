@@ -111,7 +111,12 @@ fn set_selection(service: &mut Service, resource: &ResourceType, object: &Value)
             service.metadata.single_replica = Some(single);
         }
         "CronJob" => {}
-        _ => service.metadata.selector = selector_of(resource, object),
+        _ => {
+            let old = std::mem::replace(&mut service.metadata.selector, selector_of(resource, object));
+            // The selectors of the other kinds are immutable.
+            let may_change = resource.kind == "ReplicationController" && old.is_some();
+            service.metadata.has_new_selector |= may_change && old != service.metadata.selector;
+        }
     }
 }
 

@@ -341,3 +341,17 @@ fn a_replica_set_adopts_a_pod_that_is_never_restarted_and_replaces_it_when_it_en
     cluster.exit("early", 0);
     assert_ne!(cluster.pod("Ready"), "early");
 }
+
+#[test]
+fn a_new_selector_releases_the_pods_that_it_does_not_select() {
+    let object = "ReplicationController/web";
+    let mut cluster = Cluster::new();
+    cluster.scale(object, 10);
+    cluster.apply(
+        object,
+        "spec: {replicas: 1, selector: {app: next}, template: {metadata: {labels: {app: next}}}}",
+    );
+    assert_eq!(cluster.pods(), "11 v1 Ready");
+    cluster.delete(object);
+    assert_eq!(cluster.pods(), "10 v1 Ready");
+}

@@ -16,8 +16,7 @@ DIFFERENCES = {
         r"nodePort = (-1|70000): code: kubernetes 201, gantry 422",
     ],
     "Gantry accepts a few requests that Kubernetes rejects": [
-        r"code: kubernetes 403, gantry (201|422) .*error looking up service account",
-        r"code: kubernetes 422, gantry 20\d .*(compilation failed|must specify at least one Policy)",
+        r"code: kubernetes 422, gantry 20\d .*must specify at least one Policy",
         r'Widget apply .*code: kubernetes 422, gantry 200 .*in body must be of type object: "null"',
         r"Widget apply /scale.*code: kubernetes 500, gantry 200 .*request to convert CR to an invalid group/version",
         r"strategic .*code: kubernetes (500|422), gantry 200 .*(\$patch:replace\]\] +doesn't match \$setElementOrder|:map\[\$retainKeys:)",
@@ -53,7 +52,7 @@ DIFFERENCES = {
         r"updates: Deployment .*body\.metadata\.generation: kubernetes 1, gantry 2",
     ],
     "Gantry sends fewer warnings": [
-        r"missing warning: .*(Endpoints is deprecated|already set in map|null labelSelector|overlapping paths|has no sources|non-functional in v1)",
+        r"missing warning: .*(already set in map|null labelSelector|overlapping paths|has no sources|non-functional in v1)",
         r"missing warning: .*preference\.matchExpressions.* is invalid",
         r"patches: .* Deployment json .*missing warning: .*duplicate port definition",
     ],

@@ -55,9 +55,16 @@ pub fn types_of(definition: &Arc<Value>) -> Vec<ResourceType> {
     versions.into_iter().map(resource).collect()
 }
 
-/// Returns the warning for every request to a deprecated version of a custom resource.
+/// Returns the warning for every request to a deprecated type, or to a deprecated version of a custom resource.
 #[must_use]
 pub fn deprecation(resource: &ResourceType) -> Option<String> {
+    match resource.built_in_kind() {
+        "ComponentStatus" => return Some("v1 ComponentStatus is deprecated in v1.19+".into()),
+        "Endpoints" => {
+            return Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice".into());
+        }
+        _ => {}
+    }
     let version = version_of(resource.definition.as_deref()?, &resource.version);
     version
         .is_true("deprecated")

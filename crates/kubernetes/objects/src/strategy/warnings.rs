@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::defaults::STORAGE_CLASS;
 use crate::quantity::Quantity;
-use crate::syntax::is_label;
+use crate::syntax::{is_label, is_label_value};
 use crate::{Json, ResourceType};
 
 /// Maximum number of warnings for one object, which bounds the size of the response headers.
@@ -141,7 +141,71 @@ fn pod(spec: &Value, warn: &mut impl FnMut(String)) {
             ));
         }
     }
+    affinities(spec.at("affinity"), warn);
+    volumes(spec, warn);
     containers(spec, warn);
+}
+
+fn affinities(affinity: &Value, warn: &mut impl FnMut(String)) {
+    const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+    for (index, term) in affinity["nodeAffinity"].items(PREFERRED).iter().enumerate() {
+        for (position, expression) in term.items("preference.matchExpressions").iter().enumerate() {
+            if let Some(invalid) = expression
+                .items("values")
+                .iter()
+                .position(|value| !is_label_value(value.text("")))
+            {
+                let path = format!("nodeAffinity.{PREFERRED}[{index}].preference.matchExpressions[{position}]");
+                warn(format!("affinity.{path}.values[{invalid}]: is not a valid label value"));
+            }
+        }
+    }
+    for kind in ["podAffinity", "podAntiAffinity"] {
+        for (list, field) in [
+            (REQUIRED, "labelSelector"),
+            (PREFERRED, "podAffinityTerm.labelSelector"),
+        ] {
+            for (index, term) in affinity[kind].items(list).iter().enumerate() {
+                if !term.has(field) {
+                    warn(format!(
+                        "affinity.{kind}.{list}[{index}].{field}: is missing, so no pod is selected"
+                    ));
+                }
+            }
+        }
+    }
+}
+
+fn volumes(spec: &Value, warn: &mut impl FnMut(String)) {
+    for (index, volume) in spec.items("volumes").iter().enumerate() {
+        let projected = volume.items("projected.sources");
+        if projected
+            .iter()
+            .any(|source| source.as_object().is_none_or(serde_json::Map::is_empty))
+        {
+            warn(format!("volumes[{index}]: an item of projected.sources has no source"));
+        }
+        let mut paths = Vec::new();
+        for source in projected.iter().chain([volume]) {
+            let items = ["configMap.items", "secret.items", "downwardAPI.items"]
+                .into_iter()
+                .flat_map(|list| source.items(list));
+            let files = items.chain([source.at("serviceAccountToken"), source.at("clusterTrustBundle")]);
+            paths.extend(
+                files
+                    .filter_map(|file| file["path"].as_str())
+                    .map(|path| format!("{}/", path.trim_end_matches('/'))),
+            );
+        }
+        paths.sort_unstable();
+        for (outer, inner) in paths.iter().zip(paths.iter().skip(1)) {
+            if inner.starts_with(outer) {
+                let [outer, inner] = [outer, inner].map(|path| path.trim_end_matches('/'));
+                warn(format!("volumes[{index}]: overlapping paths: {inner:?} with {outer:?}"));
+            }
+        }
+    }
 }
 
 fn containers(spec: &Value, warn: &mut impl FnMut(String)) {

@@ -167,3 +167,20 @@ fn identical_owner_references_are_stored_once() {
     assert_eq!(object.items("metadata.ownerReferences"), [owner("a"), owner("b")]);
     assert_eq!(warnings.len(), 1);
 }
+
+#[test]
+fn selectors_that_match_nothing_and_overlapping_files_get_warnings() {
+    let token = json!({"serviceAccountToken": {"path": "a"}});
+    let items = json!([{"key": "a", "path": "a/b"}, {"key": "a", "path": "a-b"}]);
+    let mut pod = json!({"metadata": {"name": "a"}, "spec": {
+        "affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "a"}]}},
+        "volumes": [{"name": "a", "projected": {"sources": [token, {"configMap": {"items": items}}]}}],
+    }});
+    assert_eq!(
+        strategy::prepare(ResourceType::named("Pod"), "", None, &mut pod),
+        [
+            "spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].labelSelector: is missing, so no pod is selected",
+            "spec.volumes[0]: overlapping paths: \"a/b\" with \"a\"",
+        ]
+    );
+}

@@ -113,10 +113,15 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, slot: Slot, demand: &m
         let Some((settings, key)) = state.claim_settings(&volume).zip(resource_of(&volume)) else {
             continue;
         };
-        if let Some(claim) = settings.submitted.as_ref().filter(|claim| !claim.nodes.is_empty()) {
+        let sets = match &settings.submitted {
+            Some(claim) => claim.nodes.as_slice(),
+            None if state.volume_node(&volume).is_none() => settings.topologies.as_slice(),
+            None => &[],
+        };
+        if !sets.is_empty() {
             let all = || state.nodes().map(|node| node.id).collect();
             let nodes = demand.nodes.get_or_insert_with(all);
-            nodes.retain(|id| state.node(*id).is_some_and(|node| satisfies_any(node, &claim.nodes)));
+            nodes.retain(|id| state.node(*id).is_some_and(|node| satisfies_any(node, sets)));
             demand.description = format!("volume claim {}", key.name);
         }
         if settings.is_exclusive {

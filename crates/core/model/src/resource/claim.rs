@@ -12,6 +12,8 @@ use crate::spec::{ConstraintSet, MountKind};
 pub struct ClaimSettings {
     /// Whether only one replica may mount it at a time.
     pub is_exclusive: bool,
+    /// Its volume is provisioned on a node that satisfies one of these, or on any if there are none.
+    pub topologies: Vec<ConstraintSet>,
     /// Present if it gets a submitted volume instead of a provisioned one.
     pub submitted: Option<StaticClaim>,
 }

@@ -22,6 +22,7 @@ pub(super) const VOLUME: &str = "PersistentVolume";
 /// Keeps a deleted volume while it is bound.
 pub(crate) const VOLUME_FINALIZER: &str = "kubernetes.io/pv-protection";
 
+const ATTRIBUTES_CLASS: &str = "spec.volumeAttributesClassName";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 
@@ -80,6 +81,7 @@ fn suits(volume: &Value, claim: &Value) -> bool {
         && (wanted.is_empty() || wanted == volume.text("metadata.name"))
         && !volume.has("metadata.deletionTimestamp")
         && !policies::has_settings(claim)
+        && volume.text(ATTRIBUTES_CLASS) == claim.text(ATTRIBUTES_CLASS)
         && volume.text("spec.volumeMode") != "Block"
         && capacity(volume) >= amount("storage", claim.at("spec.resources.requests.storage"))
         && claim
@@ -104,8 +106,9 @@ pub(crate) fn is_static(state: &State, volumes: &[Value], claim: &Value) -> bool
     if records(state, &volume_of(&key.namespace, &key.name)).next().is_some() {
         return false;
     }
-    claim.has("spec.selector")
-        || class_of(state, claim).text("provisioner") != PROVISIONER
+    let class = class_of(state, claim);
+    class.text("provisioner") != PROVISIONER
+        || !pending::can_provision(&class, claim)
         || (pending::selected_node(claim).is_none() && candidates(volumes, claim).next().is_some())
 }
 
@@ -122,7 +125,7 @@ pub(crate) fn sync_claim(write: &mut Write<'_>, volumes: &[Value], key: &ObjectK
     let offered = candidates(volumes, &old).filter(|volume| !is_delayed || volume.has("spec.claimRef"));
     let mut offered = offered.filter_map(|volume| current(volume.text("metadata.name")));
     if !is_static(&state, volumes, &old) {
-        set_settings(&mut claim, None);
+        set_settings(&state, &mut claim, None);
     } else if let Some(volume) = bound {
         show_bound(&mut claim, &volume);
     } else if let Some(volume) = offered.find(|volume| suits(volume, &old) && !old.has("metadata.deletionTimestamp")) {
@@ -159,7 +162,7 @@ pub(super) fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) 
     claim.at_mut("metadata.annotations")[BIND_COMPLETED] = "yes".into();
     claim.set("spec.volumeName", volume.text("metadata.name"));
     let settings = mounts::settings(claim.text("metadata.namespace"), &volume);
-    set_settings(claim, Some(settings));
+    set_settings(write.state(), claim, Some(settings));
     show_bound(claim, &volume);
     document::put(write, ResourceType::named(VOLUME), &volume)
 }
@@ -167,6 +170,7 @@ pub(super) fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) 
 fn show_bound(claim: &mut Value, volume: &Value) {
     claim.set("status.phase", "Bound");
     claim.set("status.accessModes", volume.at("spec.accessModes").clone());
+    claim.set_or_omit("status.currentVolumeAttributesClassName", volume.text(ATTRIBUTES_CLASS));
     claim.set("status.capacity", volume.at("spec.capacity").clone());
 }
 

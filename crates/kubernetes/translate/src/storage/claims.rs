@@ -155,7 +155,7 @@ fn choose_volume(
             let error = FieldError::invalid("metadata.name", claim.at("metadata.name"), why);
             return Err(Status::invalid(resource, &key.name, &[error]));
         }
-        set_settings(claim, None);
+        set_settings(write.state(), claim, None);
         return Ok(false);
     }
     if policies::has_settings(claim) && !policies::has_settings(known) {
@@ -173,7 +173,7 @@ fn choose_volume(
     // The collector finds out what it waits for, and reports that.
     if static_of(claim).is_none() {
         claim.set("status.phase", "Pending");
-        set_settings(claim, Some(StaticClaim::default()));
+        set_settings(write.state(), claim, Some(StaticClaim::default()));
         warn_if_stuck(write, &volumes, claim);
     }
     Ok(true)
@@ -196,9 +196,18 @@ fn warn_if_stuck(write: &mut Write<'_>, volumes: &[Value], claim: &Value) {
     }
 }
 
-/// Checks the `volumeClaimTemplates` of a StatefulSet.
+/// Checks the claim templates of a StatefulSet, and those of ephemeral volumes.
 pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Result<(), Status> {
     let key = ObjectKey::new(input.namespace.as_str(), input.name);
+    for (index, volume) in input.template.items("spec.volumes").iter().enumerate() {
+        let template = volume.at("ephemeral.volumeClaimTemplate");
+        if !template.is_null() && binding::is_static(write.state(), &[], template) {
+            write.warn(format!(
+                "{}.volumes[{index}].ephemeral: the pod gets a directory on its node, and no volume of the requested class",
+                input.path
+            ));
+        }
+    }
     for (index, template) in input.claim_templates.iter().enumerate() {
         if let Some(owner) = stateful_sets::other_owner(write.state(), &key, template) {
             let path = format!("spec.volumeClaimTemplates[{index}].metadata.name");

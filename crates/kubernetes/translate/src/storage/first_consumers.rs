@@ -21,7 +21,8 @@ struct WaitingClaim {
     claim: Value,
     /// The volumes that suit it, the best first, each with its nodes.
     candidates: Vec<(String, Vec<ConstraintSet>)>,
-    can_provision: bool,
+    /// The nodes on which its class can provision a volume, if it can at all.
+    topologies: Option<Vec<ConstraintSet>>,
 }
 
 /// Reads the claims, the smallest first; `None` if one no longer waits.
@@ -32,9 +33,10 @@ fn read(state: &State, volumes: &[Value], keys: &[ResourceKey]) -> Option<Vec<Wa
         static_of(&claim).filter(|settings| settings.awaits_consumer)?;
         let located = |volume: &Value| Some((volume.text("metadata.name").to_string(), mounts::nodes(volume)?));
         let candidates = binding::candidates(volumes, &claim).filter_map(located).collect();
+        let class = class_of(state, &claim);
         claims.push(WaitingClaim {
             candidates,
-            can_provision: pending::can_provision(&class_of(state, &claim), &claim),
+            topologies: mounts::topologies(&class).filter(|_| pending::can_provision(&class, &claim)),
             claim,
         });
     }
@@ -53,7 +55,12 @@ fn choose<'a>(claims: &'a [WaitingClaim], node: &Node) -> Option<Vec<Option<&'a 
         let volume = here
             .map(|(name, _)| name.as_str())
             .find(|name| !chosen.contains(&Some(*name)));
-        if volume.is_none() && !waiting.can_provision {
+        if volume.is_none()
+            && !waiting
+                .topologies
+                .as_ref()
+                .is_some_and(|sets| satisfies_any(node, sets))
+        {
             return None;
         }
         chosen.push(volume);

@@ -101,13 +101,15 @@ pub(crate) fn static_of(claim: &Value) -> Option<StaticClaim> {
 }
 
 /// Sets the settings of a claim that is about to be stored.
-fn set_settings(claim: &mut Value, submitted: Option<StaticClaim>) {
+fn set_settings(state: &State, claim: &mut Value, submitted: Option<StaticClaim>) {
+    let topologies = submitted.is_none().then(|| mounts::topologies(&class_of(state, claim)));
     let is_exclusive = claim
         .items("spec.accessModes")
         .iter()
         .any(|mode| mode == "ReadWriteOncePod");
     let settings = Some(ClaimSettings {
         is_exclusive,
+        topologies: topologies.flatten().unwrap_or_default(),
         submitted,
     })
     .filter(|settings| *settings != ClaimSettings::default());

@@ -23,6 +23,18 @@ pub(super) fn nodes(volume: &Value) -> Option<Vec<ConstraintSet>> {
     terms.iter().map(constraint_set).collect()
 }
 
+/// Returns the terms of the `allowedTopologies` of a class; `None` if constraints cannot express them.
+pub(super) fn topologies(class: &Value) -> Option<Vec<ConstraintSet>> {
+    let translate = |term: &Value| {
+        let mut expressions = term.items("matchLabelExpressions").to_vec();
+        for expression in &mut expressions {
+            expression.set("operator", "In");
+        }
+        constraint_set(&json!({"matchExpressions": expressions}))
+    };
+    class.items("allowedTopologies").iter().map(translate).collect()
+}
+
 /// Returns the terms that select one node; `None` if no node can have that name.
 pub(super) fn only_node(name: &str) -> Option<Vec<ConstraintSet>> {
     let term = json!({"matchFields": [{"operator": "In", "values": [name]}]});

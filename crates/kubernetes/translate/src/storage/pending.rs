@@ -46,7 +46,9 @@ pub(super) fn is_delayed(class: &Value, claim: &Value) -> bool {
 pub(super) fn can_provision(class: &Value, claim: &Value) -> bool {
     match class.text("provisioner") {
         "" | NO_PROVISIONER => false,
-        PROVISIONER => !claim.has("spec.selector"),
+        PROVISIONER => {
+            !claim.has("spec.selector") && class.items("mountOptions").is_empty() && mounts::topologies(class).is_some()
+        }
         _ => true,
     }
 }
@@ -58,6 +60,10 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
     let class = class_of(state, claim);
     let provisioner = class.text("provisioner");
     let volume = claim.text("spec.volumeName");
+    let remedy = match provisioner == PROVISIONER && !class.items("mountOptions").is_empty() {
+        true => format!("{SUBMIT}; or remove the mountOptions of the class, which {PROVISIONER} does not support"),
+        false => SUBMIT.to_string(),
+    };
     match class_name(claim) {
         _ if !volume.is_empty() => (
             Reason::FailedBinding,
@@ -80,7 +86,7 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
                     "waiting for first consumer to be created before binding: its pod must fit on a node".to_string()
                 }
                 false => format!(
-                    "waiting for first consumer to be created before binding: on a node that fits its pod, {SUBMIT}"
+                    "waiting for first consumer to be created before binding: on a node that fits its pod, {remedy}"
                 ),
             },
         ),
@@ -92,7 +98,7 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
         ),
         _ => (
             Reason::ProvisioningFailed,
-            format!("its class provisions no volume for it: {SUBMIT}"),
+            format!("its class provisions no volume for it: {remedy}"),
         ),
     }
 }
@@ -119,7 +125,7 @@ pub(super) fn show_unbound(state: &State, claim: &mut Value) {
             }
         }
     }
-    set_settings(claim, Some(settings));
+    set_settings(state, claim, Some(settings));
 }
 
 /// Returns the event to create if a claim now waits for something else than its version `old` did.

@@ -162,6 +162,48 @@ fn a_claim_with_a_missing_class_is_pending_until_the_class_exists() {
 }
 
 #[test]
+fn a_volume_is_provisioned_within_the_topologies_of_its_class_and_not_with_mount_options() {
+    let topologies = "allowedTopologies: [{matchLabelExpressions: [{key: kubernetes.io/hostname, values: [n3]}]}]";
+    let delayed = "volumeBindingMode: WaitForFirstConsumer";
+    for (provisioner, fields, node, selected) in [
+        ("gantry.io/local", topologies, "n3", false),
+        ("example.com/paths", topologies, "", true),
+        ("gantry.io/local", "mountOptions: [noatime]", "", false),
+    ] {
+        let mut cluster = Cluster::with_nodes(3);
+        cluster.apply(
+            "StorageClass/a",
+            &format!("{{provisioner: {provisioner}, {delayed}, {fields}}}"),
+        );
+        cluster.apply(CLAIM, "spec: {storageClassName: a}");
+        cluster.apply("Pod/a", MOUNT);
+        assert_eq!(
+            cluster.get("Pod/a").text("spec.nodeName"),
+            node,
+            "{provisioner}, {fields}"
+        );
+        let annotations = cluster.get(CLAIM).string_map("metadata.annotations");
+        let annotated = annotations
+            .get("volume.kubernetes.io/selected-node")
+            .map(String::as_str);
+        assert_eq!(annotated, selected.then_some("n3"), "{provisioner}, {fields}");
+    }
+}
+
+#[test]
+fn an_ephemeral_volume_that_is_not_just_a_directory_is_reported() {
+    let pod = |fields: &str| {
+        let spec = format!("{{{fields}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}");
+        let source = format!("ephemeral: {{volumeClaimTemplate: {{spec: {spec}}}}}");
+        MOUNT.replace("persistentVolumeClaim: {claimName: data}", &source)
+    };
+    let mut cluster = Cluster::new();
+    assert_refused(cluster.try_apply("Pod/a", &pod("volumeMode: Block")), 422, "volumeMode");
+    cluster.apply("Pod/a", &pod("storageClassName: fast"));
+    cluster.assert_warned("no volume of the requested class");
+}
+
+#[test]
 fn an_external_provisioner_gets_the_node_of_the_first_pod_and_the_released_volume() {
     let mut cluster = Cluster::with_nodes(3);
     let class = "{provisioner: example.com/paths, volumeBindingMode: WaitForFirstConsumer,

@@ -105,6 +105,8 @@ impl Translation<'_> {
                 }),
                 Err(reason) => Hook::Fail(reason),
             })
+        } else if hook.has("tcpSocket") {
+            Some(Hook::Fail("a hook does not support tcpSocket".to_string()))
         } else {
             seconds(hook, "sleep.seconds").map(Hook::Sleep)
         }

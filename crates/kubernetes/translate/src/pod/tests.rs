@@ -329,3 +329,10 @@ fn an_annotation_sets_the_drain_timeout() {
         "spec.template.metadata.annotations[gantry.io/drain-timeout]"
     );
 }
+
+#[test]
+fn a_tcp_hook_fails() {
+    let spec = valid(json!({"containers": [{"name": "a", "lifecycle": {"postStart": {"tcpSocket": {"port": 80}}}}]}));
+    let hooks = &spec.template.first().hooks;
+    assert!(matches!(hooks.post_start[..], [gantry_model::spec::Hook::Fail(_)]));
+}

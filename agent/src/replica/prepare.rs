@@ -116,6 +116,7 @@ pub(super) async fn prepare_container(
         sandbox: Sandbox::of(item.id, &item.spec.behavior),
         options: LaunchOptions {
             lease: shared.lease.plan(&item.spec),
+            adds_image_groups: item.spec.behavior.adds_image_groups,
             termination_log: target
                 .termination_message
                 .as_ref()

@@ -118,6 +118,7 @@ fn plan(main: ProcessPlan, spec: &ExecSpec) -> ProcessPlan {
         Some(user) => {
             let (user, group) = split_user(user);
             UserPlan::Named {
+                adds_memberships: group.is_none(),
                 user,
                 group,
                 group_add: Vec::new(),

@@ -31,6 +31,7 @@ pub(crate) fn plan(input: &LaunchInput<'_>) -> Result<ProcessPlan, ApiError> {
         cwd: working_dir(container, image)?,
         add_default_env: true,
         user: UserPlan::Named {
+            adds_memberships: input.options.adds_image_groups.unwrap_or(group.is_none()),
             user,
             group,
             group_add: container.group_add.clone(),

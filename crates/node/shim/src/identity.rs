@@ -25,10 +25,10 @@ const CAPABILITY_MAX: u32 = 63;
 pub(crate) fn resolve_user(plan: &ProcessPlan) -> Result<Identity, Failure> {
     let passwd = read_accounts("/etc/passwd")?;
     match &plan.user {
-        UserPlan::Named { user, group, group_add } => {
+        UserPlan::Named { user, group, group_add, adds_memberships } => {
             let groups = read_accounts("/etc/group")?;
             let name = if user.is_empty() { "0" } else { user };
-            resolve((name, group.as_deref()), group_add, &passwd, &groups)
+            resolve((name, group.as_deref()), group_add, *adds_memberships, &passwd, &groups)
                 .map_err(|unknown| Failure::with_reason("run as", user, unknown))
         }
         UserPlan::Numeric { uid, gid, groups } => Ok(Identity {

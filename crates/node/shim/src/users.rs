@@ -78,8 +78,7 @@ fn group_number(wanted: &str, group: &str) -> Result<u32, UnknownName> {
         .ok_or_else(|| UnknownName::Group(wanted.to_string()))
 }
 
-/// Resolves a user as runc does. A UID without an account gets group 0 and home `/`. Group memberships count only if no
-/// group is given.
+/// Resolves a user as runc does. A UID without an account gets group 0 and home `/`.
 ///
 /// **Invariant:** a number is an ID and never a name. Pod Security relies on this, because the container controls both files.
 ///
@@ -88,6 +87,7 @@ fn group_number(wanted: &str, group: &str) -> Result<u32, UnknownName> {
 pub fn resolve(
     (user, user_group): (&str, Option<&str>),
     group_add: &[String],
+    adds_memberships: bool,
     passwd: &str,
     group: &str,
 ) -> Result<Identity, UnknownName> {
@@ -98,17 +98,17 @@ pub fn resolve(
     let mut supplementary = Vec::new();
     let gid = match user_group {
         Some(wanted) => group_number(wanted, group)?,
-        None => {
-            let name = account.as_ref().map_or("", |account| account.name);
-            let is_member = |members: &str| !name.is_empty() && members.split(',').any(|member| member == name);
-            supplementary.extend(
-                groups(group)
-                    .filter(|(.., members)| is_member(members))
-                    .map(|(_, gid, _)| gid),
-            );
-            account.as_ref().map_or(0, |account| account.gid)
-        }
+        None => account.as_ref().map_or(0, |account| account.gid),
     };
+    if adds_memberships {
+        let name = account.as_ref().map_or("", |account| account.name);
+        let is_member = |members: &str| !name.is_empty() && members.split(',').any(|member| member == name);
+        supplementary.extend(
+            groups(group)
+                .filter(|(.., members)| is_member(members))
+                .map(|(_, gid, _)| gid),
+        );
+    }
     for wanted in group_add {
         supplementary.push(group_number(wanted, group)?);
     }
@@ -149,7 +149,7 @@ mod tests {
 
     fn identity(user: &str, group: Option<&str>, add: &[&str]) -> Result<Identity, UnknownName> {
         let add: Vec<String> = add.iter().map(|name| (*name).to_string()).collect();
-        resolve((user, group), &add, PASSWD, GROUP)
+        resolve((user, group), &add, group.is_none(), PASSWD, GROUP)
     }
 
     #[test]
@@ -168,11 +168,19 @@ mod tests {
     }
 
     #[test]
+    fn memberships_count_only_if_asked_for() {
+        let of = |group, adds| resolve(("www", group), &[], adds, PASSWD, GROUP).map(|found| found.groups);
+        assert_eq!(of(None, false), Ok(vec![34]));
+        assert_eq!(of(Some("9"), true), Ok(vec![9, 50]));
+    }
+
+    #[test]
     fn a_number_is_never_a_name() {
         assert_eq!(identity("1000", None, &[]).map(|found| found.uid), Ok(1000));
         let found = resolve(
             ("5", Some("6")),
             &["7".to_string()],
+            false,
             "5:x:0:0::/:\n",
             "6:x:0:\n7:x:0:\n",
         )

@@ -59,7 +59,7 @@ impl Owner {
         let passwd = read("etc/passwd")?;
         let groups = read("etc/group")?;
         let user = if user.is_empty() { "0" } else { user };
-        let found = users::resolve((user, group), &[], &passwd, &groups);
+        let found = users::resolve((user, group), &[], false, &passwd, &groups);
         let found = found.map_err(|unknown| BuildError::Account(unknown.to_string()))?;
         let gid = match (group, user.parse::<u32>()) {
             (None, Ok(number)) => number,

@@ -62,6 +62,9 @@ pub enum UserPlan {
         group: Option<String>,
         /// Supplementary groups.
         group_add: Vec<String>,
+        /// Whether the groups that list the user as a member are supplementary groups too.
+        #[serde(default)]
+        adds_memberships: bool,
     },
     /// Exact numeric IDs.
     Numeric {

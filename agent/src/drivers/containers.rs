@@ -18,7 +18,7 @@ use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, LogLimits, NamespaceMode, Resources, UserNamespace};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
 use gantry_rpc::task;
-use gantry_runtime::{
+use gantry_runtime::{UserIds, 
     ExecSpec, Handle, HandleError, ImageDefaults, LaunchError, LaunchInput, LogSettings, ResolvedMount,
     ResolvedMountKind, Shim, State, termination,
 };
@@ -279,14 +279,9 @@ impl Inner {
     fn create_rootfs(&self, launch: &LaunchSpec) -> Result<(), LaunchError> {
         let image = image_defaults(launch);
         let container = self.with_user_ids(launch.container.clone());
-        let user_ids = self.user_ids.allocate(container.userns, &self.dir(launch.id));
         let devices = cdi::resolve(&container.cdi_devices).map_err(LaunchError::Invalid)?;
         let mut input = self.input(launch, &container, &image, self.log(launch.id));
-        input.options.user_ids = user_ids.map_err(|source| LaunchError::Io {
-            action: "save the user ID range in",
-            path: self.dir(launch.id),
-            source,
-        })?;
+        input.options.user_ids = self.own_ids(launch, &container)?;
         devices.add_to(&mut input);
         gantry_runtime::prepare_root(&input, &self.layout)
     }
@@ -350,18 +345,15 @@ impl Inner {
         if sandbox.is_some_and(|sandbox| sandbox.shares_processes) && *container.pid == NamespaceMode::Private {
             *container.pid = NamespaceMode::Container("pause".to_string());
         }
-        let user_ids = self
-            .user_ids
-            .allocate(container.userns, &self.dir(replica))
-            .map_err(|source| io("save the user ID range in", &self.dir(replica), source))?;
         let mut resources = launch.resources.clone();
         resources.pids_limit.get_or_insert(self.default_pids_limit);
         let mut input = self.input(launch, &container, &image, log);
         input.resources = &resources;
-        input.options.user_ids = user_ids;
+        input.options.user_ids = self.own_ids(launch, &container).map_err(to_failure)?;
         input.log.forward = forward;
         if let Some(sandbox) = sandbox {
-            let joined = self.sandboxes.join(sandbox, &launch.network, &mut input.options);
+            let shared_ids = self.shared_ids(launch).map_err(to_failure)?;
+            let joined = self.sandboxes.join(sandbox, &launch.network, shared_ids, &mut input.options);
             joined.map_err(to_failure)?;
         }
         devices.add_to(&mut input);
@@ -412,6 +404,28 @@ impl Inner {
             UserNamespace::Default if !container.privileged => self.userns,
             explicit => explicit,
         }
+    }
+
+    /// Returns the user IDs of a container that has a user namespace.
+    fn own_ids(&self, launch: &LaunchSpec, container: &ContainerSpec) -> Result<Option<UserIds>, LaunchError> {
+        match self.shared_ids(launch)? {
+            Some(shared) => Ok(Some(shared)),
+            None => self.allocate_ids(container.userns, self.dir(launch.id)),
+        }
+    }
+
+    /// Returns the user IDs of the replica, if its containers share them. They are stored with the first container.
+    fn shared_ids(&self, launch: &LaunchSpec) -> Result<Option<UserIds>, LaunchError> {
+        match launch.sandbox.as_ref().filter(|sandbox| sandbox.shares_users) {
+            Some(sandbox) => self.allocate_ids(UserNamespace::Auto { size: None }, self.dir(sandbox.replica)),
+            None => Ok(None),
+        }
+    }
+
+    fn allocate_ids(&self, userns: UserNamespace, path: PathBuf) -> Result<Option<UserIds>, LaunchError> {
+        let action = "save the user ID range in";
+        let allocated = self.user_ids.allocate(userns, &path);
+        allocated.map_err(|source| LaunchError::Io { action, path, source })
     }
 
     fn with_user_ids(&self, container: ContainerSpec) -> ContainerSpec {

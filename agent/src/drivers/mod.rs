@@ -138,6 +138,8 @@ pub struct Sandbox {
     pub shares_ipc: bool,
     /// Whether they share a PID namespace.
     pub shares_processes: bool,
+    /// Whether they share a user namespace.
+    pub shares_users: bool,
     /// The limits of the cgroup, if they share one.
     pub limits: Option<Box<Resources>>,
 }
@@ -149,9 +151,11 @@ impl Sandbox {
             replica,
             shares_ipc: behavior.containers_share_ipc,
             shares_processes: behavior.containers_share_processes,
+            shares_users: behavior.containers_share_users,
             limits: behavior.containers_share_limits.then(Box::default),
         };
-        (sandbox.shares_ipc || sandbox.shares_processes || sandbox.limits.is_some()).then_some(sandbox)
+        let shares_namespace = sandbox.shares_ipc || sandbox.shares_processes || sandbox.shares_users;
+        (shares_namespace || sandbox.limits.is_some()).then_some(sandbox)
     }
 }
 

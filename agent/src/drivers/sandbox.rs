@@ -1,9 +1,9 @@
-//! What the containers of a replica share besides its network and volumes: an IPC namespace, a PID namespace and a cgroup.
+//! What the containers of a replica share besides its network and volumes: IPC, PID and user namespaces, and a cgroup.
 //!
-//! A mount keeps the IPC namespace. The PID namespace needs a process, which runs as a container without files or privileges,
+//! A mount keeps the IPC namespace. The other two have a process, which runs as a container without files or privileges,
 //! because the others can see it.
 //!
-//! **Invariant:** all three outlive the containers and the agent, and the next start creates whichever is missing.
+//! **Invariant:** all of them outlive the containers and the agent, and the next start creates whichever is missing.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use gantry_cgroup::{CgroupError, Group, Layout, Limits};
-use gantry_model::spec::{ContainerSpec, Propagation, Resources, User};
+use gantry_model::spec::{ContainerSpec, Propagation, Resources, User, UserNamespace};
 use gantry_model::{ApiError, ByteSize, ReplicaId};
 use gantry_runtime::{
     Handle, HandleError, ImageDefaults, LaunchError, LaunchInput, LaunchOptions, LogSettings, Network, PAUSE_PROGRAM,
-    ResolvedMount, ResolvedMountKind, State,
+    ResolvedMount, ResolvedMountKind, State, UserIds,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -61,6 +61,7 @@ impl Sandboxes {
         &self,
         sandbox: &Sandbox,
         network: &Network,
+        shared_ids: Option<UserIds>,
         options: &mut LaunchOptions,
     ) -> Result<(), LaunchError> {
         let _guard = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
@@ -73,8 +74,12 @@ impl Sandboxes {
             }
             options.ipc_namespace = Some(path);
         }
-        if sandbox.shares_processes {
-            options.peers.pid = Some(self.ensure_pause(replica, network)?);
+        if sandbox.shares_processes || sandbox.shares_users {
+            let pause = self.ensure_pause(replica, network, shared_ids)?;
+            if sandbox.shares_processes {
+                options.peers.pid = Some(pause);
+            }
+            options.user_namespace = shared_ids.map(|_| PathBuf::from(format!("/proc/{pause}/ns/user")));
         }
         if let Some(limits) = &sandbox.limits {
             let name = group_name(replica);
@@ -148,7 +153,7 @@ impl Sandboxes {
     }
 
     /// Returns the PID of the pause process.
-    fn ensure_pause(&self, replica: ReplicaId, network: &Network) -> Result<u32, LaunchError> {
+    fn ensure_pause(&self, replica: ReplicaId, network: &Network, user_ids: Option<UserIds>) -> Result<u32, LaunchError> {
         let bundle = self.pause_bundle(replica);
         let state = Handle::open(&bundle, &self.layout).and_then(|handle| handle.state());
         if let Ok(State::Running { pid, .. }) = state {
@@ -163,6 +168,7 @@ impl Sandboxes {
             read_only: true,
             no_new_privileges: true,
             cap_drop: vec!["ALL".to_string()],
+            userns: user_ids.map_or(UserNamespace::Node, |_| UserNamespace::Auto { size: None }),
             ..ContainerSpec::default()
         };
         let resources = Resources {
@@ -193,7 +199,7 @@ impl Sandboxes {
             host_files: Vec::new(),
             data_files: Vec::new(),
             cgroup_parent: self.cgroup_parent.clone(),
-            options: LaunchOptions::default(),
+            options: LaunchOptions { user_ids, ..LaunchOptions::default() },
         };
         let plan = gantry_runtime::prepare(&input, &self.layout)?;
         Ok(gantry_runtime::launch(&self.shim, &plan)?.pid)

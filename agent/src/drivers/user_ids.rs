@@ -43,10 +43,11 @@ impl UserRanges {
             return Ok(None);
         };
         let count = size.unwrap_or(COUNT_DEFAULT).max(1);
+        // Containers that share a range ask for it concurrently.
+        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(range) = read(dir).filter(|range| range.count == count) {
             return Ok(Some(range));
         }
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let first = find_gap(&taken, count).ok_or_else(|| io::Error::other("no user ID range is available"))?;
         fs::create_dir_all(dir)?;
         fs::write(dir.join(FILE), format!("{first} {count}\n"))?;

@@ -72,6 +72,8 @@ fn namespaces_and_limits_are_shared_and_outlive_the_first_container() {
         spec.behavior.containers_share_ipc = true;
         spec.behavior.containers_share_processes = true;
         spec.behavior.containers_share_limits = true;
+        spec.behavior.containers_share_users = true;
+        spec.template.first_mut().spec.userns = gantry_model::spec::UserNamespace::Auto { size: None };
         spec.restart.is_first_immediate = true;
         spec.template.first_mut().resources.memory_limit = Some(gantry_model::ByteSize::mib(32));
         let mut second = spec.template.first().clone();
@@ -89,7 +91,7 @@ fn namespaces_and_limits_are_shared_and_outlive_the_first_container() {
             all.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "sleep\n"));
             all
         };
-        let namespaces = |pid: i32| ["pid", "ipc"].map(|kind| fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok());
+        let namespaces = |pid: i32| ["pid", "ipc", "user"].map(|kind| fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok());
         until("both containers", || sleepers().len() == 2).await;
         let before = sleepers();
         let shared = namespaces(first);

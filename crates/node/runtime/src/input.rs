@@ -67,6 +67,8 @@ pub struct LaunchOptions {
     pub peers: NamespacePeers,
     /// The IPC namespace that replaces a private one.
     pub ipc_namespace: Option<PathBuf>,
+    /// The user namespace that replaces a new one. It maps `user_ids`.
+    pub user_namespace: Option<PathBuf>,
     /// Whether a user is in the groups that the image's `/etc/group` lists it in. By default it is, unless a primary group is given.
     pub adds_image_groups: Option<bool>,
     /// An existing cgroup between the parent and that of the container.

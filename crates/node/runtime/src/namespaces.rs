@@ -57,6 +57,12 @@ fn user(input: &LaunchInput<'_>) -> Result<UserNamespacePlan, ApiError> {
             let reason = "no user ID range was allocated for the container";
             Err(ApiError::internal("", reason))
         }
-        (UserNamespace::Auto { .. }, Some(ids)) => Ok(UserNamespacePlan::New(IdRanges::of(ids.first, ids.count))),
+        (UserNamespace::Auto { .. }, Some(ids)) => {
+            let ranges = IdRanges::of(ids.first, ids.count);
+            Ok(match input.options.user_namespace.clone() {
+                Some(path) => UserNamespacePlan::Path { path, ranges },
+                None => UserNamespacePlan::New(ranges),
+            })
+        }
     }
 }

@@ -50,6 +50,8 @@ pub struct Behavior {
     pub reports_each_container: bool,
     /// `/etc/hosts` has the kubelet's format, and there is no `/.dockerenv`.
     pub managed_hosts_file: bool,
+    /// The containers that ask for a user namespace have the same one, which lasts as long as the replica.
+    pub containers_share_users: bool,
     /// Whether a user is in the groups that the image's `/etc/group` lists it in. By default it is, unless a primary group is given.
     pub adds_image_groups: Option<bool>,
     /// The containers are in a cgroup with the total of their limits, which also binds ephemeral containers and volumes in memory.

@@ -263,6 +263,7 @@ fn behavior(input: &Input<'_>) -> Behavior {
         containers_fail_alone: true,
         reports_each_container: true,
         managed_hosts_file: true,
+        containers_share_users: input.template.at("spec.hostUsers").as_bool() == Some(false),
         adds_image_groups: Some(input.template.text("spec.securityContext.supplementalGroupsPolicy") != "Strict"),
         containers_share_limits: container::has_total_limit(input.template.at("spec")),
         containers_share_processes: input.template.is_true("spec.shareProcessNamespace"),

@@ -119,6 +119,12 @@ impl Worker {
             Arc::make_mut(launch).resources.clone_from(&granted);
             self.set_size(index, granted, String::new());
         }
+        if let Some(total) = &self.record.item.spec.template.resources {
+            // Programs size themselves by the limits of their own cgroup.
+            let own = &mut Arc::make_mut(launch).resources;
+            own.cpu_limit = own.cpu_limit.into_iter().chain(total.cpu_limit).min();
+            own.memory_limit = own.memory_limit.into_iter().chain(total.memory_limit).min();
+        }
         if let Some(limits) = self.total_limits(None)
             && let Some(sandbox) = &mut Arc::make_mut(launch).sandbox
         {
@@ -150,11 +156,13 @@ impl Worker {
                     .peak_of_containers(|container| share(container).unwrap_or(0))
             })
         };
+        let own = spec.template.resources.as_deref().cloned().unwrap_or_default();
+        let shares = total(|resources| resources.cpu_shares).max(own.cpu_shares);
         Some(Box::new(Resources {
-            cpu_limit: total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu),
-            memory_limit: total(|resources| Some(resources.memory_limit?.0)).map(ByteSize),
+            cpu_limit: own.cpu_limit.or(total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu)),
+            memory_limit: own.memory_limit.or(total(|resources| Some(resources.memory_limit?.0)).map(ByteSize)),
             memory_reservation: spec.reserved().1,
-            cpu_shares: total(|resources| resources.cpu_shares).map(|shares| shares.min(CPU_SHARES_MAX)),
+            cpu_shares: shares.map(|shares| shares.min(CPU_SHARES_MAX)),
             ..Resources::default()
         }))
     }

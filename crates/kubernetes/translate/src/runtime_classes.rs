@@ -77,11 +77,12 @@ pub(crate) fn reserve_overhead(pod: &Value, spec: &mut ServiceSpec) {
     let overhead = |name: &str| amount(name, &pod["overhead"][name]).unwrap_or(0);
     let cpu = |own: MilliCpu| MilliCpu(own.0.saturating_add(overhead("cpu")));
     let memory = |own: ByteSize| ByteSize(own.0.saturating_add(overhead("memory")));
-    let resources = &mut container.resources;
-    resources.cpu_reservation = cpu(resources.cpu_reservation);
-    resources.cpu_limit = resources.cpu_limit.map(cpu);
-    resources.memory_reservation = memory(resources.memory_reservation);
-    resources.memory_limit = resources.memory_limit.map(memory);
+    for resources in std::iter::once(&mut container.resources).chain(spec.template.resources.as_deref_mut()) {
+        resources.cpu_reservation = cpu(resources.cpu_reservation);
+        resources.cpu_limit = resources.cpu_limit.map(cpu);
+        resources.memory_reservation = memory(resources.memory_reservation);
+        resources.memory_limit = resources.memory_limit.map(memory);
+    }
 }
 
 /// Changes a `PodSpec` as the admission plugin `RuntimeClass` does, or returns why the pod is rejected.

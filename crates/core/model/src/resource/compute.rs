@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::spec::{Container, GenericResource, ReplicaTemplate};
+use crate::spec::{Container, GenericResource, ReplicaTemplate, Resources};
 use crate::{ByteSize, MilliCpu};
 
 pub(super) const CPU: &str = "cpu";
@@ -37,10 +37,7 @@ impl Setting {
     pub fn of(self, container: &Container, resource: &str) -> u64 {
         let resources = &container.resources;
         match (self, resource) {
-            (Self::Request, CPU) => resources.cpu_reservation.0,
-            (Self::Limit, CPU) => resources.cpu_limit.map_or(0, |cpu| cpu.0),
-            (Self::Request, MEMORY) => resources.memory_reservation.0,
-            (Self::Limit, MEMORY) => resources.memory_limit.map_or(0, |size| size.0),
+            (_, CPU | MEMORY) => self.cpu_or_memory(resources, resource),
             (Self::Limit, EPHEMERAL_STORAGE) => container.spec.writable_layer_limit.map_or(0, |size| size.0),
             (Self::Request | Self::Limit, _) => {
                 let reserved = resources.generic_reservations.iter();
@@ -50,10 +47,29 @@ impl Setting {
         }
     }
 
-    /// Returns the largest sum over the containers of a replica that run at the same time.
+    /// Returns the amount of a whole replica: its own, or the largest sum over the containers that run at the same time.
     #[must_use]
     pub fn of_replica(self, template: &ReplicaTemplate, resource: &str) -> u64 {
-        template.peak_of_containers(|container| self.of(container, resource))
+        match self.of_template(template, resource) {
+            own if own > 0 && self == Self::Limit => own,
+            own => own.max(template.peak_of_containers(|container| self.of(container, resource))),
+        }
+    }
+
+    /// Returns the amount that is set for all containers together, or 0.
+    pub(super) fn of_template(self, template: &ReplicaTemplate, resource: &str) -> u64 {
+        let own = template.resources.as_deref();
+        own.map_or(0, |own| self.cpu_or_memory(own, resource))
+    }
+
+    fn cpu_or_memory(self, resources: &Resources, resource: &str) -> u64 {
+        match (self, resource) {
+            (Self::Request, CPU) => resources.cpu_reservation.0,
+            (Self::Limit, CPU) => resources.cpu_limit.map_or(0, |cpu| cpu.0),
+            (Self::Request, MEMORY) => resources.memory_reservation.0,
+            (Self::Limit, MEMORY) => resources.memory_limit.map_or(0, |size| size.0),
+            (Self::Request | Self::Limit, _) => 0,
+        }
     }
 
     /// Sets an amount that the container does not have.

@@ -67,9 +67,8 @@ impl ScopeProperty {
     fn is_true_of(&self, spec: &ServiceSpec) -> bool {
         match self {
             Self::Terminating => spec.job.replica_deadline.is_some(),
-            Self::BestEffort => spec.template.all().all(|container| {
-                let is_unset = |setting: Setting| setting.of(container, CPU) == 0 && setting.of(container, MEMORY) == 0;
-                is_unset(Setting::Request) && is_unset(Setting::Limit)
+            Self::BestEffort => [Setting::Request, Setting::Limit].into_iter().all(|setting| {
+                setting.of_replica(&spec.template, CPU) == 0 && setting.of_replica(&spec.template, MEMORY) == 0
             }),
             Self::PriorityClass(names) if names.is_empty() => !spec.placement.priority_class.is_empty(),
             Self::PriorityClass(names) => names.contains(&spec.placement.priority_class),
@@ -104,6 +103,9 @@ impl Measure {
             Self::Compute(setting, resource) if resource == CPU || resource == MEMORY => (setting, resource),
             Self::Compute(..) | Self::Count | Self::CountWithEnded => return Vec::new(),
         };
+        if setting.of_template(template, resource) > 0 {
+            return Vec::new();
+        }
         let containers = template.all().filter(|container| setting.of(container, resource) == 0);
         let mut names: Vec<&str> = containers.map(|container| container.name.as_str()).collect();
         if names.is_empty() && self.counts_volumes(spec) {

@@ -121,7 +121,7 @@ static_default!(JobSpec, NamespaceMode, Placement, RestartPolicy, UpdateConfig);
 static_default!(Vec<super::ProjectMount>, Vec<super::VolumePolicy>, Vec<String>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
-const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1496);
+const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1504);
 
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.
@@ -151,9 +151,13 @@ impl ServiceSpec {
     /// Returns the CPU and memory that a whole replica reserves; see [`ReplicaTemplate::peak`].
     #[must_use]
     pub fn reserved(&self) -> (MilliCpu, ByteSize) {
+        let total = |amount: fn(&super::Resources) -> u64| {
+            let own = self.template.resources.as_deref().map_or(0, amount);
+            own.max(self.template.peak(amount))
+        };
         (
-            MilliCpu(self.template.peak(|resources| resources.cpu_reservation.0)),
-            ByteSize(self.template.peak(|resources| resources.memory_reservation.0)),
+            MilliCpu(total(|resources| resources.cpu_reservation.0)),
+            ByteSize(total(|resources| resources.memory_reservation.0)),
         )
     }
 

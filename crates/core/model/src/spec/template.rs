@@ -58,6 +58,9 @@ pub struct ReplicaTemplate {
     /// The runtime that the replicas ask for; the built-in one when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runtime: Option<Box<RuntimeClass>>,
+    /// What the containers reserve and may use together, of CPU and memory. It needs `behavior.containers_share_limits`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<Box<Resources>>,
 }
 
 /// A named choice of a container runtime.
@@ -198,6 +201,7 @@ impl From<Container> for ReplicaTemplate {
             volumes: BoxedOrDefault::default(),
             drain_timeout: None,
             fs_group: None,
+            resources: None,
             readiness_gates: BoxedOrDefault::default(),
             identity: BoxedOrDefault::default(),
             runtime: None,

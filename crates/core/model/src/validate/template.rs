@@ -32,6 +32,12 @@ pub(super) fn check_template(at: Field<'_>, spec: &ServiceSpec) {
         });
     check_identity(at.key("identity"), &template.identity);
     check_references(at, template);
+    if let Some(resources) = &template.resources {
+        check_resources(at.key("resources"), resources);
+        if !spec.behavior.containers_share_limits {
+            at.key("resources").reject("requires behavior.containers_share_limits");
+        }
+    }
     if template.containers.is_empty() {
         at.key("containers").reject("at least one container is required");
     }

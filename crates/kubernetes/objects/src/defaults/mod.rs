@@ -65,6 +65,30 @@ pub fn pod(pod: &mut Value) {
             }
         }
     }
+    if !is_empty(spec.at("resources.limits")) {
+        for name in ["cpu", "memory"] {
+            if let Some(total) = total_request(spec, name) {
+                spec.set_default(&format!("resources.requests.{name}"), total.to_string());
+            }
+        }
+        fill(spec, "resources.requests", "resources.limits");
+    }
+}
+
+/// Returns the largest total that the containers of a `PodSpec` request at the same time, if any of them has a request.
+pub(crate) fn total_request(spec: &Value, name: &str) -> Option<Quantity> {
+    let request = |container: &Value| Quantity::from_json(&container["resources"]["requests"][name]);
+    let sum = |left: Option<Quantity>, right: Option<Quantity>| left.into_iter().chain(right).reduce(std::ops::Add::add);
+    let mut sidecars = None;
+    let mut peak = None;
+    for container in spec.items("initContainers") {
+        let total = sum(sidecars, request(container));
+        peak = total.max(peak);
+        if container["restartPolicy"] == "Always" {
+            sidecars = total;
+        }
+    }
+    spec.items("containers").iter().map(request).fold(sidecars, sum).max(peak)
 }
 
 fn section(name: &str, value: &mut Value) {

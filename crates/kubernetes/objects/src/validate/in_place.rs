@@ -79,6 +79,9 @@ pub(super) fn resize(spec: &Field<'_>) {
                 .forbidden("containers may not be added, removed, renamed or reordered on resize");
         }
     }
+    if !is_empty(&old["resources"]) {
+        return spec.forbidden("pods with pod-level resources cannot be resized");
+    }
     if qos_class(old) != qos_class(spec.value) {
         spec.invalid("Pod QOS Class may not change as a result of resizing");
     }

@@ -166,6 +166,7 @@ fn spec(spec: &Field<'_>, claims: &[Value]) {
     section("PodSpec", spec);
     containers(spec, &volumes(spec, claims));
     host(spec);
+    pod_resources(spec);
     if !spec.text("os.name").is_empty() {
         spec.get("os.name")
             .reported_at(&spec.get("os"))
@@ -386,6 +387,31 @@ fn resources(resources: &Field<'_>) {
                 &format!("must be less than or equal to {name} limit of {}", limit.text("")),
             ),
             None => {}
+        }
+    }
+}
+
+/// Checks that the resources of a whole pod cover those of its containers.
+fn pod_resources(spec: &Field<'_>) {
+    let limits = spec.get("resources.limits");
+    let requests = spec.get("resources.requests");
+    for (name, amount) in limits.entries().chain(requests.entries()) {
+        let is_supported = matches!(name, "cpu" | "memory") || name.starts_with("hugepages-");
+        amount.invalid_if(!is_supported, "only cpu, memory and hugepages can be set for a whole pod");
+    }
+    for (name, request) in requests.entries() {
+        let total = crate::defaults::total_request(spec.value, name);
+        if let Some(total) = total.filter(|total| Quantity::from_json(&request).is_some_and(|own| own < *total)) {
+            request.invalid(&format!("must be greater than or equal to aggregate container requests of {total}"));
+        }
+    }
+    for container in spec.each("containers") {
+        let own = container.get("resources.limits");
+        for (name, limit) in own.entries() {
+            let total = Quantity::from_json(&limits[name]);
+            if let Some(total) = total.filter(|total| Quantity::from_json(&limit) > Some(*total)) {
+                limit.invalid(&format!("must be less than or equal to pod limits of {total}"));
+            }
         }
     }
 }

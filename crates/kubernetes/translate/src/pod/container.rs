@@ -86,8 +86,7 @@ impl Translation<'_> {
             memory_limit: limit(source, "memory").map(ByteSize),
             cpu_reservation: cpu,
             memory_reservation: ByteSize(request(source, "memory").unwrap_or(0)),
-            // One core is 1024, within the kernel's bounds.
-            cpu_shares: Some((cpu.0.saturating_mul(1024) / 1000).clamp(2, 262_144)),
+            cpu_shares: Some(cpu_shares(cpu)),
             ..Resources::default()
         };
         let mut names = source.string_map("resources.limits");
@@ -109,6 +108,36 @@ impl Translation<'_> {
         }
         resources
     }
+
+    /// Translates the `resources` of the pod, after its containers. A request defaults to their total, or else to the limit.
+    pub(super) fn pod_resources(&self) -> Option<Box<Resources>> {
+        let pod = self.pod;
+        let (cpu, memory) = self.spec.reserved();
+        let reserved = |name: &str, total: u64| {
+            let is_default = total > 0 && pod.at("resources.requests")[name].is_null();
+            request(pod, name).filter(|_| !is_default).unwrap_or(total)
+        };
+        let cpu = MilliCpu(reserved("cpu", cpu.0));
+        has_pod_resources(pod).then(|| {
+            Box::new(Resources {
+                cpu_limit: limit(pod, "cpu").map(MilliCpu),
+                memory_limit: limit(pod, "memory").map(ByteSize),
+                cpu_reservation: cpu,
+                memory_reservation: ByteSize(reserved("memory", memory.0)),
+                cpu_shares: Some(cpu_shares(cpu)),
+                ..Resources::default()
+            })
+        })
+    }
+}
+
+/// One core is 1024, within the kernel's bounds.
+fn cpu_shares(cpu: MilliCpu) -> u64 {
+    (cpu.0.saturating_mul(1024) / 1000).clamp(2, 262_144)
+}
+
+fn has_pod_resources(pod: &Value) -> bool {
+    request(pod, "cpu").is_some() || request(pod, "memory").is_some()
 }
 
 fn process(pod: &Value, source: &Value) -> ContainerSpec {
@@ -180,9 +209,9 @@ pub(super) fn request(container: &Value, resource: &str) -> Option<u64> {
     amount(resource, &container.at("resources.requests")[resource]).or_else(|| limit(container, resource))
 }
 
-/// Returns whether all containers of a pod have a limit of CPU, or all have one of memory.
+/// Returns whether a pod has resources of its own, or all its containers have a limit of CPU, or all have one of memory.
 pub(super) fn has_total_limit(pod: &Value) -> bool {
-    ["cpu", "memory"].into_iter().any(|resource| {
+    has_pod_resources(pod) || ["cpu", "memory"].into_iter().any(|resource| {
         let mut all = pod.items("containers").iter().chain(pod.items("initContainers"));
         all.all(|container| limit(container, resource).is_some())
     })

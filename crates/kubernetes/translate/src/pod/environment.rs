@@ -123,7 +123,7 @@ impl Translation<'_> {
         let divisor = amount(resource, selector.at("divisor")).filter(|divisor| *divisor > 0);
         let divisor = divisor.unwrap_or(if resource == "cpu" { 1000 } else { 1 });
         let value = match bound {
-            "limits" => limit(container, resource),
+            "limits" => limit(container, resource).or_else(|| limit(self.pod, resource)),
             _ => request(container, resource).or(Some(0)),
         };
         Some(match (value, resource) {

@@ -337,3 +337,15 @@ fn a_tcp_hook_fails() {
     let hooks = &spec.template.first().hooks;
     assert!(matches!(hooks.post_start[..], [gantry_model::spec::Hook::Fail(_)]));
 }
+
+#[test]
+fn resources_of_the_pod_count_instead_of_those_of_its_containers() {
+    use gantry_model::resource::Setting;
+    let spec = valid(json!({
+        "resources": {"limits": {"cpu": "1", "memory": "1Gi"}},
+        "containers": [{"name": "a", "resources": {"requests": {"cpu": "100m"}}}, {"name": "b"}],
+    }));
+    assert_eq!(spec.reserved(), (MilliCpu(100), ByteSize::mib(1024)));
+    assert_eq!(Setting::Limit.of_replica(&spec.template, "cpu"), 1000);
+    assert!(spec.behavior.containers_share_limits);
+}

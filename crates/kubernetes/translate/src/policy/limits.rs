@@ -75,6 +75,7 @@ pub(crate) fn with_defaults(state: &State, input: &Input<'_>) -> Value {
 /// replaces no pod. Both specs were made from that template.
 pub(crate) fn keep_defaults(template: &Value, admitted: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.behavior.containers_share_limits = admitted.behavior.containers_share_limits;
+    spec.template.resources.clone_from(&admitted.template.resources);
     for container in spec.template.all_mut() {
         let name = container.name.as_str();
         let mut submitted = CONTAINER_LISTS.into_iter().flat_map(|list| template.items(list));

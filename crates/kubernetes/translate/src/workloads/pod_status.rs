@@ -97,8 +97,9 @@ pub(super) fn set_generation(status: &mut Value, generation: i64) {
 }
 
 fn qos_class(spec: &ServiceSpec) -> &'static str {
-    let amounts = spec.template.all().flat_map(|container| {
-        let resources = &container.resources;
+    let own = spec.template.resources.as_deref();
+    let containers = spec.template.all().filter(|_| own.is_none());
+    let amounts = containers.map(|container| &container.resources).chain(own).flat_map(|resources| {
         [
             (resources.cpu_reservation.0, resources.cpu_limit.map(|limit| limit.0)),
             (

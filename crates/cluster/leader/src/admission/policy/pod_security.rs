@@ -184,6 +184,8 @@ impl<'a> Checker<'a> {
             // It is not applied to host paths or devices.
             fs_group: _,
             runtime: _,
+            // Only its amounts of CPU and memory apply.
+            resources: _,
             // They only keep traffic from the replica.
             readiness_gates: _,
             // Names and accounts are those of the namespace.

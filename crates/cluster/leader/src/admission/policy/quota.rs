@@ -345,9 +345,10 @@ impl Quantity {
             self.bounds(resources)
                 .map_or(0, |(limit, reserved)| limit.max(reserved))
         };
+        let own = spec.template.resources.as_deref().map_or(0, amount);
         self.volume_sizes(spec)
             .flatten()
-            .fold(spec.template.peak(amount), u64::saturating_add)
+            .fold(own.max(spec.template.peak(amount)), u64::saturating_add)
     }
 
     /// Returns the sizes of the shared volumes that use this quantity.

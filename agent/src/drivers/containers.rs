@@ -18,9 +18,9 @@ use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, LogLimits, NamespaceMode, Resources, UserNamespace};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
 use gantry_rpc::task;
-use gantry_runtime::{UserIds, 
+use gantry_runtime::{
     ExecSpec, Handle, HandleError, ImageDefaults, LaunchError, LaunchInput, LogSettings, ResolvedMount,
-    ResolvedMountKind, Shim, State, termination,
+    ResolvedMountKind, Shim, State, UserIds, termination,
 };
 use gantry_sys::Errno;
 use gantry_sys::process::pidfd_open;
@@ -353,7 +353,9 @@ impl Inner {
         input.log.forward = forward;
         if let Some(sandbox) = sandbox {
             let shared_ids = self.shared_ids(launch).map_err(to_failure)?;
-            let joined = self.sandboxes.join(sandbox, &launch.network, shared_ids, &mut input.options);
+            let joined = self
+                .sandboxes
+                .join(sandbox, &launch.network, shared_ids, &mut input.options);
             joined.map_err(to_failure)?;
         }
         devices.add_to(&mut input);

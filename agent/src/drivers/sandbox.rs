@@ -153,7 +153,12 @@ impl Sandboxes {
     }
 
     /// Returns the PID of the pause process.
-    fn ensure_pause(&self, replica: ReplicaId, network: &Network, user_ids: Option<UserIds>) -> Result<u32, LaunchError> {
+    fn ensure_pause(
+        &self,
+        replica: ReplicaId,
+        network: &Network,
+        user_ids: Option<UserIds>,
+    ) -> Result<u32, LaunchError> {
         let bundle = self.pause_bundle(replica);
         let state = Handle::open(&bundle, &self.layout).and_then(|handle| handle.state());
         if let Ok(State::Running { pid, .. }) = state {
@@ -199,7 +204,10 @@ impl Sandboxes {
             host_files: Vec::new(),
             data_files: Vec::new(),
             cgroup_parent: self.cgroup_parent.clone(),
-            options: LaunchOptions { user_ids, ..LaunchOptions::default() },
+            options: LaunchOptions {
+                user_ids,
+                ..LaunchOptions::default()
+            },
         };
         let plan = gantry_runtime::prepare(&input, &self.layout)?;
         Ok(gantry_runtime::launch(&self.shim, &plan)?.pid)

@@ -159,8 +159,12 @@ impl Worker {
         let own = spec.template.resources.as_deref().cloned().unwrap_or_default();
         let shares = total(|resources| resources.cpu_shares).max(own.cpu_shares);
         Some(Box::new(Resources {
-            cpu_limit: own.cpu_limit.or(total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu)),
-            memory_limit: own.memory_limit.or(total(|resources| Some(resources.memory_limit?.0)).map(ByteSize)),
+            cpu_limit: own
+                .cpu_limit
+                .or(total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu)),
+            memory_limit: own
+                .memory_limit
+                .or(total(|resources| Some(resources.memory_limit?.0)).map(ByteSize)),
             memory_reservation: spec.reserved().1,
             cpu_shares: shares.map(|shares| shares.min(CPU_SHARES_MAX)),
             ..Resources::default()

@@ -91,7 +91,8 @@ fn namespaces_and_limits_are_shared_and_outlive_the_first_container() {
             all.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "sleep\n"));
             all
         };
-        let namespaces = |pid: i32| ["pid", "ipc", "user"].map(|kind| fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok());
+        let namespaces =
+            |pid: i32| ["pid", "ipc", "user"].map(|kind| fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok());
         until("both containers", || sleepers().len() == 2).await;
         let before = sleepers();
         let shared = namespaces(first);

@@ -25,7 +25,12 @@ const CAPABILITY_MAX: u32 = 63;
 pub(crate) fn resolve_user(plan: &ProcessPlan) -> Result<Identity, Failure> {
     let passwd = read_accounts("/etc/passwd")?;
     match &plan.user {
-        UserPlan::Named { user, group, group_add, adds_memberships } => {
+        UserPlan::Named {
+            user,
+            group,
+            group_add,
+            adds_memberships,
+        } => {
             let groups = read_accounts("/etc/group")?;
             let name = if user.is_empty() { "0" } else { user };
             resolve((name, group.as_deref()), group_add, *adds_memberships, &passwd, &groups)

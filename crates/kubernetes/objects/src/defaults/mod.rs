@@ -78,7 +78,8 @@ pub fn pod(pod: &mut Value) {
 /// Returns the largest total that the containers of a `PodSpec` request at the same time, if any of them has a request.
 pub(crate) fn total_request(spec: &Value, name: &str) -> Option<Quantity> {
     let request = |container: &Value| Quantity::from_json(&container["resources"]["requests"][name]);
-    let sum = |left: Option<Quantity>, right: Option<Quantity>| left.into_iter().chain(right).reduce(std::ops::Add::add);
+    let sum =
+        |left: Option<Quantity>, right: Option<Quantity>| left.into_iter().chain(right).reduce(std::ops::Add::add);
     let mut sidecars = None;
     let mut peak = None;
     for container in spec.items("initContainers") {
@@ -88,7 +89,11 @@ pub(crate) fn total_request(spec: &Value, name: &str) -> Option<Quantity> {
             sidecars = total;
         }
     }
-    spec.items("containers").iter().map(request).fold(sidecars, sum).max(peak)
+    spec.items("containers")
+        .iter()
+        .map(request)
+        .fold(sidecars, sum)
+        .max(peak)
 }
 
 fn section(name: &str, value: &mut Value) {

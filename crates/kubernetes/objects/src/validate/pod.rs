@@ -397,12 +397,17 @@ fn pod_resources(spec: &Field<'_>) {
     let requests = spec.get("resources.requests");
     for (name, amount) in limits.entries().chain(requests.entries()) {
         let is_supported = matches!(name, "cpu" | "memory") || name.starts_with("hugepages-");
-        amount.invalid_if(!is_supported, "only cpu, memory and hugepages can be set for a whole pod");
+        amount.invalid_if(
+            !is_supported,
+            "only cpu, memory and hugepages can be set for a whole pod",
+        );
     }
     for (name, request) in requests.entries() {
         let total = crate::defaults::total_request(spec.value, name);
         if let Some(total) = total.filter(|total| Quantity::from_json(&request).is_some_and(|own| own < *total)) {
-            request.invalid(&format!("must be greater than or equal to aggregate container requests of {total}"));
+            request.invalid(&format!(
+                "must be greater than or equal to aggregate container requests of {total}"
+            ));
         }
     }
     for container in spec.each("containers") {

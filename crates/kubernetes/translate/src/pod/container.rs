@@ -211,8 +211,9 @@ pub(super) fn request(container: &Value, resource: &str) -> Option<u64> {
 
 /// Returns whether a pod has resources of its own, or all its containers have a limit of CPU, or all have one of memory.
 pub(super) fn has_total_limit(pod: &Value) -> bool {
-    has_pod_resources(pod) || ["cpu", "memory"].into_iter().any(|resource| {
-        let mut all = pod.items("containers").iter().chain(pod.items("initContainers"));
-        all.all(|container| limit(container, resource).is_some())
-    })
+    has_pod_resources(pod)
+        || ["cpu", "memory"].into_iter().any(|resource| {
+            let mut all = pod.items("containers").iter().chain(pod.items("initContainers"));
+            all.all(|container| limit(container, resource).is_some())
+        })
 }

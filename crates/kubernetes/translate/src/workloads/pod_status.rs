@@ -99,15 +99,18 @@ pub(super) fn set_generation(status: &mut Value, generation: i64) {
 fn qos_class(spec: &ServiceSpec) -> &'static str {
     let own = spec.template.resources.as_deref();
     let containers = spec.template.all().filter(|_| own.is_none());
-    let amounts = containers.map(|container| &container.resources).chain(own).flat_map(|resources| {
-        [
-            (resources.cpu_reservation.0, resources.cpu_limit.map(|limit| limit.0)),
-            (
-                resources.memory_reservation.0,
-                resources.memory_limit.map(|limit| limit.0),
-            ),
-        ]
-    });
+    let amounts = containers
+        .map(|container| &container.resources)
+        .chain(own)
+        .flat_map(|resources| {
+            [
+                (resources.cpu_reservation.0, resources.cpu_limit.map(|limit| limit.0)),
+                (
+                    resources.memory_reservation.0,
+                    resources.memory_limit.map(|limit| limit.0),
+                ),
+            ]
+        });
     if amounts.clone().all(|(request, limit)| request == 0 && limit.is_none()) {
         "BestEffort"
     } else if amounts.clone().all(|(request, limit)| limit == Some(request)) {

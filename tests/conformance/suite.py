@@ -61,7 +61,7 @@ def run_tests(directory, cluster, names, limit_s):
 
 def run_process(directory, cluster, names, limit_s):
     """Returns the output of one process of the suite, and its exit status, or None if it was stopped."""
-    focus = "|".join(r"\s+".join(map(re.escape, name.split())) + "$" for name in names)
+    focus = "|".join(r"\s+".join(map(re.escape, name.split())) + r"\s*$" for name in names)
     command = [directory / "e2e.test", "--kubeconfig", cluster.kubeconfig, "--provider=skeleton", "--ginkgo.noColor",
                "--dump-logs-on-failure=false", "--minStartupPods=0", "--ginkgo.focus", focus]
     log = cluster.directory / f"{time.monotonic_ns()}.log"

@@ -1,4 +1,4 @@
-//! The representations of objects that a client can ask for. All are built as JSON, which [`super::yaml`] may then convert.
+//! The representations of objects that a client can ask for. All are built as JSON, which [`super::encoding`] may then convert.
 
 use axum::response::Response;
 use gantry_kube_objects::types::Access;
@@ -6,10 +6,10 @@ use gantry_kube_objects::{Json, ResourceType, Status, table};
 use hyper::header::ACCEPT;
 use serde_json::{Value, json};
 
+use super::encoding::Encoding;
 use super::request::Request;
 use super::response;
 use super::route::Verb;
-use super::yaml;
 
 const META_VERSION: &str = "meta.k8s.io/v1";
 
@@ -55,15 +55,21 @@ impl Format {
         };
         let supported = request.header(ACCEPT).split(',').find_map(|range| {
             let parts: Vec<&str> = range.split(';').map(str::trim).collect();
-            let media_type = *parts.first()?;
-            let is_supported = yaml::JSON_RANGES.contains(&media_type)
-                || (media_type == yaml::MEDIA_TYPE && request.target.verb != Verb::Watch);
+            let form = parts.iter().find_map(|part| part.strip_prefix("as="));
+            let is_supported = match Encoding::of_range(parts.first()?)? {
+                Encoding::Json => true,
+                Encoding::Yaml => request.target.verb != Verb::Watch,
+                Encoding::Protobuf => {
+                    let is_only = Encoding::preferred(&request.headers) == Encoding::Protobuf;
+                    is_only && form.is_none() && request.resource().definition.is_none()
+                }
+            };
             let is_meta = parts.contains(&"g=meta.k8s.io") && parts.contains(&"v=v1");
             let is_beta = parts.contains(&"g=meta.k8s.io") && parts.contains(&"v=v1beta1");
             // A scale and the result of a review have no row.
             let has_rows = request.target.subresource != "scale" && request.resource().access != Access::Review;
             let api_version = if is_beta { "meta.k8s.io/v1beta1" } else { META_VERSION };
-            match parts.iter().find_map(|part| part.strip_prefix("as=")) {
+            match form {
                 _ if !is_supported => None,
                 None => Some(Self::Object),
                 Some("PartialObjectMetadata" | "PartialObjectMetadataList") if is_meta => Some(Self::Metadata),
@@ -74,7 +80,8 @@ impl Format {
             }
         });
         let message =
-            "only the following media types are accepted: application/json and, except for a watch, application/yaml";
+            "only the following media types are accepted: application/json; except for a watch, application/yaml; \
+            and for whole objects of built-in types, application/vnd.kubernetes.protobuf";
         supported.ok_or_else(|| Status::new(406, "NotAcceptable", message))
     }
 

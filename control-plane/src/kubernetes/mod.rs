@@ -14,6 +14,7 @@ mod compression;
 mod cursors;
 mod delete;
 mod discovery;
+mod encoding;
 mod format;
 mod history;
 mod hub;
@@ -34,7 +35,6 @@ mod streams;
 mod tokens;
 mod watch;
 mod write;
-mod yaml;
 
 use std::sync::Arc;
 
@@ -51,6 +51,7 @@ pub use self::aggregation::{await_dependents, check_api_services, collect_aggreg
 pub use self::autoscalers::poll_autoscalers;
 use self::catalog::Catalog;
 use self::cursors::Cursors;
+use self::encoding::Encoding;
 use self::hub::Hubs;
 use self::request::Request;
 use self::route::{Query, Target, Verb};
@@ -131,17 +132,18 @@ impl Api {
             }
             let compresses =
                 target.as_ref().is_none_or(Target::is_plain_read) && compression::is_accepted(http.headers());
-            let is_yaml = yaml::is_preferred(http.headers())
-                && target
-                    .as_ref()
-                    .is_none_or(|target| target.verb != Verb::Watch && target.subresource != "proxy");
+            let encoding = Encoding::preferred(http.headers());
+            let is_watch = target.as_ref().is_some_and(|target| target.verb == Verb::Watch);
+            let is_proxied = target.as_ref().is_some_and(|target| target.subresource == "proxy");
             let mut response = match target {
                 Some(target) => self.serve_resource(&admitted, target, query, http).await?,
                 None if openid::is_path(http.uri().path()) => openid::serve(&self.context, http.uri().path())?,
                 None => discovery::serve(self, http.into_parts().0).await?,
             };
-            if is_yaml {
-                response = Box::pin(yaml::convert(&self.context, response)).await?;
+            if is_watch {
+                response = encoding.convert_watch(response);
+            } else if encoding != Encoding::Json && !is_proxied {
+                response = Box::pin(encoding.convert(&self.context, response)).await?;
             }
             if compresses {
                 return Ok(compression::compress(response, &admitted.call.share).await);

@@ -93,6 +93,13 @@ async fn responses_follow_the_headers_of_the_request() {
         .await
         .expect(406);
 
+    let protobuf = [("accept", "application/vnd.kubernetes.protobuf")];
+    let watch = admin.open("GET", &format!("{MAPS}?watch=1"), &protobuf, &Value::Null).await;
+    let frame = watch.into_body().frame().await.unwrap().unwrap().into_data().unwrap();
+    assert_eq!(&frame[4..11], b"\x0a\x05ADDED");
+    let listed = admin.open("GET", MAPS, &protobuf, &Value::Null).await;
+    assert_eq!(listed.headers()["content-type"], protobuf[0].1);
+
     let table = [("accept", "application/json;as=Table;v=v1beta1;g=meta.k8s.io")];
     let rows = admin.http("GET", MAPS, &table, &Value::Null).await.expect(200);
     assert_eq!(rows["apiVersion"], "meta.k8s.io/v1beta1");

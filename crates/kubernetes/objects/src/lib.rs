@@ -9,6 +9,7 @@ pub mod custom;
 pub mod decode;
 pub mod defaults;
 pub mod discovery;
+pub mod encode;
 pub mod json;
 pub mod managed;
 pub mod normalize;

@@ -1,9 +1,8 @@
 //! The decoders. `deployment.pb` is the body that `kubectl create deployment` sends, and `deployment.yaml` what it prints.
 
-use gantry_kube_objects::decode;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{ResourceType, Status};
+use gantry_kube_objects::{ResourceType, Status, decode, encode};
 use serde_json::{Value, json};
 
 use crate::fixture;
@@ -22,6 +21,18 @@ fn protobuf_and_yaml_give_the_same_object() {
     let object = deployment(PROTOBUF, &fixture("deployment.pb")).unwrap();
     assert_eq!(object["spec"]["replicas"], 0);
     assert_eq!(Ok(object), deployment(YAML, &fixture("deployment.yaml")));
+}
+
+#[test]
+fn an_object_that_is_encoded_as_protobuf_reads_back() {
+    let mut object = deployment(YAML, &fixture("deployment.yaml")).unwrap();
+    let probe = json!({"httpGet": {"path": "/", "port": "web"}, "periodSeconds": 300});
+    let container = json!({"name": "a", "readinessProbe": probe, "resources": {"limits": {"cpu": "1"}}});
+    object["spec"]["template"]["spec"]["containers"] = json!([container]);
+    object["metadata"]["creationTimestamp"] = json!("2026-01-02T03:04:05Z");
+    let encoded = encode::protobuf(&object).unwrap();
+    assert_eq!(deployment(PROTOBUF, &encoded), Ok(object));
+    assert_eq!(encode::protobuf(&json!({"apiVersion": "example.com/v1", "kind": "Deployment"})), None);
 }
 
 #[test]

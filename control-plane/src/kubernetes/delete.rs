@@ -1,5 +1,7 @@
 //! Deletions of objects and collections, and evictions.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::response::Response;
 use gantry_kube_objects::normalize::normalize;
@@ -24,6 +26,10 @@ use crate::context::Cost;
 
 const OPTIONS: &str = "DeleteOptions";
 
+/// How long the deletion of a pod without a grace period waits for its node to stop it, and how often it checks.
+const STOP_WAIT_MAX: Duration = Duration::from_secs(3);
+const STOP_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The options of a request.
 #[derive(Clone)]
 struct Deletion {
@@ -39,6 +45,9 @@ pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
     let key = request.target.key();
     let deletion = Deletion::new(request, &decode_body(request, body, ("v1", OPTIONS)).await?)?;
     let (old, remaining) = deletion.run(request, &key).await?;
+    if remaining.is_some() && deletion.is_immediate(request, &old.value) {
+        let _ = tokio::time::timeout(STOP_WAIT_MAX, until_gone(request, &key, &old.value)).await;
+    }
     if remaining.is_some() || strategy::returns_deleted_object(request.resource()) {
         let object = request.present(remaining.unwrap_or(old)).await?;
         return Ok(respond(request, format, 200, object));
@@ -50,6 +59,14 @@ pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
     status.set("details.kind", resource.plural.as_str());
     status.set("details.uid", old.value.text("metadata.uid"));
     Ok(response::json(200, &status))
+}
+
+/// Waits until an object no longer exists, or another one has its name.
+async fn until_gone(request: &Request, key: &ObjectKey, old: &Value) {
+    let is_same = |current: Object| current.value.at("metadata.uid") == old.at("metadata.uid");
+    while request.find(&request.context.raft.state(), key).is_ok_and(is_same) {
+        tokio::time::sleep(STOP_INTERVAL).await;
+    }
 }
 
 /// Deletes the selected objects one after the other, and returns them. It stops at the first error.
@@ -186,6 +203,17 @@ impl Deletion {
             }
         }
         Err(modified(request, &key.name))
+    }
+
+    /// Returns whether this deletes a pod that Kubernetes removes at once, so that its client may reuse the name. Here it remains until
+    /// it has stopped, which keeps it from running twice.
+    fn is_immediate(&self, request: &Request, pod: &Value) -> bool {
+        let default = pod.at("spec.terminationGracePeriodSeconds").as_u64();
+        let has_no_grace = self.options.grace_period_seconds.or(default) == Some(0)
+            || !pod.has("spec.nodeName")
+            || matches!(pod.text("status.phase"), "Succeeded" | "Failed");
+        let is_held = self.is_dry_run || !pod.items("metadata.finalizers").is_empty();
+        request.resource().built_in_kind() == "Pod" && has_no_grace && !is_held
     }
 
     /// Returns the fields of `DeleteOptions` that webhooks and policies see.

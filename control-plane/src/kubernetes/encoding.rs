@@ -51,7 +51,11 @@ impl Encoding {
 
     /// Converts a response that is one JSON document, or fails with 429 if the caller's share has no room for all of it.
     pub async fn convert(self, context: &Context, response: Response) -> Result<Response, Status> {
-        if response.headers().get(CONTENT_TYPE).is_none_or(|media_type| media_type != JSON) {
+        if response
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_none_or(|media_type| media_type != JSON)
+        {
             return Ok(response);
         }
         let (mut head, body) = response.into_parts();
@@ -94,7 +98,8 @@ impl Encoding {
             let frames = protobuf_events(&chunk?);
             frames.ok_or_else(|| axum::Error::new("an event has no protobuf encoding"))
         });
-        head.headers.insert(CONTENT_TYPE, HeaderValue::from_static(PROTOBUF_WATCH));
+        head.headers
+            .insert(CONTENT_TYPE, HeaderValue::from_static(PROTOBUF_WATCH));
         Response::from_parts(head, Body::from_stream(frames))
     }
 }

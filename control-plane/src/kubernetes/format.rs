@@ -79,8 +79,7 @@ impl Format {
                 Some(_) => None,
             }
         });
-        let message =
-            "only the following media types are accepted: application/json; except for a watch, application/yaml; \
+        let message = "only the following media types are accepted: application/json; except for a watch, application/yaml; \
             and for whole objects of built-in types, application/vnd.kubernetes.protobuf";
         supported.ok_or_else(|| Status::new(406, "NotAcceptable", message))
     }

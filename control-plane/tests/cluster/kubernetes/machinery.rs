@@ -94,7 +94,9 @@ async fn responses_follow_the_headers_of_the_request() {
         .expect(406);
 
     let protobuf = [("accept", "application/vnd.kubernetes.protobuf")];
-    let watch = admin.open("GET", &format!("{MAPS}?watch=1"), &protobuf, &Value::Null).await;
+    let watch = admin
+        .open("GET", &format!("{MAPS}?watch=1"), &protobuf, &Value::Null)
+        .await;
     let frame = watch.into_body().frame().await.unwrap().unwrap().into_data().unwrap();
     assert_eq!(&frame[4..11], b"\x0a\x05ADDED");
     let listed = admin.open("GET", MAPS, &protobuf, &Value::Null).await;

@@ -32,7 +32,10 @@ fn an_object_that_is_encoded_as_protobuf_reads_back() {
     object["metadata"]["creationTimestamp"] = json!("2026-01-02T03:04:05Z");
     let encoded = encode::protobuf(&object).unwrap();
     assert_eq!(deployment(PROTOBUF, &encoded), Ok(object));
-    assert_eq!(encode::protobuf(&json!({"apiVersion": "example.com/v1", "kind": "Deployment"})), None);
+    assert_eq!(
+        encode::protobuf(&json!({"apiVersion": "example.com/v1", "kind": "Deployment"})),
+        None
+    );
 }
 
 #[test]

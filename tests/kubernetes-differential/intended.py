@@ -1,4 +1,4 @@
-"""The intended differences. docs/kubernetes/api.md describes each."""
+"""The intended differences. docs/kubernetes/differences.md describes each."""
 
 import re
 

@@ -269,8 +269,10 @@ impl Start {
             }
             Self::Attach(start) => {
                 let mut client = EngineClient::new(channel);
+                let detached = detaches(&start).then_some(Some(Output::ExitCode(0)));
                 let output = client.attach(attach_messages(*start, input)).await?.into_inner();
-                Ok(output.map_ok(|message| as_exec_output(message.output?)).boxed())
+                let output = output.map_ok(|message| as_exec_output(message.output?));
+                Ok(output.chain(stream::iter(detached).map(Ok)).boxed())
             }
         }
     }
@@ -286,12 +288,19 @@ fn exec_messages(start: ExecStart, input: ReceiverStream<Input>) -> impl Stream<
     all.map(|input| ExecInput { input: Some(input) })
 }
 
+/// Returns whether the end of the client's input ends the session, as in containerd. The container would otherwise never notice it.
+const fn detaches(start: &AttachStart) -> bool {
+    start.stdin && !start.stdin_once
+}
+
 fn attach_messages(
     start: AttachStart,
     input: ReceiverStream<Input>,
 ) -> impl Stream<Item = AttachInput> + Send + 'static {
-    let rest = input.map(|input| match input {
+    let is_detaching = detaches(&start);
+    let rest = input.map(move |input| match input {
         Input::Stdin(data) => attach_input::Input::Stdin(data),
+        Input::StdinClosed if is_detaching => attach_input::Input::Detach(true),
         Input::StdinClosed => attach_input::Input::StdinClosed(true),
         Input::Resize(size) => attach_input::Input::Resize(size),
     });

@@ -84,6 +84,7 @@ fn logs_and_metrics_are_those_of_one_container_and_run() {
     assert!(cluster.kubectl(&["top", "node"]).ok().contains("h2"));
     assert_scrapes(&cluster);
 
+    let _ = shell(&cluster, &[], "echo true | kubectl attach -i app -c flaky").ok();
     let script = "kubectl logs app -c flaky --follow & echo 'sleep 1; echo last; exit' | kubectl attach -i app -c flaky >&2; wait";
     assert_eq!(shell(&cluster, &[], script).ok(), "second\nlast\n");
 }

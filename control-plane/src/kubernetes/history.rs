@@ -184,6 +184,10 @@ pub fn events_after(context: &Context, served: &Served, state: &State, mark: Mar
     if end <= mark {
         return Ok((Vec::new(), mark));
     }
+    // The built-in objects have the first revision, and no event for their creation.
+    if mark.revision <= 1 && mark.revision().is_none() {
+        return Err(Status::new(410, "Expired", "too old resource version"));
+    }
     let revision = mark.completed_revision();
     let (mut after, changes) = rewind(context, resource, state.clone(), revision)?;
     let mut comparison = Comparison::new(served, mark);

@@ -71,7 +71,7 @@ fn holding_finalizers<'a>(state: &'a State, service: &Service) -> Option<&'a [St
 }
 
 /// Deletes the owner that defines the service, as after the TTL of a Job or `gantry service rm`.
-fn delete_managing_owner(builder: &mut PlanBuilder<'_>) {
+pub(crate) fn delete_managing_owner(builder: &mut PlanBuilder<'_>) {
     let state = builder.view.state;
     let service = builder.service;
     let Some((owner, key)) = service.managing_owner().zip(service.managing_owner_key()) else {

@@ -10,7 +10,7 @@ use gantry_model::{DurationMs, plural};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::depends;
+use crate::{delete, depends};
 use crate::job_results::JobResults;
 use crate::job_slot::{job_verdict, occupies};
 use crate::names::{display_name, last_exit};
@@ -232,16 +232,24 @@ pub(crate) fn retained_for<'a>(state: &'a State, job: &Service) -> Option<&'a Se
     (has_completed && job.spec.job.ttl.is_some()).then(|| depends::unstarted_dependant(state, job))?
 }
 
+fn has_owner_with_finalizers(state: &State, job: &Service) -> bool {
+    let owner = job.managing_owner_key().and_then(|key| state.resource(&key));
+    owner.is_some_and(|owner| !owner.metadata.finalizers.is_empty())
+}
+
 /// Deletes a finished job after its TTL.
 fn expire(builder: &mut PlanBuilder<'_>, ended: &JobOutcome) {
     let Some(ttl) = builder.service.spec.job.ttl else {
         return;
     };
-    let due = ended.at.after(ttl);
+    let due = ended.stopped_at.unwrap_or(ended.at).after(ttl);
     if due > builder.view.now {
         builder.requeue_at(due);
     } else if retained_for(builder.view.state, builder.service).is_some() {
         builder.requeue_at(builder.view.now.after(RETENTION_POLL));
+    } else if has_owner_with_finalizers(builder.view.state, builder.service) {
+        // Their controllers still read the outcome. The garbage collector deletes the service after its owner.
+        delete::delete_managing_owner(builder);
     } else {
         builder.record(EventKind::Deleting, format!("{ttl} after it finished"));
         builder.edit_service().deleting = true;

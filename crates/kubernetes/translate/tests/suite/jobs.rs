@@ -128,6 +128,18 @@ fn a_finished_job_is_deleted_after_its_time_to_live() {
 }
 
 #[test]
+fn an_expired_job_keeps_its_status_until_its_finalizers_are_removed() {
+    let mut cluster = running("{metadata: {finalizers: [example.com/report]}, spec: {ttlSecondsAfterFinished: 10}}");
+    cluster.exit(&cluster.pod("Ready"), 0);
+    cluster.wait(11);
+    let job = cluster.get(JOB);
+    assert!(job["metadata"]["deletionTimestamp"].is_string());
+    assert_eq!(condition(&job, "Complete"), "True CompletionsReached");
+    cluster.apply(JOB, "metadata: {finalizers: null}");
+    assert_eq!((cluster.find(JOB), cluster.pods().as_str()), (None, ""));
+}
+
+#[test]
 fn a_failure_policy_ignores_counts_or_ends_the_job() {
     let mut cluster = running(
         "spec: {backoffLimit: 1, podFailurePolicy: {rules: [

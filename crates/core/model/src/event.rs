@@ -91,6 +91,7 @@ pub enum EventKind {
     RunStarted,
     RunSkipped,
     RunMissed,
+    RunDeleted,
     JobCompleted,
     JobFailed,
     CertificateGiven,

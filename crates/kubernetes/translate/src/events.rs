@@ -437,6 +437,7 @@ fn standard_reason(event: &Event) -> Option<(&'static str, &'static str)> {
         EventKind::CreationRefused => ("FailedCreate", "replicaset-controller"),
         EventKind::JobCompleted => ("Completed", "job-controller"),
         EventKind::RunStarted => ("SuccessfulCreate", "cronjob-controller"),
+        EventKind::RunDeleted => ("MissingJob", "cronjob-controller"),
         EventKind::RunMissed => ("MissSchedule", "cronjob-controller"),
         EventKind::Joined => ("RegisteredNode", NODE_CONTROLLER),
         EventKind::Down => ("NodeNotReady", NODE_CONTROLLER),

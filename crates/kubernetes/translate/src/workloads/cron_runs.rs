@@ -5,11 +5,12 @@ use std::sync::Arc;
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission::owners;
+use gantry_model::event::EventKind;
 use gantry_model::object::{JobEndReason, JobOutcome, RevisionRecord, Service, Suspension};
 use gantry_model::resource::{ObjectMeta, OwnerReference};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, Timestamp};
-use gantry_state::{Key, Object, Op, State};
+use gantry_state::{Key, NewEvent, Object, Op, State};
 use serde_json::Value;
 
 use super::job_spec::{LABEL_JOB, is_managed_elsewhere, is_suspended, run_labels};
@@ -177,6 +178,12 @@ fn reported_outcome(job: &Value, now: Timestamp) -> Option<JobOutcome> {
 /// Deletes a run. One with finalizers continues until the reconciler finds that they are gone.
 pub(super) fn delete(write: &mut Write<'_>, resource: &ResourceType, run: &Service) -> Result<(), Status> {
     if run.metadata.finalizers.is_empty() || !is_writable(run) {
+        let cron_job = run.owner.and_then(|id| write.state().service(id));
+        if let Some(cron_job) = cron_job.filter(|_| run.job.ended.is_none() && !run.deleting) {
+            let message = format!("{} was deleted before it finished", run.name);
+            let event = NewEvent::new(cron_job.reference(), EventKind::RunDeleted, message);
+            write.add_ops(vec![Op::Record(event)])?;
+        }
         return service::delete(write, resource, run, None);
     }
     let mut run = run.clone();

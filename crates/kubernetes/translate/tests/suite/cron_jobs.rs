@@ -29,6 +29,16 @@ fn only_the_latest_missed_run_starts() {
 }
 
 #[test]
+fn the_deletion_of_an_active_job_is_an_event_of_its_cron_job() {
+    let mut cluster = scheduled("* * * * *", "");
+    cluster.wait(60);
+    let job = cluster.names("Job").remove(0);
+    cluster.delete(&format!("Job/{job}"));
+    let expected = format!("{REPORT} MissingJob: {job} was deleted before it finished");
+    assert!(cluster.events("Normal").contains(&expected));
+}
+
+#[test]
 fn a_run_past_its_starting_deadline_is_skipped() {
     let mut cluster = scheduled("0 * * * *", "startingDeadlineSeconds: 60");
     cluster.skip(HOUR + 60);

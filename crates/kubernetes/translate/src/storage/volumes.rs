@@ -127,6 +127,11 @@ impl Handler for Volumes {
         let record = record_named(write.state(), &key.name)
             .filter(|_| document::stored(write.state(), resource, &key).is_none());
         let Some(record) = record.cloned() else {
+            if !old.has("metadata.deletionTimestamp") && !binding::has_claim(write.state(), old) {
+                let mut unprotected = old.clone();
+                set_protection(&mut unprotected, false);
+                document::put(write, resource, &unprotected)?;
+            }
             return document::delete(write, resource, old, options);
         };
         if old.has("spec.claimRef.uid") {
@@ -184,6 +189,9 @@ fn put_submitted(
 ) -> Result<(), Status> {
     let forbidden = |why: &str| Status::forbidden(resource, new.text("metadata.name"), why);
     let mut stored = new.clone();
+    if old.is_none() {
+        set_protection(&mut stored, true);
+    }
     if let Some(old) = old.filter(|old| binding::has_claim(write.state(), old)) {
         let is_same = |path: &str| old.at(path) == new.at(path);
         if new.has("spec.claimRef") && !(is_same("spec.claimRef.namespace") && is_same("spec.claimRef.name")) {
@@ -209,6 +217,14 @@ fn put_submitted(
         }
     }
     document::put(write, resource, &stored)
+}
+
+/// Adds or removes the finalizer that keeps a bound volume.
+fn set_protection(volume: &mut Value, is_protected: bool) {
+    let mut finalizers = volume.strings("metadata.finalizers");
+    finalizers.retain(|finalizer| finalizer != binding::VOLUME_FINALIZER);
+    finalizers.extend(is_protected.then(|| binding::VOLUME_FINALIZER.to_string()));
+    volume.set_or_omit("metadata.finalizers", finalizers);
 }
 
 /// Returns what a client cannot change in a provisioned volume.

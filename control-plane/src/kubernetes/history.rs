@@ -261,7 +261,7 @@ impl<'a> Comparison<'a> {
         let mut render_before = before.map(|state| handler.renderer(state, resource));
         let mut render_after = handler.renderer(after, resource);
         for (position, same) in entries.chunk_by(|left, right| left.key == right.key).enumerate() {
-            // An object that is replaced has two events.
+            // An object that is replaced has two events, and so may one that is deleted.
             let index = self.first_index + 2 * position;
             let marks = [index, index + 1].map(|index| Mark { revision, index });
             if marks[1] <= self.start {
@@ -274,6 +274,10 @@ impl<'a> Comparison<'a> {
                 (Some(old), Some(new)) if old.at("metadata.uid") != new.at("metadata.uid") => {
                     vec![(Some(old), None), (None, Some(new))]
                 }
+                (Some(old), None) => match before.and_then(|before| handler.last_rendering(before, after, &old)) {
+                    Some(last) => vec![(Some(old), Some(last.clone())), (Some(last), None)],
+                    None => vec![(Some(old), None)],
+                },
                 step => vec![step],
             };
             for (mark, (old, new)) in marks.into_iter().zip(steps) {

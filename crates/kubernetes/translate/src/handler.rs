@@ -84,6 +84,11 @@ pub trait Handler: Sync {
         document::entry_of(resource, &change.key).into_iter().collect()
     }
 
+    /// Returns how an object that is gone in `after` was at its very end, if no state shows that. `old` is its rendering in `before`.
+    fn last_rendering(&self, _before: &State, _after: &State, _old: &Value) -> Option<Value> {
+        None
+    }
+
     /// Creates or updates an object.
     ///
     /// # Errors

@@ -43,7 +43,13 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
         let has_failed = status.restarts > 0 || (status.reason.is_none() && !status.message.is_empty());
         is_main && status.state == RunState::Waiting && status.started_at.is_none() && !has_failed
     };
+    let has_exited_well = |main: &Container| {
+        let mut statuses = containers.iter();
+        statuses.any(|status| status.name == main.name && has_succeeded(status))
+    };
+    let is_graceful = || observed.reason.is_none() && !spec.mode.is_job() && spec.template.containers.iter().all(has_exited_well);
     let phase = match observed.phase {
+        Phase::Stopped if is_graceful() => "Succeeded",
         Phase::Running if observed.ready || !observed.containers.iter().any(is_unstarted) => "Running",
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => "Pending",
         Phase::Completed => "Succeeded",

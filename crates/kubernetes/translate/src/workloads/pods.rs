@@ -261,6 +261,16 @@ impl Handler for Pods {
             .collect()
     }
 
+    /// A deleted pod disappears with the report that it has stopped, and watchers want its exit codes.
+    fn last_rendering(&self, before: &State, after: &State, old: &Value) -> Option<Value> {
+        let key = ObjectKey::of(old);
+        let running = replica_named(before, &key.namespace, &key.name)?;
+        let has_just_ended =
+            |replica: &&Replica| replica.observed.phase.is_terminal() && !running.observed.phase.is_terminal();
+        let ended = after.replica(running.id).filter(has_just_ended)?;
+        Some(with_status(after, ended, Object::new(old.clone(), 0))?.value)
+    }
+
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let Put {
             resource,

@@ -93,7 +93,14 @@ async fn responses_follow_the_headers_of_the_request() {
         .await
         .expect(406);
 
-    let ancient = admin.open("GET", "/api/v1/services?watch=1&resourceVersion=1999998", &[], &Value::Null).await;
+    let ancient = admin
+        .open(
+            "GET",
+            "/api/v1/services?watch=1&resourceVersion=1999998",
+            &[],
+            &Value::Null,
+        )
+        .await;
     let events = ancient.into_body().collect().await.unwrap().to_bytes();
     assert_eq!(serde_json::from_slice::<Value>(&events).unwrap()["object"]["code"], 410);
 

@@ -10,12 +10,12 @@ use gantry_model::{DurationMs, plural};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::{delete, depends};
 use crate::job_results::JobResults;
 use crate::job_slot::{job_verdict, occupies};
 use crate::names::{display_name, last_exit};
 use crate::plan::{DesiredSlots, Goal};
 use crate::slot::Verdict;
+use crate::{delete, depends};
 
 /// Interval between checks of whether a job past its TTL is still needed.
 const RETENTION_POLL: DurationMs = DurationMs::secs(60);

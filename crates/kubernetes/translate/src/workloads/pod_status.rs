@@ -47,7 +47,8 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
         let mut statuses = containers.iter();
         statuses.any(|status| status.name == main.name && has_succeeded(status))
     };
-    let is_graceful = || observed.reason.is_none() && !spec.mode.is_job() && spec.template.containers.iter().all(has_exited_well);
+    let is_graceful =
+        || observed.reason.is_none() && !spec.mode.is_job() && spec.template.containers.iter().all(has_exited_well);
     let phase = match observed.phase {
         Phase::Stopped if is_graceful() => "Succeeded",
         Phase::Running if observed.ready || !observed.containers.iter().any(is_unstarted) => "Running",

@@ -379,7 +379,10 @@ fn statuses_can_be_written_and_a_deleted_volume_goes_after_its_claim() {
         &volume("1Gi", "csi: {driver: disks.example.com, volumeHandle: a}"),
     );
     cluster.assert_warned("no pod can mount");
-    assert_eq!(cluster.get(VOLUME)["metadata"]["finalizers"][0], "kubernetes.io/pv-protection");
+    assert_eq!(
+        cluster.get(VOLUME)["metadata"]["finalizers"][0],
+        "kubernetes.io/pv-protection"
+    );
     cluster.apply(CLAIM, CLASSLESS);
     let condition = "status: {conditions: [{type: Checked, status: 'True'}]}";
     cluster.try_patch(CLAIM, "status", condition).unwrap();

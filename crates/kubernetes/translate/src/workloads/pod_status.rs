@@ -3,6 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
 use gantry_model::container::PullPolicy;
+use gantry_model::explain::WaitReason;
 use gantry_model::object::{EphemeralContainer, Node, NodeStatus, Replica, ReplicaStatus, Service};
 use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
 use gantry_model::spec::{Container, ServiceSpec};
@@ -256,12 +257,12 @@ impl Pod<'_> {
         let observed = &self.replica.observed;
         let Some(assigned_at) = replica.assigned_at.get().filter(|_| replica.node.is_some()) else {
             let conditions = replica.explanation.iter().map(|why| {
-                let reason = if why.reason == Some(gantry_model::explain::WaitReason::Gated) {
-                    "SchedulingGated"
-                } else if why.blocker().is_some() {
-                    "Waiting"
-                } else {
-                    "Unschedulable"
+                let reason = match why.reason {
+                    Some(WaitReason::Gated) => "SchedulingGated",
+                    Some(WaitReason::Service(_) | WaitReason::Image(_) | WaitReason::Volume) => "Waiting",
+                    Some(WaitReason::Unschedulable | WaitReason::Pinned { .. } | WaitReason::Claim) | None => {
+                        "Unschedulable"
+                    }
                 };
                 condition(
                     "PodScheduled",

@@ -3,7 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_model::spec::MountKind;
 
-use crate::cluster::{Cluster, assert_refused};
+use crate::cluster::{Cluster, assert_refused, condition};
 
 const CLAIM: &str = "PersistentVolumeClaim/data";
 const VOLUME: &str = "PersistentVolume/disk";
@@ -362,6 +362,7 @@ fn a_volume_is_released_after_its_pod_has_exited_and_serves_no_new_claim_until_i
     cluster.apply("Pod/a", MOUNT);
     let pod = cluster.get("Pod/a");
     assert!(pod["status"]["conditions"].to_string().contains("unbound"), "{pod}");
+    assert_eq!(condition(&pod, "PodScheduled"), "False Unschedulable");
     cluster.apply(VOLUME, "spec: {claimRef: null}");
     assert_eq!(cluster.named_pods(), "a v1 Ready");
 

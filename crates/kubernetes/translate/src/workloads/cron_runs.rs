@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::job_spec::{LABEL_JOB, is_managed_elsewhere, is_suspended, run_labels};
 use super::spec::Workload;
-use super::{job_status, object_of, service, written_status};
+use super::{job_status, object_of, written_status};
 use crate::{Write, document, status_of, uid};
 
 const ANNOTATION_SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -175,17 +175,8 @@ fn reported_outcome(job: &Value, now: Timestamp) -> Option<JobOutcome> {
     })
 }
 
-/// Deletes a run. One with finalizers continues until the reconciler finds that they are gone.
-pub(super) fn delete(write: &mut Write<'_>, resource: &ResourceType, run: &Service) -> Result<(), Status> {
-    if run.metadata.finalizers.is_empty() || !is_writable(run) {
-        let cron_job = run.owner.and_then(|id| write.state().service(id));
-        if let Some(cron_job) = cron_job.filter(|_| run.job.ended.is_none() && !run.deleting) {
-            let message = format!("{} was deleted before it finished", run.name);
-            let event = NewEvent::new(cron_job.reference(), EventKind::RunDeleted, message);
-            write.add_ops(vec![Op::Record(event)])?;
-        }
-        return service::delete(write, resource, run, None);
-    }
+/// Marks a run that has finalizers as deleted. It continues until the reconciler finds that they are gone.
+pub(super) fn mark_deleted(write: &mut Write<'_>, run: &Service) -> Result<(), Status> {
     let mut run = run.clone();
     run.metadata.deleted_at.get_or_insert(write.env.now());
     write.depend_on(Key::Service(run.id));

@@ -6,7 +6,7 @@
 //!
 //! From the bottom up: `audit`, `current_call`, `lookup`, `leader_state` and `context`; `watch_engine`; `access`; the writes that several
 //! services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`; `admission`; `operations`; `grpc` and
-//! `kubernetes`; `server`.
+//! `kubernetes`; `collectors`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
 //!
@@ -19,6 +19,7 @@ mod admission;
 mod agent_client;
 mod audit;
 pub mod backup;
+mod collectors;
 mod config;
 mod console;
 mod console_session;

@@ -171,7 +171,7 @@ pub fn modified(request: &Request, name: &str) -> Status {
 
 /// Returns whether a client that has this version of an object has seen every change of it.
 ///
-/// The records behind an object can change without changing the object, and watchers are not told that version. It is therefore the
+/// The records behind an object can change without changing the object, and watchers are not sent that version. It is therefore the
 /// renderings that are compared. Once the history has expired, only the status in a `submitted` object can show that it is current.
 pub async fn is_latest(
     request: &Request,

@@ -4,10 +4,7 @@
 mod acme_client;
 mod announcement;
 mod certificates;
-mod checks;
-mod collector;
 mod controller;
-mod deletions;
 mod fanout;
 mod previous_lease;
 mod pulls;
@@ -20,9 +17,7 @@ mod volumes;
 mod watches;
 
 pub use certificates::renew_certificates;
-pub use collector::collect_garbage;
 pub use controller::lead;
-pub use deletions::complete_deletions;
 pub use fanout::fan_out_changes;
 pub use previous_lease::expire_previous_lease;
 pub use pulls::pull_images;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{identity, service, services, template};
 use crate::pod::{mountable_secrets, service_account};
-use crate::{ObjectKey, Write, document, operations, status_of};
+use crate::{Handler, Object, ObjectKey, Write, document, status_of};
 
 /// The fields of an account that its pods get.
 const SETTINGS: [&str; 2] = ["automountServiceAccountToken", "imagePullSecrets"];
@@ -62,7 +62,7 @@ pub(crate) fn follow_account(write: &mut Write<'_>, old: Option<&Value>, account
         let step = |write: &mut Write<'_>| match state.replicas_of(service.id).next() {
             Some(_) => set_pull_secrets(write, resource, service, account),
             None => {
-                let object = operations::get(&state, resource, &ObjectKey::new(key.namespace.as_str(), name.as_str()));
+                let object = workload(&state, resource, &ObjectKey::new(key.namespace.as_str(), name.as_str()));
                 object.map_or(Ok(()), |object| service::put(write, resource, &object.value))
             }
         };
@@ -96,7 +96,7 @@ pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Sta
         let (kind, name, _) = identity(service);
         let resource = ResourceType::named(kind);
         let key = ObjectKey::new(service.namespace.as_str(), name.as_str());
-        let Some(object) = operations::get(&state, resource, &key) else {
+        let Some(object) = workload(&state, resource, &key) else {
             continue;
         };
         let step = |write: &mut Write<'_>| service::put(write, resource, &object.value);
@@ -136,4 +136,8 @@ fn set_pull_secrets(
     let application = admission::application_of(write.state(), &service.namespace, &service.name, &spec);
     let decision = admission::apply_workload(write.state(), write.env, &application, owner, write.server_ports);
     write.add_decision(decision.map_err(|error| status_of(resource, owner.name.as_str(), &error))?)
+}
+
+fn workload(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
+    super::objects::Workloads.render(state, resource, &document::find(state, resource, key)?)
 }

@@ -175,6 +175,17 @@ fn reported_outcome(job: &Value, now: Timestamp) -> Option<JobOutcome> {
     })
 }
 
+/// Records for its CronJob that a run is deleted, unless it has finished.
+pub(super) fn report_deletion(write: &mut Write<'_>, run: &Service) -> Result<(), Status> {
+    let cron_job = run.owner.and_then(|id| write.state().service(id));
+    let Some(cron_job) = cron_job.filter(|_| run.job.ended.is_none() && !run.deleting) else {
+        return Ok(());
+    };
+    let message = format!("{} was deleted before it finished", run.name);
+    let event = NewEvent::new(cron_job.reference(), EventKind::RunDeleted, message);
+    write.add_ops(vec![Op::Record(event)])
+}
+
 /// Marks a run that has finalizers as deleted. It continues until the reconciler finds that they are gone.
 pub(super) fn mark_deleted(write: &mut Write<'_>, run: &Service) -> Result<(), Status> {
     let mut run = run.clone();

@@ -158,7 +158,10 @@ impl Handler for Workloads {
             Some(run) if cron_runs::is_writable(&run) && !run.metadata.finalizers.is_empty() => {
                 cron_runs::mark_deleted(write, &run)
             }
-            Some(run) if run.is_cron_run() => service::delete(write, resource, &run, None),
+            Some(run) if run.is_cron_run() => {
+                cron_runs::report_deletion(write, &run)?;
+                service::delete(write, resource, &run, None)
+            }
             Some(service) => Err(views::read_only(resource, &service)),
             None => service::delete_with_object(write, resource, old, options),
         }

@@ -5,7 +5,7 @@ use gantry_kube_objects::json::format_time;
 use gantry_model::container::PullPolicy;
 use gantry_model::explain::WaitReason;
 use gantry_model::object::{EphemeralContainer, Node, NodeStatus, Replica, ReplicaStatus, Service};
-use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
+use gantry_model::phase::{Desired, Exit, ObservedContainer, Phase, RunState, StateReason};
 use gantry_model::spec::{Container, ServiceSpec};
 use gantry_model::system_ports::host_of;
 use gantry_model::{ImageReference, Timestamp};
@@ -50,8 +50,10 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
     };
     let is_graceful =
         || observed.reason.is_none() && !spec.mode.is_job() && spec.template.containers.iter().all(has_exited_well);
+    // A node that stops a replica of its own accord gives a reason, unless it evicts it.
+    let is_evicted = observed.phase == Phase::Stopped && replica.desired == Desired::Run && observed.reason.is_none();
     let phase = match observed.phase {
-        Phase::Stopped if is_graceful() => "Succeeded",
+        Phase::Stopped if !is_evicted && is_graceful() => "Succeeded",
         Phase::Running if observed.ready || !observed.containers.iter().any(is_unstarted) => "Running",
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => "Pending",
         Phase::Completed => "Succeeded",
@@ -66,6 +68,7 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
         );
     } else if phase == "Failed" {
         status.set_or_omit("message", messages::outcome(replica));
+        status.set_or_omit("reason", is_evicted.then_some("Evicted"));
     }
     if let Some(node) = node {
         let host = host_of(&node.address);

@@ -257,3 +257,18 @@ fn a_new_image_reaches_the_replica_of_a_pod_without_replacing_it() {
         }
     }
 }
+
+#[test]
+fn a_pod_that_its_node_evicts_has_failed_even_if_it_exits_with_zero() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", "{}");
+    cluster.observe("a", |observed| {
+        observed.phase = Phase::Stopped;
+        observed.ready = false;
+        observed.message = "the disk is full".into();
+        *observed.containers = vec![exited("main", 0)];
+    });
+    let status = cluster.get("Pod/a")["status"].take();
+    let shown = ["phase", "reason", "message"].map(|key| status.text(key));
+    assert_eq!(shown, ["Failed", "Evicted", "the disk is full"]);
+}

@@ -141,7 +141,7 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
     for stored in token_secrets::all(state) {
         batch.add(|write| token_secrets::refresh(write, stored));
     }
-    claims::manage(state, &mut batch);
+    claims::manage(state, &mut batch, ask);
     claims::bind(state, &mut batch);
     batch.write.finish().0
 }

@@ -9,6 +9,7 @@ use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
 use super::Batch;
+use super::checks::{Check, GARBAGE_COLLECTOR, Verdict};
 use crate::storage::DELETE;
 use crate::storage::stateful_sets::{
     CLAIM, Member, OWNERS, SCALED_WITH, WHEN_DELETED, WHEN_SCALED, members, ordinals, own_templates, prefix,
@@ -16,7 +17,7 @@ use crate::storage::stateful_sets::{
 use crate::{DeleteOptions, ObjectKey, document, operations, storage, uid};
 
 /// Fills the batch with the claims that the pods of StatefulSets lack, and with what their retention policies require.
-pub(super) fn manage(state: &State, batch: &mut Batch<'_>) {
+pub(super) fn manage(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -> Verdict) {
     let sets = state
         .services()
         .filter(|service| service.spec.stateful.is_some() && !service.deleting && service.spec.has_local_data());
@@ -31,7 +32,7 @@ pub(super) fn manage(state: &State, batch: &mut Batch<'_>) {
         create_missing(state, &set, replicas, batch);
         if [WHEN_DELETED, WHEN_SCALED].iter().any(|path| set.text(path) == DELETE) {
             for member in members(state, &set, replicas) {
-                advance(&member, service, &set, batch);
+                advance(&member, service, &set, batch, ask);
             }
         }
     }
@@ -72,11 +73,16 @@ pub(super) fn bind(state: &State, batch: &mut Batch<'_>) {
 }
 
 /// Deletes the claim if its pod was scaled in, or else updates it.
-fn advance(member: &Member, service: &Service, set: &Value, batch: &mut Batch<'_>) {
+fn advance(member: &Member, service: &Service, set: &Value, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -> Verdict) {
     let resource = ResourceType::named(CLAIM);
     let is_marked = set.text(WHEN_SCALED) == DELETE && member.claim.at(SCALED_WITH) == set.at("metadata.uid");
     let updated = member.updated(set);
     if updated.is_none() && (member.has_pod || !is_marked) {
+        return;
+    }
+    // In Kubernetes, the garbage collector deletes the claim with its pod.
+    let key = Key::Resource(document::key_of(resource, &ObjectKey::of(&member.claim)));
+    if updated.is_none() && ask(Check::deletion(batch.write.state(), &key, GARBAGE_COLLECTOR)) != Verdict::Passed {
         return;
     }
     batch.add(|write| {

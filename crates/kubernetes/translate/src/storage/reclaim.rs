@@ -25,6 +25,12 @@ pub(super) const VOLUME_POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 /// The reclaim policy of the claim's volume.
 pub(super) const POLICY: &str = "status.reclaimPolicy";
 
+/// The fields of the spec that a volume has from its claim.
+pub(super) const CLAIM_FIELDS: [&str; 2] = ["accessModes", "storageClassName"];
+
+/// The field of the [`written_metadata`] in which a released volume keeps them.
+pub(super) const FORMER_CLAIM: &str = "formerClaim";
+
 /// The id of the volume in its released key, if it was provisioned for an earlier claim. Otherwise that is the claim's uid.
 const VOLUME_ID: &str = "status.volumeId";
 
@@ -88,12 +94,27 @@ pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Resu
             &state,
             now,
             record,
-            key,
+            key.clone(),
             size_of_claim(&claim),
             is_deleted,
         ))?;
+        keep_claim_spec(write, &key, &claim)?;
     }
     Ok(())
+}
+
+/// Stores what a released volume still shows of its claim.
+fn keep_claim_spec(write: &mut Write<'_>, key: &str, claim: &Value) -> Result<(), Status> {
+    let Some(mut record) = write.state().volume(key).cloned() else {
+        return Ok(());
+    };
+    let mut metadata = written_metadata(write.state(), &record);
+    metadata.set("name", volume_name(write.state(), &record));
+    for field in CLAIM_FIELDS {
+        metadata.at_mut(FORMER_CLAIM)[field] = claim.at("spec").at(field).clone();
+    }
+    record.document = Bytes64(metadata.to_string().into_bytes());
+    write.add_ops(vec![Op::put(Record::Volume(Box::new(record)))])
 }
 
 /// Binds a claim that is about to be stored to the PersistentVolume `name`, unless that is its volume already.

@@ -156,7 +156,7 @@ impl Handler for Volumes {
 
 /// Stores the metadata of a provisioned volume in its record.
 fn store_metadata(write: &mut Write<'_>, record: &VolumeRecord, volume: &Value) -> Result<(), Status> {
-    let mut metadata = json!({});
+    let mut metadata = written_metadata(write.state(), record);
     for field in WRITTEN_METADATA {
         metadata.set_or_omit(field, volume.at("metadata").at(field).clone());
     }
@@ -263,6 +263,7 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
         None => RETAIN,
     };
     let mut metadata = written_metadata(state, record);
+    let former_claim = metadata.remove_at(reclaim::FORMER_CLAIM);
     metadata.set("name", own_name.as_str());
     metadata.set("uid", uid::of_view(0, &own_name));
     metadata.at_mut("annotations")[PROVISIONED_BY] = PROVISIONER.into();
@@ -295,8 +296,11 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
     if let Some(claim) = &claim {
         value.set("spec.claimRef.uid", claim.text("metadata.uid"));
         value.set("spec.capacity.storage", claim.text("spec.resources.requests.storage"));
-        value.set("spec.accessModes", claim.at("spec.accessModes").clone());
-        value.set_or_omit("spec.storageClassName", claim.text("spec.storageClassName"));
+    }
+    if let Some(requested) = claim.as_ref().map(|claim| claim.at("spec")).or(former_claim.as_ref()) {
+        for field in reclaim::CLAIM_FIELDS {
+            value.at_mut("spec").set_or_omit(field, requested.at(field).clone());
+        }
     }
     let status = match &record.lost {
         Some(why) => json!({"phase": "Failed", "message": why}),

@@ -152,6 +152,7 @@ fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
     assert_eq!(cluster.named_pods(), "a v1 Ready");
     assert_eq!(cluster.get(&volume).text("status.phase"), "Released");
     assert_eq!(cluster.get(&volume).text("spec.capacity.storage"), "1Gi");
+    assert_eq!(cluster.get(&volume).text("spec.storageClassName"), "kept");
     let second = volume_of(&cluster, "data");
     assert_ne!(second, volume);
     let source = cluster.get(&second).at("spec.csi").clone();

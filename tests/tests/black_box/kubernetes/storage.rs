@@ -351,10 +351,8 @@ fn a_hook_gets_an_empty_claim_each_time_also_if_the_last_volume_is_retained() {
     let warning = cluster.kubectl(&["delete", "pv", &volume]).err;
     assert_eq!(kubectl(&cluster, "get pv -o name").lines().count(), 1);
 
-    let name = warning
-        .split('`')
-        .find_map(|part| part.strip_prefix("gantry volume rm "));
-    let name = name.expect("the warning names the retained data");
-    assert!(cluster.gantry(&["volume", "ls"]).ok().contains(name));
-    let _ = cluster.gantry(&["volume", "rm", name]).ok();
+    let remedy = warning.split('`').find_map(|part| part.strip_prefix("gantry "));
+    let remedy: Vec<&str> = remedy.expect("the warning has a remedy").split(' ').collect();
+    assert!(cluster.gantry(&["volume", "ls"]).ok().contains(remedy[2]));
+    let _ = cluster.gantry(&remedy).ok();
 }

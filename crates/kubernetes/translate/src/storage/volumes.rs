@@ -142,16 +142,26 @@ impl Handler for Volumes {
         } else if old.text(POLICY) == DELETE || record.lost.is_some() {
             return delete_data(write, resource, &key.name, &record);
         } else {
-            write.warn(format!(
-                "the data is retained on node {}; `gantry volume rm {}` deletes it",
-                write.state().node_name(record.node),
-                record.name
-            ));
+            write.warn(retained_data(write.state(), &record));
         }
         let mut deleted = old.clone();
         deleted.set_default("metadata.deletionTimestamp", format_time(write.env.now().0));
         store_metadata(write, &record, &deleted)
     }
+}
+
+/// Explains how to delete the data of a deleted volume. A later claim may take over its name.
+fn retained_data(state: &State, record: &VolumeRecord) -> String {
+    let name = &record.name;
+    let node = state.node_name(record.node);
+    let later = match record.key == *name {
+        true => String::new(),
+        false => format!(
+            " until its claim is created again: it is then renamed to {}",
+            record.key
+        ),
+    };
+    format!("the data is retained; `gantry volume rm {name} --node {node}` deletes it{later}")
 }
 
 /// Stores the metadata of a provisioned volume in its record.

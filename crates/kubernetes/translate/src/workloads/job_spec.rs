@@ -32,19 +32,23 @@ impl Workload<'_> {
         }
     }
 
-    /// A new revision would run a job again, so its containers are translated only for a new template.
+    /// A new revision would run a job again, so its containers are translated only for a new template, or before it has pods.
     fn job(&self, write: &mut Write<'_>, path: &str) -> Result<ServiceSpec, Status> {
         let settings = self.object.at(path);
         let prefix = self.name().to_string();
         let template = template::with_hash(write.state(), self.existing, ("Job", ""), settings.at("template"));
         let is_same = |service: &&Service| {
-            service.spec.cron.is_none() && template::of_spec(&service.spec).as_ref() == Some(&template)
+            let has_run = service.job.ended.is_some() || write.state().replicas_of(service.id).next().is_some();
+            (has_run || service.is_cron_run())
+                && service.spec.cron.is_none()
+                && template::of_spec(&service.spec).as_ref() == Some(&template)
         };
         let naming = match settings.text("completionMode") {
             "Indexed" => PodNaming::Indexed { prefix },
             _ => PodNaming::Generated { prefix },
         };
-        let mut spec = match self.existing.filter(is_same) {
+        let kept = self.existing.filter(is_same);
+        let mut spec = match kept {
             Some(service) => ServiceSpec::clone(&service.spec),
             None => self.pods(write, &template, &format!("{path}.template.spec"), naming)?,
         };

@@ -56,7 +56,7 @@ impl Batch<'_> {
 /// Returns the next step of the deletions in progress; without operations if none can proceed. It visits every stored object.
 #[must_use]
 pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> Transaction {
-    let principal = Principal::task("garbage-collector");
+    let principal = Principal::task(storage::stateful_sets::CLAIM_CREATOR);
     let mut batch = Batch {
         write: Write::new(state, env, &principal, &[]),
         size: garbage::BatchSize::default(),

@@ -1,7 +1,9 @@
 //! PersistentVolumeClaims: documents whose status shows their volume.
 
+use gantry_auth::Principal;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::claim_volumes::{claim_of, released_key, volume_of};
+use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{FIELD_SETTINGS, Kind, StaticClaim};
 use gantry_model::volume_copy::NAME_BYTES_MAX;
 use gantry_state::{Change, Key, Object as Record, State, Table};
@@ -143,6 +145,7 @@ fn choose_volume(
     if !known.has("spec.volumeName")
         && (name.is_empty() || is_provisioned || record_named(write.state(), &name).is_some())
     {
+        authorize_binding(write, resource, &key, &name)?;
         claim.remove_at("spec.volumeName");
         reclaim::bind(write, resource, claim, &name)?;
     }
@@ -177,6 +180,21 @@ fn choose_volume(
         warn_if_stuck(write, &volumes, claim);
     }
     Ok(true)
+}
+
+/// In Kubernetes, a released volume is bound again only after an update of its `claimRef`. Its namespace may have another tenant by now.
+fn authorize_binding(write: &Write<'_>, resource: &ResourceType, key: &ObjectKey, volume: &str) -> Result<(), Status> {
+    let is_released = !volume.is_empty() && record_named(write.state(), volume).is_some_and(VolumeRecord::is_released);
+    // The collector creates the claims of templates, which were authorized with their StatefulSet.
+    let is_of_template = *write.principal == Principal::task(stateful_sets::CLAIM_CREATOR);
+    if !is_released || is_of_template || write.allows("update", ("", "persistentvolumes"), "", volume) {
+        return Ok(());
+    }
+    let user = &write.principal.name;
+    let why = format!(
+        "User {user:?} cannot update persistentvolumes, and therefore cannot bind the released volume {volume}"
+    );
+    Err(Status::forbidden(resource, &key.name, why))
 }
 
 fn settings_error(path: &str) -> FieldError {
@@ -215,6 +233,7 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Resul
             let error = FieldError::invalid(path, template.at("metadata.name"), why);
             return Err(Status::invalid(input.resource, input.name, &[error]));
         }
+        authorize_binding(write, input.resource, &key, template.text("spec.volumeName"))?;
         let volumes = binding::submitted_volumes(write.state());
         let is_static = binding::is_static(write.state(), &volumes, template);
         if is_static && !stateful_sets::has_claims(write.state(), &key, template) {

@@ -20,6 +20,9 @@ const TEMPLATES: &str = "spec.volumeClaimTemplates";
 pub(crate) const WHEN_DELETED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenDeleted";
 pub(crate) const WHEN_SCALED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenScaled";
 
+/// The task that creates the claims of templates.
+pub(crate) const CLAIM_CREATOR: &str = "garbage-collector";
+
 /// The field of a claim's document with the uid of the set whose scale-in deletes it.
 pub(crate) const SCALED_WITH: &str = "status.scaledWith";
 

@@ -32,6 +32,32 @@ fn stateful_set(template: &str, annotations: &Value) -> String {
 }
 
 #[test]
+fn only_a_user_who_may_update_volumes_binds_a_released_one() {
+    const CLAIM: &str = "PersistentVolumeClaim/data-db-0";
+    let mut cluster = Cluster::new();
+    let set = stateful_set("data", &json!({}));
+    cluster.apply("StatefulSet/db", &set);
+    let volume = cluster.get(CLAIM).text("spec.volumeName").to_string();
+    cluster.apply(
+        &format!("PersistentVolume/{volume}"),
+        "spec: {persistentVolumeReclaimPolicy: Retain}",
+    );
+    cluster.delete("StatefulSet/db");
+    cluster.delete(CLAIM);
+
+    cluster.principal = editor();
+    let claim = format!("spec: {{volumeName: {volume}}}");
+    let set = set.replace(r#""accessModes""#, &format!(r#""volumeName":"{volume}","accessModes""#));
+    for (object, yaml) in [(CLAIM, &claim), ("StatefulSet/db", &set)] {
+        assert_refused(cluster.try_apply(object, yaml), 403, "cannot update persistentvolumes");
+    }
+    cluster.principal = Principal::admin("test");
+    cluster.apply("StatefulSet/db", &set);
+    assert_eq!(cluster.get(CLAIM).text("spec.volumeName"), volume);
+    assert_eq!(cluster.named_pods(), "db-0 v1 Ready");
+}
+
+#[test]
 fn pod_security_applies_to_the_template_of_a_paused_deployment() {
     let mut cluster = Cluster::new();
     cluster.apply("Deployment/web", "{}");

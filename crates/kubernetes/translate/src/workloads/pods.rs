@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{Json, ResourceType, Status, defaults};
+use gantry_kube_objects::{Json, ResourceType, Status, defaults, strategy};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::Kind;
@@ -365,6 +365,8 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
             "Pending"
         };
         object.value.set("status.phase", phase);
+        let class = strategy::qos_class(object.value.at("spec"));
+        object.value.set("status.qosClass", class);
         scheduling::show_gates(&mut object.value);
         return Some(object);
     };

@@ -336,6 +336,7 @@ fn a_gated_pod_can_be_narrowed_and_is_scheduled_without_its_gates() {
         condition(&cluster.get("Pod/a"), "PodScheduled"),
         "False SchedulingGated"
     );
+    assert_eq!(cluster.get("Pod/a").text("status.qosClass"), "BestEffort");
     cluster.apply("Pod/a", "spec: {nodeSelector: {kubernetes.io/hostname: n3}}");
     assert_eq!(cluster.pods(), "1 v1 Pending");
     cluster.apply("Pod/a", "spec: {schedulingGates: null}");

@@ -21,6 +21,7 @@ const SHAPE: ClusterSpec = ClusterSpec {
 const REGISTERS: usize = 6;
 /// Total number of calls.
 const CALLS: usize = 600;
+const _: () = assert!(CALLS.div_ceil(REGISTERS) <= 128);
 /// Concurrent calls per server.
 const CALLERS_PER_SERVER: usize = 2;
 
@@ -104,7 +105,7 @@ impl Run<'_> {
     fn begin(&mut self, server: &str, sender: &mpsc::Sender<CompletedCall>) {
         let number = self.begun;
         self.begun += 1;
-        let register = (number / 3 + number) % REGISTERS;
+        let register = (number / REGISTERS + number) % REGISTERS;
         let is_read = number % 5 > 1;
         let written = (!is_read).then_some(number as u64);
         let address = format!("{}:7600", Lab::address(server));

@@ -81,7 +81,9 @@ fn namespaces_and_limits_are_shared_and_outlive_the_first_container() {
         spec.template.containers.push(second);
         let name = format!("{}-pod", item.id);
         host.server.send(vec![Assignment::Replica(item)], vec![], 0);
-        let first = host.until_phase(1, Phase::Running).await.pid.expect("it runs").get();
+        // The replica is running as soon as either container is, but its PID is that of the first.
+        until("the first container", || host.observed(1).pid.is_some()).await;
+        let first = host.observed(1).pid.expect("it runs").get();
         let first = i32::try_from(first).expect("a PID");
 
         let layout = gantry_cgroup::Layout::detect().expect("cgroups");

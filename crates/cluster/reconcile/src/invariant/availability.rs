@@ -6,6 +6,7 @@ use gantry_model::object::{Replica, Slot, StopCause};
 use gantry_model::spec::Replacement;
 
 use super::Step;
+use crate::budget::serves;
 use crate::desired::wanted;
 use crate::strategy::config_of;
 
@@ -13,11 +14,12 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let rollout = step.service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let lost = &step.serving(step.before) - &step.serving(step.after);
     let is_replaced = |replica: &&&Replica| {
-        let was_there = step
+        // A replica that was replaced earlier may still advance to its stop while its successor is scaled in.
+        let served_there = step
             .before
             .replica(replica.id)
-            .is_some_and(|was| was.slot == replica.slot);
-        was_there && lost.contains(&replica.slot) && replica.desired_reason.is(StopCause::Replaced)
+            .is_some_and(|was| was.slot == replica.slot && serves(step.before, was));
+        served_there && lost.contains(&replica.slot) && replica.desired_reason.is(StopCause::Replaced)
     };
     let taken: BTreeSet<Slot> = step
         .changed

@@ -115,6 +115,9 @@ pub struct Container {
     /// Before each start, the tag of its image is resolved again. The pinned digest is then only the fallback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pulls_at_start: bool,
+    /// A failing health check only marks the container unhealthy, as in Docker. Otherwise it is stopped as failed, as in Swarm.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_unhealthy: bool,
     /// An earlier entry of `containers` that must be ready before this one first starts. Like a sidecar, the container
     /// is then restarted whenever it exits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -420,6 +423,7 @@ impl Container {
             resources: Resources::default(),
             sidecar: false,
             pulls_at_start: false,
+            keeps_unhealthy: false,
             start_after: None,
             ports: BoxedOrDefault::default(),
             probes: BoxedOrDefault::default(),

@@ -212,6 +212,7 @@ impl<'a> Checker<'a> {
                 sidecar: _,
                 // It moves no tag, and uses the credentials of the service.
                 pulls_at_start: _,
+                keeps_unhealthy: _,
                 start_after: _,
                 // The node creates the file for the container.
                 termination_message: _,

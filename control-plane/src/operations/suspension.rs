@@ -28,5 +28,6 @@ pub async fn change(context: &Context, request: ServicesRequest, admit: Admit) -
     Ok(ApplyReply {
         changes: messages::changes(&committed.decision.changes),
         revision: committed.revision,
+        release: 0,
     })
 }

@@ -63,6 +63,8 @@ calls! {
     list_events(EventsRequest) -> api::EventBatch, Idempotent;
     watch_events(EventsRequest) -> Streaming<api::EventBatch>, Idempotent;
     apply(ApplyRequest) -> api::ApplyReply, NonIdempotent;
+    list_releases(ListReleasesRequest) -> api::ListReleasesReply, Idempotent;
+    rollback_project(RollbackProjectRequest) -> api::RollbackProjectReply, NonIdempotent;
     plan(PlanRequest) -> api::PlanReply, Idempotent;
     delete(DeleteServicesRequest) -> api::DeleteServicesReply, NonIdempotent;
     stop_services(ServicesRequest) -> api::ApplyReply, Idempotent;

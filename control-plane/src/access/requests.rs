@@ -208,11 +208,14 @@ pub fn delete(request: api::DeleteServicesRequest) -> Derived {
         requirement.add(DELETE, Kind::Volume.plural(), Scope::of(&request.namespace));
         requirement.add(CREATE, NODES_PROXY, Scope::Cluster);
     }
+    requirement.is_dry_run = request.dry_run;
     Ok(requirement.targeting(&request.services.join(",")))
 }
 
 pub fn suspend_services(request: api::ServicesRequest) -> Derived {
-    Ok(Requirement::new(UPDATE, SERVICES, Scope::of(&request.namespace)).targeting(&request.services.join(",")))
+    let mut requirement = Requirement::new(UPDATE, SERVICES, Scope::of(&request.namespace));
+    requirement.is_dry_run = request.dry_run;
+    Ok(requirement.targeting(&request.services.join(",")))
 }
 
 macro_rules! service_updates {

@@ -141,7 +141,7 @@ fn cluster(name: &str) -> Option<Method> {
         "Apply" => write(requests::apply),
         "Plan" => read(requests::plan),
         "Delete" => write(requests::delete),
-        "StopServices" | "StartServices" => write(requests::suspend_services),
+        "StopServices" | "StartServices" | "RestartServices" => write(requests::suspend_services),
         "ScaleService" => write(requests::scale_service),
         "UpdateService" => write(requests::update_service),
         "RollbackService" => write(requests::rollback_service),

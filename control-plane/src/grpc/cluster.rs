@@ -171,7 +171,11 @@ impl Cluster for ClusterService {
     }
 
     async fn start_services(&self, request: Request<api::ServicesRequest>) -> RpcResult<ApplyReply> {
-        respond(suspension::change(&self.context, request.into_inner(), admission::suspend::start).await)
+        respond(suspension::change(&self.context, request.into_inner(), suspension::start).await)
+    }
+
+    async fn restart_services(&self, request: Request<api::ServicesRequest>) -> RpcResult<ApplyReply> {
+        respond(suspension::change(&self.context, request.into_inner(), admission::suspend::restart).await)
     }
 
     async fn scale_service(&self, request: Request<ScaleServiceRequest>) -> RpcResult<ServiceReply> {

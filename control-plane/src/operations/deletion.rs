@@ -62,7 +62,7 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
         admission::suspend::set_stop_timeout(state, &mut decision, &namespace, &names, request.stop_timeout_seconds);
         Ok(decision)
     };
-    let committed = context.commit(decide).await?;
+    let committed = context.commit_unless(request.dry_run, decide).await?;
     reply.changes = messages::changes(&committed.decision.changes);
     reply.revision = committed.revision;
     Ok(reply)

@@ -338,7 +338,7 @@ fn workloads(table: &mut Table) {
         }),
     );
     table.add(
-        "StopServices StartServices",
+        "StopServices StartServices RestartServices",
         EDITORS,
         message!(api::ServicesRequest {
             namespace: SHOP,

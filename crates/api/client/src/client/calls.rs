@@ -69,6 +69,7 @@ calls! {
     delete(DeleteServicesRequest) -> api::DeleteServicesReply, NonIdempotent;
     stop_services(ServicesRequest) -> api::ApplyReply, Idempotent;
     start_services(ServicesRequest) -> api::ApplyReply, Idempotent;
+    restart_services(ServicesRequest) -> api::ApplyReply, NonIdempotent;
     scale_service(ScaleServiceRequest) -> api::ServiceReply, Idempotent;
     update_service(UpdateServiceRequest) -> api::ServiceReply, Idempotent;
     rollback_service(RollbackServiceRequest) -> api::ServiceReply, NonIdempotent;

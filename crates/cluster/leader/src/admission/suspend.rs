@@ -1,4 +1,4 @@
-//! Stops and starts services. Their specs, replica counts, addresses and volumes stay as they are.
+//! Stops, starts and restarts services. Their specs, replica counts, addresses and volumes stay as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,12 +6,14 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::object::{ConditionKind, Replica, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::Application;
+use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, DurationMs, Name, ServiceId, Timestamp};
 use gantry_reconcile::is_migration;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
-use super::{Action, Change, Decision, service_positions, unchanged, workload};
+use super::services::update_service;
+use super::update_cause::UpdateCause;
+use super::{Action, Change, Decision, TransactionBuilder, service_positions, unchanged, workload};
 
 /// Admits the stop of services, and of the unfinished runs of those that are cron jobs.
 ///
@@ -32,8 +34,50 @@ pub fn stop(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> R
 /// # Errors
 /// Fails if a service does not exist or is being deleted.
 pub fn start(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> Result<Decision, ApiError> {
-    let mut services = named(state, namespace, names)?;
-    let mut decision = empty(env);
+    Ok(start_in(state, empty(env), named(state, namespace, names)?))
+}
+
+/// Admits the replacement of all replicas of services, and the start of those that are stopped.
+///
+/// # Errors
+/// Fails if a service does not exist, is being deleted or runs only once.
+pub fn restart(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> Result<Decision, ApiError> {
+    let services = named(state, namespace, names)?;
+    let mut builder = TransactionBuilder::new(state, env);
+    for service in services.iter().filter(|service| names.contains(&service.name)) {
+        let mut spec = ServiceSpec::clone(&service.spec);
+        spec.restart_generation = spec.restart_generation.saturating_add(1);
+        update_service(&mut builder, service, spec, UpdateCause::Restart)?;
+    }
+    Ok(start_in(state, builder.finish(), services))
+}
+
+/// Returns the services that stop, start and restart with their namespace. What runs only once is left alone.
+#[must_use]
+pub fn all(state: &State, namespace: &Name) -> Vec<Name> {
+    let declared = state
+        .services_in(namespace)
+        .filter(|service| !service.deleting && service.owner.is_none() && !service.spec.is_one_off());
+    let repeatable = declared.filter(|service| workload::reject_new_pods(service).is_ok());
+    repeatable.map(|service| service.name.clone()).collect()
+}
+
+/// Adds the services that `names` depend on, directly or not.
+pub fn add_dependencies(state: &State, namespace: &Name, names: &mut Vec<Name>) {
+    let find = |name: &Name| state.service_named(namespace, name).filter(|service| !service.deleting);
+    let mut seen: BTreeSet<Name> = names.iter().cloned().collect();
+    let mut pending: Vec<&Service> = names.iter().filter_map(find).collect();
+    while let Some(service) = pending.pop() {
+        for dependency in service.spec.depends_on.keys().filter_map(find) {
+            if seen.insert(dependency.name.clone()) {
+                names.push(dependency.name.clone());
+                pending.push(dependency);
+            }
+        }
+    }
+}
+
+fn start_in(state: &State, mut decision: Decision, mut services: Vec<&Service>) -> Decision {
     services.retain(|service| {
         let exited = exited(state, service);
         let restart = |replica: &&Replica| Op::SetDesiredState {
@@ -48,7 +92,7 @@ pub fn start(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> 
         is_stopped(service) || has_failed || !exited.is_empty()
     });
     write(state, &mut decision, services, EventKind::Started, resume);
-    Ok(decision)
+    decision
 }
 
 /// Makes the apply of `application` start those of its services that are stopped.

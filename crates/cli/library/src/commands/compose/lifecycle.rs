@@ -160,9 +160,7 @@ pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartAr
     let selected = services.with_dependants(services.named_to_stop(&args.services)?, |how| {
         how.restart && !args.no_deps
     });
-    let mut ordered = services.with_dependencies(&selected);
-    ordered.retain(|name| selected.contains(name));
-    let names = target.existing(ordered)?;
+    let names = target.existing(selected.into_iter().collect())?;
     if options.dry_run {
         return preview("restart", namespace, &strings(&names));
     }

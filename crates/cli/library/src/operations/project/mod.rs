@@ -8,7 +8,7 @@ pub mod view;
 use clap::Args;
 use gantry_client::Client;
 use gantry_model::{ApiError, Name};
-use gantry_proto::api::{ServiceRequest, ServicesRequest};
+use gantry_proto::api::ServicesRequest;
 
 use self::selection::{Names, Services, strings};
 use self::tracker::Tracker;
@@ -42,8 +42,7 @@ pub async fn stop_quietly(client: &Client, namespace: &str, name: &Name, seconds
     stop_services(client, namespace, &names, StopTimeout { seconds }, Mode::Quiet).await
 }
 
-/// Replaces the replicas of services, which must be in the order of their dependencies, and waits for the new ones. Stopped services
-/// are started.
+/// Replaces the replicas of services, and waits for the new ones. Stopped services are started.
 pub async fn restart_services(
     client: &Client,
     namespace: &str,
@@ -51,15 +50,13 @@ pub async fn restart_services(
     timeout: StopTimeout,
     progress: Mode,
 ) -> Outcome {
-    for name in names {
-        let request = ServiceRequest {
-            namespace: namespace.to_string(),
-            service: name.to_string(),
-            stop_timeout_seconds: timeout.seconds,
-        };
-        client.cluster().restart_service(&request).await?;
-    }
-    let version = request_start(client, namespace, strings(names)).await?;
+    let request = ServicesRequest {
+        namespace: namespace.to_string(),
+        services: strings(names),
+        stop_timeout_seconds: timeout.seconds,
+        ..ServicesRequest::default()
+    };
+    let version = client.cluster().restart_services(&request).await?.revision;
     let mut tracker = Tracker::new(client, namespace, version, progress);
     tracker.wait(&names.iter().cloned().collect(), Goal::Started).await
 }
@@ -70,7 +67,7 @@ pub async fn request_start(client: &Client, namespace: &str, services: Vec<Strin
     let request = ServicesRequest {
         namespace,
         services,
-        stop_timeout_seconds: None,
+        ..ServicesRequest::default()
     };
     Ok(client.cluster().start_services(&request).await?.revision)
 }
@@ -87,6 +84,7 @@ pub async fn stop_services(
         namespace: namespace.to_string(),
         services: strings(names),
         stop_timeout_seconds: timeout.seconds,
+        ..ServicesRequest::default()
     };
     let mut tracker = Tracker::new(
         client,

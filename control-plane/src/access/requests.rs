@@ -467,6 +467,10 @@ pub fn update_resource(request: api::WriteRequest) -> Derived {
     write_resource(UPDATE, request)
 }
 
+pub fn update_data(request: api::UpdateDataRequest) -> Derived {
+    on_kind(UPDATE, request.kind(), &request.namespace, (&request.name, ""))
+}
+
 fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
     let resource = request.resource.unwrap_or_default();
     let metadata = resource.metadata.unwrap_or_default();

@@ -120,6 +120,7 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Resources", "Watch") => stream(by_request(requests::watch_resources), Audit::Secret),
         ("gantry.api.v1.Resources", "Create") => write(requests::create_resource),
         ("gantry.api.v1.Resources", "Update") => write(requests::update_resource),
+        ("gantry.api.v1.Resources", "UpdateData") => write(requests::update_data),
         ("gantry.api.v1.Resources", "Delete") => write(requests::delete_resource),
         _ => return None,
     })

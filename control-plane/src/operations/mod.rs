@@ -11,6 +11,7 @@ pub mod applications;
 pub mod ca;
 mod commit;
 pub mod conditions;
+pub mod data;
 pub mod deletion;
 mod editors;
 pub mod events;

@@ -259,6 +259,14 @@ fn resources(table: &mut Table) {
         });
         table.add("Get List Watch", readers, request);
     }
+    for kind in [Kind::Config, Kind::Secret] {
+        let request = message!(api::UpdateDataRequest {
+            kind: kind,
+            namespace: SHOP,
+            name: MISSING
+        });
+        table.add("UpdateData", EDITORS, request);
+    }
     table.add("Delete", CLUSTER_ADMINS, deletion(Kind::Namespace, "", SHOP));
     for (written, admitted) in [
         (role(SHOP, MISSING, &["get"], &["services"]), ADMINS),

@@ -28,6 +28,7 @@ use self::services::Verb;
 use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::current_call::Call;
+use crate::operations::data;
 use crate::watch_engine::ResponseStream;
 
 /// The resources service of one server.
@@ -62,11 +63,17 @@ impl ResourcesService {
             }
             Ok(admitted)
         };
-        let (mut response, written_at) = self.commit(request.dry_run, decide).await?;
-        if let (Some(metadata), Some(revision)) = (&mut response.metadata, written_at) {
-            metadata.resource_version = revision;
-        }
-        Ok(response)
+        Ok(at_version(self.commit(request.dry_run, decide).await?))
+    }
+
+    async fn edit_data(&self, request: &api::UpdateDataRequest) -> Result<api::Resource, ApiError> {
+        Call::required()?;
+        let key = ResourceKey::new(Kind::try_from(request.kind())?, &request.namespace, &request.name);
+        let decide = |state: &State| -> Result<Admitted, ApiError> {
+            let edited = data::edit(resources::find(state, &key)?, request)?;
+            resources::update(state, self.context.env.as_ref(), &edited, request.resource_version)
+        };
+        Ok(at_version(self.commit(false, decide).await?))
     }
 
     async fn delete_resource(&self, request: api::DeleteRequest) -> Result<api::Resource, ApiError> {
@@ -142,9 +149,21 @@ impl Resources for ResourcesService {
         })
     }
 
+    async fn update_data(&self, request: Request<api::UpdateDataRequest>) -> RpcResult<api::Resource> {
+        respond(self.edit_data(request.get_ref()).await)
+    }
+
     async fn delete(&self, request: Request<api::DeleteRequest>) -> RpcResult<api::Resource> {
         respond(self.delete_resource(request.into_inner()).await)
     }
+}
+
+/// Gives a resource the version of its write, if there was one.
+fn at_version((mut response, written_at): (api::Resource, Option<u64>)) -> api::Resource {
+    if let (Some(metadata), Some(revision)) = (&mut response.metadata, written_at) {
+        metadata.resource_version = revision;
+    }
+    response
 }
 
 fn create(state: &State, env: &dyn Env, requested: &Resource, _version: u64) -> Result<Admitted, ApiError> {

@@ -113,6 +113,7 @@ calls! {
     watch(WatchRequest) -> Streaming<api::WatchEvent>, Idempotent;
     create(WriteRequest) -> api::Resource, NonIdempotent;
     update(WriteRequest) -> api::Resource, Idempotent;
+    update_data(UpdateDataRequest) -> api::Resource, NonIdempotent;
     delete(DeleteRequest) -> api::Resource, NonIdempotent;
 }
 

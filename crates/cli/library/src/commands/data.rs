@@ -5,12 +5,13 @@ use std::io::Read;
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
-use gantry_apply::shared_data::{ANNOTATION_SHARED, LABEL_COPIED};
+use gantry_apply::shared_data::ANNOTATION_SHARED;
 use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::resource::{DEFAULT_DATA_KEY, DataObject, Kind, Resource, Spec};
 use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, Bytes64, Name};
+use gantry_proto::api::{self, UpdateDataRequest};
 use serde_json::{Value, json};
 
 use crate::args::{Global, ShortFormat};
@@ -142,10 +143,7 @@ pub async fn run(global: &Global, kind: DataKind, command: &Command) -> Outcome 
             Ok(output::emit(&format!("{}\n", args.name))?)
         }
         Command::Update(args) => {
-            let (mut resource, version) =
-                resources::get(&client, kind.into(), qualified(global, kind.into(), &args.name)?).await?;
-            edit(&mut resource, kind, args)?;
-            client.update_resource(&resource, version).await?;
+            client.resources().update_data(&changes(global, kind, args)?).await?;
             Ok(output::emit(&format!("{}\n", args.name))?)
         }
         Command::Ls(args) => list(global, &client, kind.into(), args).await,
@@ -203,39 +201,20 @@ fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resou
     Ok(resource)
 }
 
-/// Applies the arguments of `update` to a stored config or secret.
-fn edit(resource: &mut Resource, kind: DataKind, args: &UpdateArgs) -> Result<(), ApiError> {
-    let name = resource.key().to_string();
-    let invalid = |reason: &str| ApiError::invalid(name.as_str(), reason);
-    let (_, stored) = resource.data().ok_or_else(|| invalid("has no keys"))?;
-    let mut data = BTreeMap::clone(&stored.data);
-    if let Some(path) = &args.file {
-        let count = data.len();
-        let Some(content) = data.values_mut().next().filter(|_| count == 1) else {
-            return Err(invalid("does not have exactly one key").hint("use --from-file KEY=FILE"));
-        };
-        *content = read(path)?;
-    }
-    for key in &args.remove_key {
-        if data.remove(key).is_none() {
-            return Err(invalid(&format!("has no key '{key}'")));
-        }
-    }
-    data.extend(read_keys(&args.from_file)?);
-    // A changed copy of a shared object is the project's own, which the next apply must not overwrite.
-    let is_changed = data != *stored.data;
-    let object = DataObject {
-        data_type: stored.data_type.clone(),
-        data: Arc::new(data),
-        version: None,
-        binary_keys: Vec::new(),
-    };
-    resource.spec = Spec::of_data(kind, object);
-    if is_changed {
-        resource.metadata.labels.remove(LABEL_COPIED);
-    }
-    resource.metadata.labels.extend(labels(&args.label)?);
-    Ok(())
+fn changes(global: &Global, kind: DataKind, args: &UpdateArgs) -> Result<UpdateDataRequest, ApiError> {
+    let (namespace, name) = qualified(global, kind.into(), &args.name)?;
+    let content = args.file.as_deref().map(read).transpose()?;
+    let data = read_keys(&args.from_file)?.into_iter();
+    Ok(UpdateDataRequest {
+        kind: api::Kind::from(Kind::from(kind)).into(),
+        namespace: namespace.to_string(),
+        name: name.to_string(),
+        content: content.map(|content| content.0.into()),
+        remove_keys: args.remove_key.clone(),
+        data: data.map(|(key, value)| (key, value.0.into())).collect(),
+        labels: labels(&args.label)?.into_iter().collect(),
+        resource_version: 0,
+    })
 }
 
 /// Reads the files of `--from-file` options.
@@ -344,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn update_keeps_other_keys_and_inspect_shows_no_secret_value() {
+    fn inspect_shows_no_secret_value() {
         for kind in [DataKind::Config, DataKind::Secret] {
             let object = DataObject {
                 data_type: String::new(),
@@ -353,20 +332,11 @@ mod tests {
                 binary_keys: Vec::new(),
             };
             let name = Name::new("shop").expect("valid name");
-            let mut resource = Resource::new(Some(name.clone()), name, Spec::of_data(kind, object));
-            let args = UpdateArgs {
-                label: Vec::new(),
-                from_file: vec!["c=/dev/null".to_string()],
-                remove_key: vec!["a".to_string()],
-                name: String::new(),
-                file: None,
-            };
-            edit(&mut resource, kind, &args).expect("valid");
+            let resource = Resource::new(Some(name.clone()), name, Spec::of_data(kind, object));
             let shown = docker(&resource);
-            assert_eq!(shown["Keys"], json!(["b", "c"]));
+            assert_eq!(shown["Keys"], json!(["a", "b"]));
             assert_eq!(shown["Namespace"], "shop");
             assert_eq!(shown["Data"].is_null(), kind == DataKind::Secret);
-            assert!(edit(&mut resource, kind, &args).is_err(), "the key is already removed");
         }
     }
 }

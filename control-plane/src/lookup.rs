@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_proto::api::BindRoleRequest;
 use gantry_state::State;
 
 /// Minimum length of an ID prefix.
@@ -182,4 +183,17 @@ pub fn current<'a>(replicas: &[&'a Replica]) -> Option<&'a Replica> {
 /// Fails if the name is invalid.
 pub fn name(text: &str, kind: &str) -> Result<Name, ApiError> {
     Name::new(text).map_err(|error| ApiError::invalid(format!("{kind} {text}"), error.to_string()))
+}
+
+/// Returns the name of the binding that a request creates.
+#[must_use]
+pub fn binding_name(request: &BindRoleRequest) -> String {
+    let role = &request.role;
+    match (request.users.first(), request.groups.first()) {
+        _ if !request.name.is_empty() => request.name.clone(),
+        (Some(user), _) => format!("user-{user}-{role}"),
+        // System groups contain a colon, which a name cannot.
+        (None, Some(group)) => format!("group-{}-{role}", group.replace(':', "-")),
+        (None, None) => role.clone(),
+    }
 }

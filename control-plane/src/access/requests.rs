@@ -21,7 +21,7 @@ use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
 
 use super::identity::Identity;
-use crate::lookup::qualify;
+use crate::lookup::{binding_name, qualify};
 
 /// What a call needs.
 #[derive(Debug, Clone, Default)]
@@ -388,6 +388,12 @@ pub fn list_users(_: api::ListUsersRequest) -> Derived {
     let mut requirement = Requirement::new(LIST, Kind::User.plural(), Scope::Cluster);
     requirement.add(LIST, Kind::RoleBinding.plural(), Scope::Cluster);
     requirement.add(LIST, gantry_auth::resource::CLUSTER_ROLE_BINDINGS, Scope::Cluster);
+    Ok(requirement)
+}
+
+pub fn bind_role(request: api::BindRoleRequest) -> Derived {
+    let mut requirement = on_resource(CREATE, Kind::RoleBinding, &request.namespace, &binding_name(&request));
+    requirement.is_dry_run = request.dry_run;
     Ok(requirement)
 }
 

@@ -115,6 +115,7 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Access", "CreateToken") => unary(by_caller(requests::create_user_token), Audit::Write),
         ("gantry.api.v1.Access", "ListAuditRecords") => read(requests::list_audit_records),
         ("gantry.api.v1.Access", "ListUsers") => read(requests::list_users),
+        ("gantry.api.v1.Access", "BindRole") => write(requests::bind_role),
         ("gantry.api.v1.Resources", "Get") => unary(by_request(requests::get_resource), Audit::Secret),
         ("gantry.api.v1.Resources", "List") => unary(by_request(requests::list_resources), Audit::Secret),
         ("gantry.api.v1.Resources", "Watch") => stream(by_request(requests::watch_resources), Audit::Secret),

@@ -8,7 +8,7 @@ use tonic::Request;
 
 use super::{RpcResult, respond};
 use crate::context::Context;
-use crate::operations::access;
+use crate::operations::{access, bindings};
 
 /// The access service of one server.
 pub struct AccessService(pub Arc<Context>);
@@ -32,6 +32,10 @@ impl Access for AccessService {
         request: Request<api::ListAuditRecordsRequest>,
     ) -> RpcResult<api::ListAuditRecordsResponse> {
         respond(access::audit_page(&self.0, request.into_inner()).await)
+    }
+
+    async fn bind_role(&self, request: Request<api::BindRoleRequest>) -> RpcResult<api::BindRoleResponse> {
+        respond(bindings::bind(&self.0, request.get_ref()).await)
     }
 
     async fn list_users(&self, request: Request<api::ListUsersRequest>) -> RpcResult<api::ListUsersResponse> {

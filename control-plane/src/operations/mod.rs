@@ -8,6 +8,7 @@
 pub mod access;
 pub mod actions;
 pub mod applications;
+pub mod bindings;
 pub mod ca;
 mod commit;
 pub mod conditions;

@@ -184,7 +184,8 @@ fn access(table: &mut Table) {
         message!(api::ListAuditRecordsRequest { namespace: SHOP }),
     );
     table.add_empty("ListAuditRecords", CLUSTER_ADMINS);
-    table.add_empty("ListUsers", CLUSTER_ADMINS);
+    table.add_empty("ListUsers BindRole", CLUSTER_ADMINS);
+    table.add("BindRole", ADMINS, message!(api::BindRoleRequest { namespace: SHOP }));
 }
 
 fn resources(table: &mut Table) {

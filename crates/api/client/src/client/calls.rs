@@ -126,6 +126,7 @@ calls! {
     create_token(CreateTokenRequest) -> api::CreateTokenResponse, NonIdempotent;
     who_am_i(WhoAmIRequest) -> api::WhoAmIResponse, Idempotent;
     review_access(ReviewAccessRequest) -> api::ReviewAccessResponse, Idempotent;
+    bind_role(BindRoleRequest) -> api::BindRoleResponse, NonIdempotent;
     list_audit_records(ListAuditRecordsRequest) -> api::ListAuditRecordsResponse, Idempotent;
 }
 

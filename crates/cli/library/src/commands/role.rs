@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::access::{self, new_binding, selected_namespace};
-use crate::operations::resources::{namespace_of, parse_name, remove, show};
+use crate::operations::access::{self, selected_namespace};
+use crate::operations::resources::{namespace_of, remove, show};
 use crate::output::{self, Table};
 
 #[derive(Debug, Subcommand)]
@@ -128,15 +128,13 @@ fn unknown_terms(verbs: &[String], resources: &[String]) -> Vec<String> {
 }
 
 async fn bind(global: &Global, client: &Client, args: BindArgs) -> Outcome {
-    let users = args.users.iter().cloned().map(Subject::User);
-    let subjects: Vec<Subject> = users.chain(args.groups.into_iter().map(Subject::Group)).collect();
-    let name = match args.name {
-        Some(name) => name,
-        None => parse_name("role binding", &default_binding_name(&args.role, &subjects))?,
-    };
-    let binding = new_binding(global, client, name, args.role, subjects).await?;
-    create_and_show(global, client, &binding).await?;
-    access::warn_of_binding(client, &binding).await;
+    let mut request = access::binding(global, &args.role, args.users.clone())?;
+    request.groups = args.groups;
+    request.name = args.name.map(|name| name.to_string()).unwrap_or_default();
+    let bound = client.access().bind_role(&request).await?;
+    let binding = Resource::try_from(bound.binding.clone().unwrap_or_default())?;
+    show(global, &binding, &to_json(&binding), "created")?;
+    access::warn_of_binding(&bound);
     // Only a caller who may read users gets the warning. For the others, each lookup would be audited as denied.
     if client.is_allowed(verb::GET, Kind::User.plural()).await.unwrap_or(false) {
         for user in &args.users {
@@ -148,15 +146,6 @@ async fn bind(global: &Global, client: &Client, args: BindArgs) -> Outcome {
         }
     }
     Ok(())
-}
-
-fn default_binding_name(role: &Name, subjects: &[Subject]) -> String {
-    match subjects.first() {
-        Some(Subject::User(user)) => format!("user-{user}-{role}"),
-        // System groups contain a colon, which a name cannot.
-        Some(Subject::Group(group)) => format!("group-{}-{role}", group.replace(':', "-")),
-        None => role.to_string(),
-    }
 }
 
 async fn create_and_show(global: &Global, client: &Client, resource: &Resource) -> Outcome {

@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::resource::{Kind, Resource, Spec, Subject, UserSpec};
-use gantry_model::{ApiError, DurationMs, Name, Timestamp};
-use gantry_proto::api::{CreateTokenRequest, CreateTokenResponse, TokenType};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Name, Timestamp};
+use gantry_proto::api::{BindRoleRequest, BindRoleResponse, CreateTokenRequest, CreateTokenResponse, TokenType};
 use serde_json::{Value, json};
 
 use crate::args::Global;
@@ -88,14 +88,21 @@ async fn add(global: &Global, client: &Client, args: AddArgs) -> Outcome {
         groups,
         ttl,
     } = args;
-    let binding_name = resources::parse_name("role binding", &format!("user-{name}-{role}"))?;
-    let subjects = vec![Subject::User(name.to_string())];
-    let binding = access::new_binding(global, client, binding_name, role, subjects).await?;
+    let binding = access::binding(global, &role, vec![name.to_string()])?;
+    let trial = BindRoleRequest {
+        dry_run: true,
+        ..binding.clone()
+    };
+    let bound = match client.access().bind_role(&trial).await {
+        // The user probably exists too, which is the better error.
+        Err(error) if error.code == ErrorCode::AlreadyExists => BindRoleResponse::default(),
+        bound => bound?,
+    };
     let user = Resource::new(None, name.clone(), Spec::User(UserSpec { groups }));
     client.create_resource(&user).await?;
     let token = TokenArgs { name, join: true, ttl };
-    let created = match client.create_resource(&binding).await {
-        Ok(()) => create_token(client, &token).await,
+    let created = match client.access().bind_role(&binding).await {
+        Ok(_) => create_token(client, &token).await,
         Err(error) => Err(error),
     };
     // Deleting the user also deletes its binding.
@@ -105,7 +112,7 @@ async fn add(global: &Global, client: &Client, args: AddArgs) -> Outcome {
         output::note(&format!("warning: failed to remove the incomplete user: {error}"));
     }
     let created = created?;
-    access::warn_of_binding(client, &binding).await;
+    access::warn_of_binding(&bound);
     show_token(global, &token, &created)
 }
 

@@ -6,7 +6,7 @@ use gantry_model::ApiError;
 use gantry_model::container::Volume;
 use gantry_model::object::Node;
 use gantry_proto::Convert;
-use gantry_proto::api::{ListVolumesRequest, RemoveVolumeRequest};
+use gantry_proto::api::{ListVolumesRequest, RemoveVolumeRequest, VolumeRequest};
 use gantry_proto::internal::RenameVolumeRequest;
 
 use crate::agent_client::{agent, call, engine};
@@ -23,9 +23,29 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the volumes of a node.
 pub async fn list(context: &Context, node: &Node) -> Result<Vec<Volume>, ApiError> {
+    fetch(context, node, ListVolumesRequest::default()).await
+}
+
+/// Like [`list`], and includes the deleted volumes.
+pub async fn list_with_deleted(context: &Context, node: &Node) -> Result<Vec<Volume>, ApiError> {
+    let request = ListVolumesRequest {
+        deleted: true,
+        ..ListVolumesRequest::default()
+    };
+    fetch(context, node, request).await
+}
+
+async fn fetch(context: &Context, node: &Node, request: ListVolumesRequest) -> Result<Vec<Volume>, ApiError> {
     let mut engine = engine(context, node);
-    let reply = call(node, LIST_TIMEOUT, engine.list_volumes(ListVolumesRequest::default())).await?;
+    let reply = call(node, LIST_TIMEOUT, engine.list_volumes(request)).await?;
     Ok(Convert::from_proto(reply.items)?)
+}
+
+/// Makes the copy with this name a volume again.
+pub async fn undelete(context: &Context, node: &Node, name: String) -> Result<(), ApiError> {
+    let mut engine = engine(context, node);
+    call(node, REMOVE_TIMEOUT, engine.undelete_volume(VolumeRequest { name })).await?;
+    Ok(())
 }
 
 /// Renames a volume if it exists. The agent refuses one that is mounted, and a name that is taken.

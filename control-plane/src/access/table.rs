@@ -161,6 +161,8 @@ fn cluster(name: &str) -> Option<Method> {
         "ListVolumeSnapshots" => read(volumes::list_volume_snapshots),
         "RestoreVolume" => write(volumes::restore_volume),
         "PromoteVolume" => write(volumes::promote_volume),
+        "ListRecoverableVolumes" => unary(Rule::Fixed(CREATE, NODES_PROXY, Scope::Cluster), Audit::Read),
+        "UndeleteVolume" => unary(by_request(volumes::undelete_volume), Audit::Before),
         "RemoveNode" => cluster_write(DELETE, NODES),
         "ClusterStatus" | "GetClusterConfig" => unary(Rule::Fixed(GET, CLUSTER, Scope::Shared), Audit::Read),
         "UpdateCluster" => cluster_write(UPDATE, CLUSTER),

@@ -1,7 +1,7 @@
 //! The permissions of the calls that move, back up and restore volumes. The invariant of `requests` applies.
 
 use gantry_auth::Scope;
-use gantry_auth::resource::{NODES, VOLUMES_SNAPSHOTS};
+use gantry_auth::resource::{NODES, NODES_PROXY, VOLUMES_SNAPSHOTS};
 use gantry_auth::verb::{CREATE, LIST, UPDATE};
 use gantry_model::resource::Kind;
 use gantry_proto::api;
@@ -52,6 +52,10 @@ pub fn promote_volume(request: api::PromoteVolumeRequest) -> Derived {
         requirement.add(UPDATE, NODES, Scope::Cluster);
     }
     Ok(requirement)
+}
+
+pub fn undelete_volume(request: api::UndeleteVolumeRequest) -> Derived {
+    Ok(Requirement::new(CREATE, NODES_PROXY, Scope::Cluster).targeting(&request.copy))
 }
 
 /// The permission is cluster-wide, because a move restarts every service that shares the volume, in any namespace.

@@ -27,7 +27,7 @@ use crate::context::{Context, Cost};
 use crate::current_call::Call;
 use crate::operations::{
     applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes, plan,
-    services, settings, suspension, tags, tokens, volume_backups, volume_moves,
+    services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery,
 };
 use crate::watch_engine::ResponseStream;
 use crate::{identities, lookup};
@@ -261,6 +261,14 @@ impl Cluster for ClusterService {
 
     async fn promote_volume(&self, request: Request<api::PromoteVolumeRequest>) -> RpcResult<api::VolumeMoveReply> {
         respond(volume_backups::promote(&self.context, request.get_ref()).await)
+    }
+
+    async fn list_recoverable_volumes(&self, _: Request<Empty>) -> RpcResult<api::RecoverableVolumes> {
+        respond(volume_recovery::list(&self.context).await)
+    }
+
+    async fn undelete_volume(&self, request: Request<api::UndeleteVolumeRequest>) -> RpcResult<Empty> {
+        respond(volume_recovery::undelete(&self.context, request.into_inner()).await)
     }
 
     async fn cluster_status(&self, request: Request<Empty>) -> RpcResult<ClusterStatusReply> {

@@ -35,3 +35,4 @@ mod users;
 pub mod version;
 pub mod volume_backups;
 pub mod volume_moves;
+pub mod volume_recovery;

@@ -36,6 +36,7 @@ pub mod placeholder;
 mod plural;
 pub mod pools;
 pub mod resource;
+mod retired_volume;
 pub mod signal;
 mod slot;
 mod small_map;

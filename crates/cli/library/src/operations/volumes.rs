@@ -8,7 +8,7 @@ use gantry_client::{Client, Engine};
 use gantry_model::container::Volume;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::{Kind, Resource, Spec};
-use gantry_model::volume_copy::{CopyKind, RetiredName};
+use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::api::{DeletedVolume, ListVolumesRequest, RemoveVolumeRequest, VolumeDisposition, VolumeRequest};
 use gantry_proto::{Convert, parse_id};
@@ -158,17 +158,6 @@ pub async fn list_current(client: &Client) -> Result<Vec<Volume>, ApiError> {
     Ok(volumes)
 }
 
-/// Returns the name of the volume that this is a deleted, old or standby copy of.
-pub fn original(copy: &Volume) -> Option<&str> {
-    let short = RetiredName::parse(&copy.name)?.volume;
-    Some(copy.labels.get("gantry.copy-of").map_or(short, String::as_str))
-}
-
-/// Returns when the retention period of a copy ends.
-pub fn expiry(copy: &Volume) -> Option<jiff::Timestamp> {
-    copy.labels.get("gantry.expires")?.parse().ok()
-}
-
 /// Removes for good what `delete --volumes` or `down -v` has just deleted.
 pub async fn purge(client: &Client, volumes: &[DeletedVolume]) -> Outcome {
     let request = ListVolumesRequest {
@@ -188,9 +177,9 @@ pub async fn purge(client: &Client, volumes: &[DeletedVolume]) -> Outcome {
         let engine = Engine::relayed(client).await?.on(parse_id("node id", &volume.node_id)?);
         let copies = fetch(&engine, &request).await?.into_iter();
         let is_own = |copy: &Volume| {
-            CopyKind::of(&copy.name) == CopyKind::Deleted && original(copy) == Some(volume.name.as_str())
+            CopyKind::of(&copy.name) == CopyKind::Deleted && copy.original() == Some(volume.name.as_str())
         };
-        if let Some(Volume { name, .. }) = copies.filter(is_own).max_by_key(expiry) {
+        if let Some(Volume { name, .. }) = copies.filter(is_own).max_by_key(Volume::expiry) {
             let request = RemoveVolumeRequest {
                 name,
                 force: true,

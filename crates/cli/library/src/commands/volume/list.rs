@@ -94,12 +94,12 @@ fn list_deleted(global: &Global, mut volumes: Vec<Volume>) -> Outcome {
         .as_ref()
         .map(|namespace| format!("{namespace}_"))
         .unwrap_or_default();
-    volumes.sort_by_key(|copy| (volumes::original(copy).map(str::to_string), volumes::expiry(copy)));
+    volumes.sort_by_key(|copy| (copy.original().map(str::to_string), copy.expiry()));
     for copy in &volumes {
-        let Some(volume) = volumes::original(copy).filter(|volume| volume.starts_with(&prefix)) else {
+        let Some(volume) = copy.original().filter(|volume| volume.starts_with(&prefix)) else {
             continue;
         };
-        let expiry = volumes::expiry(copy).map(|at| Timestamp(at.as_millisecond().unsigned_abs()));
+        let expiry = copy.expiry();
         let status = CopyKind::of(&copy.name).to_string();
         let mut json = json!(copy);
         json["volume"] = json!(volume);
@@ -129,7 +129,7 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
     }
     let mut volumes = fetch(&Engine::open(global, args.node.name()).await?, &args.request()).await?;
     if args.deleted || is_for_script(global, args) {
-        volumes.retain(|volume| volumes::original(volume).is_some() == args.deleted);
+        volumes.retain(|volume| volume.original().is_some() == args.deleted);
     }
     if args.deleted && !is_for_script(global, args) {
         return list_deleted(global, volumes);

@@ -18,11 +18,8 @@ use crate::args::{Global, NodeArgs};
 use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::names;
-use crate::operations::volumes::{self, expiry, original};
+use crate::operations::volumes;
 use crate::output::{self, Table, age};
-
-/// Copies on different nodes that were deleted within this time count as deleted together.
-const SIMULTANEOUS_SECONDS_MAX: u64 = 10;
 
 // Arguments of `gantry volume adopt`.
 #[derive(Debug, Args)]
@@ -193,7 +190,7 @@ pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
             "volume {}: recovered on node {} from {}\n",
             volume.name, volume.node, copy.name
         ))?;
-        for other in deleted_siblings(copy, &all) {
+        for other in copy.deleted_siblings(&all) {
             output::note(&format!(
                 "node {} has another deleted copy of it, {}; `gantry volume ls --deleted` shows its size and expiry",
                 other.node, other.name
@@ -217,12 +214,12 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
     let (namespace, short) = names::volume(global, name).unwrap_or_default();
     let latest = |wanted: &str| {
         let is_deleted =
-            |copy: &&Volume| CopyKind::of(&copy.name) == CopyKind::Deleted && original(copy) == Some(wanted);
-        candidates.iter().filter(is_deleted).max_by_key(|copy| expiry(copy))
+            |copy: &&Volume| CopyKind::of(&copy.name) == CopyKind::Deleted && copy.original() == Some(wanted);
+        candidates.iter().filter(is_deleted).max_by_key(|copy| copy.expiry())
     };
     let exact = candidates
         .iter()
-        .find(|copy| copy.name == name && original(copy).is_some());
+        .find(|copy| copy.name == name && copy.original().is_some());
     let found = exact.or_else(|| latest(name)).or_else(|| latest(&short));
     let copy = found
         .or_else(|| latest(&format!("{namespace}_{short}")))
@@ -230,27 +227,6 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
             ApiError::not_found(format!("volume {name}"), "has no deleted copy")
                 .hint("`gantry volume ls --deleted` lists the copies that can be recovered")
         })?;
-    // Each node may have its own volume of a name, if these were deleted together.
-    let is_simultaneous = |other: &Volume| {
-        let times = expiry(other).zip(expiry(copy));
-        times.is_some_and(|(first, second)| first.as_second().abs_diff(second.as_second()) <= SIMULTANEOUS_SECONDS_MAX)
-    };
-    let is_alone = !deleted_siblings(copy, all).any(|other| other.node != copy.node && is_simultaneous(other));
-    let is_successor =
-        |other: &&Volume| Some(other.name.as_str()) == original(copy) && (is_alone || other.node == copy.node);
-    all.iter().find(is_successor).map_or(Ok(copy), |current| {
-        let reason = format!("exists again, on node {}", current.node);
-        Err(ApiError::conflict(format!("volume {}", current.name), reason).hint(format!(
-            "if a service mounts it, `gantry volume adopt {0} --copy {1}` replaces it and restarts the replicas; otherwise run \
-             `gantry volume rm {0} --node {2}`, and then `gantry volume undelete {1}`",
-            current.name, copy.name, current.node
-        )))
-    })
-}
-
-/// Returns the other deleted copies of volumes with the same name.
-fn deleted_siblings<'a>(copy: &'a Volume, all: &'a [Volume]) -> impl Iterator<Item = &'a Volume> {
-    all.iter().filter(move |other| {
-        other.name != copy.name && CopyKind::of(&other.name) == CopyKind::Deleted && original(other) == original(copy)
-    })
+    copy.check_undelete(all)?;
+    Ok(copy)
 }

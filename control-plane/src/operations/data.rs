@@ -13,7 +13,9 @@ use gantry_proto::api::UpdateDataRequest;
 /// Fails if the resource is of another kind, or lacks a key that the request refers to.
 pub fn edit(stored: &Resource, request: &UpdateDataRequest) -> Result<Resource, ApiError> {
     let invalid = |reason: &str| ApiError::invalid(stored.key().to_string(), reason);
-    let (kind, object) = stored.data().ok_or_else(|| invalid("is neither a config nor a secret"))?;
+    let (kind, object) = stored
+        .data()
+        .ok_or_else(|| invalid("is neither a config nor a secret"))?;
     let mut data = object.data.as_ref().clone();
     if let Some(content) = &request.content {
         let count = data.len();
@@ -72,7 +74,11 @@ mod tests {
         };
         let edited = edit(&stored, &request).expect("valid");
         let (_, object) = edited.data().expect("a secret");
-        let values: Vec<_> = object.data.iter().map(|(key, value)| (key.as_str(), value.0[0])).collect();
+        let values: Vec<_> = object
+            .data
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.0[0]))
+            .collect();
         assert_eq!(values, [("b", 1), ("c", 2)]);
         assert!(edited.metadata.labels.is_empty());
         assert!(edit(&edited, &request).is_err(), "the key is already removed");

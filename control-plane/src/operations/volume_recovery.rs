@@ -20,7 +20,9 @@ pub async fn list(context: &Context) -> Result<RecoverableVolumes, ApiError> {
         // A standby copy has no expiry.
         let (volume, expiry) = copy.original().zip(copy.expiry())?;
         let obstacle = copy.check_undelete(&all).err();
-        let (obstacle, hint) = obstacle.map(|error| (error.reason.clone(), error.hint.clone())).unwrap_or_default();
+        let (obstacle, hint) = obstacle
+            .map(|error| (error.reason.clone(), error.hint.clone()))
+            .unwrap_or_default();
         Some(RecoverableVolume {
             volume: volume.to_string(),
             copy: copy.name.clone(),
@@ -43,7 +45,9 @@ pub async fn undelete(context: &Context, request: UndeleteVolumeRequest) -> Resu
         lookup::node(&state, &request.node)?.clone()
     };
     let (all, _) = inventory(context).await?;
-    let copy = all.iter().find(|copy| copy.name == request.copy && copy.node == node.name);
+    let copy = all
+        .iter()
+        .find(|copy| copy.name == request.copy && copy.node == node.name);
     let missing = || {
         let reason = format!("has expired, or node {} does not respond", node.name);
         ApiError::not_found(format!("copy {}", request.copy), reason)

@@ -45,7 +45,8 @@ impl Volume {
             .deleted_siblings(all)
             .any(|other| other.node != self.node && is_simultaneous(other));
         let original = self.original();
-        let is_successor = |other: &&Self| Some(other.name.as_str()) == original && (is_alone || other.node == self.node);
+        let is_successor =
+            |other: &&Self| Some(other.name.as_str()) == original && (is_alone || other.node == self.node);
         all.iter().find(is_successor).map_or(Ok(()), |current| {
             let reason = format!("exists again, on node {}", current.node);
             Err(ApiError::conflict(format!("volume {}", current.name), reason).hint(format!(

@@ -43,6 +43,18 @@ fn stopped_service_keeps_its_spec_until_a_start_or_an_apply() {
     assert_eq!(actions, [Action::Unchanged, Action::Update]);
     assert_eq!(cluster.service("web").suspension, Some(Suspension::Starting));
 
+    let decision = stop(&cluster);
+    cluster.commit(&decision.transaction);
+    let mut names = vec![name("web")];
+    suspend::add_dependencies(&cluster.state, &shop.namespace, &mut names);
+    assert_eq!(names, [name("web"), name("db")]);
+    assert_eq!(suspend::all(&cluster.state, &shop.namespace), both);
+    let decision = suspend::restart(&cluster.state, &cluster.env, &shop.namespace, &both).expect("valid");
+    cluster.commit(&decision.transaction);
+    let db = cluster.service("db");
+    assert_eq!((db.suspension, db.spec.restart_generation), (None, 1));
+    assert_eq!(cluster.service("web").suspension, Some(Suspension::Starting));
+
     let missing = suspend::stop(
         &cluster.state,
         &cluster.env,

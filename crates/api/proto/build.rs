@@ -39,10 +39,12 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     std::fs::write(out.join("message_fields.rs"), message_fields(&descriptors))?;
 
-    let builder = tonic_prost_build::configure()
-        .bytes(".")
-        .btree_map(".")
-        .skip_debug([".gantry.api.v1.Secret", ".gantry.internal.v1.RepositoryCredentials"]);
+    let builder = tonic_prost_build::configure().bytes(".").btree_map(".").skip_debug([
+        ".gantry.api.v1.AddChannelRequest",
+        ".gantry.api.v1.AddChannelReply",
+        ".gantry.api.v1.Secret",
+        ".gantry.internal.v1.RepositoryCredentials",
+    ]);
     builder.compile_fds(with_lazy_fields_as_bytes(descriptors))?;
     Ok(())
 }

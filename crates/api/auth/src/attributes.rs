@@ -92,6 +92,8 @@ pub mod resource {
     pub const BINARIES: &str = "binaries";
     /// Backups. Creating one is equivalent to full access.
     pub const BACKUPS: &str = "backups";
+    /// Notification channels, which receive the problems of all namespaces.
+    pub const NOTIFICATIONS: &str = "notifications";
     /// Join tokens. Creating one is equivalent to full access.
     pub const JOIN_TOKENS: &str = "jointokens";
     /// Registry tokens.
@@ -136,6 +138,7 @@ pub mod resource {
         SERVERS,
         BINARIES,
         BACKUPS,
+        NOTIFICATIONS,
         JOIN_TOKENS,
         REGISTRY_TOKENS,
         IDENTITIES,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use gantry_model::audit::AuditRecord;
 use gantry_model::event::Event;
+use gantry_model::notification::NotificationChannel;
 use gantry_model::object::{
     ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, Recovery, RecoveryHold, Replica, RevisionRecord,
     Service, ServiceStatus, TagRecord, TokenRecord,
@@ -124,6 +125,14 @@ impl State {
     getter! {
         /// A join token.
         token, Key::Token(id), Token, TokenRecord, (id: TokenId)
+    }
+    getter! {
+        /// A notification channel.
+        channel, Key::Channel(name.to_string()), Channel, NotificationChannel, (name: &str)
+    }
+    lister! {
+        /// All notification channels, by name.
+        channels, Channel, NotificationChannel
     }
     getter! {
         /// An issued identity.

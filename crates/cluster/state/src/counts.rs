@@ -85,6 +85,7 @@ impl ClusterCounts {
             | Object::Tag(_)
             | Object::Status(_)
             | Object::Identity(_)
+            | Object::Channel(_)
             | Object::Resource(_)
             | Object::Token(_)
             | Object::Registry(_) => {}

@@ -161,6 +161,7 @@ impl Indexes {
             | Object::Tag(_)
             | Object::Status(_)
             | Object::Identity(_)
+            | Object::Channel(_)
             | Object::Token(_)
             | Object::Registry(_) => {}
         }

@@ -73,6 +73,7 @@ impl State {
             | Object::Tag(_)
             | Object::Status(_)
             | Object::Identity(_)
+            | Object::Channel(_)
             | Object::Token(_)
             | Object::Registry(_) => {}
         }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use gantry_model::notification::NotificationChannel;
 use gantry_model::object::{
     BackupSeries, ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, RegistryToken, Replica,
     RepositoryManifest, RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UploadedBlob, VolumeRecord,
@@ -38,6 +39,8 @@ pub enum Object {
     Tag(TagRecord),
     /// A join token.
     Token(TokenRecord),
+    /// A notification channel.
+    Channel(Box<NotificationChannel>),
     /// A registry object.
     Registry(RegistryObject),
     /// An issued identity.
@@ -126,6 +129,8 @@ pub enum Key {
     Tag(String),
     /// A join token.
     Token(TokenId),
+    /// A notification channel, by name.
+    Channel(String),
     /// A registry object.
     Registry(RegistryKey),
     /// An issued identity, by id.
@@ -176,6 +181,8 @@ pub enum Table {
     Tag,
     /// Join tokens.
     Token,
+    /// Notification channels.
+    Channel,
     /// Registry objects.
     Registry,
     /// Issued identities.
@@ -213,6 +220,7 @@ impl Table {
             Self::Image => Key::Image(String::new())..=Key::Image(text_max()),
             Self::Tag => Key::Tag(String::new())..=Key::Tag(text_max()),
             Self::Token => Key::Token(TokenId(0))..=Key::Token(TokenId(ID_MAX)),
+            Self::Channel => Key::Channel(String::new())..=Key::Channel(text_max()),
             Self::Identity => Key::Identity(String::new())..=Key::Identity(text_max()),
             Self::Resource => {
                 let [first, .., last] = Kind::ALL;
@@ -269,6 +277,7 @@ impl Object {
             Self::Image(image) => Key::Image(image.digest.clone()),
             Self::Tag(tag) => Key::Tag(tag.reference.clone()),
             Self::Token(token) => Key::Token(token.id),
+            Self::Channel(channel) => Key::Channel(channel.name.to_string()),
             Self::Registry(object) => Key::Registry(object.key()),
             Self::Identity(identity) => Key::Identity(identity.id.clone()),
             Self::Resource(resource) => Key::Resource(resource.key()),
@@ -317,6 +326,7 @@ impl Key {
             Self::Image(_) => Table::Image,
             Self::Tag(_) => Table::Tag,
             Self::Token(_) => Table::Token,
+            Self::Channel(_) => Table::Channel,
             Self::Registry(_) => Table::Registry,
             Self::Identity(_) => Table::Identity,
             Self::Resource(_) => Table::Resource,
@@ -341,6 +351,7 @@ impl fmt::Display for Key {
             Self::Image(digest) => write!(formatter, "image {digest}"),
             Self::Tag(reference) => write!(formatter, "tag {reference}"),
             Self::Token(id) => write!(formatter, "token {id}"),
+            Self::Channel(name) => write!(formatter, "notification channel {name}"),
             Self::Registry(key) => key.fmt(formatter),
             Self::Identity(id) => write!(formatter, "identity {id}"),
             Self::Resource(key) => key.fmt(formatter),

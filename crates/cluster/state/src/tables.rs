@@ -45,6 +45,7 @@ macro_rules! other {
             | Key::Image(_)
             | Key::Tag(_)
             | Key::Token(_)
+            | Key::Channel(_)
             | Key::Registry(_)
             | Key::Identity(_)
             | Key::Resource(_)
@@ -114,6 +115,7 @@ impl Tables {
             | Table::Image
             | Table::Tag
             | Table::Token
+            | Table::Channel
             | Table::Registry
             | Table::Resource
             | Table::Identity => Box::new(self.range(table.keys()).map(|(_, stored)| stored)),

@@ -28,6 +28,7 @@ pub mod limits;
 mod maybe_time;
 mod names;
 pub mod net;
+pub mod notification;
 pub mod object;
 mod object_ref;
 pub mod panic;

@@ -104,6 +104,7 @@ impl Work {
                     | Object::Tag(_)
                     | Object::Status(_)
                     | Object::Identity(_)
+                    | Object::Channel(_)
                     | Object::Token(_)
                     | Object::BackupSeries(_)
                     | Object::RecoverableVolume(_)

@@ -394,6 +394,21 @@ pub fn objects() -> Vec<Object> {
             "location": "/srv/backups", "volume": "shop_data", "repository": "5f1c", "namespace": "shop", "secret": "restic",
             "node": NODE,
         })))),
+        Object::Channel(Box::new(record(json!({
+            "name": "ops", "uid": gantry_model::Uid(1), "delay": 15_000, "interval": 60_000, "created_at": AT,
+            "receiver": {
+                "format": "email", "url": "c210cDovL21haWw=", "credential": "cHc=", "signing_key": "a2V5", "ca_pem": "PEM",
+                "from": "gantry@example.com", "to": ["ops@example.com"], "is_plaintext": true, "has_host_access": true,
+            },
+            "delivery": {
+                "alerts": [{
+                    "kind": "node_down", "object": "node alpha", "reason": "is down", "remedy": "start it", "since": AT,
+                    "resolved_at": AT, "is_reported": true,
+                }],
+                "outbox": { "id": gantry_model::Uid(2), "created_at": AT, "alerts": [] },
+                "sent_at": AT, "failure": "connection refused", "event_sequence": 7,
+            },
+        })))),
         Object::from(image()),
         Object::Tag(TagRecord {
             reference: "docker.io/library/app:1".to_string(),

@@ -36,6 +36,8 @@ pub(crate) struct HostPorts {
     local_run_dir: Option<PathBuf>,
     /// The services at the last call of [`HostPorts::complete`].
     services: Option<OrdMap<ServiceId, Arc<FrontendAssignment>>>,
+    /// The ports in host mode that this node's replicas had then.
+    local_ports: BTreeSet<(Protocol, u16)>,
     /// Owners of the sockets on published ports, by inode.
     owners: BTreeMap<u32, Owner>,
     recent: RecentListeners,
@@ -59,7 +61,7 @@ struct Claim {
     /// `None` for every address.
     address: Option<IpAddr>,
     has_ipv6: bool,
-    /// False for a port in host mode without an endpoint on this node.
+    /// False for a port in host mode without a replica on this node.
     is_served: bool,
 }
 
@@ -87,7 +89,8 @@ impl HostPorts {
     /// Returns `network` with the state of the host. Checks the host first if the published ports have changed.
     pub(crate) async fn complete(&mut self, shared: &Shared, network: &Arc<NodeNetwork>) -> Arc<NodeNetwork> {
         let before = self.services.replace(network.services.clone());
-        if before.is_none_or(|before| ports_differ(&before, &network.services)) {
+        let local_before = std::mem::replace(&mut self.local_ports, local_ports(&shared.cluster_view.load()));
+        if local_before != self.local_ports || before.is_none_or(|before| ports_differ(&before, &network.services)) {
             self.check(shared, network).await;
         }
         self.host.api_server = self.api_server(shared, network);
@@ -234,7 +237,17 @@ impl Claim {
     }
 }
 
+/// Returns the ports in host mode of this node's replicas, so that a conflict is reported before they are ready.
+fn local_ports(view: &ClusterView) -> BTreeSet<(Protocol, u16)> {
+    let ports = view.running.iter().flat_map(|(_, spec)| spec.ports.iter());
+    let local = ports.filter(|port| port.mode == PortMode::Host);
+    local
+        .filter_map(|port| Some((port.protocol, port.published?)))
+        .collect()
+}
+
 fn claims(shared: &Shared, network: &NodeNetwork) -> Vec<Claim> {
+    let local = local_ports(&shared.cluster_view.load());
     let mut claims = Vec::new();
     let mut has_rules = false;
     let mut has_tls = false;
@@ -248,7 +261,9 @@ fn claims(shared: &Shared, network: &NodeNetwork) -> Vec<Claim> {
                 port: port.published?,
                 address: port.host_ip,
                 has_ipv6: service.networks.values().any(|network| network.ipv6),
-                is_served: port.mode == PortMode::Ingress || is_here(),
+                is_served: port.mode == PortMode::Ingress
+                    || local.contains(&(port.protocol, port.published?))
+                    || is_here(),
             })
         }));
         has_rules |= service.ingress.is_some();

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use gantry_datapath::ListeningPorts;
-use gantry_lifecycle::{LISTEN_TIMEOUT, ListenPhase, list_ports};
+use gantry_lifecycle::{LISTEN_TIMEOUT, ListenPhase, PortWarning, list_ports};
 use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::phase::StateReason;
 use gantry_model::spec::Protocol;
 use gantry_model::{DurationMs, ReplicaId};
 
@@ -24,8 +25,10 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
     let ingress = item.spec.ingress.iter().filter_map(|rule| rule.port);
     let declared = item.spec.template.ports();
+    // Beside a check, a declared port is only documentation.
+    let is_checked = item.spec.template.first().has_readiness_check();
     let declared = declared
-        .filter(|port| port.protocol == Protocol::Tcp)
+        .filter(|port| port.protocol == Protocol::Tcp && !is_checked)
         .map(|port| port.port);
     tcp.map(|port| port.target).chain(ingress).chain(declared).collect()
 }
@@ -37,7 +40,7 @@ pub(super) async fn wait_listening(
     id: ReplicaId,
     ports: &BTreeSet<u16>,
     phase: ListenPhase,
-) -> Option<String> {
+) -> Option<PortWarning> {
     let mut pause = POLL_INTERVAL_FIRST;
     if !matches!(phase, ListenPhase::Starting) {
         pause = LISTEN_POLL_INTERVAL_SLOW;
@@ -68,26 +71,30 @@ async fn back_off(pause: &mut DurationMs, longest: DurationMs) {
 }
 
 /// Returns an actionable warning if some of `ports` are unreachable, or `None` if all have a listener.
-fn listen_warning(ports: &BTreeSet<u16>, listening: &ListeningPorts) -> Option<String> {
+fn listen_warning(ports: &BTreeSet<u16>, listening: &ListeningPorts) -> Option<PortWarning> {
     let closed: BTreeSet<u16> = ports.difference(&listening.reachable).copied().collect();
     if closed.is_empty() {
         return None;
     }
-    if closed.is_subset(&listening.loopback) {
-        let ports = list_ports(&closed);
-        return Some(format!(
-            "listens on {ports} on loopback only, which clients cannot reach: it must listen on 0.0.0.0"
-        ));
-    }
     let others: BTreeSet<u16> = listening.reachable.difference(ports).copied().collect();
-    let instead = match others.is_empty() {
-        true => String::new(),
-        false => format!("; it is listening on {}", list_ports(&others)),
+    let is_on_loopback = closed.is_subset(&listening.loopback);
+    let reason = match others.is_empty() && closed.is_disjoint(&listening.loopback) {
+        true => StateReason::NotListening,
+        false => StateReason::WrongPort,
     };
-    Some(format!(
-        "is not listening on published {}{instead}",
-        list_ports(&closed)
-    ))
+    let reason = (closed == *ports).then_some(reason);
+    let closed = list_ports(&closed);
+    let message = if is_on_loopback {
+        format!("listens on {closed} on loopback only, which clients cannot reach: it must listen on 0.0.0.0")
+    } else if others.is_empty() {
+        format!("is not listening on published {closed}")
+    } else {
+        format!(
+            "is not listening on published {closed}; it is listening on {}",
+            list_ports(&others)
+        )
+    };
+    Some(PortWarning { message, reason })
 }
 
 /// Returns whether no other replica takes over the traffic, so that new connections are refused whether or not a late one is served.
@@ -129,7 +136,20 @@ mod tests {
             loopback: loopback.iter().copied().collect(),
         };
         let published = BTreeSet::from([80, 443]);
-        let warning = |listening: ListeningPorts| listen_warning(&published, &listening).unwrap_or_default();
+        let warning = |listening: ListeningPorts| {
+            listen_warning(&published, &listening)
+                .map(|found| found.message)
+                .unwrap_or_default()
+        };
+        for (reachable, loopback, reason) in [
+            (&[80, 8080][..], &[][..], None),
+            (&[], &[9000], Some(StateReason::NotListening)),
+            (&[8080], &[], Some(StateReason::WrongPort)),
+            (&[], &[80], Some(StateReason::WrongPort)),
+        ] {
+            let found = listen_warning(&published, &listening(reachable, loopback)).expect("a warning");
+            assert_eq!(found.reason, reason);
+        }
         assert_eq!(warning(listening(&[80, 443, 9000], &[])), "");
         assert_eq!(
             warning(listening(&[80, 8080], &[9000])),

@@ -81,6 +81,12 @@ impl<'a> Status<'a> {
         let is_wanted = replica.desired == Desired::Run;
         let failed = if is_wanted { Failed } else { Inactive };
         let status = replica.status(replica.node.is_some_and(|node| !state.is_ready(node)));
+        let stored = state.status_of(replica.service);
+        if status == ReplicaStatus::Ready
+            && let Some(label) = stored.and_then(|stored| stored.impairment_of(replica))
+        {
+            return Self::new(Degraded, label, replica.status_message());
+        }
         let (condition, label) = match status {
             ReplicaStatus::Pending => (Progressing, "pending"),
             ReplicaStatus::Unschedulable => (Degraded, "unschedulable"),
@@ -130,9 +136,16 @@ impl<'a> Status<'a> {
             None => summary(Progressing, label),
         };
         match converged.reason {
-            ConditionReason::ReplicasReady | ConditionReason::UpdateFailed | ConditionReason::RollbackRequested => {
-                Self::of_converged(service, status)
-            }
+            // Only the first of these is a reason of this condition.
+            ConditionReason::ReplicasReady
+            | ConditionReason::UpdateFailed
+            | ConditionReason::RollbackRequested
+            | ConditionReason::PortUnpublished
+            | ConditionReason::PortPartlyPublished
+            | ConditionReason::NotListening
+            | ConditionReason::AwaitingPort
+            | ConditionReason::WrongPort
+            | ConditionReason::OutOfMemory => Self::of_converged(service, status),
             ConditionReason::ReplicasPending if service.spec.mode.is_job() => waiting("running"),
             ConditionReason::ReplicasPending => waiting("converging"),
             ConditionReason::RollingOut => waiting("rolling out"),
@@ -162,6 +175,10 @@ impl<'a> Status<'a> {
         let rolled_back = status.condition(ConditionKind::RolledBack);
         if let Some(failure) = rolled_back.filter(|condition| condition.reason == ConditionReason::UpdateFailed) {
             return Self::new(Degraded, "rolled back", failure.message.as_str());
+        }
+        if let Some(degraded) = status.condition(ConditionKind::Degraded) {
+            let label = degraded.impairment().unwrap_or("port conflict");
+            return Self::new(Degraded, label, degraded.message.as_str());
         }
         let (condition, label) = match (service.spec.cron.as_deref(), status.replicas) {
             (Some(cron), _) if cron.suspend => (Inactive, "suspended"),

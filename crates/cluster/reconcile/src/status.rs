@@ -11,6 +11,7 @@ use gantry_model::{DurationMs, Text, Timestamp};
 use gantry_state::State;
 
 use crate::deadlines::{self, Deadline};
+use crate::degraded::{Degradation, degradation};
 use crate::names::{display_name, warning};
 use crate::resource_quotas::{Allowance, check_required};
 use crate::strategy;
@@ -37,6 +38,7 @@ pub fn assess(state: &State, service: &Service, now: Timestamp) -> Assessment {
         state,
         service,
         refusal: refusal(state, service, &tally),
+        degradation: degradation(state, service, &tally, now),
         tally,
         stored: state.status_of(service.id),
         now,
@@ -52,9 +54,14 @@ pub fn assess(state: &State, service: &Service, now: Timestamp) -> Assessment {
         conditions: assessor.conditions(&verdict),
         monitor_until: expires_at.filter(|_| is_monitoring),
     };
+    let degraded_until = assessor.degradation.and_then(|degradation| degradation.until);
     Assessment {
         status,
-        expires_at: expires_at.filter(|at| *at > now),
+        expires_at: expires_at
+            .into_iter()
+            .chain(degraded_until)
+            .filter(|at| *at > now)
+            .min(),
     }
 }
 
@@ -94,6 +101,7 @@ struct Assessor<'a> {
     service: &'a Service,
     tally: Tally<'a>,
     refusal: Option<String>,
+    degradation: Option<Degradation>,
     stored: Option<&'a ServiceStatus>,
     now: Timestamp,
 }
@@ -205,7 +213,11 @@ impl Assessor<'_> {
             text.push_str(&format!("; {refusal}"));
         }
         let mut replicas = self.tally.replicas.iter();
-        if let Some((replica, warning)) = replicas.find_map(|replica| Some((replica, warning(replica)?))) {
+        // A replica that is down has given the reason already.
+        let is_news = |found: &&Degradation| found.reason != ConditionReason::OutOfMemory || self.tally.is_available();
+        if let Some(degradation) = self.degradation.as_ref().filter(is_news) {
+            text.push_str(&format!("; {}", degradation.message));
+        } else if let Some((replica, warning)) = replicas.find_map(|replica| Some((replica, warning(replica)?))) {
             text.push_str(&format!("; {} {warning}", display_name(state, replica)));
         }
         for replica in self.tally.skipped.iter().take(SKIPPED_NAMED_MAX) {
@@ -249,6 +261,9 @@ impl Assessor<'_> {
         if let Some(refusal) = &self.refusal {
             let reason = ConditionReason::ReplicasPending;
             conditions.push(self.condition(ConditionKind::CreationRefused, true, reason, refusal));
+        }
+        if let Some(Degradation { reason, message, .. }) = &self.degradation {
+            conditions.push(self.condition(ConditionKind::Degraded, true, *reason, message));
         }
         conditions
     }

@@ -178,6 +178,10 @@ pub enum StateReason {
     LeaseLost,
     /// The replica is stopping or has failed, because it has exceeded its deadline.
     DeadlineExceeded,
+    /// The replica is ready, but listens on no TCP port.
+    NotListening,
+    /// The replica is ready, but listens only on other ports than its published ones, or only on loopback.
+    WrongPort,
 }
 
 /// The status that an agent last reported for a replica.
@@ -263,6 +267,15 @@ impl Observed {
         let own = self.containers.iter().filter(|container| !container.is_ephemeral);
         let each = own.filter_map(|container| container.started_at);
         each.chain(self.started_at.get()).max()
+    }
+
+    /// Returns when a container was last killed for lack of memory, unless it has exited in another way since.
+    #[must_use]
+    pub fn oom_killed_at(&self) -> Option<Timestamp> {
+        let own = self.containers.iter().filter(|container| !container.is_ephemeral);
+        let exits = own.filter_map(|container| container.last_exit).chain(*self.last_exit);
+        let kills = exits.filter(|exit| exit.oom_killed && exit.code != 0);
+        kills.map(|exit| exit.at).max()
     }
 
     /// Returns whether any container is unhealthy.

@@ -28,7 +28,7 @@ use crate::container::{ContainerEvent, ContainerMachine, Ending, RecoveredContai
 use crate::policy::{Member, Policy, Role};
 use traffic::{Drain, Listening};
 
-pub use event::{Action, Event, ListenPhase, Size};
+pub use event::{Action, Event, ListenPhase, PortWarning, Size};
 pub use traffic::{LISTEN_TIMEOUT, list_ports};
 
 /// Delay before a failed removal is retried.
@@ -235,6 +235,7 @@ impl Machine {
         let should_persist = !matches!(event, Event::Container(_, ContainerEvent::Exiting { .. }));
         let mut actions = self.transition(event, now);
         actions.extend(self.advance(now));
+        actions.extend(self.verify_ports());
         self.observe(now);
         if should_persist && self.checkpoint() != mark {
             actions.insert(0, Action::Save);

@@ -96,7 +96,7 @@ enumeration! { phase::Health => api::Health { None, Starting, Healthy, Unhealthy
 message! { phase::ObservedContainer => api::ObservedContainer }
 
 enumeration! { phase::StateReason => api::StateReason {
-    ConfigError, MountError, CreateError, CheckFailing, GateClosed, Stopping, LeaseLost, DeadlineExceeded,
+    ConfigError, MountError, CreateError, CheckFailing, GateClosed, Stopping, LeaseLost, DeadlineExceeded, NotListening, WrongPort,
 } }
 
 enumeration! { phase::RunState => api::RunState { Waiting, Running, Terminated } default Waiting }

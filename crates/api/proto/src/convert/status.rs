@@ -13,12 +13,13 @@ message! { ReplicaCounts => api::ReplicaCounts }
 
 message! { ServiceCondition => api::ServiceCondition }
 
-enumeration! { ConditionKind => api::ConditionKind { Available, Converged, Failed, RolledBack, CreationRefused } }
+enumeration! { ConditionKind => api::ConditionKind { Available, Converged, Failed, RolledBack, CreationRefused, Degraded } }
 
 enumeration! { ConditionReason => api::ConditionReason {
     ReplicasReady, ReplicasPending, PullingImage, WaitingForDependency, RollingOut, Monitoring, AwaitingPromotion,
     Deleting, Quarantined, ImagePullFailed, DependencyFailed, RolloutPaused, JobFailed, ReplicaFailed, CrashLoop,
-    ProgressDeadlineExceeded, UpdateFailed, RollbackRequested, Stopped,
+    ProgressDeadlineExceeded, UpdateFailed, RollbackRequested, Stopped, PortUnpublished, PortPartlyPublished,
+    NotListening, AwaitingPort, WrongPort, OutOfMemory,
 } }
 
 message! { ImagePullSpec => api::ImagePullSpec }

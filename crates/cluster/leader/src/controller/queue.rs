@@ -13,6 +13,7 @@ use gantry_model::resource::Resource;
 use gantry_model::spec::Mode;
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{NodeId, ServiceId, Timestamp};
+use gantry_reconcile::port_conflicts;
 use gantry_scheduler::Backlog;
 use gantry_state::{Change, Key, Object, State};
 
@@ -141,6 +142,7 @@ impl Work {
                 self.note_capacity_change();
             }
         }
+        self.note_port_conflicts(state, changes);
         if has_placements {
             let waiting = self.unschedulable.iter().filter_map(|id| state.service(*id));
             let waiting = waiting.filter(|service| {
@@ -157,6 +159,29 @@ impl Work {
         for service in progressed {
             self.dirty.extend(gantry_reconcile::dependants(state, service));
         }
+    }
+
+    /// Whether a port is published anywhere depends on all nodes.
+    fn note_port_conflicts(&mut self, state: &State, changes: &[Change]) {
+        let mut of_nodes = changes
+            .iter()
+            .filter(|change| changed_node(change).is_some())
+            .peekable();
+        if of_nodes.peek().is_none() {
+            return;
+        }
+        let mut publishers = BTreeSet::new();
+        for change in of_nodes {
+            if let Some(Object::Node(before)) = change.before.as_deref() {
+                publishers.extend(port_conflicts(before).map(|conflict| conflict.service));
+            }
+        }
+        publishers.extend(state.nodes().flat_map(port_conflicts).map(|conflict| conflict.service));
+        if publishers.contains(&None) {
+            let routed = state.services().filter(|service| !service.spec.ingress.is_empty());
+            self.dirty.extend(routed.map(|service| service.id));
+        }
+        self.dirty.extend(publishers.into_iter().flatten());
     }
 
     fn note_service(&mut self, service: &Service, exists: bool) {

@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Replica;
+use crate::phase::StateReason;
 use crate::{ServiceId, Text, Timestamp};
 
 /// How far a service has converged to its spec.
@@ -22,7 +24,7 @@ pub struct ServiceStatus {
     pub replicas: ReplicaCounts,
     /// One line, such as `2/3 ready, 1 starting`.
     pub summary: Text,
-    /// `Available` and `Converged`, followed by `Failed`, `RolledBack` and `CreationRefused` while they hold.
+    /// `Available` and `Converged`, followed by `Failed`, `RolledBack`, `CreationRefused` and `Degraded` while they hold.
     pub conditions: Vec<ServiceCondition>,
     /// The end of the monitor period, while the service is watched for failures.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -78,6 +80,8 @@ pub enum ConditionKind {
     RolledBack,
     /// A ResourceQuota or a LimitRange does not allow the next replica.
     CreationRefused,
+    /// The current revision does not work as specified, even if its replicas are ready. Traffic and rollouts are not affected.
+    Degraded,
 }
 
 /// The cause of a condition.
@@ -122,6 +126,32 @@ pub enum ConditionReason {
     RollbackRequested,
     /// A user has stopped the service.
     Stopped,
+    /// Host programs keep a published port on every node.
+    PortUnpublished,
+    /// Host programs keep a published port on some nodes or addresses.
+    PortPartlyPublished,
+    /// A ready replica listens on no port.
+    NotListening,
+    /// A ready replica listens only on other ports than its published ones, and may still be starting.
+    AwaitingPort,
+    /// Like `AwaitingPort`, for longer than a start takes.
+    WrongPort,
+    /// A container has just been killed for lack of memory.
+    OutOfMemory,
+}
+
+impl ServiceCondition {
+    /// Returns a label if this is a reason not to call the service healthy, although its replicas may be ready.
+    #[must_use]
+    pub const fn impairment(&self) -> Option<&'static str> {
+        match self.reason {
+            ConditionReason::PortUnpublished => Some("port not published"),
+            ConditionReason::NotListening => Some("not listening"),
+            ConditionReason::AwaitingPort | ConditionReason::WrongPort => Some("wrong port"),
+            ConditionReason::OutOfMemory => Some("out of memory"),
+            _ => None,
+        }
+    }
 }
 
 impl ServiceStatus {
@@ -136,6 +166,33 @@ impl ServiceStatus {
     pub fn is_converged(&self) -> bool {
         self.condition(ConditionKind::Converged)
             .is_some_and(|condition| condition.holds)
+    }
+
+    /// Returns the `Degraded` condition if it takes a user to resolve it.
+    #[must_use]
+    pub fn defect(&self) -> Option<&ServiceCondition> {
+        self.condition(ConditionKind::Degraded).filter(|degraded| {
+            matches!(
+                degraded.reason,
+                ConditionReason::PortUnpublished | ConditionReason::WrongPort | ConditionReason::OutOfMemory
+            )
+        })
+    }
+
+    /// Returns the [impairment](ServiceCondition::impairment) of the service, if it concerns this ready replica.
+    #[must_use]
+    pub fn impairment_of(&self, replica: &Replica) -> Option<&'static str> {
+        let degraded = self.condition(ConditionKind::Degraded).filter(|_| replica.is_ready())?;
+        let observed = &replica.observed;
+        let is_affected = match degraded.reason {
+            ConditionReason::OutOfMemory => observed.oom_killed_at().is_some(),
+            ConditionReason::PortUnpublished => true,
+            _ => matches!(
+                observed.reason,
+                Some(StateReason::NotListening | StateReason::WrongPort)
+            ),
+        };
+        degraded.impairment().filter(|_| is_affected)
     }
 
     /// Returns why `revision` will not be reached: the service has failed, or was rolled back to another revision.

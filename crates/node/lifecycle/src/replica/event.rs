@@ -1,6 +1,6 @@
 //! Input events and output actions of a replica's state machine.
 
-use gantry_model::phase::{Desired, Observed};
+use gantry_model::phase::{Desired, Observed, StateReason};
 use gantry_model::spec::Resources;
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ pub enum Event {
         /// The attempt in the action.
         attempt: Attempt,
         /// `None` if the replica listens on its ports, or the warning with which it is assumed ready.
-        warning: Option<String>,
+        warning: Option<PortWarning>,
     },
     /// A status message about the connections that [`Action::Drain`] still waits for.
     Draining(String),
@@ -97,5 +97,14 @@ pub enum ListenPhase {
     /// The program has just started. There is no warning before [`crate::LISTEN_TIMEOUT`].
     Starting,
     /// The wait timed out and the program is assumed ready. Holds the last reported warning, if any.
-    AssumedReady(Option<String>),
+    AssumedReady(Option<PortWarning>),
+}
+
+/// Describes the published ports that a replica does not listen on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortWarning {
+    /// The ports, and those that it listens on instead.
+    pub message: String,
+    /// Absent if it listens on some of its published ports.
+    pub reason: Option<StateReason>,
 }

@@ -57,7 +57,7 @@ impl Machine {
         (member.policy.reports_details && has_details) || !self.sizes.is_empty()
     }
 
-    fn has_ready_containers(&self) -> bool {
+    pub(super) fn has_ready_containers(&self) -> bool {
         self.state == State::Active && self.indexes().all(|index| self.allows_traffic(index))
     }
 
@@ -127,6 +127,7 @@ impl Machine {
         match (&self.state, &self.containers[..]) {
             _ if self.eviction.is_some() => self.has_expired.then_some(StateReason::DeadlineExceeded),
             _ if self.awaited_gate().is_some() => Some(StateReason::GateClosed),
+            _ if self.listening_reason().is_some() => self.listening_reason(),
             (State::Active, [only]) => only.reason(),
             (State::Assigned | State::Active, _) => None,
             _ if self.is_fenced => Some(StateReason::LeaseLost),

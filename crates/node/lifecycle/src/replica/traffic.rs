@@ -1,16 +1,17 @@
 //! Port readiness and connection draining of a replica.
 //!
-//! A replica without a readiness check is ready once it listens on its published ports. When a replica is asked to stop,
+//! A replica without a readiness check is ready once it listens on its published ports. With a check, they are only
+//! examined for a warning. When a replica is asked to stop,
 //! it is no longer an endpoint on any node, because the leader waits for their acknowledgements. Existing connections
 //! continue, and the stop is delayed for them by up to the drain timeout. The grace period begins afterwards.
 
 use std::collections::BTreeSet;
 
-use gantry_model::phase::Desired;
+use gantry_model::phase::{Desired, StateReason};
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{Action, ListenPhase, Machine};
+use super::{Action, ListenPhase, Machine, PortWarning};
 use crate::container::{Attempt, ContainerMachine};
 
 /// A program that has not bound its published ports by this time is assumed ready, as other orchestrators would assume
@@ -29,7 +30,9 @@ pub(super) enum Listening {
     /// until then, since it may already be serving.
     Unknown,
     /// Published ports are unreachable, as this warning describes, but the replica is assumed ready.
-    Assumed(String),
+    Assumed(PortWarning),
+    /// A check decides the readiness, and the ports are examined once it has passed.
+    Deferred,
 }
 
 /// A stop that is waiting for connections to drain.
@@ -50,14 +53,15 @@ impl Machine {
         self.drain.as_ref().map(|drain| drain.until)
     }
 
-    /// Returns the first main container if it is running and the ports decide its readiness.
+    /// Returns the first main container if it is running and has ports.
     fn listener(&self) -> Option<&ContainerMachine> {
         let first = self.mains().next().filter(|_| !self.policy.ports.is_empty());
-        first.filter(|first| first.is_running() && !first.has_readiness_check())
+        first.filter(|first| first.is_running())
     }
 
     pub(super) fn resume_listening(&mut self, now: Timestamp) {
-        let started_at = self.listener().and_then(ContainerMachine::started_at);
+        let unchecked = self.listener().filter(|first| !first.has_readiness_check());
+        let started_at = unchecked.and_then(ContainerMachine::started_at);
         let is_recent = started_at.is_some_and(|at| now < at.after(LISTEN_TIMEOUT));
         self.listening = if is_recent { Listening::Unknown } else { Listening::Yes };
     }
@@ -72,18 +76,37 @@ impl Machine {
             self.listening = Listening::Yes;
             return None;
         };
+        if self.listener().is_some_and(ContainerMachine::has_readiness_check) {
+            // An adopted container may be serving, so its readiness must not wait for the result.
+            self.listening = if is_adopted {
+                Listening::Yes
+            } else {
+                Listening::Deferred
+            };
+            return is_adopted.then_some(Action::WatchPorts(attempt, ListenPhase::AssumedReady(None)));
+        }
         if !is_adopted {
             self.listening = Listening::NotYet;
         }
         let phase = match self.listening {
             Listening::NotYet | Listening::Unknown => ListenPhase::Starting,
             // The status reported by the previous agent may be out of date.
-            Listening::Yes | Listening::Assumed(_) => ListenPhase::AssumedReady(None),
+            Listening::Yes | Listening::Assumed(_) | Listening::Deferred => ListenPhase::AssumedReady(None),
         };
         Some(Action::WatchPorts(attempt, phase))
     }
 
-    pub(super) fn on_listening(&mut self, attempt: Attempt, warning: Option<String>) -> Vec<Action> {
+    /// Examines the ports of a replica whose checks have just passed. It is reported as ready together with the result.
+    pub(super) fn verify_ports(&mut self) -> Option<Action> {
+        if self.listening != Listening::Deferred || !self.has_ready_containers() {
+            return None;
+        }
+        let attempt = self.listener()?.attempt();
+        self.listening = Listening::NotYet;
+        Some(Action::WatchPorts(attempt, ListenPhase::AssumedReady(None)))
+    }
+
+    pub(super) fn on_listening(&mut self, attempt: Attempt, warning: Option<PortWarning>) -> Vec<Action> {
         if self.listener().map(ContainerMachine::attempt) != Some(attempt) {
             return vec![];
         }
@@ -96,12 +119,24 @@ impl Machine {
 
     /// Returns why the ports are not reachable.
     pub(super) fn listening_message(&self) -> Option<String> {
-        self.listener()?;
+        let is_checked = self.listener()?.has_readiness_check();
         match &self.listening {
             Listening::NotYet => Some(format!("not listening on {} yet", list_ports(&self.policy.ports))),
-            Listening::Assumed(warning) => Some(warning.clone()),
-            Listening::Yes | Listening::Unknown => None,
+            // A failing check matters more.
+            Listening::Assumed(_) if is_checked && !self.has_ready_containers() => None,
+            Listening::Assumed(warning) => Some(warning.message.clone()),
+            Listening::Yes | Listening::Unknown | Listening::Deferred => None,
         }
+    }
+
+    /// Returns why a ready replica is not reached on any of its ports.
+    pub(super) fn listening_reason(&self) -> Option<StateReason> {
+        let Listening::Assumed(warning) = &self.listening else {
+            return None;
+        };
+        warning
+            .reason
+            .filter(|_| self.listener().is_some() && self.has_ready_containers())
     }
 
     /// Returns whether a stop must wait for connections.

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use gantry_lifecycle::{
-    Action, CheckKind, ContainerEvent, ContainerPolicy, Event, HookKind, Machine, Policy, RecoveredContainer, Role,
+    Action, CheckKind, ContainerEvent, ContainerPolicy, Event, HookKind, Machine, Policy, PortWarning,
+    RecoveredContainer, Role,
 };
 use gantry_model::phase::{Desired, Exit, Health, Observed, Phase, RunState, StateReason};
 use gantry_model::spec::{Hook, Probe, ProbeAction, RestartCondition};
@@ -465,9 +466,12 @@ fn ports_decide_readiness_without_a_readiness_check() {
         "a new agent checks before it reports"
     );
     let attempt = fixture.machine.containers()[0].attempt();
-    let warning = Some("closed".to_string());
+    let reason = Some(StateReason::WrongPort);
+    let message = "closed".to_string();
+    let warning = Some(PortWarning { message, reason });
     assert_eq!(fixture.step(Event::Listening { attempt, warning }), "O");
     assert_eq!(fixture.status(), (true, "closed"));
+    assert_eq!(fixture.observed().reason, reason);
 
     policy.probes.readiness = Some(probe(1));
     assert_eq!(Fixture::new(with_ports(policy)).start(0), "");

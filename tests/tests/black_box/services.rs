@@ -288,6 +288,7 @@ services:
   sick:
     <<: *base
     command: ["sh", "-c", "touch /tmp/well; sleep 100000"]
+    deploy: { replicas: 1 }
     healthcheck: { test: ["CMD", "test", "-e", "/tmp/well"], interval: 200ms, retries: 2, start_period: 5s, start_interval: 100ms }
 "#,
     );

@@ -317,7 +317,8 @@ impl<'a> PlanBuilder<'a> {
 
     /// Takes a replica out of service: drained first if it may have traffic.
     pub(crate) fn retire(&mut self, replica: &Replica, reason: impl Into<StopReason>, disposition: Disposition) {
-        if replica.is_endpoint() {
+        // A replica that is unhealthy is in the routes while no other is ready.
+        if replica.is_endpoint() || crate::unhealthy::is_kept_unhealthy(self.view.state, replica) {
             self.set_desired(replica, Desired::Drain, reason);
         } else {
             self.terminate(replica, reason, disposition);

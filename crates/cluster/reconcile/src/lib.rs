@@ -88,6 +88,7 @@ mod strategy;
 mod surplus;
 mod suspend;
 mod tally;
+mod unhealthy;
 mod verdict;
 mod volumes;
 mod window;
@@ -117,6 +118,7 @@ pub use invariant::{InvariantViolation, check_invariants};
 pub use job_results::{JobResults, has_failed};
 pub use names::replica_name;
 pub use peak_usage::{live_specs, peak_total, replicas_max, sum_over_services};
+pub use unhealthy::is_kept_unhealthy;
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
 pub use resource_quotas::{
     Refusal, check_account, check_specified, is_limit, limit_ranges, lock_quota, quota_usage, replica_quotas,

@@ -30,7 +30,7 @@ use crate::progress::{SlotProgress, progress};
 use crate::revisions::ignores_revisions;
 use crate::rollback::{rollback_to, rollback_warning};
 use crate::strategy::{self, config_of};
-use crate::{budget, failures, fence, overlap, stage, stateful, surplus};
+use crate::{budget, failures, fence, overlap, stage, stateful, surplus, unhealthy};
 
 /// Returns the goal of each slot, and advances the stored rollout.
 pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots: &[Slot]) -> Vec<(Slot, Goal)> {
@@ -186,6 +186,7 @@ fn advance(builder: &mut PlanBuilder<'_>, slots: &[Slot], stored: &Rollout) -> V
     rollout.failed.extend(stuck);
     if let Some(message) = exceeded(&rollout, &config, slots.len())
         && config.failure_action != FailureAction::Continue
+        && !unhealthy::is_tolerated(builder.view.state, builder.service.id, &rollout)
     {
         let message = match rollout.failed.last().and_then(|id| describe_failure(builder, *id)) {
             Some(how) => format!("{message}; {how}"),
@@ -266,7 +267,9 @@ fn schedule(
     if ahead || (rollout.batch_done_at.is_none() && has_begun(builder, rollout)) {
         rollout.batch_done_at = Some(now);
     }
-    let most = stage::remaining_quota(rollout, config, slots).min(batch_size(slots, config));
+    let is_unchecked = !stateful::is_ordered(builder.service) && unhealthy::never_passed(builder.view.state, builder.service.id);
+    let size = if is_unchecked { slots.len() } else { batch_size(slots, config) };
+    let most = stage::remaining_quota(rollout, config, slots).min(size);
     let next = next_batch(slots, most, stateful::is_ordered(builder.service));
     let mut batch = within_budget(builder, &next, slots, overlap::order(builder, config, slots.len()));
     batch.retain(|slot| fence::unfenced(builder, *slot).is_none());

@@ -11,6 +11,7 @@ use crate::blocker::blocked;
 use crate::names::{display_name, not_serving_reason};
 use crate::retry::job_failure;
 use crate::tally::Tally;
+use crate::unhealthy::is_kept_unhealthy;
 use crate::{depends, strategy};
 
 /// Consecutive rejections after which a slot counts as failed. The backoff reaches the third attempt after 15 s.
@@ -73,7 +74,7 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
     if is_rolling {
         return Verdict::Progressing(ConditionReason::RollingOut, pending_reason(state, service, tally));
     }
-    match permanent_failure(state, service, tally) {
+    match permanent_failure(state, service, tally).or_else(|| unhealthy_replica(state, tally)) {
         Some(message) => Verdict::Failed(ConditionReason::ReplicaFailed, message),
         None => Verdict::Progressing(ConditionReason::ReplicasPending, pending_reason(state, service, tally)),
     }
@@ -153,6 +154,13 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         None if crate::is_exclusive(&service.spec) => unfenced().unwrap_or_default(),
         reason => reason.unwrap_or_default(),
     }
+}
+
+/// Describes a replica that is unhealthy and that nothing restarts.
+fn unhealthy_replica(state: &State, tally: &Tally<'_>) -> Option<String> {
+    let replica = tally.replicas.iter().find(|replica| is_kept_unhealthy(state, replica))?;
+    let name = display_name(state, replica);
+    Some(format!("{name} is unhealthy: {}", replica.observed.message))
 }
 
 /// Describes the slots that will not recover: their restart policy is exhausted, or nodes keep rejecting their replicas.

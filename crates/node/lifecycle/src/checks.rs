@@ -222,10 +222,14 @@ impl Checks {
         if let (CheckKind::Health, Some(check)) = (kind, &self.health_check) {
             // Early checks usually run before the program is up.
             let is_significant = !HealthState::is_early(check, self.started_at, now);
-            return match self.health.record_result(check, is_success, self.started_at, now) {
-                Health::Unhealthy => failed(check.retries),
+            let status = self.health.record_result(check, is_success, self.started_at, now);
+            // The container may keep running, and every new status is a write to the cluster's log.
+            let streak = self.health.failures_in_row();
+            let is_reported = streak <= check.retries || streak.is_power_of_two();
+            return match status {
+                Health::Unhealthy if is_reported => failed(streak),
                 Health::Starting if !is_success && is_significant => failing(),
-                Health::Starting | Health::Healthy | Health::None => Verdict::None,
+                Health::Unhealthy | Health::Starting | Health::Healthy | Health::None => Verdict::None,
             };
         }
         let is_awaited = |probe: &&mut ProbeState| probe.kind == kind && probe.is_in_progress;

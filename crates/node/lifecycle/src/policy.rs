@@ -63,6 +63,9 @@ pub struct ContainerPolicy {
     /// Whether the status lists the container even if it is the only one, when the replica's own fields cannot describe it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reports_details: bool,
+    /// Whether the container keeps running when its health check fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_unhealthy: bool,
     /// Applied when the container exits on its own.
     pub restart: RestartPolicy,
     /// Time from the beginning of a stop until SIGKILL.
@@ -90,6 +93,7 @@ impl ContainerPolicy {
             stops_in_turn: false,
             fails_alone: false,
             reports_details: false,
+            keeps_unhealthy: false,
             restart,
             stop_grace: spec.stop_grace(),
             stop_grace_min: None,
@@ -169,6 +173,7 @@ impl Policy {
 
 fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
     let mut policy = ContainerPolicy {
+        keeps_unhealthy: container.keeps_unhealthy,
         probes: container.probes.clone(),
         hooks: container.hooks.clone(),
         ..ContainerPolicy::new(role, &container.spec, RestartPolicy::default())

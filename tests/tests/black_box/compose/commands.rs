@@ -230,6 +230,7 @@ services:
     build: { dockerfile_inline: "FROM busybox:v1\nARG WORD=default\nRUN echo $$WORD > /word" }
   broken:
     <<: *base
+    command: [httpd, -f, -h, /etc]
     healthcheck: { test: [CMD, "false"], interval: 100ms, retries: 1 }
 "#;
     let project = Project::start(services);
@@ -246,6 +247,10 @@ services:
     assert_eq!(project.in_db("cat /word"), "default\n");
     let error = project.compose("up --wait broken").fails_with(1);
     assert!(error.contains("service shop/broken: broken.1 is unhealthy"), "{error}");
+    // It is the only replica, so it keeps running and gets the traffic.
+    project.in_db("until timeout 2 wget -qO- http://broken/hostname; do sleep 0.1; done");
+    let listed = project.compose("ps broken").ok();
+    assert!(listed.contains("Up ") && listed.contains("(unhealthy)"), "{listed}");
     project.run("down --rmi local");
     let images = project.cluster.gantry(&["images"]).ok();
     assert!(images.contains("busybox") && !images.contains("shop-db"), "{images}");

@@ -61,7 +61,9 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
     let mut targets: Vec<Target<'a>> = match frontend.backend {
         Backend::Service(service) => {
             let replicas = state.replicas_of(service.id);
-            replicas.filter_map(|replica| target(replica, Origin::Owner)).collect()
+            let mut targets: Vec<Target<'a>> = replicas.filter_map(|replica| target(replica, Origin::Owner)).collect();
+            fall_back_to_unhealthy(state, &mut targets);
+            targets
         }
         Backend::Selector(labels) => {
             let mut specs = BTreeMap::new();
@@ -94,6 +96,20 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
     }
     targets.sort_unstable_by_key(|target| target.endpoint().replica);
     targets
+}
+
+/// Serves the unhealthy replicas that keep running if none is ready. They may still answer, and refusing would drop every request.
+fn fall_back_to_unhealthy(state: &State, targets: &mut [Target<'_>]) {
+    if targets.iter().any(|target| target.is_served) {
+        return;
+    }
+    for target in targets {
+        target.is_served = target.replica.is_some_and(|replica| {
+            let is_reachable = !replica.held && replica.node.is_some_and(|node| state.is_ready(node));
+            is_reachable && gantry_reconcile::is_kept_unhealthy(state, replica)
+        });
+        target.is_published |= target.is_served;
+    }
 }
 
 /// Returns whether the replicas of a spec are on one of the frontend's networks.

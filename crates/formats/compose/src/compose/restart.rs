@@ -54,6 +54,19 @@ pub(crate) fn allow_completion(service: &Cursor<'_>, spec: &mut ServiceSpec) {
     }
 }
 
+/// Leaves unhealthy containers running, as Compose does, unless `deploy` asks for Swarm's rules. Limits and reservations alone do not:
+/// they are common in files that are written for Compose.
+pub(crate) fn keep_unhealthy(service: &Cursor<'_>, spec: &mut ServiceSpec) {
+    let is_for_swarm = |deploy: Cursor<'_>| deploy.get("resources").is_none() || deploy.all_entries().len() > 1;
+    if service.get("deploy").is_some_and(is_for_swarm) {
+        return;
+    }
+    let template = &mut spec.template;
+    for container in template.init_containers.iter_mut().chain(template.containers.iter_mut()) {
+        container.keeps_unhealthy = container.probes.is_default();
+    }
+}
+
 /// Reads `no`, `always`, `unless-stopped` or `on-failure[:N]`, with Docker Engine's backoff.
 fn engine_policy(at: &Cursor<'_>) -> Option<RestartPolicy> {
     let text = &scalar(at)?.text;

@@ -138,6 +138,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
     extension::extend(at, &name, &mut spec, context);
     names::extend(at, &name, &mut spec);
     restart::allow_completion(at, &mut spec);
+    restart::keep_unhealthy(at, &mut spec);
     ingress::extend(at, &name, &mut spec, context);
     autoscale::check_requests(at, &spec);
     check_order(at, &spec);

@@ -142,7 +142,12 @@ impl Machine {
     /// Returns whether a stop must wait for connections.
     pub(super) fn should_drain(&self) -> bool {
         let is_serving = self.mains().any(ContainerMachine::is_ready) && self.listening != Listening::NotYet;
-        self.drain.is_some() || (is_serving && self.policy.drain_timeout > DurationMs::ZERO)
+        // An unhealthy replica gets the traffic while no other is ready.
+        let is_fallback = self.policy.members.iter().all(|member| member.policy.keeps_unhealthy)
+            && self.observed.is_unhealthy()
+            && !self.observed.is_paused()
+            && self.mains().any(ContainerMachine::is_running);
+        self.drain.is_some() || ((is_serving || is_fallback) && self.policy.drain_timeout > DurationMs::ZERO)
     }
 
     pub(super) fn begin_drain(&mut self, then: Desired, now: Timestamp) -> Vec<Action> {

@@ -200,6 +200,27 @@ fn unhealthy_container_is_restarted() {
 }
 
 #[test]
+fn kept_container_is_only_marked_unhealthy_and_may_recover() {
+    let mut fixture = Fixture::running(ContainerPolicy {
+        keeps_unhealthy: true,
+        ..with_check()
+    });
+    fixture.wake();
+    fixture.probe(true);
+    for _ in 0..7 {
+        fixture.wake();
+        fixture.probe(false);
+        assert!(matches!(stage_of(&fixture.machine), Stage::Running { .. }));
+    }
+    let observed = fixture.machine.observed();
+    assert_eq!((observed.ready, observed.health), (false, Health::Unhealthy));
+    assert_eq!(observed.message, "health check failed 4 times: connection refused");
+    fixture.wake();
+    fixture.probe(true);
+    assert_eq!((fixture.machine.observed().ready, fixture.message()), (true, ""));
+}
+
+#[test]
 fn unready_replica_reports_the_health_check_failure() {
     let mut fixture = Fixture::running(with_check());
     let mut early = 0;

@@ -12,6 +12,9 @@ use crate::desired::was_scaled_in;
 use crate::plan::{DesiredSlots, HISTORY_PER_SLOT};
 use crate::{job_results, stage};
 
+/// The slots of a service without replicas whose last logs are kept. Each costs a record, and files on its node.
+const LOG_SLOTS_MAX: u32 = 32;
+
 /// Deletes the records beyond the history limits.
 pub(crate) fn reap(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
     reap_slots(builder, wanted);
@@ -106,7 +109,8 @@ pub(crate) fn disposition(builder: &PlanBuilder<'_>, replica: &Replica, wanted: 
     }
 }
 
-/// Whether a replica whose node no longer runs the service is stopped instead of removed, so that its logs stay readable.
+/// Whether a replica is stopped instead of removed, so that its logs stay readable: its node no longer runs the service, or the service
+/// is scaled to zero. Its record would also keep its temporary volumes.
 fn keeps_logs(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     let has_node = replica.node.is_some_and(|node| builder.view.state.node(node).is_some());
     let is_newest = || {
@@ -115,7 +119,10 @@ fn keeps_logs(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
             .last()
             .is_some_and(|last| last.id == replica.id)
     };
-    builder.service.spec.mode == Mode::Global
-        && has_node
-        && (replica.is_active() || was_scaled_in(replica) || (replica.desired == Desired::Run && is_newest()))
+    let spec = &builder.service.spec;
+    let is_scaled_to_zero = spec.mode == (Mode::Replicated { replicas: 0 })
+        && !spec.behavior.temporary_anonymous_volumes
+        && replica.slot.index().is_some_and(|index| index < LOG_SLOTS_MAX);
+    let is_last = || replica.is_active() || was_scaled_in(replica) || (replica.desired == Desired::Run && is_newest());
+    has_node && (is_scaled_to_zero || (spec.mode == Mode::Global && is_last()))
 }

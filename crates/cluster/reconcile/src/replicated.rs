@@ -20,7 +20,7 @@ pub(crate) fn reconcile_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlo
 }
 
 /// Stops the replicas of slots that are no longer desired and deletes their history, except for records that locate
-/// data for a later scale-out. The last replica of a global service on a node is retained for its logs.
+/// data for a later scale-out. The last replicas of a global service, or of one scaled to zero, are retained for their logs.
 pub(crate) fn scale_in(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
     let kept = surplus::kept(builder, wanted);
     for replica in builder.replicas() {

@@ -87,9 +87,13 @@ fn replicas_on_removed_node_are_lost_and_replaced() {
     );
     world.scale(id, 0);
     world.rounds(6);
+    let remaining = world.state.replicas_of(id).map(|replica| (replica.node, replica.observed.phase));
     assert_eq!(
-        world.state.replicas_of(id).count(),
-        0,
-        "records on a removed node are deleted"
+        remaining.collect::<Vec<_>>(),
+        [(Some(nodes[1]), Phase::Stopped); 2],
+        "records on a removed node are deleted, and the others keep their logs"
     );
+    world.scale(id, 1);
+    world.rounds(6);
+    assert_eq!((world.endpoints(id).len(), world.state.replicas_of(id).count()), (1, 2));
 }

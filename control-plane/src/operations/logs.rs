@@ -3,6 +3,7 @@
 mod connections;
 mod limit;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -36,6 +37,9 @@ const OPENING_MAX: usize = 512;
 
 /// A node that takes longer to open a log counts as unreachable. Half the timeout of the client's call.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// If a log takes longer to count, the older ones of its slot are not counted either. Opening it then reports the failure.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All lines.
 const ALL: i64 = -1;
@@ -85,11 +89,7 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
     let omitted = limit::split_off(&mut sources, limit::of(&request)).len();
     let notice = (omitted > 0).then(|| Ok::<_, Status>(limit::exceeded(&request, omitted)));
     let connections = Connections::new(context);
-    let mut opening = Vec::new();
-    for source in sources {
-        opening.push(open(&connections, &state, source, &request).boxed());
-    }
-    let opened = open_all(opening).await;
+    let (_, opened) = open_sources(&connections, &state, sources, &request).await;
     Ok(Box::pin(merge(opened)?.chain(stream::iter(notice))))
 }
 
@@ -304,13 +304,96 @@ impl Merge {
     }
 }
 
+/// Opens the logs, and returns the results in the order of the sources that it returns.
+async fn open_sources<'a>(
+    connections: &Connections,
+    state: &State,
+    sources: Vec<Source<'a>>,
+    request: &LogsRequest,
+) -> (Vec<Source<'a>>, Vec<Opened>) {
+    let mut ordered = Vec::new();
+    let mut opening = Vec::new();
+    for (source, tail) in divide_tail(connections, state, sources, request).await {
+        ordered.push(source);
+        opening.push(open(connections, state, source, request, tail).boxed());
+    }
+    (ordered, open_all(opening).await)
+}
+
+/// Returns each source with the number of records to read from its end, so that the successive replicas of a slot share the request's
+/// `tail`. The newer logs are read twice, first only to count their records, so that the server buffers none.
+async fn divide_tail<'a>(
+    connections: &Connections,
+    state: &State,
+    sources: Vec<Source<'a>>,
+    request: &LogsRequest,
+) -> Vec<(Source<'a>, i64)> {
+    if request.tail <= 0 {
+        return sources.into_iter().map(|source| (source, request.tail)).collect();
+    }
+    let mut slots: BTreeMap<_, Vec<Source<'a>>> = BTreeMap::new();
+    for (replica, container) in sources {
+        let key = (replica.service, replica.slot, container);
+        slots.entry(key).or_default().push((replica, container));
+    }
+    let mut pending = Vec::new();
+    for slot in slots.into_values() {
+        pending.push(divide_slot(connections, state, slot, request).boxed());
+    }
+    let mut divided = Vec::new();
+    while !pending.is_empty() {
+        let batch = pending.split_off(pending.len().saturating_sub(OPENING_MAX));
+        divided.extend(join_all(batch).await.into_iter().flatten());
+    }
+    divided
+}
+
+async fn divide_slot<'a>(
+    connections: &Connections,
+    state: &State,
+    mut sources: Vec<Source<'a>>,
+    request: &LogsRequest,
+) -> Vec<(Source<'a>, i64)> {
+    sources.sort_by_key(|(replica, _)| Reverse((replica.created_at, replica.id)));
+    let mut counting = LogsRequest {
+        follow: false,
+        until_ms: 0,
+        ..request.clone()
+    };
+    let mut has_timed_out = false;
+    let total = sources.len();
+    let mut divided = Vec::new();
+    for source in sources {
+        divided.push((source, counting.tail));
+        if counting.tail > 0 && divided.len() < total && !has_timed_out {
+            let counted = tokio::time::timeout(COUNT_TIMEOUT, count(connections, state, source, &counting)).await;
+            has_timed_out = counted.is_err();
+            counting.tail = (counting.tail - counted.unwrap_or(0)).max(0);
+        }
+    }
+    divided
+}
+
+async fn count(connections: &Connections, state: &State, source: Source<'_>, request: &LogsRequest) -> i64 {
+    let Ok(mut records) = open(connections, state, source, request, request.tail).await else {
+        return 0;
+    };
+    let mut count = 0;
+    while let Some(Ok(_)) = records.next().await {
+        count += 1;
+    }
+    count
+}
+
 async fn open(
     connections: &Connections,
     state: &State,
     (replica, container): Source<'_>,
     request: &LogsRequest,
+    tail: i64,
 ) -> Opened {
     let agent_request = LogsRequest {
+        tail,
         replica: replica.id.to_string(),
         container: container.to_string(),
         services: Vec::new(),
@@ -456,18 +539,18 @@ impl LogFollower {
     /// next change.
     async fn open_new_streams(&mut self, state: &State) -> Option<ApiError> {
         let ids = self.new_sources(state);
-        let mut opening = Vec::new();
+        let mut sources = Vec::new();
         for (id, container) in &ids {
             let replica = state.replica(*id).expect("the sources are from this state");
-            opening.push(open(&self.connections, state, (replica, container.as_str()), &self.request).boxed());
+            sources.push((replica, container.as_str()));
         }
-        let opened = open_all(opening).await;
+        let (sources, opened) = open_sources(&self.connections, state, sources, &self.request).await;
         let mut last_error = None;
-        for (id, result) in ids.into_iter().zip(opened) {
+        for ((replica, container), result) in sources.into_iter().zip(opened) {
             match result {
                 Ok(stream) => {
-                    self.active.push(id.0);
-                    self.opened.insert(id);
+                    self.active.push(replica.id);
+                    self.opened.insert((replica.id, container.to_string()));
                     self.streams.push(stream);
                 }
                 Err(failure) => {

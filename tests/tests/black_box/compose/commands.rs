@@ -128,6 +128,8 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     project.run("restart db");
     assert_ne!(project.id("db"), db);
     assert_eq!(project.in_db("cat /data/file /anonymous/file"), "named\nanonymous\n");
+    // The slot has had several replicas, each of which has printed a line.
+    assert_eq!(project.compose("logs --no-log-prefix --tail 2 db").ok(), "up \nup \n");
 
     project.run("up -d debug");
     let without_web = "services:\n  db: { <<: *base, volumes: ['data:/data', /anonymous] }\n  \

@@ -34,7 +34,7 @@ pub struct LogsArgs {
     /// Show logs before a timestamp or a relative duration
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<Timestamp>,
-    /// Number of lines to show from the end of each replica's logs, or `all`
+    /// Number of lines to show from the end of each slot's logs, or `all`
     #[arg(long, value_name = "LINES", default_value = "all", value_parser = tail, allow_negative_numbers = true)]
     tail: i64,
     /// Services to show [default: all]

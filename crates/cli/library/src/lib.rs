@@ -18,6 +18,7 @@ mod complete;
 mod failure;
 mod filter;
 mod input;
+mod interrupt;
 mod operations;
 pub mod output;
 mod platform;

@@ -8,9 +8,9 @@ use gantry_env::{Env, System};
 use gantry_model::ApiError;
 
 use crate::failure::file_error;
-use crate::platform;
+use crate::{interrupt, platform};
 
-/// A temporary directory that is removed on drop.
+/// A temporary directory that is removed on drop, and when a signal ends the process.
 #[derive(Debug)]
 pub struct TempDir(PathBuf);
 
@@ -22,6 +22,7 @@ impl TempDir {
     pub fn new() -> Result<Self, ApiError> {
         let path = std::env::temp_dir().join(format!("gantry-build-{:016x}", System.random_u64()));
         let created = fs::DirBuilder::new().mode(0o700).create(&path);
+        let created = created.and_then(|()| interrupt::remove_on_exit(path.clone()));
         created.map_err(|error| file_error("be created", &path, &error))?;
         Ok(Self(path))
     }

@@ -186,6 +186,14 @@ fn a_one_off_command_runs_once_with_the_settings_of_its_service() {
         .ok();
     signalled.until_prints("term");
     assert_eq!(signalled.child.wait().expect("it exits").code(), Some(3));
+    // The client gives up on a process that ignores Ctrl-C.
+    let mut stubborn = shop.spawn(
+        "stubborn",
+        "compose exec app sh -c 'trap \"\" INT; echo ready; exec tail -f /dev/null'",
+    );
+    stubborn.until_prints("ready");
+    let _ = shop.sh("while kill -INT $(cat stubborn.pid); do sleep 0.1; done");
+    assert_ne!(stubborn.child.wait().expect("it exits").code(), Some(124), "timed out");
     shop.until_services(&["app", "db", "web"]);
 
     let name = shop.sh("gantry compose run -d --name kept app echo detached").ok();

@@ -20,16 +20,18 @@ use super::images::progress::Progress;
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::input::{self, DetachKeys, InputEvent};
+use crate::interrupt::Interrupts;
 use crate::output;
 use crate::terminal::{self, RawMode};
 
 /// Capacity of the input queue. Reading from the terminal or pipe blocks when it is full.
 const INPUTS_MAX: usize = 16;
 
-/// The signals that are forwarded to a container. The first two ask it to exit.
-const FORWARDED_SIGNALS: [SignalKind; 6] = [
-    SignalKind::interrupt(),
-    SignalKind::terminate(),
+/// The number of forwarded interrupts after which the client exits, because a process may ignore them. The limit is that of Docker.
+const INTERRUPTS_MAX: u32 = 3;
+
+/// The signals that are forwarded to a container besides SIGINT and SIGTERM.
+const FORWARDED_SIGNALS: [SignalKind; 4] = [
     SignalKind::hangup(),
     SignalKind::quit(),
     SignalKind::user_defined1(),
@@ -85,7 +87,7 @@ pub async fn attach(
     let mut outputs = reply_of(engine.client().attach(engine.request(messages)).await)?;
     on_created(&wait_for_container(&mut outputs, options.quiet).await?).await?;
     let forwards = options.forward_signals && !(options.tty && has_input && terminal::stdin_is_tty());
-    let signals = if forwards { &FORWARDED_SIGNALS[..] } else { &[] };
+    let signals = forwards.then_some(&FORWARDED_SIGNALS[..]);
     relay(inputs, outputs, options, has_input, signals).await
 }
 
@@ -136,7 +138,7 @@ pub async fn exec(global: &Global, standalone: Option<Engine>, mut start: ExecSt
         Some(engine) => engine.client().exec(engine.request(messages)).await,
         None => Client::open(global).await?.connect().await?.exec(messages).await,
     };
-    match relay(inputs, reply_of(response)?, options, has_input, &FORWARDED_SIGNALS[..2]).await? {
+    match relay(inputs, reply_of(response)?, options, has_input, Some(&[])).await? {
         // A detach requires a TTY.
         AttachOutcome::Detached if !tty => {
             let reason = "the connection closed before the command exited";
@@ -149,8 +151,6 @@ pub async fn exec(global: &Global, standalone: Option<Engine>, mut start: ExecSt
 /// The input message of `Attach` or `Exec`.
 trait Protocol: Send + Sized + 'static {
     type Reply;
-    /// The number of interrupts after which the client exits.
-    const INTERRUPTS_MAX: Option<u32>;
 
     fn encode(event: InputEvent) -> Self;
 
@@ -160,8 +160,6 @@ trait Protocol: Send + Sized + 'static {
 
 impl Protocol for AttachInput {
     type Reply = AttachOutput;
-    // A container may ignore Ctrl-C. The limit is that of Docker.
-    const INTERRUPTS_MAX: Option<u32> = Some(3);
 
     fn encode(event: InputEvent) -> Self {
         let input = Some(match event {
@@ -187,7 +185,6 @@ impl Protocol for AttachInput {
 
 impl Protocol for ExecInput {
     type Reply = ExecOutput;
-    const INTERRUPTS_MAX: Option<u32> = None;
 
     fn encode(event: InputEvent) -> Self {
         let input = Some(match event {
@@ -219,13 +216,14 @@ fn open<P>(start: P) -> (mpsc::Sender<P>, ReceiverStream<P>) {
     (inputs, ReceiverStream::new(receiver))
 }
 
-/// Relays output to the terminal, and input, resizes and `forwarded` signals to the process, until it exits.
+/// Relays output to the terminal, and input and resizes to the process, until it exits. With `forwarded`, it also gets those
+/// signals, SIGINT and SIGTERM.
 async fn relay<P: Protocol>(
     inputs: mpsc::Sender<P>,
     mut outputs: Streaming<P::Reply>,
     options: AttachOptions,
     has_input: bool,
-    forwarded: &[SignalKind],
+    forwarded: Option<&[SignalKind]>,
 ) -> Result<AttachOutcome, Failure> {
     // Raw mode begins only once the process exists, so that earlier errors print normally and Ctrl-C works until then.
     let is_raw = options.tty && has_input && terminal::stdin_is_tty();
@@ -240,10 +238,11 @@ async fn relay<P: Protocol>(
     }
     let mut resized = signal(SignalKind::window_change())?;
     let mut signals = Vec::new();
-    for &kind in forwarded {
+    for &kind in forwarded.unwrap_or_default() {
         signals.push((kind, signal(kind)?));
     }
-    let mut interrupts = 0;
+    let mut interrupts = Interrupts::listen()?;
+    let mut interrupts_left = INTERRUPTS_MAX;
     loop {
         let event = tokio::select! {
             reply = next_message(&mut outputs) => {
@@ -255,9 +254,14 @@ async fn relay<P: Protocol>(
                 None
             }
             _ = resized.recv() => terminal::size().filter(|_| options.tty).map(InputEvent::Resize),
-            kind = next_signal(&mut signals) => {
-                interrupts += u32::from(FORWARDED_SIGNALS[..2].contains(&kind));
-                if P::INTERRUPTS_MAX == Some(interrupts) {
+            kind = next_signal(&mut signals) => Some(InputEvent::Signal(kind.as_raw_value())),
+            kind = interrupts.next() => {
+                interrupts_left -= 1;
+                if forwarded.is_none() {
+                    // Returning restores the terminal.
+                    return Err(Failure::Exit(u8::try_from(128 + kind.as_raw_value()).unwrap_or(u8::MAX)));
+                }
+                if interrupts_left == 0 {
                     output::note("the container did not exit on repeated signals; detaching");
                     return Err(Failure::Exit(1));
                 }

@@ -18,7 +18,6 @@ use gantry_model::spec::{
 use gantry_model::{ApiError, DurationMs, ErrorCode, NAME_LENGTH_MAX, Name};
 use gantry_proto::api::{AttachStart, DeleteServicesRequest};
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::deploy::{DeployArgs, Deployment, Plan};
 use super::exec::TerminalArgs;
@@ -26,6 +25,7 @@ use super::options::ProjectOptions;
 use crate::args::{Global, pull_policy};
 use crate::failure::{Failure, Outcome, file_error};
 use crate::input::{DEFAULT_DETACH_KEYS, DetachKeys};
+use crate::interrupt::{EXIT_INTERRUPTED, Interrupts};
 use crate::operations::attach::{AttachOptions, AttachOutcome, attach};
 use crate::operations::deploy;
 use crate::operations::deploy::binds::roots::relative;
@@ -41,8 +41,6 @@ const TTL: DurationMs = DurationMs::secs(5);
 /// A start that takes longer is explained.
 const NOTE_DELAY: DurationMs = DurationMs::secs(1);
 
-/// The exit code of a shell whose command was interrupted.
-const EXIT_INTERRUPTED: u8 = 130;
 
 // Arguments of `gantry compose run`.
 #[derive(Debug, Args)]
@@ -130,15 +128,12 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &RunArgs) -> O
     let (deployment, name) = deploy(global, options.files_for(&args.words[..1]), args, progress).await?;
     let client = &deployment.client;
     let namespace = deployment.namespace.as_str();
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupts = Interrupts::listen()?;
     let has_started = Cell::new(false);
     // Once the command runs, it receives the signals.
     let cancelled = async {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
+        interrupts.next().await;
+        interrupts.close();
         if has_started.get() {
             std::future::pending::<()>().await;
         }
@@ -151,6 +146,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &RunArgs) -> O
         outcome = executed => outcome,
         () = cancelled => Err(Failure::Exit(EXIT_INTERRUPTED)),
     };
+    interrupts.close();
     if (args.rm && !args.detach) || !has_started.get() {
         match delete(client, namespace, vec![name.to_string()]).await {
             Err(error) if error.code != ErrorCode::NotFound => {

@@ -6,7 +6,6 @@ use clap::Args;
 use gantry_env::{Env, System};
 use gantry_model::spec::DependencyCondition;
 use gantry_model::{ApiError, Name, Timestamp};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::deploy::{DeployArgs, Deployment, Plan};
@@ -15,6 +14,7 @@ use super::options::ProjectOptions;
 use super::{logs, watch};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
+use crate::interrupt::{EXIT_INTERRUPTED, Interrupts};
 use crate::operations::manifest::{self, Manifest};
 use crate::operations::project::selection::{Names, Services, strings};
 use crate::operations::project::view::has_started;
@@ -22,9 +22,6 @@ use crate::operations::project::{StopTimeout, stop_services};
 use crate::output;
 use crate::output::progress::Mode;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
-
-/// The exit code after Ctrl-C, as in Compose.
-const EXIT_INTERRUPTED: u8 = 130;
 
 // Arguments of `gantry compose up`.
 #[derive(Debug, Args)]
@@ -133,10 +130,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
         }
     };
     let session = Session {
-        signals: Signals {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-        },
+        signals: Interrupts::listen()?,
         codes: BTreeMap::new(),
         args,
         roles,
@@ -184,20 +178,6 @@ impl Roles {
     }
 }
 
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
-    }
-}
-
 /// Why attached mode ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ending {
@@ -214,7 +194,7 @@ struct Session<'a> {
     roles: Roles,
     deployment: Deployment,
     progress: Mode,
-    signals: Signals,
+    signals: Interrupts,
     /// The first exit code of each service.
     codes: BTreeMap<Name, i32>,
 }
@@ -240,7 +220,7 @@ impl Session<'_> {
         };
         let started = tokio::select! {
             outcome = starting => Some(outcome),
-            () = self.signals.next() => None,
+            _ = self.signals.next() => None,
         };
         let client = self.deployment.client.clone();
         let namespace = self.deployment.namespace.clone();
@@ -265,6 +245,7 @@ impl Session<'_> {
                 Some(Err(failure)) => Err(failure),
                 None => self.finish(Ending::Interrupted).await,
             };
+            self.signals.close();
             end.cancel();
             // The logs are printed to their end first.
             Ok::<Outcome, Failure>(outcome)
@@ -281,7 +262,7 @@ impl Session<'_> {
             tokio::select! {
                 changed = self.deployment.tracker.changed() => changed?,
                 outcome = &mut watching => return outcome,
-                () = self.signals.next() => break Ending::Interrupted,
+                _ = self.signals.next() => break Ending::Interrupted,
             }
         };
         self.finish(ending).await
@@ -344,12 +325,12 @@ impl Session<'_> {
             let signals = &mut self.signals;
             let is_forced = tokio::select! {
                 outcome = stop_services(client, namespace, &names, *timeout, progress) => outcome.map(|()| false)?,
-                () = signals.next() => true,
+                _ = signals.next() => true,
             };
             if is_forced {
                 tokio::select! {
                     outcome = stop_services(client, namespace, &names, StopTimeout { seconds: Some(0) }, progress) => outcome?,
-                    () = signals.next() => {}
+                    _ = signals.next() => {}
                 }
                 return Err(Failure::Exit(EXIT_INTERRUPTED));
             }

@@ -149,10 +149,6 @@ impl Session {
                     self.progress.redraw(System.monotonic());
                     continue;
                 }
-                // The node cancels the build when the connection closes.
-                _ = tokio::signal::ctrl_c() => {
-                    return Ok(BuildOutcome::Aborted(ApiError::unavailable("build", "interrupted")));
-                }
             };
             match message {
                 Ok(Some(BuildOutput { output: Some(output) })) => self.apply(output).await?,

@@ -108,7 +108,10 @@ async fn dispatch(mut interrupt: Signal, mut terminate: Signal) {
             _ = terminate.recv() => SignalKind::terminate(),
         };
         let recipients = recipients();
-        let delivered = recipients.listeners.iter().filter_map(|listener| listener.try_send(kind).ok());
+        let delivered = recipients
+            .listeners
+            .iter()
+            .filter_map(|listener| listener.try_send(kind).ok());
         if delivered.count() == 0 {
             for directory in &recipients.directories {
                 // Anything that cannot be removed is left to the system's temp cleanup.

@@ -118,7 +118,6 @@ pub use invariant::{InvariantViolation, check_invariants};
 pub use job_results::{JobResults, has_failed};
 pub use names::replica_name;
 pub use peak_usage::{live_specs, peak_total, replicas_max, sum_over_services};
-pub use unhealthy::is_kept_unhealthy;
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
 pub use resource_quotas::{
     Refusal, check_account, check_specified, is_limit, limit_ranges, lock_quota, quota_usage, replica_quotas,
@@ -130,4 +129,5 @@ pub use rollback::{rollback_to, rollback_warning};
 pub use service::{reconcile, request_for};
 pub use status::{Assessment, assess};
 pub use strategy::available_at;
+pub use unhealthy::is_kept_unhealthy;
 pub use volumes::{check_volumes, demand_of_new_slot, unconfirmed_volumes};

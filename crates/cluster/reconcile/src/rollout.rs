@@ -267,8 +267,13 @@ fn schedule(
     if ahead || (rollout.batch_done_at.is_none() && has_begun(builder, rollout)) {
         rollout.batch_done_at = Some(now);
     }
-    let is_unchecked = !stateful::is_ordered(builder.service) && unhealthy::never_passed(builder.view.state, builder.service.id);
-    let size = if is_unchecked { slots.len() } else { batch_size(slots, config) };
+    let is_unchecked =
+        !stateful::is_ordered(builder.service) && unhealthy::never_passed(builder.view.state, builder.service.id);
+    let size = if is_unchecked {
+        slots.len()
+    } else {
+        batch_size(slots, config)
+    };
     let most = stage::remaining_quota(rollout, config, slots).min(size);
     let next = next_batch(slots, most, stateful::is_ordered(builder.service));
     let mut batch = within_budget(builder, &next, slots, overlap::order(builder, config, slots.len()));

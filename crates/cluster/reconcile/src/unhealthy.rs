@@ -39,7 +39,10 @@ pub(crate) fn is_tolerated(state: &State, service: ServiceId, rollout: &Rollout)
 
 /// Whether no active replica has ever passed its check. Waiting for that between batches would only delay the rollout.
 pub(crate) fn never_passed(state: &State, service: ServiceId) -> bool {
-    let mut active = state.replicas_of(service).filter(|replica| replica.is_active()).peekable();
+    let mut active = state
+        .replicas_of(service)
+        .filter(|replica| replica.is_active())
+        .peekable();
     active.peek().is_some()
         && active.all(|replica| {
             let observed = &replica.observed;

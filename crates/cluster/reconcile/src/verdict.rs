@@ -158,7 +158,10 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
 
 /// Describes a replica that is unhealthy and that nothing restarts.
 fn unhealthy_replica(state: &State, tally: &Tally<'_>) -> Option<String> {
-    let replica = tally.replicas.iter().find(|replica| is_kept_unhealthy(state, replica))?;
+    let replica = tally
+        .replicas
+        .iter()
+        .find(|replica| is_kept_unhealthy(state, replica))?;
     let name = display_name(state, replica);
     Some(format!("{name} is unhealthy: {}", replica.observed.message))
 }

@@ -400,7 +400,9 @@ impl ContainerMachine {
         }
         match self.checks.record(kind, result, now) {
             Verdict::None => {}
-            Verdict::Failed(message) if policy.role != Role::Standalone && !(policy.keeps_unhealthy && kind == CheckKind::Health) => {
+            Verdict::Failed(message)
+                if policy.role != Role::Standalone && !(policy.keeps_unhealthy && kind == CheckKind::Health) =>
+            {
                 let stop_grace = self.checks.stop_grace(kind).unwrap_or(policy.stop_grace);
                 let policy = ContainerPolicy {
                     stop_grace,

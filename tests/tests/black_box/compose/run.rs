@@ -265,6 +265,9 @@ fn an_editor_reaches_the_logs_files_processes_and_ports_of_a_project() {
     fs::remove_file(shop.dir.join("src/first")).expect("the file is removed");
     shop.until_prints(files, "2\n");
     shop.until_prints("gantry compose exec web cat /tmp/starts /tmp/done", "new\njob\n");
+    fs::remove_dir_all(shop.dir.join("src/sub")).expect("the directory is removed");
+    shop.write("src/sub", "3\n");
+    shop.until_prints(files, "3\n");
 
     shop.cluster.process("server", "h1").kill();
     shop.cluster.start_server("h1");

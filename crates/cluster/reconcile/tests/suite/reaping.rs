@@ -87,7 +87,10 @@ fn replicas_on_removed_node_are_lost_and_replaced() {
     );
     world.scale(id, 0);
     world.rounds(6);
-    let remaining = world.state.replicas_of(id).map(|replica| (replica.node, replica.observed.phase));
+    let remaining = world
+        .state
+        .replicas_of(id)
+        .map(|replica| (replica.node, replica.observed.phase));
     assert_eq!(
         remaining.collect::<Vec<_>>(),
         [(Some(nodes[1]), Phase::Stopped); 2],

@@ -62,7 +62,11 @@ pub(crate) fn keep_unhealthy(service: &Cursor<'_>, spec: &mut ServiceSpec) {
         return;
     }
     let template = &mut spec.template;
-    for container in template.init_containers.iter_mut().chain(template.containers.iter_mut()) {
+    for container in template
+        .init_containers
+        .iter_mut()
+        .chain(template.containers.iter_mut())
+    {
         container.keeps_unhealthy = container.probes.is_default();
     }
 }

@@ -41,7 +41,6 @@ const TTL: DurationMs = DurationMs::secs(5);
 /// A start that takes longer is explained.
 const NOTE_DELAY: DurationMs = DurationMs::secs(1);
 
-
 // Arguments of `gantry compose run`.
 #[derive(Debug, Args)]
 pub struct RunArgs {

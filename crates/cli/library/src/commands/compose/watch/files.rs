@@ -33,6 +33,10 @@ pub struct Files {
     seen: BTreeMap<PathBuf, Stamp>,
     /// The paths that have changed since they were last handled.
     pub changed: BTreeSet<PathBuf>,
+    /// What has ceased to be at a path since then, and whether that was a directory.
+    vanished: BTreeSet<(PathBuf, bool)>,
+    /// A directory at `root` is not in `seen`: its removal must not remove the target, which may hold the image's files.
+    is_root_directory: bool,
 }
 
 impl Files {
@@ -62,6 +66,8 @@ impl Files {
             ignore,
             seen: BTreeMap::new(),
             changed: BTreeSet::new(),
+            vanished: BTreeSet::new(),
+            is_root_directory: false,
         };
         files.scan();
         if !(rule.initial_sync && rule.action.syncs()) {
@@ -108,10 +114,43 @@ impl Files {
             .filter(|(path, stamp)| self.seen.get(*path) != Some(*stamp));
         let removed = self.seen.keys().filter(|path| !found.contains_key(*path));
         let changed: Vec<PathBuf> = modified.map(|(path, _)| path).chain(removed).cloned().collect();
+        for path in &changed {
+            let is_directory = |stamp: &Stamp| *stamp == Stamp::Directory;
+            let before = self.seen.get(path).map(is_directory);
+            if before != found.get(path).map(is_directory) {
+                self.vanished.extend(before.map(|before| (path.clone(), before)));
+            }
+        }
+        let was_directory = std::mem::replace(&mut self.is_root_directory, self.root.is_dir());
+        if was_directory && !self.is_root_directory {
+            self.vanished.insert((PathBuf::new(), true));
+        }
         self.seen = found;
         let has_changed = !changed.is_empty();
         self.changed.extend(changed);
         has_changed
+    }
+
+    /// Marks the changes as handled.
+    pub fn forget_changes(&mut self) {
+        self.changed.clear();
+        // The target of a root that is still missing remains a directory.
+        let is_missing = !self.root.exists();
+        self.vanished
+            .retain(|(path, was_directory)| is_missing && *was_directory && path.as_os_str().is_empty());
+    }
+
+    /// Returns whether a directory has replaced a file or a link at the path, or the reverse. A copy cannot overwrite the old entry.
+    pub fn has_changed_kind(&self, relative: &Path) -> bool {
+        let other = |metadata: fs::Metadata| (relative.to_path_buf(), !metadata.is_dir());
+        self.metadata(relative)
+            .is_ok_and(|metadata| self.vanished.contains(&other(metadata)))
+    }
+
+    /// Returns whether a parent of the path has become a file or a link, through which the path must not be resolved.
+    pub fn is_below_file(&self, relative: &Path) -> bool {
+        let mut parents = relative.ancestors().skip(1);
+        parents.any(|parent| matches!(self.seen.get(parent), Some(Stamp::File(..))))
     }
 
     /// Returns whether a path is ignored, and whether a path below it may not be.

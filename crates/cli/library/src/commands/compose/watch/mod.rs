@@ -201,7 +201,7 @@ impl Watcher {
             copied,
             removed,
             skipped,
-        } = watched.batch(&mounts.unwrap_or_default());
+        } = watched.batch(&mounts.unwrap_or_default(), pass);
         for (reason, count) in skipped {
             let changes = plural(count, "change");
             output::note(&format!("warning: service \"{name}\" does not get {changes}: {reason}"));
@@ -382,29 +382,40 @@ impl Watched {
     }
 
     fn forget_changes(&mut self) {
-        self.rules.iter_mut().for_each(|(_, files)| files.changed.clear());
+        self.rules.iter_mut().for_each(|(_, files)| files.forget_changes());
     }
 
     /// `untouched` is the result of [`untouched_mounts`].
-    fn batch(&self, untouched: &[(&Path, &str)]) -> Batch {
+    fn batch(&self, untouched: &[(&Path, &str)], pass: Pass) -> Batch {
         let mut batch = Batch::default();
         for (rule, files) in self.changed().filter(|(rule, _)| rule.action.syncs()) {
             let base = gantry_compose::resolve(&rule.target, Path::new("/"));
-            for relative in &files.changed {
+            for relative in files.changed.iter().filter(|relative| !files.is_below_file(relative)) {
                 let path = files.path(relative);
                 let target = base.iter().chain(relative).collect::<PathBuf>();
                 let mut mounts = untouched.iter();
                 let mount = mounts.find(|(mount, _)| target.starts_with(mount) || mount.starts_with(&target));
                 let mut skip = |reason: String| *batch.skipped.entry(reason).or_default() += 1;
+                let has_changed_kind = files.has_changed_kind(relative);
+                if has_changed_kind && mount.is_none() && target.parent().is_some() {
+                    batch.removed.push(target.to_string_lossy().into_owned());
+                }
+                // Other directories are created with their files, which leaves the owner of an existing one alone.
+                let is_empty = || path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
                 match (files.metadata(relative), mount) {
-                    (Ok(metadata), _) if metadata.is_dir() => {}
+                    (Ok(metadata), None) if metadata.is_dir() && pass == Pass::Change && is_empty() => {
+                        batch.copied.push((path, target));
+                    }
+                    (Ok(metadata), _) if metadata.is_dir() && (mount.is_none() || !has_changed_kind) => {}
                     (_, Some((mount, kind))) => skip(format!("{} is {kind}", mount.display())),
                     (Ok(metadata), None) if metadata.is_symlink() => batch.copied.push((path, target)),
                     (Ok(_), None) => match File::open(&path).map_err(|error| error.kind()) {
                         Err(io::ErrorKind::PermissionDenied) => skip(format!("{} is not readable", path.display())),
                         Ok(_) | Err(_) => batch.copied.push((path.canonicalize().unwrap_or(path), target)),
                     },
-                    (Err(error), None) if error.kind() == io::ErrorKind::NotFound => {
+                    (Err(error), None)
+                        if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+                    {
                         batch.removed.push(target.to_string_lossy().into_owned());
                     }
                     // A file that cannot be read has not been removed.
@@ -425,7 +436,7 @@ fn pack(files: &[(PathBuf, PathBuf)], sink: &mut dyn Write) -> io::Result<()> {
             .and_then(|metadata| archive.append_path(name, path, &metadata, Packing::Exact))
         {
             // The next scan finds that it is gone.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
             appended => appended?,
         }
     }
@@ -445,5 +456,55 @@ fn exec_start(hook: &ExecHook) -> ExecStart {
         working_dir: hook.working_dir.clone().unwrap_or_default(),
         privileged: hook.privileged,
         ..ExecStart::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn an_entry_that_changes_its_kind_is_removed_before_the_copy() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let at = |name: &str| dir.path().join(name);
+        for name in ["to-file", "to-link", "kept"] {
+            fs::create_dir(at(name)).expect("created");
+            fs::write(at(name).join("child"), "").expect("written");
+        }
+        fs::write(at("to-directory"), "").expect("written");
+        let rule = WatchRule {
+            path: dir.path().to_path_buf(),
+            action: WatchAction::Sync,
+            target: "/app".to_string(),
+            include: Vec::new(),
+            ignore: Vec::new(),
+            initial_sync: false,
+            exec: None,
+        };
+        let mut files = Files::new(&rule, None).expect("valid patterns");
+        fs::remove_dir_all(at("to-file")).expect("removed");
+        files.scan();
+        fs::write(at("to-file"), "").expect("written");
+        fs::remove_dir_all(at("to-link")).expect("removed");
+        std::os::unix::fs::symlink("kept", at("to-link")).expect("linked");
+        fs::remove_file(at("to-directory")).expect("removed");
+        fs::create_dir_all(at("to-directory/empty")).expect("created");
+        files.scan();
+        let watched = Watched {
+            name: Name::new("web").expect("a valid name"),
+            rules: vec![(rule, files)],
+        };
+        let batch = watched.batch(&[], Pass::Change);
+        assert_eq!(batch.removed, ["/app/to-directory", "/app/to-file", "/app/to-link"]);
+        let copied: Vec<PathBuf> = batch.copied.into_iter().map(|(_, target)| target).collect();
+        assert_eq!(
+            copied,
+            ["/app/to-directory/empty", "/app/to-file", "/app/to-link"].map(PathBuf::from)
+        );
+        assert!(batch.skipped.is_empty());
+        let guarded = watched.batch(&[(Path::new("/app/to-file/data"), "a bind mount")], Pass::Change);
+        assert_eq!(guarded.removed, ["/app/to-directory", "/app/to-link"]);
     }
 }

@@ -231,6 +231,7 @@ service_updates! {
     update_service: UpdateServiceRequest, SERVICES;
     rollback_service: RollbackServiceRequest, SERVICES;
     restart_service: ServiceRequest, SERVICES;
+    control_replica: ControlReplicaRequest, SERVICES;
     control_rollout: ControlRolloutRequest, SERVICES;
     control_cron_job: ControlCronJobRequest, SERVICES;
 }

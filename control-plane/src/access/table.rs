@@ -144,6 +144,7 @@ fn cluster(name: &str) -> Option<Method> {
         "Plan" => read(requests::plan),
         "Delete" => write(requests::delete),
         "StopServices" | "StartServices" | "RestartServices" => write(requests::suspend_services),
+        "ControlReplica" => write(requests::control_replica),
         "ScaleService" => write(requests::scale_service),
         "UpdateService" => write(requests::update_service),
         "RollbackService" => write(requests::rollback_service),

@@ -178,6 +178,10 @@ impl Cluster for ClusterService {
         respond(suspension::change(&self.context, request.into_inner(), admission::suspend::restart).await)
     }
 
+    async fn control_replica(&self, request: Request<api::ControlReplicaRequest>) -> RpcResult<ApplyReply> {
+        respond(services::control_replica(&self.context, request.get_ref()).await)
+    }
+
     async fn scale_service(&self, request: Request<ScaleServiceRequest>) -> RpcResult<ServiceReply> {
         respond(services::scale(&self.context, request.get_ref()).await)
     }

@@ -4,8 +4,9 @@ use gantry_env::Env;
 use gantry_leader::admission::{self, Decision, ServiceEdit};
 use gantry_model::ApiError;
 use gantry_model::object::Service;
-use gantry_model::spec::UpdateConfig;
+use gantry_model::spec::{Resources, UpdateConfig};
 use gantry_proto::Convert;
+use gantry_proto::api::control_replica_request::Action as ReplicaAction;
 use gantry_proto::api::{self, ControlCronJobRequest, ControlRolloutRequest, ServiceReply};
 use gantry_state::State;
 
@@ -57,6 +58,36 @@ pub async fn restart(context: &Context, request: &api::ServiceRequest) -> Result
         Ok(decision)
     };
     change(context, &request.namespace, &request.service, decide).await
+}
+
+/// Serves `Cluster.ControlReplica`.
+pub async fn control_replica(
+    context: &Context,
+    request: &api::ControlReplicaRequest,
+) -> Result<api::ApplyReply, ApiError> {
+    let resources = Option::<Resources>::from_proto(request.resources.clone())?.unwrap_or_default();
+    let decide = |state: &State| -> Result<Decision, ApiError> {
+        let env = context.env.as_ref();
+        let service = lookup::service(state, &request.namespace, &request.service)?;
+        let replica = request.replica.parse().ok().and_then(|id| state.replica(id));
+        let Some(replica) = replica.filter(|replica| replica.service == service.id) else {
+            let reason = format!("has no replica {}", request.replica);
+            return Err(ApiError::not_found(service.object(), reason));
+        };
+        match request.action() {
+            ReplicaAction::Stop => admission::suspend::stop_replica(state, env, replica, request.stop_timeout_seconds),
+            ReplicaAction::Start => admission::suspend::start_replica(state, env, replica),
+            ReplicaAction::Remove => admission::suspend::remove_replica(state, env, replica),
+            ReplicaAction::Resize => admission::in_place::resize(state, env.now(), replica, resources.clone()),
+            ReplicaAction::Unspecified => Err(ApiError::invalid("action", "is required")),
+        }
+    };
+    let committed = context.commit(decide).await?;
+    Ok(api::ApplyReply {
+        changes: super::messages::changes(&committed.decision.changes),
+        revision: committed.revision,
+        ..api::ApplyReply::default()
+    })
 }
 
 /// Serves `Cluster.ControlRollout`.

@@ -376,7 +376,7 @@ fn workloads(table: &mut Table) {
         });
         table.add("FindReplicas", viewers, find);
         // The requests of these methods start with the same two fields.
-        let methods = "ScaleService UpdateService RollbackService RestartService ControlRollout ControlCronJob \
+        let methods = "ScaleService UpdateService RollbackService RestartService ControlReplica ControlRollout ControlCronJob \
             BackUpVolume CancelVolumeBackup ListVolumeSnapshots";
         table.add(
             methods,

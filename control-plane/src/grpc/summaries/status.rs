@@ -96,6 +96,7 @@ impl<'a> Status<'a> {
             ReplicaStatus::Ready => (Healthy, "ready"),
             ReplicaStatus::NotReady => (Degraded, "not ready"),
             ReplicaStatus::Unhealthy => (Degraded, "unhealthy"),
+            ReplicaStatus::Paused => (Degraded, "paused"),
             ReplicaStatus::Restarting(_) => (Degraded, "restarting"),
             ReplicaStatus::Draining => (Progressing, "draining"),
             ReplicaStatus::Stopping => (Progressing, "stopping"),

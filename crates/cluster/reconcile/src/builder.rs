@@ -19,6 +19,7 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 use crate::budget::{self, Budget, Disruption};
 use crate::by_slot::ReplicasBySlot;
 use crate::desired::was_scaled_in;
+use crate::initializer::{Initialization, initialization};
 use crate::name_allocator::NameAllocator;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
@@ -65,6 +66,8 @@ pub(crate) struct PlanBuilder<'a> {
     /// The room for new replicas. It may read the whole namespace, so it is computed on first use.
     allowance: Option<Allowance<'a>>,
     retired: BTreeSet<ReplicaId>,
+    /// By revision, what further replicas of this plan do about the init containers that run once.
+    initializations: BTreeMap<u32, Initialization>,
     /// See [`runnable_revisions`].
     runnable: BTreeSet<u32>,
     /// The volume moves whose users must not run.
@@ -106,6 +109,7 @@ impl<'a> PlanBuilder<'a> {
             rejected,
             allowance: None,
             retired: BTreeSet::new(),
+            initializations: BTreeMap::new(),
             runnable: runnable_revisions(service, by_slot.all().iter().copied()),
             holding_moves: view
                 .state
@@ -178,13 +182,17 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Creates a replica of `revision` in `slot`, to be placed immediately unless dependencies block it. Does nothing if the limits of
-    /// the namespace refuse it.
+    /// the namespace refuse it, or while another replica initializes the service.
     pub(crate) fn create(&mut self, slot: Slot, revision: u32) {
         if !self.recovers_replicas() && self.slot(slot).last().is_some_and(|last| last.is_stopped_by_node()) {
             return;
         }
         if self.refusal(slot, revision).is_some() {
             self.plan.awaits_quota = true;
+            return;
+        }
+        let initialization = self.claim_initialization(slot, revision);
+        if initialization == Initialization::Pending {
             return;
         }
         let spec = self.spec_of(revision);
@@ -225,12 +233,34 @@ impl<'a> PlanBuilder<'a> {
             desired_since: Default::default(),
             held: strategy::holds(self.changed.as_ref().unwrap_or(self.service), revision),
             is_watched: false,
-            extra: self.initial_extra(id, slot, revision).into(),
+            extra: ReplicaExtra {
+                is_initializer: initialization == Initialization::Due,
+                ..self.initial_extra(id, slot, revision)
+            }
+            .into(),
         };
         if replica.explanation.is_none() && !self.awaits_predecessor(&replica) {
             self.place(&replica);
         }
         self.push(Op::Put(Box::new(Object::Replica(replica))));
+    }
+
+    /// Decides whether a replica that is about to be created runs the init containers that run once.
+    fn claim_initialization(&mut self, slot: Slot, revision: u32) -> Initialization {
+        let init_containers = &self.spec_of(revision).template.init_containers;
+        if !init_containers.iter().any(|container| container.runs_once) {
+            return Initialization::Done;
+        }
+        if let Some(known) = self.initializations.get(&revision) {
+            return *known;
+        }
+        let found = initialization(self.view.state, self.service, self.by_slot.all(), slot, revision);
+        match found {
+            Initialization::Done => self.initializations.insert(revision, found),
+            Initialization::Due => self.initializations.insert(revision, Initialization::Pending),
+            Initialization::Pending => None,
+        };
+        found
     }
 
     /// Returns why the limits of the namespace do not allow a new replica in the slot. One that only takes over from a replica that has

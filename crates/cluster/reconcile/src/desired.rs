@@ -16,11 +16,17 @@ pub(crate) fn wanted(state: &State, service: &Service) -> DesiredSlots {
     if service.spec.cron.is_some() {
         return DesiredSlots::default();
     }
-    match service.spec.mode {
+    let mut wanted = match service.spec.mode {
         Mode::Replicated { replicas } => numbered(replicas),
         Mode::ReplicatedJob { completions, .. } => numbered(completions),
         Mode::Global | Mode::GlobalJob => global::slots(state, service),
+    };
+    for slot in &service.metadata.stopped_slots {
+        if wanted.slots.remove(slot) {
+            wanted.frozen.insert(*slot);
+        }
     }
+    wanted
 }
 
 /// Slots 1 to `count`. A stored count above the limit is quarantined, but is still read to explain or delete its service.

@@ -49,6 +49,7 @@ mod fence;
 mod first_consumers;
 mod global;
 mod host_paths;
+mod initializer;
 mod invariant;
 mod job;
 mod job_end;

@@ -89,7 +89,7 @@ impl ServicePlan {
 pub(crate) struct DesiredSlots {
     /// Slots to fill.
     pub(crate) slots: BTreeSet<Slot>,
-    /// Slots on down or paused nodes, whose replicas stay.
+    /// Slots on down or paused nodes, and stopped slots. They are neither filled nor scaled in.
     pub(crate) frozen: BTreeSet<Slot>,
 }
 

@@ -57,6 +57,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
     if !service.is_orphan() && crate::renumber::keep_best(&mut builder, &wanted) {
         return builder.finish_plan();
     }
+    suspend::stop_slots(&mut builder, &wanted);
     placement_status::stop_for_moves(&mut builder);
     if eviction::evict(&mut builder) {
         return builder.finish_plan();

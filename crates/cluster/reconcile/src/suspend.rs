@@ -8,6 +8,7 @@ use gantry_model::object::Suspension;
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::depends;
+use crate::plan::DesiredSlots;
 
 /// Interval between checks of a dependant that must stop first, in case it is started again or its node goes down.
 const DEPENDANT_POLL: DurationMs = DurationMs::secs(1);
@@ -33,5 +34,18 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, suspension: Suspension) {
             builder.requeue_at(now);
         }
         Suspension::Starting => {}
+    }
+}
+
+/// Stops the replicas of the slots that a user has stopped. A slot that was scaled in starts afresh if it returns.
+pub(crate) fn stop_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
+    let service = builder.service;
+    for &slot in &service.metadata.stopped_slots {
+        if !wanted.contains(slot) {
+            builder.edit_service().metadata.stopped_slots.remove(&slot);
+        }
+        for replica in builder.slot(slot).iter().filter(|replica| replica.is_active()) {
+            builder.retire(replica, "stopped by a user", Disposition::Stop);
+        }
     }
 }

@@ -31,12 +31,15 @@ pub(crate) struct Tally<'a> {
     preparing: u32,
     starting: u32,
     unready: u32,
+    paused: u32,
     /// Active replicas of other revisions.
     old: u32,
     /// Of these, the replicas that receive traffic.
     old_ready: u32,
     /// Replicas that still run, but are no longer desired.
     stopping: u32,
+    /// Slots that a user has stopped, while the others run.
+    stopped: u32,
     /// Active replicas of slots that are no longer desired.
     surplus: u32,
 }
@@ -82,6 +85,7 @@ impl<'a> Tally<'a> {
         let finished =
             slots_with(&|replica| is_current(replica) && (fills(replica) || tally.has_completed(service, replica)));
         tally.counts.desired = count(wanted.slots.len());
+        tally.stopped = count(service.metadata.stopped_slots.len());
         Self {
             replicas,
             filled,
@@ -110,6 +114,7 @@ impl<'a> Tally<'a> {
             Phase::Assigned | Phase::Preparing => self.preparing += 1,
             Phase::Starting => self.starting += 1,
             Phase::Running if replica.observed.ready => self.ready += 1,
+            Phase::Running if replica.observed.is_paused() => self.paused += 1,
             Phase::Running => self.unready += 1,
             Phase::Completed => self.counts.completed += u32::from(self.has_completed(service, replica)),
             Phase::Failed | Phase::Rejected => {
@@ -131,7 +136,7 @@ impl<'a> Tally<'a> {
     }
 
     const fn in_progress(&self) -> u32 {
-        self.pending + self.preparing + self.starting + self.unready
+        self.pending + self.preparing + self.starting + self.unready + self.paused
     }
 
     /// Whether every desired slot serves or has completed, with any revision.
@@ -186,12 +191,14 @@ impl<'a> Tally<'a> {
             (if is_job { self.ready + self.unready } else { 0 }, "running"),
             (if counts_completions { 0 } else { completed }, "completed"),
             (if is_job { 0 } else { self.unready }, "not ready yet"),
+            (self.paused, "paused"),
             (self.starting, "starting"),
             (self.preparing, "preparing"),
             (self.pending, "pending"),
             (self.counts.failed, "failed"),
             (self.old - old_ready, if is_job { "old" } else { "old and not ready" }),
             (self.stopping, "stopping"),
+            (self.stopped, "stopped"),
         ] {
             if number > 0 {
                 text.push_str(&format!(", {number} {word}"));

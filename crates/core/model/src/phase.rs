@@ -182,6 +182,8 @@ pub enum StateReason {
     NotListening,
     /// The replica is ready, but listens only on other ports than its published ones, or only on loopback.
     WrongPort,
+    /// A user has frozen the container. For a replica, that is its first container.
+    Paused,
 }
 
 /// The status that an agent last reported for a replica.
@@ -276,6 +278,12 @@ impl Observed {
         let exits = own.filter_map(|container| container.last_exit).chain(*self.last_exit);
         let kills = exits.filter(|exit| exit.oom_killed && exit.code != 0);
         kills.map(|exit| exit.at).max()
+    }
+
+    /// Returns whether the first container is frozen.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.reason == Some(StateReason::Paused)
     }
 
     /// Returns whether any container is unhealthy.

@@ -70,6 +70,7 @@ calls! {
     stop_services(ServicesRequest) -> api::ApplyReply, Idempotent;
     start_services(ServicesRequest) -> api::ApplyReply, Idempotent;
     restart_services(ServicesRequest) -> api::ApplyReply, NonIdempotent;
+    control_replica(ControlReplicaRequest) -> api::ApplyReply, Idempotent;
     scale_service(ScaleServiceRequest) -> api::ServiceReply, Idempotent;
     update_service(UpdateServiceRequest) -> api::ServiceReply, Idempotent;
     rollback_service(RollbackServiceRequest) -> api::ServiceReply, NonIdempotent;

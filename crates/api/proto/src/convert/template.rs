@@ -21,7 +21,7 @@ message! { spec::ContainerPort => api::ContainerPort }
 
 message! { spec::Container => api::Container {
     name = Self::default().name,
-    spec, resources, sidecar, pulls_at_start, start_after, probes, hooks, termination_message, shared_mounts, joins, ports,
+    spec, resources, sidecar, runs_once, pulls_at_start, start_after, probes, hooks, termination_message, shared_mounts, joins, ports,
     keeps_unhealthy,
 } }
 

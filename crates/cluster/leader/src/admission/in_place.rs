@@ -68,6 +68,37 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
     Ok(replicas::replace_changes(now, replica, changes).into())
 }
 
+/// Overrides the CPU and memory of a replica's first container with those that `changes` sets.
+///
+/// # Errors
+/// Fails as [`change`] does, if the replica has ended, and for any other resource.
+pub fn resize(state: &State, now: Timestamp, replica: &Replica, changes: Resources) -> Result<Decision, ApiError> {
+    let revision = state.revision_of(replica.service, replica.revision);
+    let Some(revision) = revision.filter(|_| replica.is_active()) else {
+        return Err(ApiError::conflict(replica.object(), "is not running"));
+    };
+    let stored = &replica.metadata().changes;
+    let spec = revision.spec.changed(stored.desired(), []);
+    let first = spec.template.first();
+    let resources = first.resources.clone().merge(changes);
+    if first.resources.resized(&resources) != resources {
+        let error = ApiError::invalid(replica.object(), "can change only its CPU and memory while it runs");
+        return Err(error.hint("change the manifest, and apply it"));
+    }
+    let size = Resize {
+        container: first.name.clone(),
+        resources,
+        restarts_for_cpu: false,
+        restarts_for_memory: false,
+    };
+    let request = Request {
+        sizes: vec![size],
+        source: stored.source.clone(),
+        ..Request::default()
+    };
+    change(state, now, replica, request)
+}
+
 fn request_sizes(changes: &mut TemplateChanges, sizes: Vec<Resize>, now: Timestamp) {
     let mut requested = changes.desired().to_vec();
     requested.retain(|kept| sizes.iter().all(|size| size.container != kept.container));

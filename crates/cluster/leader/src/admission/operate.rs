@@ -4,7 +4,7 @@ use gantry_env::Env;
 use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::object::Service;
-use gantry_model::spec::{Constraint, Container, Mode, ServiceSpec, UpdateConfig};
+use gantry_model::spec::{Constraint, Mode, ServiceSpec, UpdateConfig};
 use gantry_model::{ApiError, Cause, ErrorCode, Name};
 use gantry_state::{Key, Op, State};
 
@@ -91,20 +91,6 @@ fn set_count(
     let mut decision = builder.finish();
     if let Some(warning) = volumes::second_writer_warning(service, replicas) {
         decision.warn(&service.name, warning);
-    }
-    let template = &service.spec.template;
-    let has_hooks = |main: &Container| {
-        template
-            .init_containers
-            .iter()
-            .any(|init_container| init_container.has_volumes_of(&main.name))
-    };
-    let before = service.spec.mode.slots().unwrap_or_default();
-    if replicas > before.max(1) && template.containers.iter().any(has_hooks) {
-        decision.warn(
-            &service.name,
-            "its pre_start hooks run in each new replica, possibly at the same time".to_string(),
-        );
     }
     Ok(decision)
 }

@@ -272,6 +272,10 @@ impl<'a> Update<'a> {
         if self.rollout {
             begin_rollout(builder, existing, &mut service, self.cause, reused);
         }
+        let mut init_containers = service.spec.template.init_containers.iter();
+        if self.cause == UpdateCause::Restart && init_containers.any(|container| container.runs_once) {
+            service.metadata.restart_revision = Some(service.revision);
+        }
         retain_exposure(builder.state, existing, &mut service);
         if self.action == Action::Update {
             builder.record(service.reference(), EventKind::Updated, self.details.join(", "));

@@ -1,15 +1,16 @@
-//! Stops, starts and restarts services. Their specs, replica counts, addresses and volumes stay as they are.
+//! Stops, starts and restarts services, or single slots. Their specs, replica counts, addresses and volumes stay as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::Env;
 use gantry_model::event::EventKind;
-use gantry_model::object::{ConditionKind, Replica, Service, Slot, Suspension};
+use gantry_model::limits::DURATION_MAX;
+use gantry_model::object::{ConditionKind, Replica, ReplicaMetadata, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, DurationMs, Name, ServiceId, Timestamp};
 use gantry_reconcile::is_migration;
-use gantry_state::{Key, NewEvent, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 
 use super::services::update_service;
 use super::update_cause::UpdateCause;
@@ -80,26 +81,166 @@ pub fn add_dependencies(state: &State, namespace: &Name, names: &mut Vec<Name>) 
 fn start_in(state: &State, mut decision: Decision, mut services: Vec<&Service>) -> Decision {
     services.retain(|service| {
         let exited = exited(state, service);
-        let restart = |replica: &&Replica| Op::SetDesiredState {
-            replica: replica.id,
-            desired: Desired::Stop,
-            reason: "exited, and started again".into(),
-        };
-        decision.transaction.ops.extend(exited.iter().map(restart));
+        decision.transaction.ops.extend(exited.iter().copied().map(start_again));
         // A new generation makes clients disregard a failure that this start may resolve, such as that of a dependency.
         let status = state.status_of(service.id);
         let has_failed = status.is_some_and(|status| status.condition(ConditionKind::Failed).is_some());
-        is_stopped(service) || has_failed || !exited.is_empty()
+        has_stopped_slot(service) || has_failed || !exited.is_empty()
     });
     write(state, &mut decision, services, EventKind::Started, resume);
     decision
+}
+
+/// Admits the stop of one replica, whose slot then stays empty. Stopping the last slot stops the service. `seconds` replaces the
+/// grace period.
+///
+/// # Errors
+/// Fails if the service is being deleted, or is a job with several slots.
+pub fn stop_replica(
+    state: &State,
+    env: &dyn Env,
+    replica: &Replica,
+    seconds: Option<u32>,
+) -> Result<Decision, ApiError> {
+    let service = service_of(state, replica)?;
+    if exited(state, service).iter().any(|other| other.id == replica.id) {
+        return Ok(empty(env));
+    }
+    let mut decision = stop_slot(state, env, service, replica.slot);
+    let stop_timeout = seconds.map(|seconds| DurationMs::secs(seconds.into()).min(DURATION_MAX));
+    if stop_timeout.is_some() && replica.holds_resources() {
+        let stored = replica.metadata();
+        let metadata = ReplicaMetadata {
+            stop_timeout,
+            ..stored.clone()
+        };
+        let transaction = &mut decision.transaction;
+        transaction.require.push(Precondition::MetadataUnchanged {
+            replica: replica.id,
+            version: stored.version,
+        });
+        transaction.ops.push(Op::SetMetadata {
+            replica: replica.id,
+            metadata: Box::new(metadata),
+        });
+    }
+    Ok(decision)
+}
+
+/// Admits the start of the slot of a replica. The other slots of a stopped service stay empty.
+///
+/// # Errors
+/// See [`stop_replica`].
+pub fn start_replica(state: &State, env: &dyn Env, replica: &Replica) -> Result<Decision, ApiError> {
+    let service = service_of(state, replica)?;
+    let mut stopped = service.metadata.stopped_slots.clone();
+    if is_stopped(service) {
+        stopped = match service.spec.mode.slots() {
+            Some(count) => (1..=count).map(Slot::Index).collect(),
+            None => state.replicas_of(service.id).map(|other| other.slot).collect(),
+        };
+    }
+    let mut decision = empty(env);
+    let exited = exited(state, service)
+        .into_iter()
+        .find(|other| other.slot == replica.slot);
+    decision.transaction.ops.extend(exited.map(start_again));
+    if stopped.remove(&replica.slot) || exited.is_some() {
+        write(
+            state,
+            &mut decision,
+            vec![service],
+            EventKind::Started,
+            |service, now| {
+                resume(service, now);
+                service.metadata.stopped_slots.clone_from(&stopped);
+            },
+        );
+    }
+    Ok(decision)
+}
+
+/// Admits the removal of the replicas of a slot, which then stays empty. The one that locates the slot's data is kept.
+///
+/// # Errors
+/// Fails as [`stop_replica`] does, and if one of them has not ended.
+pub fn remove_replica(state: &State, env: &dyn Env, replica: &Replica) -> Result<Decision, ApiError> {
+    let service = service_of(state, replica)?;
+    let of_slot = || state.replicas_of(service.id).filter(|other| other.slot == replica.slot);
+    if of_slot().any(|other| !other.observed.phase.is_terminal()) {
+        let error = ApiError::conflict(replica.object(), "is running");
+        return Err(error.hint("stop it first, or use --force"));
+    }
+    let has_data = |other: &&Replica| {
+        let revision = state.revision_of(service.id, other.revision);
+        other.observed.started_at.is_some()
+            && revision.is_some_and(|record| record.spec.has_local_data() || record.spec.has_writable_copies())
+    };
+    let kept = of_slot().filter(has_data).max_by_key(|other| other.created_at);
+    let mut decision = stop_slot(state, env, service, replica.slot);
+    let ending = |other: &Replica| Op::SetDesiredState {
+        replica: other.id,
+        desired: match kept.is_some_and(|kept| kept.id == other.id) {
+            true => Desired::Stop,
+            false => other.allowed(Desired::Remove),
+        },
+        reason: "removed by a user".into(),
+    };
+    decision.transaction.ops.extend(of_slot().map(ending));
+    Ok(decision)
+}
+
+fn service_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Service, ApiError> {
+    let service = named(state, &replica.namespace, std::slice::from_ref(&replica.service_name))?[0];
+    // A job that lacks a slot would complete without it.
+    if service.spec.mode.is_job() && service.spec.mode.slots() != Some(1) {
+        let error = ApiError::conflict(replica.object(), "is one of several replicas of a job");
+        let hint = format!(
+            "stop the job with `gantry compose -p {} stop {}`",
+            service.namespace, service.name
+        );
+        return Err(error.hint(hint));
+    }
+    Ok(service)
+}
+
+fn stop_slot(state: &State, env: &dyn Env, service: &Service, slot: Slot) -> Decision {
+    let mut decision = empty(env);
+    let mut stopped = service.metadata.stopped_slots.clone();
+    let count = service.spec.mode.slots();
+    let is_wanted = slot.index().is_none_or(|index| Some(index) < count);
+    if is_stopped(service) || !is_wanted || !stopped.insert(slot) {
+        return decision;
+    }
+    let is_last = count.is_some_and(|count| (1..=count).all(|index| stopped.contains(&Slot::Index(index))));
+    let event = if is_last {
+        EventKind::Stopped
+    } else {
+        EventKind::Updated
+    };
+    write(state, &mut decision, vec![service], event, |service, _| {
+        if is_last {
+            service.suspension = Some(Suspension::Stopped);
+        } else {
+            service.metadata.stopped_slots.clone_from(&stopped);
+        }
+    });
+    decision
+}
+
+fn start_again(replica: &Replica) -> Op {
+    Op::SetDesiredState {
+        replica: replica.id,
+        desired: Desired::Stop,
+        reason: "exited, and started again".into(),
+    }
 }
 
 /// Makes the apply of `application` start those of its services that are stopped.
 pub fn start_applied(state: &State, application: &Application, decision: &mut Decision) {
     let names = application.services.keys();
     let stored = names.filter_map(|name| state.service_named(&application.namespace, name));
-    let stopped = with_runs(state, stored.filter(|service| is_stopped(service)).collect());
+    let stopped = with_runs(state, stored.filter(|service| has_stopped_slot(service)).collect());
     write(state, decision, stopped, EventKind::Started, resume);
 }
 
@@ -142,10 +283,17 @@ fn is_stopped(service: &Service) -> bool {
     service.suspension == Some(Suspension::Stopped)
 }
 
+fn has_stopped_slot(service: &Service) -> bool {
+    is_stopped(service) || !service.metadata.stopped_slots.is_empty()
+}
+
 /// Deadlines and the schedule of a cron job count from `now`.
 fn resume(service: &mut Service, now: Timestamp) {
     if is_stopped(service) {
         service.suspension = (!service.spec.depends_on.is_empty()).then_some(Suspension::Starting);
+    }
+    if !service.metadata.stopped_slots.is_empty() {
+        service.metadata.stopped_slots.clear();
     }
     service.updated_at = now;
     if service.spec.behavior.resume_restarts_deadline && service.spec.mode.is_job() && service.job.ended.is_none() {

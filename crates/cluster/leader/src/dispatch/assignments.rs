@@ -198,6 +198,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
                 revision.spec.template.uses_assigned_values()
                     || !replica.metadata().changes.is_default()
                     || !replica.extra.submitted_volumes.is_empty()
+                    || replica.extra.is_initializer
             })
             .map(|node| pod_assignment(state, node, replica)),
     })
@@ -215,6 +216,7 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
     Arc::new(PodAssignment {
         sizes: changes.granted.clone(),
         submitted_volumes: replica.extra.submitted_volumes.clone(),
+        is_initializer: replica.extra.is_initializer,
         ephemeral_containers: pulled.map(|ephemeral| ephemeral.container.clone()).collect(),
         ephemeral_volumes: changes.ephemeral_volumes.clone(),
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),

@@ -1,7 +1,7 @@
 //! Stopped services.
 
-use gantry_model::object::Suspension;
-use gantry_model::spec::DependencyCondition;
+use gantry_model::object::{Slot, Suspension};
+use gantry_model::spec::{Container, DependencyCondition};
 use gantry_reconcile::converged;
 
 use crate::depends::after;
@@ -40,4 +40,54 @@ fn services_stop_and_start_in_dependency_order_and_keep_their_slots() {
         assert!(running(&world, web) == 0 || !world.endpoints(db).is_empty());
     }
     assert_eq!((world.endpoints(db).len(), world.endpoints(web).len()), (2, 1));
+}
+
+#[test]
+fn a_stopped_slot_stays_empty_while_the_others_serve() {
+    let (mut world, _) = World::with_nodes(2);
+    let web = world.apply_spec("web", replicated(3));
+    world.rounds(15);
+    let slots = |world: &World| {
+        let mut slots: Vec<Slot> = world.endpoints(web).iter().map(|replica| replica.slot).collect();
+        slots.sort_unstable();
+        slots
+    };
+    world.edit_service(web, |service| service.metadata.stopped_slots = [Slot::Index(2)].into());
+    world.rounds(15);
+    assert_eq!(slots(&world), [1, 3].map(Slot::Index));
+    assert_eq!(world.state.replicas_of(web).count(), 3, "its record stays");
+
+    for replicas in [1, 2] {
+        world.scale(web, replicas);
+        world.rounds(15);
+    }
+    assert_eq!(slots(&world), [1, 2].map(Slot::Index), "a slot that returns is new");
+}
+
+#[test]
+fn one_replica_initializes_a_service_each_time_that_it_starts() {
+    let (mut world, _) = World::with_nodes(2);
+    let mut spec = replicated(3);
+    let mut hook = Container::new("hook".parse().expect("a name"), spec.template.first().spec.clone());
+    hook.runs_once = true;
+    spec.template.init_containers.push(hook);
+    let web = world.apply_spec("web", spec);
+    let initializers = |world: &World| {
+        let replicas = world.state.replicas_of(web);
+        replicas.filter(|replica| replica.extra.is_initializer).count()
+    };
+    for _ in 0..3 {
+        world.reconcile_all();
+    }
+    assert_eq!(world.state.replicas_of(web).count(), 1, "the others wait");
+    world.rounds(20);
+    world.scale(web, 4);
+    world.rounds(15);
+    assert_eq!((world.endpoints(web).len(), initializers(&world)), (4, 1));
+
+    for suspension in [Some(Suspension::Stopped), None] {
+        world.edit_service(web, |service| service.suspension = suspension);
+        world.rounds(20);
+    }
+    assert_eq!((world.endpoints(web).len(), initializers(&world)), (4, 2));
 }

@@ -87,6 +87,9 @@ pub struct ReplicaExtra {
     /// What its claims were bound to when it was placed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub submitted_volumes: Vec<SubmittedVolume>,
+    /// Whether it runs the init containers that [run once](crate::spec::Container::runs_once) for its service.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_initializer: bool,
 }
 
 static_default!(ReplicaExtra);

@@ -24,6 +24,8 @@ pub enum ReplicaStatus {
     NotReady,
     /// A health check or probe has failed too often.
     Unhealthy,
+    /// A user has frozen its first container.
+    Paused,
     /// Its main container has exited like this, and waits to be started again.
     Restarting(Exit),
     /// It gets no new traffic, and is stopped next.
@@ -53,6 +55,7 @@ impl Replica {
             (Phase::Pending, _) if is_unschedulable => ReplicaStatus::Unschedulable,
             (Phase::Pending, _) => ReplicaStatus::Pending,
             (Phase::Assigned | Phase::Preparing, _) => ReplicaStatus::Preparing,
+            (Phase::Running, _) if observed.is_paused() => ReplicaStatus::Paused,
             (Phase::Running, _) if observed.ready && self.held => ReplicaStatus::Held,
             (Phase::Running, _) if observed.ready => ReplicaStatus::Ready,
             (Phase::Running, Some(exit)) => ReplicaStatus::Restarting(exit),

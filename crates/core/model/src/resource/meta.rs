@@ -72,6 +72,12 @@ pub struct RecordMeta {
     /// Replaces the grace period of the replicas that the latest write of a service stops, removes, replaces or scales in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_timeout: Option<crate::DurationMs>,
+    /// The slots of a service that a user has stopped. They stay empty until they are started, or the service is applied.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped_slots: BTreeSet<crate::slot::Slot>,
+    /// The latest revision of a service that only restarts the one before it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restart_revision: Option<u32>,
     /// The ports of a service that a user with host access has published. They also answer on the nodes' loopback addresses.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub loopback_ports: BTreeSet<u16>,

@@ -45,7 +45,7 @@ pub enum JoinKind {
     Volumes,
     /// The volumes, read-only.
     ReadOnlyVolumes,
-    /// The network namespace, host name and name resolution of a standalone container.
+    /// The network namespace, host name and name resolution of a standalone container or of another service.
     Network,
     /// The PID namespace.
     Pid,

@@ -112,6 +112,10 @@ pub struct Container {
     /// Init containers only: the container keeps running, and is restarted whenever it exits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sidecar: bool,
+    /// Init containers only: it runs in the first replica that starts, and the others are created after that. It runs again for a
+    /// changed spec, and when the service starts after a stop.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_once: bool,
     /// Before each start, the tag of its image is resolved again. The pinned digest is then only the fallback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pulls_at_start: bool,
@@ -422,6 +426,7 @@ impl Container {
             spec,
             resources: Resources::default(),
             sidecar: false,
+            runs_once: false,
             pulls_at_start: false,
             keeps_unhealthy: false,
             start_after: None,

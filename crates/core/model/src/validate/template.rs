@@ -47,6 +47,9 @@ pub(super) fn check_template(at: Field<'_>, spec: &ServiceSpec) {
             if member.sidecar {
                 at.key("sidecar").reject("only an init container can be a sidecar");
             }
+            if member.runs_once {
+                at.key("runs_once").reject("only an init container can run once");
+            }
             if let Some(other) = member.start_after.as_ref().filter(|other| !names.contains(*other)) {
                 at.key("start_after")
                     .reject(format_args!("no earlier container is named '{other}'"));
@@ -58,6 +61,9 @@ pub(super) fn check_template(at: Field<'_>, spec: &ServiceSpec) {
             if member.start_after.is_some() {
                 at.key("start_after")
                     .reject("init containers start in the order of the list");
+            }
+            if member.sidecar && member.runs_once {
+                at.key("runs_once").reject("a sidecar runs in every replica");
             }
             if !member.sidecar && !member.probes.is_default() {
                 at.key("probes")
@@ -138,8 +144,8 @@ fn joins(at: Field<'_>, container: &Container, template: &ReplicaTemplate) {
     let mut has_sibling_volumes = false;
     at.list(&container.joins, JOINS_MAX, |at, join| match &join.source {
         JoinSource::Standalone(name) => at.key("source").identifier(name),
-        JoinSource::Container(_) | JoinSource::Service { .. } if join.kind == JoinKind::Network => {
-            at.reject("only the network of a standalone container can be joined");
+        JoinSource::Container(_) if join.kind == JoinKind::Network => {
+            at.reject("the containers of a replica already share its network");
         }
         JoinSource::Container(name) if earlier.clone().all(|other| other.name != *name) => {
             at.reject(format_args!("no earlier container is named '{name}'"));

@@ -2,7 +2,7 @@
 
 use gantry_model::Name;
 use gantry_model::limits::CONTAINERS_MAX;
-use gantry_model::spec::{Container, ContainerSpec, Join, JoinKind, JoinSource, ServiceSpec};
+use gantry_model::spec::{Container, ContainerSpec, Join, JoinKind, JoinSource};
 
 use super::process::{command_line, user};
 use super::scalar::{boolean, non_empty_text};
@@ -58,20 +58,7 @@ fn container(at: &Cursor<'_>, number: usize, main: &Container, context: &Context
     };
     Some(Container {
         joins: vec![volumes].into(),
+        runs_once: !at.read("per_replica", boolean).unwrap_or(false),
         ..Container::new(Name::new(format!("{PREFIX}{number}")).ok()?, spec)
     })
-}
-
-/// Warns about each hook that Compose runs once for all replicas, if there may be several.
-pub(crate) fn warn_if_repeated(service: &Cursor<'_>, spec: &ServiceSpec) {
-    let Some(list) = service.get("pre_start") else { return };
-    let has_several = spec.autoscale.is_some() || spec.mode.slots().is_none_or(|count| count > 1);
-    for hook in list.items().iter().filter(|hook| hook.is_map()) {
-        if !hook.read("per_replica", boolean).unwrap_or(false) && has_several {
-            hook.warn_with(
-                "the hook runs in each replica, possibly at the same time, while Docker Compose runs it once",
-                "make a migration a service, and depend on it with service_completed_successfully; if this is safe, set per_replica: true",
-            );
-        }
-    }
 }

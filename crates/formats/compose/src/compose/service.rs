@@ -142,7 +142,6 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
     ingress::extend(at, &name, &mut spec, context);
     autoscale::check_requests(at, &spec);
     check_order(at, &spec);
-    super::pre_start::warn_if_repeated(at, &spec);
     network::check(at, &spec);
     ParsedService {
         image: image::source(at, context),

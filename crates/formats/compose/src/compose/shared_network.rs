@@ -70,7 +70,7 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
         }
         let hooks = &colocated.spec.template.init_containers;
         if hooks.iter().any(|hook| hook.has_volumes_of(&colocated.name)) {
-            message.push_str("; its pre_start hooks run in each of them, before any container starts");
+            message.push_str("; its pre_start hooks run before any of their containers starts");
         }
         sink.warn(&site, message, Some(help));
         moved.extend(take_dependencies(&mut colocated, |_| true));

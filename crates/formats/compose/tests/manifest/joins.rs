@@ -22,7 +22,7 @@ fn too_many_pre_start_hooks_are_rejected_before_they_are_built() {
 }
 
 #[test]
-fn pre_start_inherits_the_image_and_environment_and_warns_with_several_replicas() {
+fn pre_start_inherits_the_image_and_environment_and_runs_once_by_default() {
     let hooks = "[{command: migrate up, environment: {B: hook}}, {image: tools, user: root, per_replica: true}]";
     let text =
         format!("services: {{a: {{image: i, user: web, scale: 2, environment: [A=1, B=2], pre_start: {hooks}}}}}");
@@ -38,10 +38,11 @@ fn pre_start_inherits_the_image_and_environment_and_warns_with_several_replicas(
         second["joins"],
         json!([{"source": {"container": "a"}, "kind": "volumes"}])
     );
-    assert!(
-        matches!(&diagnostics[..], [diagnostic] if diagnostic.contains("pre_start[0]: the hook runs in each replica")),
-        "{diagnostics:?}"
+    assert_eq!(
+        (&first["runs_once"], &second["runs_once"]),
+        (&json!(true), &Value::Null)
     );
+    assert!(diagnostics.is_empty(), "{diagnostics:?}");
 }
 
 #[test]

@@ -351,14 +351,6 @@ fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Re
             let error = ApiError::invalid(format!("service {name}"), reason);
             return Err(error.hint("remove --scale, and change the Compose file instead"));
         }
-        // The loader has warned of a file with several replicas.
-        let hooks = &spec.template.init_containers;
-        let has_hooks = |main: &spec::Container| hooks.iter().any(|hook| hook.has_volumes_of(&main.name));
-        if replicas > 1 && spec.mode.slots() <= Some(1) && spec.template.containers.iter().any(has_hooks) {
-            output::warn(&format!(
-                "{name}: its pre_start hooks run in each new replica, possibly at the same time"
-            ));
-        }
         spec.mode = spec::Mode::Replicated { replicas };
         application.keep_replicas.remove(name);
     }

@@ -8,7 +8,7 @@ use gantry_model::Name;
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{
     BackupPolicy, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks, HttpGet,
-    Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode, Placement, PortMode, Probe, ProbeAction,
+    Join, JoinKind, JoinSource, LogLimits, Mount, MountKind, NamespaceMode, Placement, PortMode, Probe, ProbeAction,
     ProjectMount, ReplicaTemplate, Resources, ServiceSpec, SharedMount, SharedVolume, Ulimit, User, UserNamespace,
     VOLUME_SLOT, VolumePolicy,
 };
@@ -210,6 +210,7 @@ impl<'a> Checker<'a> {
                 joins,
                 ports: _,
                 sidecar: _,
+                runs_once: _,
                 // It moves no tag, and uses the credentials of the service.
                 pulls_at_start: _,
                 keeps_unhealthy: _,
@@ -241,7 +242,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The processes of another service may have host access, but its anonymous volumes are data of the namespace.
+    /// The processes of another service may have host access, but its anonymous volumes are data of the namespace. An agent joins
+    /// its network only if that is a replica's own, as it is for a further container of that service.
     fn join(&mut self, join: &Join) {
         let Join { source, kind } = join;
         match source {
@@ -249,7 +251,7 @@ impl<'a> Checker<'a> {
             JoinSource::Service {
                 service: _,
                 container: _,
-            } if kind.is_volumes() => {}
+            } if kind.is_volumes() || *kind == JoinKind::Network => {}
             JoinSource::Service { .. } | JoinSource::Standalone(_) => self.reject(join.to_string()),
         }
     }

@@ -39,6 +39,8 @@ const LISTEN: u8 = 10;
 const CLOSING: u8 = 11;
 /// Half-open. The kernel lists such sockets under `SYN_RECV`, their state before Linux 4.4.
 const SYN_RECV: u8 = 3;
+/// The states that matter for [`Connections`].
+const STATES: [u8; 7] = [ESTABLISHED, SYN_RECV, FIN_WAIT1, CLOSE_WAIT, LAST_ACK, LISTEN, CLOSING];
 
 /// A replica's client connections at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -100,27 +102,50 @@ pub(crate) async fn connections(path: &Path) -> Result<Option<Connections>, Netw
         return Ok(None);
     }
     let read = || {
-        let counters = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap_or_default();
+        let counters = read_statistics("snmp");
+        let states: &[u8] = match tcp_counter(&counters, "InSegs") {
+            // Without a received segment, there is no connection.
+            Some(0) => &[],
+            _ => &STATES,
+        };
         Ok(Connections {
-            accepted: passive_opens(&counters).unwrap_or_default(),
-            ..inbound(&sockets()?)
+            accepted: tcp_counter(&counters, "PassiveOpens").unwrap_or_default(),
+            ..inbound(&sockets(states)?)
         })
     };
     namespace::inside(path, read).await.map(Some)
 }
 
-/// Reads `tcpPassiveOpens` (RFC 4022) from a row of names and a row of values.
-fn passive_opens(counters: &str) -> Option<u64> {
+/// Reads a file of the calling thread's `/proc/net`, or nothing if that fails.
+fn read_statistics(name: &str) -> String {
+    std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default()
+}
+
+/// Reads a counter of RFC 4022 from a row of names and a row of values.
+fn tcp_counter(counters: &str, name: &str) -> Option<u64> {
     let mut rows = counters.lines().filter(|line| line.starts_with("Tcp:"));
-    let column = rows.next()?.split(' ').position(|name| name == "PassiveOpens")?;
+    let column = rows.next()?.split(' ').position(|title| title == name)?;
     rows.next()?.split(' ').nth(column)?.parse().ok()
 }
 
-/// Lists the TCP sockets of the calling thread's network namespace.
-fn sockets() -> io::Result<Vec<Entry>> {
-    let mut entries = query(&request(INET), parse)?;
+/// Returns whether `sockstat` or `sockstat6` counts no TCP socket. Listeners and closed sockets with unsent data are counted.
+fn has_no_tcp_socket(statistics: &str) -> bool {
+    let is_zero = |line: &str| matches!(Vec::from_iter(line.split(' '))[..], ["TCP:" | "TCP6:", "inuse", "0", ..]);
+    statistics.lines().any(is_zero)
+}
+
+/// Lists the TCP sockets of the calling thread's network namespace that are in one of `states`.
+///
+/// For any state but `LISTEN`, the kernel scans a hash table that all namespaces share, which takes about 2 ms with 24 GiB of memory.
+/// Address families without sockets are therefore skipped.
+fn sockets(states: &[u8]) -> io::Result<Vec<Entry>> {
+    let list = |family, statistics| match states.is_empty() || has_no_tcp_socket(&read_statistics(statistics)) {
+        true => Ok(Vec::new()),
+        false => query(&request_for(family, TCP, states), parse),
+    };
+    let mut entries = list(INET, "sockstat")?;
     // Fails on a kernel without IPv6, which has no such sockets.
-    entries.extend(query(&request(INET6), parse).unwrap_or_default());
+    entries.extend(list(INET6, "sockstat6").unwrap_or_default());
     Ok(entries)
 }
 
@@ -129,9 +154,9 @@ pub(crate) async fn listening(path: &Path) -> Result<Option<ListeningPorts>, Net
     if !namespace::exists(path) {
         return Ok(None);
     }
-    let entries = namespace::inside(path, sockets).await?;
+    let entries = namespace::inside(path, || sockets(&[LISTEN])).await?;
     let mut listening = ListeningPorts::default();
-    for entry in entries.iter().filter(|entry| entry.state == LISTEN) {
+    for entry in entries {
         let ports = if entry.local.0.is_loopback() {
             &mut listening.loopback
         } else {
@@ -204,12 +229,7 @@ fn query<T>(request: &[u8], parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Ve
     }
 }
 
-/// Builds an `nlmsghdr` and `inet_diag_req_v2` that request all relevant sockets, with `tcp_info`.
-fn request(family: u8) -> Vec<u8> {
-    let states = [ESTABLISHED, SYN_RECV, FIN_WAIT1, CLOSE_WAIT, LAST_ACK, LISTEN, CLOSING];
-    request_for(family, TCP, &states)
-}
-
+/// Builds an `nlmsghdr` and `inet_diag_req_v2` that request the sockets in `states`, with `tcp_info`.
 fn request_for(family: u8, protocol: u8, states: &[u8]) -> Vec<u8> {
     let states: u32 = states.iter().map(|state| 1 << state).sum();
     let mut body = [[family, protocol, 1 << (INFO - 1), 0], states.to_ne_bytes()].concat();
@@ -311,8 +331,16 @@ mod tests {
     }
 
     #[test]
+    fn only_a_count_of_zero_skips_an_address_family() {
+        assert!(has_no_tcp_socket("sockets: used 3\nTCP: inuse 0 orphan 0 tw 2\nUDP: inuse 1\n"));
+        assert!(has_no_tcp_socket("TCP6: inuse 0\nUDP6: inuse 1\n"));
+        assert!(!has_no_tcp_socket("TCP: inuse 1 orphan 0 tw 0\nUDP: inuse 0\n"));
+        assert!(!has_no_tcp_socket(""));
+    }
+
+    #[test]
     fn truncated_messages_are_ignored() {
-        let mut bytes = request(INET);
+        let mut bytes = request_for(INET, TCP, &STATES);
         for length in 0..bytes.len() {
             let truncated = &bytes[..length];
             assert!(netlink::messages(truncated).next().is_none() || length >= netlink::HEADER_LENGTH);

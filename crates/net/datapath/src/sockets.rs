@@ -130,7 +130,12 @@ fn tcp_counter(counters: &str, name: &str) -> Option<u64> {
 
 /// Returns whether `sockstat` or `sockstat6` counts no TCP socket. Listeners and closed sockets with unsent data are counted.
 fn has_no_tcp_socket(statistics: &str) -> bool {
-    let is_zero = |line: &str| matches!(Vec::from_iter(line.split(' '))[..], ["TCP:" | "TCP6:", "inuse", "0", ..]);
+    let is_zero = |line: &str| {
+        matches!(
+            Vec::from_iter(line.split(' '))[..],
+            ["TCP:" | "TCP6:", "inuse", "0", ..]
+        )
+    };
     statistics.lines().any(is_zero)
 }
 
@@ -332,7 +337,9 @@ mod tests {
 
     #[test]
     fn only_a_count_of_zero_skips_an_address_family() {
-        assert!(has_no_tcp_socket("sockets: used 3\nTCP: inuse 0 orphan 0 tw 2\nUDP: inuse 1\n"));
+        assert!(has_no_tcp_socket(
+            "sockets: used 3\nTCP: inuse 0 orphan 0 tw 2\nUDP: inuse 1\n"
+        ));
         assert!(has_no_tcp_socket("TCP6: inuse 0\nUDP6: inuse 1\n"));
         assert!(!has_no_tcp_socket("TCP: inuse 1 orphan 0 tw 0\nUDP: inuse 0\n"));
         assert!(!has_no_tcp_socket(""));

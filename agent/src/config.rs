@@ -10,7 +10,7 @@ use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu};
 use gantry_upgrade::RemoteUpgrade;
 
-use crate::limits::{LOCAL_POOL_SIZE_MIN, RESERVE_MEMORY_DEFAULT};
+use crate::limits::{LINK_NAME_MAX, LOCAL_POOL_SIZE_MIN, RESERVE_MEMORY_DEFAULT};
 
 /// The default agent port.
 pub const AGENT_PORT: u16 = gantry_model::system_ports::AGENT_PORT;
@@ -42,6 +42,8 @@ pub struct AgentConfig {
     pub bridge: String,
     /// Address pool for standalone containers. If unset, a pool that conflicts with no route is chosen.
     pub local_pool: Option<Ipv4Net>,
+    /// The ID of a group whose members may use the agent's socket, like root.
+    pub socket_group: Option<u32>,
     /// Whether this host also runs a server.
     pub runs_server: bool,
     /// User namespace mode for containers whose spec does not set one.
@@ -114,6 +116,7 @@ impl Default for AgentConfig {
             cgroup_parent: "gantry".to_string(),
             bridge: "gantry0".to_string(),
             local_pool: None,
+            socket_group: None,
             runs_server: false,
             userns: UserNamespace::Node,
             default_pids_limit: gantry_model::limits::PIDS_DEFAULT,
@@ -175,6 +178,59 @@ impl AgentConfig {
         }
         Err(ApiError::invalid("agent configuration", errors.join("; ")))
     }
+
+    /// Returns the settings of the cluster network, without a directory for its keys.
+    pub(crate) fn cluster_network(&self) -> gantry_datapath::Config {
+        gantry_datapath::Config {
+            link: self.bridge.clone(),
+            table: table_of(&self.bridge),
+            run_dir: self.namespace_dir(),
+            underlay: None,
+            tunnel_daemon_args: Some(["network", "tunnel-daemon"].map(String::from).into()),
+            key_dir: None,
+            anchor_dir: Some(self.run_dir.join("anchor")),
+        }
+    }
+
+    /// Returns the settings of the network of standalone containers.
+    pub(crate) fn local_network(&self) -> gantry_datapath::LocalConfig {
+        gantry_datapath::LocalConfig {
+            link: local_link(&self.bridge),
+            table: format!("{}_local", table_of(&self.bridge)),
+            run_dir: self.local_run_dir(),
+            pool: self.local_pool,
+        }
+    }
+
+    /// Returns the directory of the network namespaces on the cluster network.
+    pub(crate) fn namespace_dir(&self) -> PathBuf {
+        self.run_dir.join("netns")
+    }
+
+    /// Returns the run directory of the network of standalone containers.
+    pub(crate) fn local_run_dir(&self) -> PathBuf {
+        self.run_dir.join("netns-local")
+    }
+
+    /// Returns the control socket of the ingress process.
+    pub(crate) fn ingress_socket(&self) -> PathBuf {
+        self.run_dir.join("ingress.sock")
+    }
+}
+
+/// Derives the nftables table name from the bridge name: `gantry` for `gantry0`.
+fn table_of(bridge: &str) -> String {
+    match bridge {
+        "gantry0" => "gantry".to_string(),
+        other => other.to_string(),
+    }
+}
+
+/// Derives the local network's link name from the cluster bridge name, within the 15-character limit for link names.
+fn local_link(bridge: &str) -> String {
+    let stem: String = bridge.chars().take(LINK_NAME_MAX - 1).collect();
+    let suffix = if bridge.ends_with('l') { 'm' } else { 'l' };
+    format!("{stem}{suffix}")
 }
 
 #[cfg(test)]

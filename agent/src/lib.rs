@@ -28,6 +28,7 @@ mod metrics;
 mod moves;
 mod network;
 mod node;
+mod offline;
 mod pressure;
 mod replica;
 mod session;
@@ -39,15 +40,13 @@ mod usage;
 mod volume_users;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::FutureExt;
-use gantry_cgroup::Layout;
 use gantry_datapath::{LocalNetwork, NodeDatapath};
 use gantry_env::{Env, System};
 use gantry_image_store::Store;
-use gantry_model::{ApiError, NodeId};
+use gantry_model::ApiError;
 use gantry_proto::api::engine_server::EngineServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
@@ -76,7 +75,7 @@ use crate::grpc::registry::Registries;
 use crate::grpc::upgrade::UpgradeService;
 use crate::host::clock::Clock;
 use crate::host::{blocking, capacity};
-use crate::limits::{INCOMING_QUEUE_CAPACITY, LINK_NAME_MAX};
+use crate::limits::INCOMING_QUEUE_CAPACITY;
 use crate::moves::Moves;
 use crate::network::applier::{Datapath, DesiredNetwork, SetNumber};
 use crate::network::host_ports::HostPorts;
@@ -95,6 +94,7 @@ pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
 pub use gantry_datapath::{run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
+pub use offline::{halt, mounts_below, run_dir_owner, set_servers};
 pub use session::membership::is_rejected;
 
 /// Runs the agent until shutdown. Containers keep running afterwards.
@@ -119,7 +119,9 @@ pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(),
     };
     let joined = shutdown.run_until_cancelled(identity::establish(&config, &disk, &name));
     let Some(member) = joined.await else { return Ok(()) };
-    let agent = Agent::assemble(config, disk, name, member?, shutdown).await?;
+    let member = member?;
+    offline::claim(&config);
+    let agent = Agent::assemble(config, disk, name, member, shutdown).await?;
     gantry_rpc::systemd::supervised("running", || async {}, agent.run(listener)).await
 }
 
@@ -196,18 +198,22 @@ impl Agent {
         let channels = Channels::new(credentials.clone());
         let servers = ServerPool::with_channels(member.servers, channels.clone());
         let channels = channels.with_tunnels(servers.clone());
-        let containers = containers(&config).await?;
+        let containers = Containers::open(&config).await?;
         let store = {
             let dir = config.data_dir.join("images");
             Arc::new(blocking(move || Store::open(dir)).await?)
         };
         let images = NodeImages::new(store, servers.clone(), channels.clone());
-        let datapath = datapath(&config, member.id)?;
+        let datapath = NodeDatapath::new(gantry_datapath::Config {
+            // A clone that joins as a new node must not have the keys of its original.
+            key_dir: Some(config.data_dir.join("tunnel-keys").join(member.id.to_string())),
+            ..config.cluster_network()
+        })?;
         datapath.init_encryption().await;
         let tunnels = datapath.tunnels();
         let dns = DnsProcess::new(
             config.run_dir.join("dns.sock"),
-            namespace_dir(&config),
+            config.namespace_dir(),
             shutdown.clone(),
         );
         let network = ServiceNetwork::new(datapath, dns);
@@ -261,7 +267,7 @@ impl Agent {
         let engine = engine(&config, &shared, &standalone, &node_info.name, &shutdown).await?;
         let node = (Arc::clone(&shared), engine.clone());
         let drivers = (volumes.clone(), containers.clone(), standalone.clone());
-        let dialer = network::dialer::restricted(Arc::clone(&shared), servers.clone(), local_run_dir(&config));
+        let dialer = network::dialer::restricted(Arc::clone(&shared), servers.clone(), config.local_run_dir());
         let moves = Moves::new(
             member.id,
             node,
@@ -281,7 +287,7 @@ impl Agent {
             engine: &engine,
         })
         .await?;
-        let socket = LocalSocket::bind(&config.run_dir)?;
+        let socket = LocalSocket::bind(&config.run_dir, config.socket_group)?;
         let upgrader = Upgrader::new(
             format!("node {}", node_info.name),
             &config.data_dir,
@@ -307,7 +313,7 @@ impl Agent {
                 credentials,
                 servers,
                 data_dir: config.data_dir.clone(),
-                local_run_dir: local_run_dir(&config),
+                local_run_dir: config.local_run_dir(),
                 probes: Arc::new(probes),
             },
             node: node_info.name.clone(),
@@ -355,7 +361,7 @@ impl Agent {
         });
         let outcome = tasks.join().await;
         if let Ok(rejection) = rejection.try_recv() {
-            membership::stop_replicas(&shared).await;
+            membership::stop_replicas(shared.drivers.runtime.as_ref(), &shared.disk).await;
             return Err(membership::reject(&shared.disk, id, rejection));
         }
         outcome
@@ -485,7 +491,7 @@ impl Agent {
             gantry_rpc::check_compatibility(routes.routes(), shared.versions)
         };
         let routes = routes_of(service.clone());
-        // Only root is served on the socket.
+        // Every caller on the socket has the rights of root.
         let local_routes = routes_of(NodeService {
             registries: service.registries.for_root(),
             ..service.clone()
@@ -530,19 +536,6 @@ impl Agent {
     }
 }
 
-async fn containers(config: &AgentConfig) -> Result<Containers, ApiError> {
-    let dir = config.data_dir.join("shim");
-    let internal_error = |error: &dyn std::fmt::Display| ApiError::internal("agent", error.to_string());
-    let shim = blocking(move || gantry_runtime::install_shim(&dir))
-        .await
-        .map_err(|error| internal_error(&error))?;
-    let layout = blocking(Layout::detect).await.map_err(|error| internal_error(&error))?;
-    let containers = Containers::new(config, shim, layout);
-    let freezer = containers.freezer().clone();
-    blocking(move || freezer.recover()).await;
-    Ok(containers)
-}
-
 /// Opens the engine for standalone containers, which have their own network.
 async fn engine(
     config: &AgentConfig,
@@ -551,16 +544,10 @@ async fn engine(
     node: &str,
     shutdown: &CancellationToken,
 ) -> Result<Engine, ApiError> {
-    let network = gantry_datapath::LocalConfig {
-        link: local_link(&config.bridge),
-        table: format!("{}_local", table_of(&config.bridge)),
-        run_dir: local_run_dir(config),
-        pool: config.local_pool,
-    };
-    let network = LocalNetwork::new(network)?;
+    let network = LocalNetwork::new(config.local_network())?;
     let forwarder = DnsProcess::new(
         config.run_dir.join("dns-local.sock"),
-        local_run_dir(config),
+        config.local_run_dir(),
         shutdown.clone(),
     );
     let machine = engine::EngineDrivers {
@@ -579,43 +566,4 @@ async fn engine(
         shutdown.clone(),
     )
     .await
-}
-
-fn datapath(config: &AgentConfig, node: NodeId) -> Result<NodeDatapath, ApiError> {
-    let config = gantry_datapath::Config {
-        link: config.bridge.clone(),
-        table: table_of(&config.bridge),
-        run_dir: namespace_dir(config),
-        underlay: None,
-        tunnel_daemon_args: Some(["network", "tunnel-daemon"].map(String::from).into()),
-        // A clone that joins as a new node must not have the keys of its original.
-        key_dir: Some(config.data_dir.join("tunnel-keys").join(node.to_string())),
-        anchor_dir: Some(config.run_dir.join("anchor")),
-    };
-    Ok(NodeDatapath::new(config)?)
-}
-
-/// Returns the directory of the network namespaces on the cluster network.
-fn namespace_dir(config: &AgentConfig) -> PathBuf {
-    config.run_dir.join("netns")
-}
-
-/// Returns the run directory of the network of standalone containers.
-fn local_run_dir(config: &AgentConfig) -> PathBuf {
-    config.run_dir.join("netns-local")
-}
-
-/// Derives the nftables table name from the bridge name: `gantry` for `gantry0`.
-fn table_of(bridge: &str) -> String {
-    match bridge {
-        "gantry0" => "gantry".to_string(),
-        other => other.to_string(),
-    }
-}
-
-/// Derives the local network's link name from the cluster bridge name, within the 15-character limit for link names.
-fn local_link(bridge: &str) -> String {
-    let stem: String = bridge.chars().take(LINK_NAME_MAX - 1).collect();
-    let suffix = if bridge.ends_with('l') { 'm' } else { 'l' };
-    format!("{stem}{suffix}")
 }

@@ -341,7 +341,7 @@ impl Disk {
     }
 }
 
-fn io_error(action: &str, path: &Path, error: &io::Error) -> ApiError {
+pub(crate) fn io_error(action: &str, path: &Path, error: &io::Error) -> ApiError {
     let code = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorCode::Exhausted,
         io::ErrorKind::PermissionDenied => ErrorCode::Denied,

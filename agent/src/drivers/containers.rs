@@ -74,6 +74,20 @@ impl Containers {
         (inner.shim.clone(), inner.layout.clone(), inner.cgroup_parent.clone())
     }
 
+    /// Installs the shim, creates the driver for the containers of replicas, and thaws what the previous agent has left frozen.
+    pub(crate) async fn open(config: &AgentConfig) -> Result<Self, ApiError> {
+        let dir = config.data_dir.join("shim");
+        let internal_error = |error: &dyn std::fmt::Display| ApiError::internal("agent", error.to_string());
+        let shim = blocking(move || gantry_runtime::install_shim(&dir))
+            .await
+            .map_err(|error| internal_error(&error))?;
+        let layout = blocking(Layout::detect).await.map_err(|error| internal_error(&error))?;
+        let containers = Self::new(config, shim, layout);
+        let freezer = containers.freezer().clone();
+        blocking(move || freezer.recover()).await;
+        Ok(containers)
+    }
+
     /// Creates the driver for the containers of replicas.
     pub(crate) fn new(config: &AgentConfig, shim: PathBuf, layout: Layout) -> Self {
         Self {

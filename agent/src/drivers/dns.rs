@@ -32,6 +32,24 @@ const RESTART_BACKOFF_RESET: DurationMs = DurationMs::secs(10);
 /// Interval at which the process is checked. Without that, a hang would be noticed only at the next change of the zone.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
 
+fn launcher(socket: PathBuf) -> Launcher {
+    Launcher {
+        name: "DNS",
+        arguments: ARGUMENTS,
+        socket,
+    }
+}
+
+/// Ends the process with this control socket, if any, by removing the socket. Returns once it has exited.
+pub(crate) async fn stop(socket: PathBuf) {
+    let launcher = launcher(socket);
+    if let Some(process) = Handle::<DnsConfig>::find(&launcher).await
+        && std::fs::remove_file(&launcher.socket).is_ok()
+    {
+        process.exited().await;
+    }
+}
+
 /// Manages one DNS process.
 pub(crate) struct DnsProcess {
     launcher: Launcher,
@@ -55,11 +73,7 @@ impl DnsProcess {
     /// `namespaces`. Until `shutdown`, the process is restarted whenever it exits or hangs.
     pub(crate) fn new(socket: PathBuf, namespaces: PathBuf, shutdown: CancellationToken) -> Arc<Self> {
         let manager = Arc::new(Self {
-            launcher: Launcher {
-                name: "DNS",
-                arguments: ARGUMENTS,
-                socket,
-            },
+            launcher: launcher(socket),
             namespaces,
             state: Mutex::default(),
             replaced: Notify::new(),

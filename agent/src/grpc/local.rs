@@ -1,6 +1,7 @@
 //! The agent's Unix socket, which serves local root without going through a server.
 //!
 //! **Invariant:** only root may connect, as verified by the peer credentials. The socket's file mode enforces the same.
+//! If a group is configured, the file mode alone admits root and that group.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -8,6 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use gantry_model::ApiError;
+use gantry_rpc::LocalAccess;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -19,11 +21,12 @@ pub(crate) const SOCKET_FILE: &str = "agent.sock";
 pub(crate) struct LocalSocket {
     listener: UnixListener,
     path: PathBuf,
+    access: LocalAccess,
 }
 
 impl LocalSocket {
     /// Binds the socket in the run directory, replacing one left by a previous agent.
-    pub(crate) fn bind(run_dir: &Path) -> Result<Self, ApiError> {
+    pub(crate) fn bind(run_dir: &Path, group: Option<u32>) -> Result<Self, ApiError> {
         let path = run_dir.join(SOCKET_FILE);
         let bind = || -> io::Result<UnixListener> {
             match fs::remove_file(&path) {
@@ -32,18 +35,23 @@ impl LocalSocket {
             }
             let listener = UnixListener::bind(&path)?;
             fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+            if group.is_some() {
+                std::os::unix::fs::chown(&path, None, group)?;
+                fs::set_permissions(&path, Permissions::from_mode(0o660))?;
+            }
             Ok(listener)
         };
         let listener = bind().map_err(|error| {
             let reason = format!("failed to listen on {}: {error}", path.display());
             ApiError::unavailable("agent", reason)
         })?;
-        Ok(Self { listener, path })
+        let access = group.map_or(LocalAccess::Root, |_| LocalAccess::FileMode);
+        Ok(Self { listener, path, access })
     }
 
     /// Serves until shutdown, then gives calls in progress a short grace period.
     pub(crate) async fn serve(self, routes: Routes, shutdown: CancellationToken) {
-        gantry_rpc::serve_local(self.listener, routes, shutdown).await;
+        gantry_rpc::serve_local(self.listener, self.access, routes, shutdown).await;
         // Best effort: the next agent replaces a stale socket anyway.
         let _ = fs::remove_file(&self.path);
     }

@@ -173,7 +173,7 @@ fn services(cluster_view: &ClusterView) -> impl Iterator<Item = &FrontendAssignm
 impl ProcessSpec {
     fn of(config: &AgentConfig) -> Self {
         Self {
-            socket: config.run_dir.join("ingress.sock"),
+            socket: config.ingress_socket(),
             config: config.ingress.clone(),
         }
     }

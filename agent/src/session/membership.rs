@@ -21,6 +21,7 @@ use crate::config::AgentConfig;
 use crate::container::probe;
 use crate::container::process::stop_signal;
 use crate::data_dir::{self, Disk, Record};
+use crate::drivers::Runtime;
 use crate::host::blocking;
 use crate::node::context::Shared;
 
@@ -132,20 +133,19 @@ pub(crate) fn joined(config: &AgentConfig, disk: &Disk) -> Result<(), ApiError> 
     data_dir::delete(&path(disk, REJECTED_FILE))
 }
 
-/// Stops the replicas of a rejected node, whose replacements run elsewhere, and deletes the saved secrets.
-pub(crate) async fn stop_replicas(shared: &Shared) {
-    let records = shared.disk.records().unwrap_or_else(|error| {
+/// Stops the replicas of a node that is rejected or halted, and deletes the saved secrets.
+pub(crate) async fn stop_replicas(runtime: &dyn Runtime, disk: &Disk) {
+    let records = disk.records().unwrap_or_else(|error| {
         tracing::error!(%error, "failed to list the replicas to stop");
         Vec::new()
     });
-    join_all(records.iter().map(|record| stop_replica(shared, record))).await;
-    if let Err(error) = shared.disk.delete_secrets() {
+    join_all(records.iter().map(|record| stop_replica(runtime, record))).await;
+    if let Err(error) = disk.delete_secrets() {
         tracing::error!(%error, "failed to delete the saved secrets");
     }
 }
 
-async fn stop_replica(shared: &Shared, record: &Record) {
-    let runtime = &shared.drivers.runtime;
+async fn stop_replica(runtime: &dyn Runtime, record: &Record) {
     let spec = &record.item.spec;
     let id = record.item.id;
     let members = &record.machine.policy().members;
@@ -153,7 +153,7 @@ async fn stop_replica(shared: &Shared, record: &Record) {
     let stages: [fn(Role) -> bool; 2] = [Role::is_main, Role::is_auxiliary];
     for is_in_stage in stages {
         let stage = (0..members.len()).filter(|index| is_in_stage(members[*index].policy.role));
-        let stops: Vec<_> = stage.map(|index| stop_container(shared, record, index)).collect();
+        let stops: Vec<_> = stage.map(|index| stop_container(runtime, record, index)).collect();
         join_all(stops).await;
     }
     for container in spec.template.container_ids(id) {
@@ -167,8 +167,7 @@ async fn stop_replica(shared: &Shared, record: &Record) {
 }
 
 /// Runs the pre-stop hooks and sends the stop signal. Kills the container if both together exceed the grace period.
-async fn stop_container(shared: &Shared, record: &Record, index: usize) {
-    let runtime = shared.drivers.runtime.as_ref();
+async fn stop_container(runtime: &dyn Runtime, record: &Record, index: usize) {
     let (container, id) = record.container(index);
     let machine = &record.machine.containers()[index];
     let needs_hooks = matches!(

@@ -346,7 +346,8 @@ async fn removed_node_runs_pre_stop_hooks_within_the_grace_period_and_signals_si
 
     // Keeps the containers for inspection.
     fixture.machine.state().release_failures = 3;
-    crate::session::membership::stop_replicas(&fixture.shared()).await;
+    let shared = fixture.shared();
+    crate::session::membership::stop_replicas(shared.drivers.runtime.as_ref(), &shared.disk).await;
     let outcome = |id: u64| {
         let container = fixture.machine.container(id).expect("it was not released");
         (container.signals, container.exit.map(|exit| exit.code))

@@ -3,6 +3,7 @@
 pub mod named;
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,6 +18,12 @@ use crate::error::file_error;
 
 const SERVERS_FILE: &str = "context.json";
 const SYSTEM_DIR: &str = "/etc/gantry";
+
+/// The agent's default runtime directory, which holds its socket.
+pub const AGENT_RUN_DIR: &str = "/run/gantry";
+
+/// The directory in [`AGENT_RUN_DIR`] with the context of a running `gantry dev`. Its group may read it, but not write to it.
+pub const SHARED_CONTEXT: &str = "context";
 
 /// A bearer token, which is used instead of the context's identity.
 const TOKEN_VARIABLE: &str = "GANTRY_ACCESS_TOKEN";
@@ -112,7 +119,7 @@ impl Context {
     /// Saves the cluster's current servers, so that clients can fail over when the first is gone. Does nothing if
     /// [`Config::servers`] is set. Write errors are ignored, because the old list still works.
     pub fn update_servers(self, config: &Config) {
-        if config.servers.is_empty() && !self.servers.is_empty() {
+        if config.tracks_servers() && !self.servers.is_empty() {
             let _ = self.save_servers(&config.read_dir_path());
         }
     }
@@ -123,7 +130,7 @@ impl Context {
         let written = fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
         let written = written.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let age = written.map(|time| u128::from(now.0).saturating_sub(time.as_millis()));
-        config.servers.is_empty() && age.is_some_and(|age| age >= SERVERS_MAX_AGE.as_millis())
+        config.tracks_servers() && age.is_some_and(|age| age >= SERVERS_MAX_AGE.as_millis())
     }
 
     fn save_servers(&self, dir: &Path) -> Result<(), ApiError> {
@@ -135,6 +142,11 @@ impl Context {
 }
 
 impl Config {
+    /// Returns whether the saved servers follow the cluster's. Rewriting a shared context would make it private.
+    fn tracks_servers(&self) -> bool {
+        self.servers.is_empty() && self.read_dir_path() != shared_dir()
+    }
+
     /// Checks that saving a context would not overwrite the identity of another cluster, which may be the user's only one.
     /// `ca` is the digest of the target cluster's CA, or `None` for a new cluster.
     ///
@@ -221,19 +233,28 @@ pub(crate) fn access_token() -> Result<Option<AccessSecret>, ApiError> {
 }
 
 fn missing(dir: &Path) -> ApiError {
+    // Only `gantry dev` lets a group into the run directory.
+    let has_group = fs::metadata(AGENT_RUN_DIR).is_ok_and(|metadata| metadata.mode() & 0o777 == 0o710);
+    let shared = fs::File::open(shared_dir().join(gantry_pki::IDENTITY_FILE));
+    if has_group && shared.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied) {
+        return ApiError::denied("gantry dev", "is running, but only root and the members of its group may use it").hint(
+            "use sudo, or join the group that it has printed, by default with `sudo usermod -aG gantry $USER`, and log in again",
+        );
+    }
     ApiError::not_found(format!("context {}", dir.display()), "no cluster identity found").hint(
-        "create a cluster with `gantry cluster init`, join one with `gantry cluster join --token-file FILE HOST:PORT`, \
-         or select another directory with --context",
+        "run a cluster on this machine with `sudo gantry dev`, create one with `gantry cluster init --ssh USER@HOST`, \
+         join one with `gantry cluster join --token-file FILE HOST:PORT`, or select another context with --context",
     )
 }
 
 fn default_read_dir() -> PathBuf {
-    let own = user_dir();
-    let system = PathBuf::from(SYSTEM_DIR);
-    match own {
-        Some(own) if Identity::exists(&own) || !Identity::exists(&system) => own,
-        Some(_) | None => system,
-    }
+    let own = user_dir().unwrap_or_else(|| PathBuf::from(SYSTEM_DIR));
+    let candidates = [own.clone(), PathBuf::from(SYSTEM_DIR), shared_dir()];
+    candidates.into_iter().find(|dir| Identity::exists(dir)).unwrap_or(own)
+}
+
+fn shared_dir() -> PathBuf {
+    Path::new(AGENT_RUN_DIR).join(SHARED_CONTEXT)
 }
 
 fn user_dir() -> Option<PathBuf> {
@@ -256,7 +277,10 @@ mod tests {
             ..Config::default()
         };
         let error = Context::load(&config).expect_err("no context exists");
-        assert!(error.hint.contains("cluster init"), "{error}");
+        assert!(
+            error.hint.contains("cluster init") && error.hint.contains("gantry dev"),
+            "{error}"
+        );
         let ca = CertificateAuthority::generate("test", &System).expect("CA is generated");
         let subject = Subject {
             role: Role::Admin,

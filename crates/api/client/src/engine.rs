@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::container::Container;
 use gantry_model::object::Replica;
-use gantry_model::{ApiError, NodeId};
+use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::Convert;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{self, ContainerRequest};
@@ -16,10 +16,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Endpoint;
 
 use crate::client::{Client, reply_of};
-use crate::context::Config;
-
-/// The agent's default runtime directory, which holds its socket.
-pub const AGENT_RUN_DIR: &str = "/run/gantry";
+use crate::context::{AGENT_RUN_DIR, Config};
 
 /// The header that selects the node on a server. Agents ignore it.
 const NODE_HEADER: &str = "gantry-node";
@@ -28,7 +25,7 @@ const NODE_HEADER: &str = "gantry-node";
 const SOCKET_VARIABLE: &str = "GANTRY_AGENT_SOCKET";
 
 /// The socket's name in the agent's runtime directory.
-const SOCKET_NAME: &str = "agent.sock";
+pub const AGENT_SOCKET: &str = "agent.sock";
 
 /// A connection to a node's Engine API.
 pub struct Engine {
@@ -60,8 +57,8 @@ impl Engine {
                 .map_err(|_| ApiError::invalid(format!("node {name}"), "invalid node name"))
         });
         let client = Client::open(config).await.map_err(|error| match node {
-            Some(_) => error,
-            None => no_agent(&error),
+            None if error.code != ErrorCode::Denied => no_agent(&error),
+            Some(_) | None => error,
         })?;
         let relayed = Self::relayed(&client).await?;
         Ok(Self {
@@ -162,7 +159,7 @@ impl Engine {
 /// Returns the path of the local agent's socket, if any.
 fn socket() -> Option<PathBuf> {
     let given = std::env::var_os(SOCKET_VARIABLE).map(PathBuf::from);
-    let default_path = || Some(Path::new(AGENT_RUN_DIR).join(SOCKET_NAME)).filter(|path| path.exists());
+    let default_path = || Some(Path::new(AGENT_RUN_DIR).join(AGENT_SOCKET)).filter(|path| path.exists());
     given.or_else(default_path)
 }
 
@@ -199,7 +196,7 @@ fn no_agent(error: &ApiError) -> ApiError {
         error.reason
     );
     ApiError::unavailable("node", reason)
-        .hint("start one with `gantry dev`, or join a cluster with `gantry cluster join`")
+        .hint("start one with `sudo gantry dev`, or join a cluster with `gantry cluster join`")
 }
 
 /// Defines one method of [`Engine`] per call. Those whose input is a stream use [`Engine::client`].

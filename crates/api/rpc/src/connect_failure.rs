@@ -49,6 +49,11 @@ impl ConnectFailure {
     #[must_use]
     pub fn to_error(&self, object: &str) -> ApiError {
         match self {
+            Self::Network { source, address } if address.starts_with("127.") => {
+                ApiError::unavailable(object, describe_io_error(source)).hint(
+                    "check the address, and that gantry is running on this machine: `gantry dev` or `gantry server`",
+                )
+            }
             Self::Network { source, .. } => ApiError::unavailable(object, describe_io_error(source))
                 .hint("check the address, that gantry is running there, and that no firewall blocks the connection"),
             Self::Timeout { .. } => {

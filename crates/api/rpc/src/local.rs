@@ -1,6 +1,6 @@
 //! Serves gRPC on a Unix socket, under the limits of an admin.
 //!
-//! **Invariant:** only root is served, as verified by the peer credentials.
+//! **Invariant:** only root is served, as verified by the peer credentials, unless the caller selects [`LocalAccess::FileMode`].
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -34,8 +34,17 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 #[non_exhaustive]
 pub struct LocalRoot;
 
+/// Who is served on a socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LocalAccess {
+    /// Only root.
+    Root,
+    /// The users that the modes of the socket and its directory admit. They get the rights of root.
+    FileMode,
+}
+
 /// Serves the routes until shutdown, then gives running calls a short time to finish.
-pub async fn serve_local(listener: UnixListener, routes: Routes, shutdown: CancellationToken) {
+pub async fn serve_local(listener: UnixListener, access: LocalAccess, routes: Routes, shutdown: CancellationToken) {
     let limiter = Limiter::new(None, Revocations::default(), 0);
     let router = routes.prepare().into_axum_router();
     let connections = TaskTracker::new();
@@ -43,7 +52,7 @@ pub async fn serve_local(listener: UnixListener, routes: Routes, shutdown: Cance
     let accepting = async {
         loop {
             match listener.accept().await {
-                Ok((stream, _)) if is_root(&stream) => {
+                Ok((stream, _)) if access == LocalAccess::FileMode || is_root(&stream) => {
                     let serving = connection(stream, &limiter, router.clone(), shutdown.clone());
                     connections.spawn(abort.clone().run_until_cancelled_owned(serving));
                 }
@@ -138,7 +147,12 @@ mod tests {
             Status::not_found("handled").into_http::<Body>()
         };
         let routes = Routes::from(axum::Router::new().fallback(handler));
-        tokio::spawn(serve_local(listener, routes, CancellationToken::new()));
+        tokio::spawn(serve_local(
+            listener,
+            LocalAccess::Root,
+            routes,
+            CancellationToken::new(),
+        ));
         let endpoint = Endpoint::from_shared(format!("unix:{}", path.display())).unwrap();
         let mut client = EnrollmentClient::new(endpoint.connect_lazy());
         for (length, expected) in [(1, Code::NotFound), (SMALL_MESSAGE_BYTES_MAX, Code::OutOfRange)] {

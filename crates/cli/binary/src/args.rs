@@ -8,8 +8,8 @@ use gantry_cli_library::Global;
 use crate::cluster;
 use crate::completion::CompletionArgs;
 use crate::daemon::agent::AgentArgs;
-use crate::daemon::dev::DevArgs;
 use crate::daemon::server::ServerArgs;
+use crate::dev::DevArgs;
 use crate::oci::OciArgs;
 
 /// Run containers on one machine or hundreds, using your existing Compose file.

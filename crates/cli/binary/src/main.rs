@@ -5,10 +5,12 @@ mod cluster;
 mod completion;
 mod config_file;
 mod daemon;
+mod dev;
 mod docker_aliases;
 mod help;
 mod manual;
 mod oci;
+mod pools;
 
 use std::process::ExitCode;
 
@@ -118,7 +120,7 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Client(command) => gantry_cli_library::run(global, *command).await,
         Command::Server(args) => daemon::server::run(*args).await,
         Command::Agent(args) => daemon::agent::run(*args).await,
-        Command::Dev(args) => daemon::dev::run(global, *args).await,
+        Command::Dev(args) => dev::run(*args).await,
         Command::Oci(args) => args.run(),
         Command::Completion(args) => completion::registration(&args),
         Command::Man(args) => manual::write_man_pages(&args),

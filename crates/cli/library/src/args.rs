@@ -48,7 +48,7 @@ pub struct Global {
     )]
     pub server: Vec<String>,
     /// Context to use: a name, or a directory with the client identity and server list [default: set by `gantry context use`, else
-    /// ~/.config/gantry, else /etc/gantry]
+    /// ~/.config/gantry, else /etc/gantry, else that of a running `gantry dev`]
     #[arg(
         long,
         global = true,

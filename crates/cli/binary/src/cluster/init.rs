@@ -8,7 +8,7 @@ use clap::{Args, Command};
 use gantry_cli_library::output::{self, age};
 use gantry_cli_library::{Global, Outcome, SshArgs, address, init_over_ssh};
 use gantry_client::{Config, Context};
-use gantry_control_plane::{InitConfig, SERVER_PORT, init};
+use gantry_control_plane::{InitConfig, InitReport, SERVER_PORT, init};
 use gantry_env::System;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ClusterConfig, IngressNodes};
@@ -16,9 +16,9 @@ use gantry_model::spec::{Rebalance, Strategy};
 use gantry_model::{ApiError, DurationMs, Encryption};
 use serde_json::json;
 
-use super::pools::{self, Pools};
-use crate::daemon;
 use crate::daemon::server::AdvertisedFile;
+use crate::pools::{self, Pools};
+use crate::{daemon, dev};
 
 /// Long enough for one rotation to finish before the next, given that WireGuard rekeys a session every two minutes.
 const TUNNEL_KEY_LIFETIME_MIN: DurationMs = DurationMs::secs(600);
@@ -80,12 +80,38 @@ pub struct InitArgs {
 
 /// Creates the cluster on this machine, or over SSH.
 pub async fn run(global: &Global, args: InitArgs) -> Outcome {
-    let Some(destination) = &args.remote.ssh else {
-        return initialize(global, args);
-    };
     let flags = InitArgs::augment_args(Command::new("init"));
     let settings = settings(&flags, std::env::args_os())?;
-    init_over_ssh(global, destination, &args.remote, settings).await
+    match &args.remote.ssh {
+        Some(destination) => init_over_ssh(global, destination, &args.remote, settings).await,
+        None if daemon::is_dev(&args.data_dir) => promote(global, args, &settings).await,
+        None => initialize(global, &args),
+    }
+}
+
+/// Makes the data of `gantry dev` the first server and node.
+async fn promote(global: &Global, mut args: InitArgs, settings: &[String]) -> Outcome {
+    let applies = |setting: &&String| setting.starts_with("--advertise=") || setting.starts_with("--data-dir=");
+    if let Some(setting) = settings.iter().find(|setting| !applies(setting)) {
+        let reason = "does not apply to the cluster of `gantry dev` on this machine, which keeps its settings";
+        let hint = "omit it to keep that cluster's data, or first delete the data with `gantry dev reset`";
+        return Err(ApiError::invalid(setting.clone(), reason).hint(hint).into());
+    }
+    let advertise = advertised(&args);
+    let report = Box::pin(dev::promote(&args.data_dir, &advertise, &Config::from(global))).await?;
+    output::note(
+        "Kept the projects, images and volumes of `gantry dev`. This machine's agent needs no token: start it after the \
+         server with `gantry agent`, or both with `systemctl enable --now gantry-server gantry-agent`.",
+    );
+    args.name = dev::NAME.to_string();
+    print(global, &args, &advertise, &report)
+}
+
+fn advertised(args: &InitArgs) -> String {
+    match &args.advertise {
+        Some(advertise) => address::with_port(advertise, SERVER_PORT),
+        None => daemon::local_address(&[], SERVER_PORT),
+    }
 }
 
 fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
@@ -117,10 +143,10 @@ fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
     Err(ApiError::invalid("cluster settings", errors.join("; ")))
 }
 
-fn initialize(global: &Global, args: InitArgs) -> Outcome {
+fn initialize(global: &Global, args: &InitArgs) -> Outcome {
     let routes = pools::routes();
     let pools = Pools::choose(args.replica_pool, args.service_pool, &routes)?;
-    check(&args, pools)?;
+    check(args, pools)?;
     Config::from(global).check_overwrite(None)?;
     pools.warnings(&routes).iter().for_each(|warning| output::note(warning));
     for (requested, chosen, defaults, kind) in [
@@ -143,11 +169,7 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
             ));
         }
     }
-    let is_explicit = args.advertise.is_some();
-    let advertise = match args.advertise {
-        Some(advertise) => address::with_port(&advertise, SERVER_PORT),
-        None => daemon::local_address(&[], SERVER_PORT),
-    };
+    let advertise = advertised(args);
     let config = InitConfig {
         data_dir: args.data_dir.clone(),
         advertise: advertise.clone(),
@@ -174,14 +196,19 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
     };
     let report = init(&config, &System)?;
     // Save only an explicit address, because a detected one may change.
-    if is_explicit {
+    if args.advertise.is_some() {
         AdvertisedFile::of(&args.data_dir).write(&advertise);
     }
     let context = Context {
         cluster: args.name.clone(),
         servers: vec![advertise.clone()],
     };
-    let dir = context.save(&Config::from(global), &report.admin)?;
+    context.save(&Config::from(global), &report.admin)?;
+    print(global, args, &advertise, &report)
+}
+
+fn print(global: &Global, args: &InitArgs, advertise: &str, report: &InitReport) -> Outcome {
+    let dir = Config::from(global).read_dir_path();
     let json = json!({
         "cluster": args.name, "advertise": advertise, "context": dir,
         "server_token": report.server_token, "agent_token": report.agent_token,

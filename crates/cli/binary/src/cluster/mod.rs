@@ -2,7 +2,6 @@
 
 mod backup;
 mod init;
-mod pools;
 mod repository;
 mod unlock;
 

@@ -178,6 +178,7 @@ impl NodeArgs {
 pub async fn run(args: AgentArgs) -> Outcome {
     gantry_upgrade::reap_inherited_children();
     let _traces = args.log.start("gantry-agent")?;
+    daemon::check_not_dev(&args.data_dir)?;
     let join = args.join.resolve(SERVER_PORT, &args.data_dir)?;
     let advertise = args
         .advertise

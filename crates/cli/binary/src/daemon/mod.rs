@@ -1,7 +1,6 @@
 //! Code shared by `server`, `agent` and `dev`: addresses, join tokens, logging and shutdown.
 
 pub mod agent;
-pub mod dev;
 pub mod helpers;
 pub mod server;
 
@@ -26,6 +25,8 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 pub const SERVER_DIR: &str = "/var/lib/gantry/server";
 /// Default data directory of an agent.
 pub const AGENT_DIR: &str = "/var/lib/gantry/agent";
+/// The context of a development cluster, which lies beside its data directories and marks them as such.
+pub const DEV_CONTEXT: &str = "dev-context";
 /// Exit code after a forced shutdown, as shells report for SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
 
@@ -81,6 +82,21 @@ impl RemoteUpgradeArgs {
             false => RemoteUpgrade::SignedBy(self.release_keys.clone()),
         }
     }
+}
+
+/// Returns whether the data directory of a server or an agent belongs to `gantry dev`.
+pub fn is_dev(data_dir: &Path) -> bool {
+    (data_dir.ends_with("server") || data_dir.ends_with("agent")) && data_dir.with_file_name(DEV_CONTEXT).exists()
+}
+
+/// Fails for the data of `gantry dev`, which trusts the programs on its machine and which `gantry dev reset` deletes.
+pub fn check_not_dev(data_dir: &Path) -> Result<(), ApiError> {
+    if !is_dev(data_dir) {
+        return Ok(());
+    }
+    let object = format!("data directory {}", data_dir.display());
+    Err(ApiError::conflict(object, "belongs to `gantry dev`")
+        .hint("make it the first node of a cluster with `gantry cluster init`, or delete it with `gantry dev reset`"))
 }
 
 /// Continues an upgrade for which the daemon has stopped, unless a signal has cancelled `shutdown` meanwhile.
@@ -169,7 +185,7 @@ pub fn shutdown_on_signal() -> std::io::Result<CancellationToken> {
                 _ = interrupt.recv() => "SIGINT",
             };
             if urgent {
-                tracing::warn!(signal = name, "exiting immediately");
+                tracing::warn!(signal = name, "exiting immediately; any containers keep running");
                 // Skip exit handlers: the database's handlers abort the process while it is open.
                 gantry_sys::process::exit_now(EXIT_INTERRUPTED);
             }

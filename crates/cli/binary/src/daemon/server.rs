@@ -90,6 +90,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
     // The Raft log and snapshots hold the CA key and every secret.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let _traces = args.log.start("gantry-server")?;
+    daemon::check_not_dev(&args.data_dir)?;
     gantry_pki::ensure_private_dir(&args.data_dir)?;
     let join = args.join.resolve(SERVER_PORT, &args.data_dir)?;
     let servers = join.as_ref().map(|(servers, _)| servers.clone()).unwrap_or_default();

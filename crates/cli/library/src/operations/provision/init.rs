@@ -46,7 +46,11 @@ pub async fn init_over_ssh(
 ) -> Outcome {
     let config = Config::from(global);
     let machine = Machine::inspect(destination, &args.install, &[]).await?;
-    if machine.has_identity(Role::Server) {
+    if machine.facts.has("dev") {
+        machine.note("keeping the projects, images and volumes of `gantry dev`");
+        config.check_overwrite(None)?;
+        create(&machine, args, settings).await?;
+    } else if machine.has_identity(Role::Server) {
         machine.note("a server exists, so its cluster and settings are kept");
         machine.install().await?;
     } else {
@@ -73,7 +77,7 @@ pub async fn init_over_ssh(
 }
 
 async fn create(machine: &Machine<'_>, args: &SshArgs, mut settings: Vec<String>) -> Result<(), ApiError> {
-    if machine.has_identity(Role::Agent) {
+    if machine.has_identity(Role::Agent) && !machine.facts.has("dev") {
         let error = machine.error(ErrorCode::Conflict, "is a node of another cluster");
         return Err(error.hint("to run a server of that cluster on it, use `gantry node add --server`"));
     }

@@ -123,6 +123,10 @@ impl<'a> Machine<'a> {
         if !self.has_identity(role) {
             return Ok(None);
         }
+        if self.facts.has("dev") {
+            let error = self.error(ErrorCode::Conflict, "has the data of `gantry dev`");
+            return Err(error.hint("if that is not needed, run `gantry dev reset` there, and try again"));
+        }
         let id = self.id(client, &self.facts, role).await?;
         let identities = client.identities().await?;
         let is_duplicate = role == Role::Agent && self.facts.has("agent.duplicate");

@@ -64,6 +64,7 @@ facts() {
         until [ -e "$dir" ]; do dir=$(dirname "$dir"); done
         echo "$role.disk=$(df -B1 --output=fstype,avail "$dir" | tail -n 1)"
     done
+    [ ! -d "$(dirname "$(data_dir server)")/dev-context" ] || echo dev=yes
     ! grep -qs '"duplicate_named": *"' "$(data_dir agent)/identity/rejected.json" || echo agent.duplicate=yes
     for server; do
         address=${server%:*}

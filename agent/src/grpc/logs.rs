@@ -179,7 +179,7 @@ impl Follower {
             line: record.text.into(),
             node: self.node.clone(),
             partial: record.is_partial,
-            warning: false,
+            ..LogRecord::default()
         };
         tokio::select! {
             () = self.shutdown.cancelled() => false,

@@ -408,14 +408,17 @@ async fn open(
     // The agent names a global replica after its node's id.
     let by_id = replica.name();
     let by_name = gantry_reconcile::replica_name(state, replica);
-    if by_id == by_name {
-        return Ok(records);
-    }
-    let rename = move |mut record: LogRecord| {
-        record.replica = record.replica.replace(&by_id, &by_name);
+    let id = replica.id.to_string();
+    let revision = replica.revision;
+    let identify = move |mut record: LogRecord| {
+        if by_id != by_name {
+            record.replica = record.replica.replace(&by_id, &by_name);
+        }
+        record.replica_id.clone_from(&id);
+        record.revision = revision;
         record
     };
-    Ok(Box::pin(futures::TryStreamExt::map_ok(records, rename)))
+    Ok(Box::pin(futures::TryStreamExt::map_ok(records, identify)))
 }
 
 /// Opens one log on a node.

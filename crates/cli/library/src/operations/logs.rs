@@ -192,7 +192,7 @@ mod tests {
             line: line.as_bytes().to_vec().into(),
             node: "alpha".to_string(),
             partial,
-            warning: false,
+            ..LogRecord::default()
         }
     }
 

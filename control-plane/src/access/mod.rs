@@ -457,10 +457,14 @@ impl Auditor {
         Ok(())
     }
 
-    /// Lets the limiter ask for a read again if its response does not fit. `Manifests.Apply` is only audited as a read.
+    /// Lets the limiter ask for a read again if its response does not fit. The writes of `Manifests` are only audited as reads.
     fn mark_repeatable(&self, response: &mut Response) {
         let has_read_verb = [verb::GET, verb::LIST, verb::WATCH].contains(&self.record.verb.as_str());
-        if has_read_verb || (self.audit == Audit::Read && !self.record.method.ends_with("Manifests/Apply")) {
+        let is_write = matches!(
+            self.record.method.strip_prefix("gantry.api.v1.Manifests/"),
+            Some("Apply" | "EditObject")
+        );
+        if has_read_verb || (self.audit == Audit::Read && !is_write) {
             response.extensions_mut().insert(Repeatable);
         }
     }

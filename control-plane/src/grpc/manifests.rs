@@ -6,6 +6,7 @@
 mod compose;
 mod kubernetes;
 mod loopback;
+mod objects;
 mod reply;
 mod trial;
 
@@ -14,11 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use gantry_apply::kubernetes::is_kubernetes;
 use gantry_compose::Source;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::manifests_server::Manifests;
-use gantry_proto::api::{ManifestReply, ManifestRequest};
+use gantry_proto::api::{self, ManifestReply, ManifestRequest};
 use gantry_rpc::task;
 use gantry_rpc::turns::Turns;
 use tokio::task::JoinError;
@@ -82,21 +85,54 @@ impl ManifestsService {
         let api = Loopback::for_caller(self.api.clone(), &request)?;
         let request = request.into_inner();
         check_size(&request)?;
+        let trial_program = self.trial_program.clone();
+        self.in_turn(Box::pin(async move {
+            if let Some(program) = trial_program {
+                trial::run(&program, &request).await?;
+            }
+            run(api, goal, request).await
+        }))
+        .await
+    }
+
+    async fn edit(&self, request: Request<api::EditObjectRequest>) -> Result<ManifestReply, ApiError> {
+        let api = Loopback::for_caller(self.api.clone(), &request)?;
+        let request = request.into_inner();
+        if request.text.len().max(request.original.len()) > TEXT_BYTES_MAX {
+            let reason = format!("is larger than {} MiB", TEXT_BYTES_MAX >> 20);
+            return Err(ApiError::invalid("object", reason).hint("change it with `kubectl edit`"));
+        }
+        self.in_turn(Box::pin(async move {
+            let edit = task::spawn_blocking(move || objects::Edit::parse(request)).await;
+            let edit = edit.map_err(panicked)??;
+            with_deadline(edit.run(&api)).await
+        }))
+        .await
+    }
+
+    /// Runs the work when it is the caller's turn.
+    async fn in_turn<T: Send + 'static>(&self, work: BoxFuture<'static, Result<T, ApiError>>) -> Result<T, ApiError> {
         let call = Call::required()?;
         let Ok(turn) = timeout(WAIT_TIMEOUT, self.turns.acquire(&call.authenticated)).await else {
             let error = ApiError::unavailable("server", "is busy with other manifests");
             return Err(error.hint("try again"));
         };
-        let trial_program = self.trial_program.clone();
         // In its own task, so that a lost connection does not end an apply halfway.
         let running = task::spawn(async move {
             let _turn = turn;
-            if let Some(program) = trial_program {
-                trial::run(&program, &request).await?;
-            }
-            run(api, goal, request).await
+            work.await
         });
         running.await.map_err(panicked)?
+    }
+
+    /// Runs a read with the API as the caller.
+    async fn read<R, T: Send + 'static>(
+        &self,
+        request: Request<R>,
+        read: fn(Loopback, R) -> BoxFuture<'static, Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        let api = Loopback::for_caller(self.api.clone(), &request)?;
+        self.in_turn(read(api, request.into_inner())).await
     }
 }
 
@@ -112,6 +148,22 @@ impl Manifests for ManifestsService {
 
     async fn apply(&self, request: Request<ManifestRequest>) -> RpcResult<ManifestReply> {
         respond(self.serve(Goal::Apply, request).await)
+    }
+
+    async fn list_object_types(&self, request: Request<api::ListObjectTypesRequest>) -> RpcResult<api::ObjectTypes> {
+        respond(self.read(request, |api, _| objects::types(api).boxed()).await)
+    }
+
+    async fn list_objects(&self, request: Request<api::ListObjectsRequest>) -> RpcResult<api::ObjectTable> {
+        respond(self.read(request, |api, list| objects::list(api, list).boxed()).await)
+    }
+
+    async fn get_object(&self, request: Request<api::ObjectAddress>) -> RpcResult<api::ObjectText> {
+        respond(self.read(request, |api, address| objects::get(api, address).boxed()).await)
+    }
+
+    async fn edit_object(&self, request: Request<api::EditObjectRequest>) -> RpcResult<ManifestReply> {
+        respond(self.edit(request).await)
     }
 }
 

@@ -90,7 +90,7 @@ impl Objects {
     }
 }
 
-fn change(change: Change<'_>) -> ManifestChange {
+pub(super) fn change(change: Change<'_>) -> ManifestChange {
     ManifestChange {
         action: change.action.into(),
         kind: change.object.kind().to_string(),

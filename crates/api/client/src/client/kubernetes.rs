@@ -30,6 +30,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum KubernetesRequest<'a> {
     /// Reads an object or a discovery document.
     Get(&'a str),
+    /// Like `Get`, for another media type, such as that of a table.
+    GetAs(&'a str, &'a str),
+    /// Replaces the version of an object that it names.
+    Replace(&'a str, &'a Value),
     /// Sends an object with server-side apply.
     Apply(&'a str, &'a Value),
     /// Deletes an object.
@@ -55,6 +59,14 @@ impl KubernetesRequest<'_> {
     pub fn into_http(self) -> Result<http::Request<Body>, Status> {
         let (builder, body) = match self {
             Self::Get(path) => (http::Request::get(path), String::new()),
+            Self::GetAs(path, media_type) => (
+                http::Request::get(path).header(http::header::ACCEPT, media_type),
+                String::new(),
+            ),
+            Self::Replace(path, object) => (
+                http::Request::put(path).header(http::header::CONTENT_TYPE, "application/json"),
+                object.to_string(),
+            ),
             Self::Delete(path) => (http::Request::delete(path), String::new()),
             Self::Apply(path, object) => (
                 http::Request::patch(path).header(http::header::CONTENT_TYPE, "application/apply-patch+yaml"),

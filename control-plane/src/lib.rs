@@ -20,6 +20,7 @@ mod agent_client;
 mod audit;
 pub mod backup;
 mod collectors;
+mod confidential;
 mod config;
 mod console;
 mod console_session;

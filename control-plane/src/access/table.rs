@@ -100,7 +100,10 @@ pub fn method(path: &str) -> Option<Method> {
             unary(Rule::Fixed(GET, SERVERS, Scope::Cluster), Audit::Read)
         }
         // Their handlers reach the state only through further requests with the caller's credential.
-        ("gantry.api.v1.Manifests", "Check" | "Plan" | "Apply" | "ListObjectTypes" | "ListObjects" | "GetObject" | "EditObject") => unary(Rule::Authenticated, Audit::Read),
+        (
+            "gantry.api.v1.Manifests",
+            "Check" | "Plan" | "Apply" | "ListObjectTypes" | "ListObjects" | "GetObject" | "EditObject",
+        ) => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
         ("gantry.api.v1.Upgrade", "GetUpgradeStatus") => unary(Rule::Fixed(GET, BINARIES, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Upgrade", "StartUpgrade") => stream(by_request(requests::start_upgrade), Audit::Before),

@@ -159,7 +159,10 @@ impl Manifests for ManifestsService {
     }
 
     async fn get_object(&self, request: Request<api::ObjectAddress>) -> RpcResult<api::ObjectText> {
-        respond(self.read(request, |api, address| objects::get(api, address).boxed()).await)
+        respond(
+            self.read(request, |api, address| objects::get(api, address).boxed())
+                .await,
+        )
     }
 
     async fn edit_object(&self, request: Request<api::EditObjectRequest>) -> RpcResult<ManifestReply> {

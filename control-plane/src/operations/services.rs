@@ -11,6 +11,7 @@ use gantry_proto::api::{self, ControlCronJobRequest, ControlRolloutRequest, Serv
 use gantry_state::State;
 
 use super::actions;
+use crate::confidential::visible_service;
 use crate::context::Context;
 use crate::current_call::Call;
 use crate::lookup;
@@ -139,7 +140,12 @@ async fn current(
     warnings: Vec<String>,
 ) -> Result<ServiceReply, ApiError> {
     let state = context.raft.linearizable().await?;
-    let service = Some(lookup::service(&state, namespace, name)?.to_proto());
+    let service = lookup::service(&state, namespace, name)?;
+    let service = Some(
+        visible_service(Call::current().as_deref(), &state, service)
+            .as_ref()
+            .to_proto(),
+    );
     Ok(ServiceReply { service, warnings })
 }
 

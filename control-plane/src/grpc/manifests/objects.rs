@@ -85,11 +85,13 @@ fn table(table: &Value) -> ObjectTable {
     let columns = table.items("columnDefinitions");
     let row = |row: &Value| {
         let cells = columns.iter().zip(row.items("cells"));
-        let cells = cells.filter(|(column, _)| is_shown(column)).map(|(_, cell)| match cell {
-            Value::String(text) => text.clone(),
-            Value::Null => String::new(),
-            other => other.to_string(),
-        });
+        let cells = cells
+            .filter(|(column, _)| is_shown(column))
+            .map(|(_, cell)| match cell {
+                Value::String(text) => text.clone(),
+                Value::Null => String::new(),
+                other => other.to_string(),
+            });
         Row {
             namespace: row.text("object.metadata.namespace").to_string(),
             name: row.text("object.metadata.name").to_string(),
@@ -124,7 +126,9 @@ pub(super) struct Edit {
 impl Edit {
     /// Fails unless the request has an address and an original. Errors in the edited text become diagnostics.
     pub(super) fn parse(request: EditObjectRequest) -> Result<Self, ApiError> {
-        let address = request.object.ok_or_else(|| ApiError::invalid("object", "is required"))?;
+        let address = request
+            .object
+            .ok_or_else(|| ApiError::invalid("object", "is required"))?;
         let original = yaml_documents(&request.original).ok().and_then(|mut all| all.pop());
         let original = original.ok_or_else(|| ApiError::invalid("original", "is not the text of an object"))?;
         let mut report = Report::new(vec![Source {
@@ -160,9 +164,16 @@ impl Edit {
 
     /// Returns `None` after a refusal, which is then in the report.
     async fn submit<'a>(&mut self, api: &Loopback, object: &'a Object) -> Result<Option<Change<'a>>, ApiError> {
-        for path in ["apiVersion", "kind", "metadata.name", "metadata.namespace", "metadata.uid"] {
+        for path in [
+            "apiVersion",
+            "kind",
+            "metadata.name",
+            "metadata.namespace",
+            "metadata.uid",
+        ] {
             if object.value().at(path) != self.original.at(path) {
-                self.report.error(&object.origin, path, &format!("{path} cannot be changed"));
+                self.report
+                    .error(&object.origin, path, &format!("{path} cannot be changed"));
                 return Ok(None);
             }
         }
@@ -199,7 +210,8 @@ impl Edit {
             return Err(conflict("was deleted and created again since it was read".to_string()));
         }
         let merged = merge("", [Some(&self.original), Some(edited), Some(live)]);
-        let merged = merged.map_err(|path| conflict(format!("{path} was changed by someone else since it was read")))?;
+        let merged =
+            merged.map_err(|path| conflict(format!("{path} was changed by someone else since it was read")))?;
         Ok(merged.unwrap_or_default())
     }
 }
@@ -211,11 +223,16 @@ fn merge(path: &str, [original, edited, live]: [Option<&Value>; 3]) -> Result<Op
         return Ok(live.cloned());
     }
     let (Some(Value::Object(ours)), Some(Value::Object(theirs))) = (edited, live) else {
-        return (original == live).then(|| edited.cloned()).ok_or_else(|| path.to_string());
+        return (original == live)
+            .then(|| edited.cloned())
+            .ok_or_else(|| path.to_string());
     };
     let mut merged = Map::new();
     let base = original.and_then(Value::as_object);
-    for key in theirs.keys().chain(ours.keys().filter(|key| !theirs.contains_key(*key))) {
+    for key in theirs
+        .keys()
+        .chain(ours.keys().filter(|key| !theirs.contains_key(*key)))
+    {
         let path = format!("{path:.512}{}{key:.320}", if path.is_empty() { "" } else { "." });
         let values = [base.and_then(|base| base.get(key)), ours.get(key), theirs.get(key)];
         merged.extend(merge(&path, values)?.map(|value| (key.clone(), value)));
@@ -244,7 +261,11 @@ fn failure(response: &KubernetesResponse, object: &str) -> ApiError {
         _ => ErrorCode::Invalid,
     };
     match response.body.text("message") {
-        "" => ApiError::new(code, object, format!("the server responded with status {}", response.code)),
+        "" => ApiError::new(
+            code,
+            object,
+            format!("the server responded with status {}", response.code),
+        ),
         message => ApiError::new(code, object, message),
     }
 }
@@ -298,7 +319,9 @@ mod tests {
         let merged = |live: Value| merge("", [Some(&original), Some(&edited), Some(&live)]);
         assert_eq!(
             merged(json!({"spec": {"a": 1, "b": 3, "c": 1, "e": 1, "list": [1]}, "status": 3})),
-            Ok(Some(json!({"spec": {"a": 2, "b": 3, "d": 1, "e": 1, "list": [1, 2]}, "status": 3})))
+            Ok(Some(
+                json!({"spec": {"a": 2, "b": 3, "d": 1, "e": 1, "list": [1, 2]}, "status": 3})
+            ))
         );
         for (spec, path) in [
             (json!({"a": 3, "b": 1, "c": 1, "list": [1]}), "spec.a"),
@@ -323,7 +346,8 @@ mod tests {
         };
         let expected = "/apis/apps/v1/namespaces/a/deployments/web%3Fx";
         assert_eq!(path("apps/v1", "deployments", "web?x").as_deref(), Some(expected));
-        for (api_version, resource, name) in [("v1", "pods", "web/exec"), ("v1", "pods", ""), ("a/b/c", "pods", "web")] {
+        for (api_version, resource, name) in [("v1", "pods", "web/exec"), ("v1", "pods", ""), ("a/b/c", "pods", "web")]
+        {
             assert_eq!(path(api_version, resource, name), None);
         }
     }

@@ -205,6 +205,7 @@ mod tests {
             ..api::ListRequest::default()
         };
         let view = View {
+            call: None,
             version: 1,
             state,
             history: Arc::new(ResourceHistory::starting_at(1)),

@@ -25,6 +25,7 @@ use gantry_state::{Key, State};
 use tonic::{Request, Response};
 
 use self::services::Verb;
+use self::views::View;
 use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::current_call::Call;
@@ -106,7 +107,10 @@ impl ResourcesService {
         let decide = |state: &State| -> Result<Decision, ApiError> {
             let admitted = admit(state)?;
             reject_document(state, &admitted.resource.key())?;
-            response = encode(state, &admitted.resource);
+            let version = state.modified(&Key::Resource(admitted.resource.key()));
+            let view = View::of(&self.context.raft, state.clone());
+            // The permission to write a secret does not include reading it.
+            response = view.stored(&admitted.resource, version).redacted();
             Ok(Decision::from(admitted.transaction))
         };
         let committed = self.context.commit_unless(dry_run, decide).await?;
@@ -189,9 +193,4 @@ fn reject_document(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
     }
     let error = ApiError::invalid(key.to_string(), "is a Kubernetes object");
     Err(error.hint("change it through the Kubernetes API"))
-}
-
-/// The permission to write a secret does not include reading it.
-fn encode(state: &State, resource: &Resource) -> api::Resource {
-    api::Resource::new(resource, state.modified(&Key::Resource(resource.key()))).redacted()
 }

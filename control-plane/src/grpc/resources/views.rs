@@ -4,10 +4,11 @@
 
 use std::sync::Arc;
 
+use gantry_auth::resource::CONFIGS;
 use gantry_leader::admission::networks;
 use gantry_model::ApiError;
 use gantry_model::object::{Node, Replica, RevisionRecord, Service};
-use gantry_model::resource::Kind;
+use gantry_model::resource::{Kind, Resource};
 use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
 use gantry_raft::{Replicated, ResourceHistory, Topic};
@@ -15,6 +16,7 @@ use gantry_rpc::status::{from_error, version_too_old};
 use gantry_state::{Key, Object, State, Stored, Table};
 use tonic::Status;
 
+use crate::confidential::{may_reveal, visible_service, visible_spec};
 use crate::current_call::Call;
 use crate::watch_engine::rewind;
 
@@ -27,6 +29,8 @@ pub struct View {
     pub history: Arc<ResourceHistory>,
     /// Omits what nodes reveal about other namespaces.
     pub is_shared_only: bool,
+    /// The caller. Without one, everything confidential is hidden.
+    pub call: Option<Arc<Call>>,
 }
 
 /// The position of an object in a list.
@@ -89,6 +93,7 @@ impl View {
             state,
             history: raft.resource_history(),
             is_shared_only: Call::current().is_none_or(|call| call.is_shared_only),
+            call: Call::current(),
         }
     }
 
@@ -142,17 +147,17 @@ impl View {
                 let volume = record.to_resource();
                 volume.iter().map(|volume| api::Resource::new(volume, 0)).collect()
             }
-            (_, Object::Resource(resource)) => vec![api::Resource::new(resource, 0)],
+            (_, Object::Resource(resource)) => vec![self.stored(resource, 0)],
             (api::Kind::Service, Object::Service(service)) => vec![self.service(service)],
             (api::Kind::Frontend, Object::Service(service)) => {
-                let frontend = service.frontend_resource();
+                let frontend = visible_service(self.call.as_deref(), &self.state, service).frontend_resource();
                 frontend
                     .iter()
                     .map(|frontend| api::Resource::new(frontend, 0))
                     .collect()
             }
             (api::Kind::Route, Object::Service(service)) => {
-                let route = service.route_resource();
+                let route = visible_service(self.call.as_deref(), &self.state, service).route_resource();
                 route.iter().map(|route| api::Resource::new(route, 0)).collect()
             }
             (api::Kind::Replica, Object::Replica(replica)) => vec![self.replica(replica)],
@@ -191,11 +196,28 @@ impl View {
         })
     }
 
+    /// Returns a stored resource with this version.
+    pub fn stored(&self, resource: &Resource, version: u64) -> api::Resource {
+        let Some(concealed) = resource.concealed() else {
+            return api::Resource::new(resource, version);
+        };
+        let key = resource.key();
+        match may_reveal(self.call.as_deref(), &self.state, CONFIGS, (&key.namespace, &key.name)) {
+            true => api::Resource::new(resource, version),
+            false => api::Resource::new(&concealed, version),
+        }
+    }
+
     /// Returns a replica, without a version.
     pub fn replica(&self, replica: &Replica) -> api::Resource {
         let revision = self.parent(&Key::Revision(replica.service, replica.revision));
-        let labels = match revision.as_deref() {
-            Some(Object::Revision(revision)) => revision.spec.template.labels.clone(),
+        let service = self.parent(&Key::Service(replica.service));
+        let labels = match (revision.as_deref(), service.as_deref()) {
+            (Some(Object::Revision(revision)), Some(Object::Service(service))) => {
+                let spec = visible_spec(self.call.as_deref(), &self.state, service, &revision.spec);
+                spec.template.labels.clone()
+            }
+            (Some(Object::Revision(revision)), _) => revision.spec.concealed().template.labels.clone(),
             _ => Default::default(),
         };
         let metadata = api::ObjectMeta::new(&replica.object_meta(&labels), 0);
@@ -205,7 +227,13 @@ impl View {
     fn revision(&self, revision: &RevisionRecord) -> Option<api::Resource> {
         let parent = self.parent(&Key::Service(revision.service))?;
         let service = parent.as_service()?;
-        let metadata = api::ObjectMeta::new(&revision.object_meta(service), 0);
+        let spec = visible_spec(self.call.as_deref(), &self.state, service, &revision.spec);
+        let revision = RevisionRecord {
+            spec: spec.into_owned().into(),
+            ..revision.clone()
+        };
+        let service = visible_service(self.call.as_deref(), &self.state, service);
+        let metadata = api::ObjectMeta::new(&revision.object_meta(&service), 0);
         Some(view(metadata, Spec::Revision(revision.to_proto())))
     }
 
@@ -223,6 +251,7 @@ impl View {
 
     /// Returns a service with its status, without a version.
     pub fn service(&self, service: &Service) -> api::Resource {
+        let service = &*visible_service(self.call.as_deref(), &self.state, service);
         let metadata = api::ObjectMeta::new(&service.object_meta(), 0);
         let mut resource = view(metadata, Spec::Service(service.to_proto()));
         if let Some(stored) = self.get(&Key::Status(service.id))

@@ -16,6 +16,7 @@ use tonic::Status;
 use super::selection::{Position, Selection};
 use super::views::{View, versioned};
 use crate::context::Context;
+use crate::current_call::Call;
 use crate::watch_engine::{Follower, Outbox, ResponseStream, Wake, ticks};
 
 /// Number of changes that a watch reads from the history at once, and of events that it buffers.
@@ -35,6 +36,7 @@ struct Watch {
     /// Every selected change up to this version has been sent.
     version: u64,
     is_shared_only: bool,
+    call: Option<Arc<Call>>,
     events: Outbox<WatchEvent>,
 }
 
@@ -68,6 +70,7 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
             history: view.history.clone(),
             version: view.version,
             is_shared_only: view.is_shared_only,
+            call: view.call.clone(),
             events,
         };
         watch.run(initial, Duration::from_millis(interval_ms.into()))
@@ -130,6 +133,7 @@ impl Watch {
         let mut view = View {
             version: self.version,
             is_shared_only: self.is_shared_only,
+            call: self.call.clone(),
             state,
             history: self.history.clone(),
         };

@@ -19,6 +19,8 @@ use super::exposure::{Exposure, frontend_summary};
 use super::reader::Reader;
 use super::window::Window;
 use super::{replicas, routes, services};
+use crate::confidential::visible_spec;
+use crate::current_call::Call;
 use crate::operations::actions;
 
 const ROLLOUT_ACTIONS: [Action; 5] = [
@@ -74,7 +76,10 @@ pub fn revision_text(state: &State, request: &api::RevisionTextRequest) -> Resul
             .hint("only the newest revisions are kept")
     })?;
     let internal = |reason: String| ApiError::internal(service.object(), reason);
-    let spec = serde_json::to_value(&*revision.spec).map_err(|error| internal(error.to_string()))?;
+    let spec = visible_spec(Call::current().as_deref(), state, service, &revision.spec);
+    let mut spec = spec.into_owned();
+    spec.confidential = Vec::new().into();
+    let spec = serde_json::to_value(&spec).map_err(|error| internal(error.to_string()))?;
     let text = serde_saphyr::to_string(&spec).map_err(|error| internal(error.to_string()))?;
     Ok(RevisionText { text })
 }

@@ -119,6 +119,7 @@ fn read(
         options,
         environment: &environment,
         included_variables: &referenced.included_variables,
+        confidential: &referenced.confidential,
         files,
         project_paths,
         namespace,

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use gantry_auth::verb::{CREATE, GET};
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::resource::{DataObject, FIELD_SETTINGS, Kind, Spec};
-use gantry_model::spec::DataKind;
+use gantry_model::resource::{DataObject, FIELD_SETTINGS, Kind, Resource, Spec};
+use gantry_model::spec::{DataKind, HIDDEN};
 use gantry_model::{ApiError, Bytes64};
 use gantry_state::{Object as Record, Op, State, Transaction};
 use serde_json::{Map, Value, json};
@@ -33,17 +33,9 @@ impl Handler for ConfigMaps {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let mut object = document::render(state, resource, entry)?;
-        let mut text = Map::new();
-        let mut binary = Map::new();
-        for (key, content) in content(state, entry)?.data.iter() {
-            let is_text = object.value.at("binaryData").get(key).is_none();
-            match std::str::from_utf8(&content.0).ok().filter(|_| is_text) {
-                Some(content) => text.insert(key.clone(), content.into()),
-                None => binary.insert(key.clone(), STANDARD.encode(&content.0).into()),
-            };
-        }
-        object.value.set_or_omit("data", text);
-        object.value.set_or_omit("binaryData", binary);
+        // All readers share the object.
+        let stored = document::source(state, entry)?;
+        show_data(stored.concealed().as_ref().unwrap_or(stored), &mut object.value);
         Some(object)
     }
 
@@ -57,6 +49,15 @@ impl Handler for ConfigMaps {
         let binary_keys = data.keys().cloned().collect();
         let text = rest.remove_at("data").unwrap_or_default().string_map("");
         data.extend(text.into_iter().map(|(key, text)| (key, Bytes64(text.into_bytes()))));
+        let stored = document::stored(write.state(), resource, &ObjectKey::of(new));
+        if let Some((_, old)) = stored
+            .filter(|stored| stored.concealed().is_some())
+            .and_then(Resource::data)
+        {
+            for (key, value) in data.iter_mut().filter(|(_, value)| value.0 == HIDDEN.as_bytes()) {
+                *value = old.data.get(key).unwrap_or(&*value).clone();
+            }
+        }
         let object = DataObject {
             data: Arc::new(data),
             binary_keys,
@@ -64,6 +65,27 @@ impl Handler for ConfigMaps {
         };
         document::put_as(write, resource, rest, Spec::Config(object))
     }
+}
+
+/// Gives a ConfigMap the values of a confidential config.
+pub(crate) fn reveal(stored: &Resource, object: &mut Value) {
+    if stored.concealed().is_some() {
+        show_data(stored, object);
+    }
+}
+
+fn show_data(config: &Resource, object: &mut Value) {
+    let mut text = Map::new();
+    let mut binary = Map::new();
+    for (key, content) in config.data().into_iter().flat_map(|(_, content)| content.data.iter()) {
+        let is_text = object.at("binaryData").get(key).is_none();
+        match std::str::from_utf8(&content.0).ok().filter(|_| is_text) {
+            Some(content) => text.insert(key.clone(), content.into()),
+            None => binary.insert(key.clone(), STANDARD.encode(&content.0).into()),
+        };
+    }
+    object.set_or_omit("data", text);
+    object.set_or_omit("binaryData", binary);
 }
 
 impl Handler for Secrets {

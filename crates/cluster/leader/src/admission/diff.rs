@@ -1,6 +1,6 @@
 //! A human-readable diff of two specs, one line per field.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::plural;
 use gantry_model::spec::{Container, Delivery, Mode, Mount, MountKind, ServiceSpec, VolumePolicy};
@@ -23,6 +23,8 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     (from.image_pull, to.image_pull) = Default::default();
     // What it was translated to is listed instead.
     (from.source, to.source) = Default::default();
+    // It only repeats texts of other fields.
+    (from.confidential, to.confidential) = Default::default();
     let mut lines = Vec::new();
     walk(
         "",
@@ -40,6 +42,20 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     }
     lines.sort();
     lines
+}
+
+/// Returns `details`, which include the [`lines`] of two specs, without the confidential texts of either.
+pub fn concealed(from: &ServiceSpec, to: &ServiceSpec, details: &[String]) -> Vec<String> {
+    if from.confidential.is_empty() && to.confidential.is_empty() {
+        return details.to_vec();
+    }
+    let full = BTreeSet::from_iter(lines(from, to));
+    let public = BTreeSet::from_iter(lines(&from.concealed_with(to), &to.concealed_with(from)));
+    let conceal = |line: &String| match line.split_once(": ") {
+        Some((path, _)) if full.contains(line) && !public.contains(line) => format!("{path}: (value hidden)"),
+        _ => line.clone(),
+    };
+    details.iter().map(conceal).collect()
 }
 
 fn mount_targets(spec: &ServiceSpec) -> Vec<&str> {

@@ -278,7 +278,8 @@ impl<'a> Update<'a> {
         }
         retain_exposure(builder.state, existing, &mut service);
         if self.action == Action::Update {
-            builder.record(service.reference(), EventKind::Updated, self.details.join(", "));
+            let public = diff::concealed(&existing.spec, &service.spec, &self.details);
+            builder.record(service.reference(), EventKind::Updated, public.join(", "));
         }
         builder.changes.push(Change {
             details: self.details,

@@ -273,6 +273,7 @@ fn edits() -> Vec<(&'static str, Edit)> {
         // They replace the replicas as a change of the template does.
         behavior: [],
         source: [],
+        confidential: [|s| s.confidential = vec!["2".to_string()].into()],
         // Only jobs have these, and jobs take no requests.
         job: [],
         cron: [],

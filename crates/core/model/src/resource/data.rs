@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::{Resource, Spec};
+use crate::spec::{HIDDEN, LABEL_CONFIDENTIAL};
 use crate::{Bytes64, DataId};
 
 /// The key of content that was given without one, as in a Compose file.
@@ -28,6 +30,21 @@ pub struct DataObject {
     /// The version that has these values. Set by the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<DataId>,
+}
+
+impl Resource {
+    /// Returns a confidential config with [`HIDDEN`] in place of its values; `None` for any other resource.
+    #[must_use]
+    pub fn concealed(&self) -> Option<Self> {
+        if !matches!(self.spec, Spec::Config(_)) || !self.metadata.labels.contains_key(LABEL_CONFIDENTIAL) {
+            return None;
+        }
+        let mut concealed = self.clone();
+        let object = concealed.data_mut()?;
+        let hide = |key: &String| (key.clone(), Bytes64(HIDDEN.into()));
+        object.data = Arc::new(object.data.keys().map(hide).collect());
+        Some(concealed)
+    }
 }
 
 /// Returns entries that have only [`DEFAULT_DATA_KEY`].

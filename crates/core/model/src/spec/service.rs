@@ -115,13 +115,16 @@ pub struct ServiceSpec {
     /// the translator parses it. A change replaces the replicas, and the same document keeps the digests of its images.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub source: Text,
+    /// The texts in this spec, such as the values of variables, that are [hidden](Self::concealed) from those who may only view it.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub confidential: BoxedOrDefault<Vec<String>>,
 }
 
 static_default!(JobSpec, NamespaceMode, Placement, RestartPolicy, UpdateConfig);
 static_default!(Vec<super::ProjectMount>, Vec<super::VolumePolicy>, Vec<String>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
-const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1504);
+const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1536);
 
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.

@@ -20,8 +20,11 @@ pub(crate) fn environment(service: &Cursor<'_>, context: &Context<'_>) -> BTreeM
             if name.is_empty() || name.contains(['=', '\0']) {
                 at.deferring().error(format!("invalid variable name '{name}'"));
             }
-            let value = value.or_else(|| context.environment.get(&name).cloned());
-            own.insert(name, value);
+            let inherited = context.environment.get(&name).filter(|_| value.is_none());
+            if let Some(text) = inherited {
+                context.confidential.add(at.node.place, text);
+            }
+            own.insert(name, value.or_else(|| inherited.cloned()));
         }
     }
     let mut from_files = Variables::new();
@@ -34,6 +37,9 @@ pub(crate) fn environment(service: &Cursor<'_>, context: &Context<'_>) -> BTreeM
             if let Some(file) = env_file_item(&item, context) {
                 file.add(&item, context.files, &[context.environment, &set], &mut from_files);
             }
+        }
+        for value in from_files.values() {
+            context.confidential.add(files.node.place, value);
         }
     }
     let from_files = from_files.into_iter().map(|(name, value)| (name, Some(value)));

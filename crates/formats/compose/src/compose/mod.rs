@@ -8,6 +8,7 @@ mod block_io;
 mod build;
 pub(crate) mod canonical;
 mod checks;
+mod confidential;
 mod container;
 mod data;
 mod deploy;
@@ -65,6 +66,7 @@ use ingress::traefik;
 use network::ipam;
 
 use crate::diagnostic::Site;
+use crate::yaml::confidential::Confidential;
 use crate::yaml::cursor::Cursor;
 use crate::{Files, Options};
 
@@ -81,6 +83,7 @@ pub(crate) struct Context<'c> {
     /// The environment from the options, plus Compose's own variables.
     pub environment: &'c BTreeMap<String, String>,
     pub included_variables: &'c sources::IncludedVariables,
+    pub confidential: &'c Confidential,
     pub files: &'c dyn Files,
     /// Collects the bind sources that are relative to the project.
     pub project_paths: &'c RefCell<BTreeMap<String, Site>>,
@@ -173,15 +176,17 @@ pub(crate) fn application(
     joins::inherit(&mut parsed, sink);
     checks::across_services(&mut parsed, &inactive, sink);
     volume_policy::assign(root, &mut parsed, &context);
-    let configs = data::contents(root, data::Kind::Config, &context);
+    let mut configs = data::contents(root, data::Kind::Config, &context);
+    confidential::mark_configs(root.node, &mut configs, &context);
     let secrets = data::contents(root, data::Kind::Secret, &context);
     let uncounted = parsed.iter().filter(|service| !service.has_count);
     let keep_replicas = uncounted.map(|service| service.name.clone()).collect();
     let sites = validation::Sites::take(&mut parsed);
-    let services: BTreeMap<_, _> = parsed
+    let mut services: BTreeMap<_, _> = parsed
         .into_iter()
         .map(|parsed_service| (parsed_service.name, parsed_service.spec))
         .collect();
+    confidential::mark_services(root.node, &mut services, &context);
     mounts::check_storage(root, &services);
     let networks = network::in_use(context.networks, &services);
     let application = Application {

@@ -7,6 +7,7 @@ use crate::diagnostic::Sink;
 use crate::env_file::Variables;
 use crate::files::manifest_text;
 use crate::limits::{FILES_MAX, TEXT_VALUES_MAX, VALUES_MAX};
+use crate::yaml::confidential::Confidential;
 use crate::yaml::cursor::Cursor;
 use crate::yaml::interpolate::interpolate;
 use crate::yaml::merge::drop_repeated_items;
@@ -35,6 +36,7 @@ pub(crate) struct Sources<'s> {
     /// The manifests read so far.
     pub read: Vec<Source>,
     pub included_variables: IncludedVariables,
+    pub confidential: Confidential,
     numbers: BTreeMap<PathBuf, u32>,
     opened: usize,
     interpolates: bool,
@@ -49,6 +51,7 @@ impl<'s> Sources<'s> {
             budget: Budget::new(if options.is_text { TEXT_VALUES_MAX } else { VALUES_MAX }),
             read: Vec::new(),
             included_variables: BTreeMap::new(),
+            confidential: Confidential::default(),
             numbers: BTreeMap::new(),
             opened: 0,
             interpolated_bytes: 0,
@@ -100,7 +103,13 @@ impl<'s> Sources<'s> {
     pub fn prepare(&mut self, root: &mut Node, environment: &Variables) {
         resolve_types(root, self.sink);
         if self.interpolates {
-            interpolate(root, environment, &mut self.interpolated_bytes, self.sink);
+            interpolate(
+                root,
+                environment,
+                &mut self.interpolated_bytes,
+                self.sink,
+                &self.confidential,
+            );
         }
         drop_repeated_items(root, self.sink);
     }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::confidential::Confidential;
 use super::cursor::Cursor;
 use super::tree::{Entry, Node, Scalar, Value};
 use crate::bind_source::mark_working_directory;
@@ -17,6 +18,8 @@ use crate::limits::{INTERPOLATED_BYTES_MAX, INTERPOLATION_DEPTH_MAX};
 pub(crate) struct Expanded {
     pub text: String,
     pub warnings: BTreeSet<ExpandWarning>,
+    /// Whether the text has the value of a variable in it, and not only defaults.
+    pub has_values: bool,
 }
 
 /// A reference that is probably not what it seems.
@@ -55,17 +58,26 @@ pub(crate) fn expand(text: &str, scopes: &[&BTreeMap<String, String>]) -> Result
     let mut expander = Expander {
         scopes,
         warnings: BTreeSet::new(),
+        has_values: false,
     };
     let text = expander.text(text, 0)?;
     Ok(Expanded {
         text,
         warnings: expander.warnings,
+        has_values: expander.has_values,
     })
 }
 
 /// Interpolates all values of a tree. `bytes` is the total size of the values interpolated so far.
-pub(crate) fn interpolate(node: &mut Node, environment: &BTreeMap<String, String>, bytes: &mut usize, sink: &Sink) {
+pub(crate) fn interpolate(
+    node: &mut Node,
+    environment: &BTreeMap<String, String>,
+    bytes: &mut usize,
+    sink: &Sink,
+    confidential: &Confidential,
+) {
     let mut rewriter = Rewriter {
+        confidential,
         environment,
         sink,
         path: Vec::new(),
@@ -78,6 +90,7 @@ pub(crate) fn interpolate(node: &mut Node, environment: &BTreeMap<String, String
 struct Rewriter<'r> {
     environment: &'r BTreeMap<String, String>,
     sink: &'r Sink,
+    confidential: &'r Confidential,
     path: Vec<String>,
     /// The total size of all interpolated values.
     bytes: usize,
@@ -98,7 +111,12 @@ impl Rewriter<'_> {
                 };
                 let marked = self.marked_bind_source(&scalar.text);
                 let written = marked.as_deref().unwrap_or(&scalar.text);
-                if let Some(text) = expand_reported(written, self.environment, &site, self.sink) {
+                if let Some(Expanded { text, has_values, .. }) =
+                    expand_reported(written, self.environment, &site, self.sink)
+                {
+                    if has_values {
+                        self.confidential.add_interpolated(place, written, &text);
+                    }
                     self.bytes += text.len();
                     if self.bytes > INTERPOLATED_BYTES_MAX {
                         self.sink.error(&site, ExpandError::Size.to_string(), None);
@@ -151,11 +169,11 @@ pub(crate) fn expand_at(at: &Cursor<'_>, text: &str, environment: &BTreeMap<Stri
     }
 }
 
-fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Site, sink: &Sink) -> Option<String> {
+fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Site, sink: &Sink) -> Option<Expanded> {
     match expand(text, &[environment]) {
         Ok(expanded) => {
-            for warning in expanded.warnings {
-                let help = match &warning {
+            for warning in &expanded.warnings {
+                let help = match warning {
                     ExpandWarning::Unset(name) if sink.is_text => {
                         format!("set it under Compose options, or use ${{{name}:-default}}")
                     }
@@ -168,7 +186,7 @@ fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Si
                 };
                 sink.warn(site, warning.to_string(), Some(help));
             }
-            Some(expanded.text)
+            Some(expanded)
         }
         Err(error) => {
             let help = matches!(error, ExpandError::Format(_)).then(|| "use $$ for a literal $".to_string());
@@ -181,6 +199,7 @@ fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Si
 struct Expander<'e> {
     scopes: &'e [&'e BTreeMap<String, String>],
     warnings: BTreeSet<ExpandWarning>,
+    has_values: bool,
 }
 
 /// The operator after the name in `${name…}`.
@@ -248,7 +267,7 @@ impl Expander<'_> {
         let value = lookup(self.scopes, name);
         let present = value.filter(|value| !(empty_counts_as_unset && value.is_empty()));
         match (operator, present) {
-            (Operator::Default | Operator::Required, Some(value)) => Ok(value.clone()),
+            (Operator::Default | Operator::Required, Some(_)) => Ok(self.value(name)),
             (Operator::Default, None) | (Operator::Replacement, Some(_)) => self.text(argument, depth + 1),
             (Operator::Replacement, None) => Ok(String::new()),
             (Operator::Required, None) => Err(ExpandError::Required {
@@ -284,6 +303,7 @@ impl Expander<'_> {
 
     fn value(&mut self, name: &str) -> String {
         if let Some(value) = lookup(self.scopes, name) {
+            self.has_values |= !value.is_empty();
             return value.clone();
         }
         self.warnings.insert(ExpandWarning::Unset(name.to_string()));
@@ -427,6 +447,7 @@ mod tests {
         assert_eq!(
             expanded,
             Ok(Expanded {
+                has_values: false,
                 text: "--d-".to_string(),
                 warnings: ["U", "W"].map(|name| ExpandWarning::Unset(name.to_string())).into()
             })

@@ -5,6 +5,7 @@
 //!
 //! Out of scope: knowledge of Compose keys, except for the tables of merge rules and types.
 
+pub(crate) mod confidential;
 pub(crate) mod cursor;
 mod identity;
 pub(crate) mod interpolate;

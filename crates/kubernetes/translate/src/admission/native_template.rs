@@ -1,10 +1,12 @@
 //! Completes the pod template of a native service for webhooks and policies. Views omit this, because variables may be confidential.
 
+use std::collections::BTreeMap;
+
 use gantry_kube_objects::Json;
 use gantry_model::spec::{Container, ContainerSpec, DataKind, HealthTest, MountKind, ProbeAction, ServiceSpec};
 use serde_json::{Value, json};
 
-/// Adds variables, probes, sysctls and the volumes other than host paths to a pod or template that has the containers of `spec` in order.
+/// Adds what is confidential, and variables, probes, sysctls and the volumes other than host paths to a pod or template that has the containers of `spec` in order.
 pub(super) fn complete(template: &mut Value, spec: &ServiceSpec) {
     let mut volumes = template.items("spec.volumes").to_vec();
     for (list, natives) in [
@@ -12,6 +14,8 @@ pub(super) fn complete(template: &mut Value, spec: &ServiceSpec) {
         ("spec.initContainers", &spec.template.init_containers[..]),
     ] {
         for (container, native) in template.items_mut(list).iter_mut().zip(natives) {
+            container.set_or_omit("command", native.spec.entrypoint.clone());
+            container.set_or_omit("args", native.spec.command.clone());
             add_variables(container, &native.spec);
             add_probes(container, native);
             let mut mounts = container.items("volumeMounts").to_vec();
@@ -25,6 +29,7 @@ pub(super) fn complete(template: &mut Value, spec: &ServiceSpec) {
         }
     }
     template.set_or_omit("spec.volumes", volumes);
+    add_confidential_labels(template, spec, &spec.template.labels);
     let mut sysctls = Vec::new();
     for container in spec.containers() {
         for (name, value) in container.sysctls.iter() {
@@ -32,6 +37,13 @@ pub(super) fn complete(template: &mut Value, spec: &ServiceSpec) {
         }
     }
     template.set_or_omit("spec.securityContext.sysctls", sysctls);
+}
+
+/// Adds those of some labels of `spec` that views omit.
+pub(super) fn add_confidential_labels(object: &mut Value, spec: &ServiceSpec, labels: &BTreeMap<String, String>) {
+    for (key, value) in labels.iter().filter(|(_, value)| spec.confidential.contains(value)) {
+        object.at_mut("metadata.labels")[key] = value.as_str().into();
+    }
 }
 
 fn add_variables(container: &mut Value, spec: &ContainerSpec) {

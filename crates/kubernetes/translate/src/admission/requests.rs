@@ -9,7 +9,7 @@ use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, ResourceType, Status, strategy, validate};
 use gantry_model::object::{Service, Suspension};
 use gantry_model::spec::PodNaming;
-use gantry_model::{ApiError, Uid};
+use gantry_model::{ApiError, Name, Uid};
 use gantry_state::{Change, Key, Object as Record, Outcome, State, Transaction};
 use serde_json::{Value, json};
 
@@ -256,7 +256,11 @@ impl<'a> Effects<'a> {
     }
 
     fn request(&self, resource: &'static ResourceType, key: ObjectKey) -> Option<Request> {
-        let [old, new] = [self.before, &self.after].map(|state| operations::get(state, resource, &key));
+        let [old, new] = [self.before, &self.after].map(|state| {
+            let mut object = operations::get(state, resource, &key)?;
+            reveal(state, resource, &key, &mut object.value);
+            Some(object)
+        });
         let is_deleted = |state: &State, object: &Value| {
             object.has("metadata.deletionTimestamp")
                 || service_of(state, resource, &key).is_some_and(|service| service.deleting)
@@ -286,6 +290,22 @@ impl<'a> Effects<'a> {
             writable
         });
         !is_implicit && old != new
+    }
+}
+
+/// Restores the confidential labels and data of an object, which would otherwise escape policies.
+fn reveal(state: &State, resource: &ResourceType, key: &ObjectKey, object: &mut Value) {
+    let stored = document::stored(state, resource, key);
+    let service = match (resource.built_in_kind(), stored) {
+        ("ConfigMap", Some(stored)) => return crate::data::reveal(stored, object),
+        ("Service", None) => {
+            let names = Name::new(&key.namespace).ok().zip(Name::new(&key.name).ok());
+            names.and_then(|(namespace, name)| state.service_named(&namespace, &name))
+        }
+        _ => service_of(state, resource, key),
+    };
+    if let Some(service) = service.filter(|service| !service.spec.confidential.is_empty()) {
+        native_template::add_confidential_labels(object, &service.spec, &service.object_meta().labels);
     }
 }
 

@@ -126,7 +126,9 @@ fn native(state: &State, resource: &ResourceType, claimant: Claimant<'_>) -> Opt
     let (native, selector) = match (frontend.backend, &source) {
         (Backend::Service(service), _) => {
             let selector = BTreeMap::from([(LABEL_SERVICE.to_string(), service.name.to_string())]);
-            (service.object_meta(), selector)
+            let mut metadata = service.object_meta();
+            metadata.labels = service.spec.public_labels(&metadata.labels);
+            (metadata, selector)
         }
         (Backend::Selector(selector), Key::Resource(key)) => (state.resource(key)?.metadata.clone(), selector.clone()),
         (Backend::Listed, Key::Resource(key)) => (state.resource(key)?.metadata.clone(), BTreeMap::new()),

@@ -25,7 +25,9 @@ pub(super) fn read_only(resource: &ResourceType, service: &Service) -> Status {
 
 /// Renders a service as an object without a status.
 pub(super) fn render(state: &State, resource: &ResourceType, service: &Service) -> Object {
-    let mut metadata = document::render_metadata(&service.object_meta(), Value::Null);
+    let mut native = service.object_meta();
+    native.labels = service.spec.public_labels(&native.labels);
+    let mut metadata = document::render_metadata(&native, Value::Null);
     metadata.set("generation", service.generation());
     if let Some(cron_job) = service.owner.and_then(|id| state.service(id)) {
         let (kind, name, uid) = object_of(state, cron_job);
@@ -100,8 +102,10 @@ fn show_submitted(pods: &mut Value, spec: &ServiceSpec) {
 }
 
 /// Returns the template of a service's pods. Without a submitted one, it describes the images, commands, resources and privileges.
+/// All readers share it, so it has nothing confidential.
 pub(super) fn pod_template(service_name: &str, spec: &ServiceSpec) -> Value {
-    let labels = from_string_map(&spec.template.labels);
+    let labels = from_string_map(&spec.public_labels(&spec.template.labels));
+    let spec = &*spec.concealed();
     if let Some(mut template) = template::of_pods(spec) {
         template.set_or_omit("metadata.labels", labels);
         return template;

@@ -122,6 +122,7 @@ impl<'a> Checker<'a> {
             policy: _,
             labels: _,
             source: _,
+            confidential: _,
             // It decides when replicas start and stop, and how long their own data is kept.
             behavior: _,
         } = spec;

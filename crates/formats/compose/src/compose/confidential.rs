@@ -1,0 +1,43 @@
+//! Marks what services and configs have from variables and env files, so that the cluster hides it from viewers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_model::Name;
+use gantry_model::spec::{DataSpec, LABEL_CONFIDENTIAL, ServiceSpec};
+
+use super::Context;
+use crate::yaml::tree::Node;
+
+/// Marks the texts of each service. They come from the entries of its containers, which may be those of other services, and of volumes.
+pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSpec>, context: &Context<'_>) {
+    let mut of_volumes = BTreeSet::new();
+    if let Some(volumes) = root.get("volumes") {
+        context.confidential.collect(volumes, &mut of_volumes);
+    }
+    let Some(entries) = root.get("services") else { return };
+    for (name, spec) in services {
+        let mut candidates = of_volumes.clone();
+        let containers = spec.template.all().map(|container| container.name.as_str());
+        let names: BTreeSet<&str> = containers.chain([name.as_str()]).collect();
+        for entry in names.into_iter().filter_map(|name| entries.get(name)) {
+            context.confidential.collect(entry, &mut candidates);
+        }
+        spec.mark_confidential(&candidates);
+    }
+}
+
+/// Labels the configs whose content is a variable, or has one in it.
+pub(super) fn mark_configs(root: &Node, configs: &mut BTreeMap<Name, DataSpec>, context: &Context<'_>) {
+    for (name, config) in configs {
+        let Some(entry) = root.get("configs").and_then(|all| all.get(name.as_str())) else {
+            continue;
+        };
+        let mut texts = BTreeSet::new();
+        if let Some(content) = entry.get("content") {
+            context.confidential.collect(content, &mut texts);
+        }
+        if entry.get("environment").is_some() || !texts.is_empty() {
+            config.labels.insert(LABEL_CONFIDENTIAL.to_string(), "true".to_string());
+        }
+    }
+}

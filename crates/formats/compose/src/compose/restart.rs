@@ -61,12 +61,7 @@ pub(crate) fn keep_unhealthy(service: &Cursor<'_>, spec: &mut ServiceSpec) {
     if service.get("deploy").is_some_and(is_for_swarm) {
         return;
     }
-    let template = &mut spec.template;
-    for container in template
-        .init_containers
-        .iter_mut()
-        .chain(template.containers.iter_mut())
-    {
+    for container in spec.template.all_mut() {
         container.keeps_unhealthy = container.probes.is_default();
     }
 }

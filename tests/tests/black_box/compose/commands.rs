@@ -20,7 +20,7 @@ services:
   web:
     <<: *base
     environment: { NAME: web }
-    depends_on: [db]
+    depends_on: { db: { condition: service_started, restart: true } }
     ports: ['8080:80']
     healthcheck: { test: [CMD, 'true'], interval: 200ms }
     deploy: { update_config: { monitor: 1h } }
@@ -111,6 +111,9 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     project.run("up -d --force-recreate web");
     assert_eq!(project.id("db"), db);
     assert_ne!(project.id("web").trim(), web.trim());
+    let web = project.id("web");
+    project.run("up -d --always-recreate-deps web");
+    assert!(!project.id("web").contains(web.trim()), "it is restarted with its dependency");
 
     project.run("up --wait --scale web=2");
     project.run("stop");

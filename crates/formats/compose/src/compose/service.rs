@@ -237,16 +237,8 @@ fn dependency(at: &Cursor<'_>) -> Option<Dependency> {
         condition: at
             .read("condition", |at| choice(at, CONDITIONS))
             .unwrap_or(DependencyCondition::Started),
-        restart: at.read("restart", dependency_restart).unwrap_or(false),
+        restart: at.read("restart", boolean).unwrap_or(false),
         required: at.read("required", boolean).unwrap_or(true),
     })
 }
 
-/// Stored in the spec, but not implemented yet.
-fn dependency_restart(at: &Cursor<'_>) -> Option<bool> {
-    let requested = boolean(at)?;
-    if requested {
-        at.warn("has no effect yet: updating the dependency does not restart this service");
-    }
-    Some(requested)
-}

@@ -79,6 +79,8 @@ pub struct Plan {
     kept: BTreeMap<Name, Option<u32>>,
     /// Those that get new anonymous volumes if their replicas are replaced.
     renewed: Names,
+    /// The restart generation of each deployed service that `depends_on.NAME.restart` may restart.
+    restartable: BTreeMap<Name, u64>,
     /// The orphans to remove.
     orphans: Names,
     /// Whether the apply removes them, which lets a renamed service keep its ports.
@@ -173,7 +175,14 @@ impl Plan {
         let is_renewed = |service: &&Service| {
             args.renew_anon_volumes && applied.contains(&service.name) && service.has_anonymous_volumes()
         };
+        let is_restartable = |service: &&Service| {
+            let spec = application.services.get(&service.name).filter(|spec| !spec.mode.is_job());
+            spec.is_some_and(|spec| spec.depends_on.values().any(|dependency| dependency.restart))
+        };
+        let restartable = deployed.iter().filter(is_restartable);
+        let restartable = restartable.map(|service| (service.name.clone(), service.spec.restart_generation)).collect();
         Ok(Self {
+            restartable,
             renewed: deployed
                 .iter()
                 .filter(is_renewed)
@@ -233,7 +242,8 @@ impl Plan {
     /// Builds the images and writes the services.
     pub async fn apply(self, global: &Global, args: &DeployArgs, progress: Mode) -> Result<Deployment, Failure> {
         let build_progress = if args.quiet_build { Mode::Quiet } else { progress };
-        let (client, application) = self.prepared.upload(global, build_progress).await?;
+        let (client, mut application) = self.prepared.upload(global, build_progress).await?;
+        restart_dependants(&client, &mut application, self.restartable, self.prune).await?;
         let namespace = application.namespace.to_string();
         for (name, count) in self.kept.iter().filter_map(|(name, count)| Some((name, (*count)?))) {
             let request = ScaleServiceRequest {
@@ -294,6 +304,40 @@ impl Deployment {
         let mut tracker = Tracker::new(&self.client, &self.namespace, reply.revision, progress);
         tracker.wait(&self.orphans, Goal::Removed).await
     }
+}
+
+/// Has the apply also replace the replicas of those of `restartable` that depend, with `restart: true`, on a service that it replaces.
+async fn restart_dependants(
+    client: &Client,
+    application: &mut Application,
+    restartable: BTreeMap<Name, u64>,
+    prune: bool,
+) -> Outcome {
+    if restartable.is_empty() {
+        return Ok(());
+    }
+    let dry_run = ApplyRequest {
+        application: Some(application.to_proto()),
+        prune,
+        dry_run: true,
+        ..ApplyRequest::default()
+    };
+    let changes = client.apply_request(dry_run).await?.changes;
+    let is_replaced = |name: &&Name| {
+        let mut own = changes.iter().filter(|change| change.name == name.as_str());
+        own.any(|change| change.rollout && change.action() == Action::Update)
+    };
+    let replaced: Names = application.services.keys().filter(is_replaced).cloned().collect();
+    let affected = Services::declared(application).with_dependants(replaced.clone(), |dependency| dependency.restart);
+    for (name, generation) in restartable {
+        if affected.contains(&name)
+            && !replaced.contains(&name)
+            && let Some(spec) = application.services.get_mut(&name)
+        {
+            spec.restart_generation = generation + 1;
+        }
+    }
+    Ok(())
 }
 
 /// Removes those of `names` whose replicas `request` would replace. Anonymous volumes belong to the ID of a service, so the request then

@@ -22,6 +22,12 @@ pub struct ProjectOptions {
     /// Show what the command would do, without doing it
     #[arg(long, global = true)]
     pub dry_run: bool,
+    /// Ignored; `deploy` always applies
+    #[arg(long, hide = true)]
+    compatibility: bool,
+    /// Ignored; images are built and transferred one at a time
+    #[arg(long, hide = true, value_name = "COUNT", allow_negative_numbers = true)]
+    parallel: Option<i32>,
     #[command(flatten)]
     unsupported: UnsupportedFlags<Group>,
 }
@@ -74,21 +80,9 @@ impl UnsupportedSet for Group {
             "is not supported: networks and volumes are created when a service uses them",
             "remove the option; `gantry network create` and `gantry volume create` create them in advance",
         ),
-        (
-            "compatibility",
-            "is not supported: `deploy` always applies, and names do not have the form of Compose v1",
-            "remove the option",
-        ),
-        (
-            "parallel",
-            "is not supported: services start concurrently, and images are transferred and built one at a time",
-            "remove the option; `depends_on` orders services",
-        ),
     ];
-    const FLAGS: &'static [&'static str] = &["all-resources", "compatibility"];
+    const FLAGS: &'static [&'static str] = &["all-resources"];
     const ACCEPTED_VALUES: &'static [(&'static str, &'static str)] = &[
         ("all-resources", "false"),
-        ("compatibility", "false"),
-        ("parallel", "-1"),
     ];
 }

@@ -113,7 +113,10 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     assert_ne!(project.id("web").trim(), web.trim());
     let web = project.id("web");
     project.run("up -d --always-recreate-deps web");
-    assert!(!project.id("web").contains(web.trim()), "it is restarted with its dependency");
+    assert!(
+        !project.id("web").contains(web.trim()),
+        "it is restarted with its dependency"
+    );
 
     project.run("up --wait --scale web=2");
     project.run("stop");

@@ -270,6 +270,8 @@ fn a_new_claim_shares_the_only_node_with_a_retained_volume_that_can_be_bound_aga
     start();
     shell(&cluster, "db-0", "touch /data/old");
     let volume = kubectl(&cluster, "get pvc data-db-0 -o jsonpath={.spec.volumeName}");
+    let refusal = cluster.gantry(&["volume", "rm", "default_STS.data-db.1"]).fails_with(1);
+    assert!(refusal.contains("kubectl delete pvc data-db-0"), "{refusal}");
     let retain = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
     kubectl(&cluster, &format!("patch pv {volume} -p {retain}"));
     delete();

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::claim_volumes::resource_of;
 use gantry_model::container::{LABEL_SEEDED, Volume};
 use gantry_model::object::{Service, VolumeRecord};
 use gantry_model::resource::{Resource, ResourceKey};
@@ -214,6 +215,15 @@ pub(super) fn delete_one(
         && (is_anonymous || state.is_mounted(record) || !users(state, &record.name).is_empty())
     {
         return Err(error(ErrorCode::Conflict, "is in use").hint("delete the services that mount it first"));
+    }
+    // The finalizers and admission policies of a claim decide on the deletion of its data.
+    let claim = resource_of(&record.key).filter(|_| record.deleted_at.is_none() && !record.is_released());
+    if let Some(claim) = claim.filter(|claim| state.resource(claim).is_some()) {
+        let hint = format!(
+            "delete the claim with `kubectl delete pvc {} -n {}`",
+            claim.name, claim.namespace
+        );
+        return Err(error(ErrorCode::Conflict, "belongs to a claim").hint(hint));
     }
     let mut transaction = Transaction::new(now, Vec::new());
     mark(state, record.clone(), &mut transaction);

@@ -241,4 +241,3 @@ fn dependency(at: &Cursor<'_>) -> Option<Dependency> {
         required: at.read("required", boolean).unwrap_or(true),
     })
 }
-

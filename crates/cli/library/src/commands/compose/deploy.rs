@@ -176,11 +176,16 @@ impl Plan {
             args.renew_anon_volumes && applied.contains(&service.name) && service.has_anonymous_volumes()
         };
         let is_restartable = |service: &&Service| {
-            let spec = application.services.get(&service.name).filter(|spec| !spec.mode.is_job());
+            let spec = application
+                .services
+                .get(&service.name)
+                .filter(|spec| !spec.mode.is_job());
             spec.is_some_and(|spec| spec.depends_on.values().any(|dependency| dependency.restart))
         };
         let restartable = deployed.iter().filter(is_restartable);
-        let restartable = restartable.map(|service| (service.name.clone(), service.spec.restart_generation)).collect();
+        let restartable = restartable
+            .map(|service| (service.name.clone(), service.spec.restart_generation))
+            .collect();
         Ok(Self {
             restartable,
             renewed: deployed

@@ -74,15 +74,11 @@ impl ProjectOptions {
 struct Group;
 
 impl UnsupportedSet for Group {
-    const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[
-        (
-            "all-resources",
-            "is not supported: networks and volumes are created when a service uses them",
-            "remove the option; `gantry network create` and `gantry volume create` create them in advance",
-        ),
-    ];
+    const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[(
+        "all-resources",
+        "is not supported: networks and volumes are created when a service uses them",
+        "remove the option; `gantry network create` and `gantry volume create` create them in advance",
+    )];
     const FLAGS: &'static [&'static str] = &["all-resources"];
-    const ACCEPTED_VALUES: &'static [(&'static str, &'static str)] = &[
-        ("all-resources", "false"),
-    ];
+    const ACCEPTED_VALUES: &'static [(&'static str, &'static str)] = &[("all-resources", "false")];
 }

@@ -6,9 +6,11 @@ mod recover;
 mod relocate;
 
 use clap::{Args, Subcommand};
-use gantry_client::Engine;
-use gantry_model::ByteSize;
+use gantry_client::{Client, Engine, KubernetesRequest};
+use gantry_model::claim_volumes::{claim_of, original_name};
 use gantry_model::container::Volume;
+use gantry_model::volume_copy::RetiredName;
+use gantry_model::{ApiError, ByteSize};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateVolumeRequest, PruneVolumesRequest, RemoveVolumeRequest};
 
@@ -161,6 +163,7 @@ async fn inspect(global: &Global, args: &NamesArgs) -> Outcome {
 async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
     batch::for_each(&args.volumes, async |name: &str| {
+        check_unclaimed(global, name, args.node.name()).await?;
         let request = RemoveVolumeRequest {
             name: name.to_string(),
             force: args.force,
@@ -169,6 +172,33 @@ async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
         engine.remove_volume(request).await.map(|_| format!("{name}\n"))
     })
     .await
+}
+
+/// Fails for the volume of a bound claim, whose finalizers and admission policies decide on a deletion. A copy on another node is exempt.
+async fn check_unclaimed(global: &Global, volume: &str, node: Option<&str>) -> Result<(), ApiError> {
+    let Some((namespace, claim)) =
+        claim_of(volume).filter(|_| original_name(volume) == volume && RetiredName::parse(volume).is_none())
+    else {
+        return Ok(());
+    };
+    let client = Client::open(global).await?;
+    let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}");
+    let response = client.kubernetes(KubernetesRequest::Get(&path)).await?;
+    let reason = match response.code {
+        200 if response.body["status"]["phase"] == "Bound" => format!("belongs to the claim {namespace}/{claim}"),
+        200 | 404 => return Ok(()),
+        code => format!("may belong to the claim {namespace}/{claim}, which cannot be read (status {code})"),
+    };
+    if let Some(node) = node {
+        let node = client.node(node).await?.name;
+        let mut summaries = client.volume_summaries(namespace).await?.into_iter();
+        if summaries.any(|summary| summary.volume.is_some_and(|own| own.name_on_node == volume) && summary.node != node)
+        {
+            return Ok(());
+        }
+    }
+    let hint = format!("delete the claim with `kubectl delete pvc {claim} -n {namespace}`");
+    Err(ApiError::conflict(format!("volume {volume}"), reason).hint(hint))
 }
 
 async fn prune(global: &Global, args: &PruneArgs) -> Outcome {

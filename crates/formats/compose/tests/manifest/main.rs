@@ -4,6 +4,7 @@ mod auxiliary;
 mod cases;
 mod common;
 mod compatibility;
+mod confidential;
 mod differential;
 mod discovery;
 mod errors;

@@ -129,6 +129,13 @@ fn essence(result: &LoadResult, model: &Value) -> Value {
         .volumes
         .retain(|name, _| model["volumes"].get(name.as_str()).is_some());
     application.unselected.clear();
+    // The model has the values of variables as literals.
+    for spec in application.services.values_mut() {
+        spec.confidential = Vec::new().into();
+    }
+    for config in application.configs.values_mut() {
+        config.labels.remove(gantry_model::spec::LABEL_CONFIDENTIAL);
+    }
     json!({"application": application, "project_paths": Vec::from_iter(result.project_paths.keys())})
 }
 

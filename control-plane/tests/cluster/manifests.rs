@@ -224,7 +224,10 @@ async fn an_object_is_edited_with_the_callers_rights_unless_the_same_field_has_c
     let saved = edit(&admin, read, ("small", "large")).await.expect("a reply");
     assert_eq!(saved.changes[0].details, ["size: small -> large"]);
     let conflict = edit(&admin, read, ("blue", "red")).await.expect_err("a conflict");
-    assert!(conflict.message().contains("color was changed by someone else"), "{conflict}");
+    assert!(
+        conflict.message().contains("color was changed by someone else"),
+        "{conflict}"
+    );
 
     let secret = address("v1", "secrets", "login");
     assert_eq!(code(text_of(&viewer, &secret).await), Code::PermissionDenied);
@@ -250,7 +253,13 @@ configs:
 /// Returns what a client can read of the service `web`, through both APIs.
 async fn everything(client: &Client) -> String {
     let mut found = Vec::new();
-    for kind in [Kind::Service, Kind::Revision, Kind::Replica, Kind::Frontend, Kind::Config] {
+    for kind in [
+        Kind::Service,
+        Kind::Revision,
+        Kind::Replica,
+        Kind::Frontend,
+        Kind::Config,
+    ] {
         let list = api::ListRequest {
             kind: kind.into(),
             namespace: "shop".to_string(),
@@ -316,7 +325,10 @@ async fn values_of_variables_are_hidden_from_those_who_only_view_or_scale() {
         assert!(seen.contains(text), "{text}: {seen}");
     }
     let seen = everything(&editor).await;
-    assert!(seen.contains("db://app:hunter2@db") && seen.contains("password hunter3"), "{seen}");
+    assert!(
+        seen.contains("db://app:hunter2@db") && seen.contains("password hunter3"),
+        "{seen}"
+    );
 
     let admin = cluster.admin();
     let scaling = role("", "scaler", &["update"], &["services/scale"]);

@@ -5,15 +5,17 @@ use gantry_auth::resource::{NODES, SERVICES};
 use gantry_auth::verb::WATCH;
 use gantry_model::object::{ConditionKind, Node, NodeStatus, Service};
 use gantry_model::{ApiError, ServiceId};
-use gantry_proto::api::{self, ComputeAmount, Kind, Overview, Problem, ReplicaCounts, SummaryCondition};
+use gantry_proto::api::{
+    self, ClusterStatusReply, ComputeAmount, Kind, Overview, Problem, ReplicaCounts, ServerStatus, SummaryCondition,
+};
 use gantry_reconcile::Target;
 use gantry_state::State;
 
-use super::events;
 use super::nodes::capacity;
 use super::reader::Reader;
 use super::status::{Status, add_amount, add_replicas, is_problem, severity, tally};
 use super::window::count;
+use super::{events, routes};
 use crate::operations::conditions;
 
 const PROBLEMS_MAX: usize = 20;
@@ -23,6 +25,7 @@ const EVENTS_MAX: usize = 20;
 enum Subject<'a> {
     Node(&'a Node),
     Service(ServiceId),
+    Route(&'a Problem),
 }
 
 pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overview, ApiError> {
@@ -52,6 +55,8 @@ pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overvi
     }
     let subjects = nodes.iter().map(|&(node, condition)| (Subject::Node(node), condition));
     let subjects = subjects.chain(services().map(|(id, condition)| (Subject::Service(id), condition)));
+    let routes = routes::problems(reader);
+    let subjects = subjects.chain(routes.iter().map(|route| (Subject::Route(route), condition_of(route))));
     let (mut problems, mut problems_total) = problems(state, subjects);
     if let Some(pause) = pause_problem(state) {
         problems.insert(0, pause);
@@ -72,6 +77,66 @@ pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overvi
     })
 }
 
+/// Puts the problems of the servers first. They are not part of the state.
+pub fn add_servers(overview: &mut Overview, cluster: &ClusterStatusReply) {
+    let servers = cluster
+        .servers
+        .iter()
+        .filter_map(|server| server_problem(cluster, server));
+    let mut found: Vec<Problem> = quorum_problem(cluster).into_iter().chain(servers).collect();
+    overview.problems_total += count(found.len());
+    found.append(&mut overview.problems);
+    overview.problems = found;
+}
+
+fn quorum_problem(cluster: &ClusterStatusReply) -> Option<Problem> {
+    let reason = "no majority of the servers responds: replicas keep running, but none is replaced, and changes fail";
+    cluster.leader.is_empty().then(|| Problem {
+        name: "Servers".to_string(),
+        status: Some(Status::new(SummaryCondition::Failed, "no quorum", reason).message()),
+        hint: "start the other servers, or restore the network between them".to_string(),
+        ..Problem::default()
+    })
+}
+
+fn server_problem(cluster: &ClusterStatusReply, server: &ServerStatus) -> Option<Problem> {
+    let (status, hint) = if server.unknown || cluster.leader.is_empty() {
+        return None;
+    } else if server.lagging {
+        let status = Status::new(
+            SummaryCondition::Degraded,
+            "lagging",
+            "it does not keep up with the log",
+        );
+        (status, "check its disk and its network".to_string())
+    } else if server.reachable {
+        return None;
+    } else {
+        let voters = cluster.servers.iter().filter(|other| other.voter);
+        let responding = voters.clone().filter(|other| other.reachable).count();
+        let reason = match responding.saturating_sub(voters.count() / 2 + 1) {
+            0 => "it does not respond, and the loss of another voter would end the quorum",
+            _ => "it does not respond",
+        };
+        let hint = format!(
+            "start it; if it is lost for good, run `gantry cluster remove {}`",
+            server.id
+        );
+        (Status::new(SummaryCondition::Failed, "down", reason), hint)
+    };
+    Some(Problem {
+        name: format!("Server {}", server.address),
+        status: Some(status.message()),
+        hint,
+        ..Problem::default()
+    })
+}
+
+fn condition_of(entry: &Problem) -> SummaryCondition {
+    let status = entry.status.as_ref();
+    status.map_or(SummaryCondition::Unspecified, api::SummaryStatus::condition)
+}
+
 /// Returns the worst problems, and the number of all.
 fn problems<'a>(state: &State, subjects: impl Iterator<Item = (Subject<'a>, SummaryCondition)>) -> (Vec<Problem>, u32) {
     let mut all: Vec<_> = subjects.filter(|(_, condition)| is_problem(*condition)).collect();
@@ -79,6 +144,7 @@ fn problems<'a>(state: &State, subjects: impl Iterator<Item = (Subject<'a>, Summ
     let first = all.iter().take(PROBLEMS_MAX).filter_map(|(subject, _)| match subject {
         Subject::Node(node) => Some(node_problem(state, node)),
         Subject::Service(id) => Some(service_problem(state, state.service(*id)?)),
+        Subject::Route(route) => Some(Problem::clone(route)),
     });
     (first.collect(), count(all.len()))
 }

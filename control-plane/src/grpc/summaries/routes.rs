@@ -9,7 +9,7 @@ use gantry_model::{ApiError, DurationMs, Name, Timestamp};
 use gantry_pki::Validity;
 use gantry_proto::Convert;
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy, Progressing};
-use gantry_proto::api::{self, CertificateSummary, RouteSummaries, RouteSummary, SummariesRequest};
+use gantry_proto::api::{self, CertificateSummary, Problem, RouteSummaries, RouteSummary, SummariesRequest};
 use gantry_state::{Claimant, Source, State};
 
 use super::reader::Reader;
@@ -68,6 +68,38 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<RouteSumm
         routes,
         total,
     })
+}
+
+/// Returns the routes that need attention, each with its worst rule. The status of a service covers the replicas behind its own rules.
+pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
+    let state = reader.state;
+    let now = reader.env.now();
+    let namespaces = reader.namespaces(&[Kind::Route.plural()], "");
+    let mut summarize = summarizer(state, now);
+    let mut found = Vec::new();
+    for route in state.claimants_with_routes() {
+        if !namespaces.contains(route.namespace.as_str()) {
+            continue;
+        }
+        let statuses = Rule::all(route).filter_map(|row| {
+            let status = match route.source {
+                Source::Service(_) => certificate(state, route, row.ingress.tls.as_ref()?, now).status,
+                Source::Frontend(_) | Source::Route(_) => summarize(row).status,
+            };
+            Some((row, status.filter(|status| is_problem(status.condition()))?))
+        });
+        if let Some((row, mut status)) = statuses.min_by_key(|(_, status)| severity(status.condition())) {
+            status.reason = format!("{}: {}", row.ingress, status.reason);
+            found.push(Problem {
+                kind: api::Kind::Route.into(),
+                namespace: route.namespace.to_string(),
+                name: route.name.to_string(),
+                status: Some(status),
+                ..Problem::default()
+            });
+        }
+    }
+    found
 }
 
 /// Returns a function that summarizes rules, and finds the endpoints of each route only once.

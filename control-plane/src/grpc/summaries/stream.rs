@@ -65,6 +65,9 @@ impl Summary for api::Overview {
     fn stamp(&mut self, freshness: Freshness, cluster: Option<&ClusterStatusReply>) {
         self.freshness = Some(freshness);
         self.cluster = cluster.cloned();
+        if let Some(cluster) = cluster {
+            super::overview::add_servers(self, cluster);
+        }
     }
 }
 

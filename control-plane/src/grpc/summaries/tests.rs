@@ -154,6 +154,56 @@ fn overview_lists_failed_objects_before_degraded_ones() {
 }
 
 #[test]
+fn overview_lists_a_route_without_its_frontend_to_those_who_may_read_it() {
+    let mut state = cluster();
+    let rule = json!({ "frontend": "gone", "rule": { "host": "shop.test", "path": "/", "port": 80 } });
+    let spec = Spec::Route(from_value(json!({ "rules": [rule] })).unwrap());
+    let route = Resource::new(Some(name("shop")), name("site"), spec);
+    commit(&mut state, vec![Op::put(route)]);
+    let route_for = |user| {
+        let overview = read(&state, user, overview::summarize, api::OverviewRequest {}).unwrap();
+        let mut all = overview.problems.into_iter();
+        all.find(|entry| entry.kind() == api::Kind::Route)
+    };
+    let status = route_for("sam").unwrap().status.unwrap();
+    assert_eq!(status.label, "broken");
+    assert!(
+        status.reason.ends_with("frontend shop/gone does not exist"),
+        "{status:?}"
+    );
+    assert_eq!(route_for("bea"), None);
+}
+
+#[test]
+fn overview_lists_dead_servers_and_a_lost_quorum() {
+    let server = |address: &str, reachable| api::ServerStatus {
+        id: address.to_string(),
+        address: address.to_string(),
+        voter: true,
+        reachable,
+        ..Default::default()
+    };
+    let listed = |leader: &str| {
+        let cluster = api::ClusterStatusReply {
+            leader: leader.to_string(),
+            servers: vec![server("a", true), server("b", true), server("c", false)],
+            ..Default::default()
+        };
+        let mut overview = api::Overview::default();
+        overview::add_servers(&mut overview, &cluster);
+        assert_eq!(overview.problems_total, 1);
+        overview.problems.remove(0)
+    };
+    let dead = listed("a");
+    assert!(
+        dead.name == "Server c" && dead.hint.ends_with("`gantry cluster remove c`"),
+        "{dead:?}"
+    );
+    assert!(dead.status.unwrap().reason.ends_with("would end the quorum"));
+    assert_eq!(listed("").status.unwrap().label, "no quorum");
+}
+
+#[test]
 fn windows_put_problems_first_and_count_all_matches() {
     let state = cluster();
     let names = |request| {

@@ -52,9 +52,13 @@ fn application() -> Application {
         source("override.yaml", "services: {web: {labels: {tier: front}}}"),
     ];
     let mut files = MemoryFiles::default();
-    files.0.insert(options.base_dir.join("web.env"), b"PASSWORD=hunter2\n".to_vec());
+    files
+        .0
+        .insert(options.base_dir.join("web.env"), b"PASSWORD=hunter2\n".to_vec());
     let loaded = load(&sources, &options, &files);
-    loaded.application.unwrap_or_else(|| panic!("{:#?}", loaded.diagnostics))
+    loaded
+        .application
+        .unwrap_or_else(|| panic!("{:#?}", loaded.diagnostics))
 }
 
 #[test]

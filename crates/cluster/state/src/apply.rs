@@ -400,6 +400,9 @@ impl State {
         if let Object::Resource(resource) = &object {
             self.store_version(resource, at, changes);
         }
+        if let Object::Release(release) = &mut object {
+            self.fill_in_release(release);
+        }
         self.store(key, Arc::new(object), changes);
     }
 

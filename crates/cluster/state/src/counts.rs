@@ -81,6 +81,7 @@ impl ClusterCounts {
             | Object::VolumeMove(_)
             | Object::BackupSeries(_)
             | Object::RecoverableVolume(_)
+            | Object::Release(_)
             | Object::Image(_)
             | Object::Tag(_)
             | Object::Status(_)

@@ -66,7 +66,7 @@ pub(crate) struct Indexes {
     pub(crate) in_transition: OrdSet<ReplicaId>,
     /// Number of service containers that reference each image digest.
     pub(crate) service_images: Counts,
-    /// Number of revision containers that reference each image digest.
+    /// Number of containers of revisions and releases that reference each image digest.
     pub(crate) revision_images: Counts,
     pub(crate) image_usage: ImageUsage,
     /// The manifests that reference each digest.
@@ -120,6 +120,11 @@ impl Indexes {
                 count_images(&mut self.revision_images, &revision.spec, is_present);
                 if let Some(entry) = generated_names::entry(revision) {
                     set(&mut self.name_stems, entry, is_present);
+                }
+            }
+            Object::Release(release) => {
+                for (_, spec) in release.specs() {
+                    count_images(&mut self.revision_images, spec, is_present);
                 }
             }
             Object::Node(node) => {

@@ -62,6 +62,20 @@ impl State {
                     intern(&mut object.data, &version.data);
                 }
             }
+            Object::Release(release) => {
+                if let Some(earlier) = self.releases(&release.namespace).next_back() {
+                    for (name, spec) in &mut release.services {
+                        if let Some((own, known)) = spec.as_mut().zip(earlier.spec(name)) {
+                            intern(own, known);
+                        }
+                    }
+                }
+                for record in &mut release.data {
+                    if let Some(version) = self.data(record.id) {
+                        intern(&mut record.data, &version.data);
+                    }
+                }
+            }
             Object::Cluster(_)
             | Object::Node(_)
             | Object::Data(_)

@@ -35,6 +35,7 @@ mod owner_index;
 mod pending_inserts;
 mod recoverable_volumes;
 mod registry;
+mod releases;
 mod replica_labels;
 mod resources;
 mod rewind;

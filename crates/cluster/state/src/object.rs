@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use gantry_model::notification::NotificationChannel;
 use gantry_model::object::{
-    BackupSeries, ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, RegistryToken, Replica,
+    BackupSeries, ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, RegistryToken, Release, Replica,
     RepositoryManifest, RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UploadedBlob, VolumeRecord,
 };
 use gantry_model::resource::{Kind, Resource, ResourceKey};
@@ -55,6 +55,8 @@ pub enum Object {
     BackupSeries(Box<BackupSeries>),
     /// The last record of a deleted volume that had a backup policy, while the volume can be recovered.
     RecoverableVolume(Box<VolumeRecord>),
+    /// A release of a project.
+    Release(Box<Release>),
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
@@ -86,6 +88,12 @@ impl From<Resource> for Object {
 impl From<Service> for Object {
     fn from(service: Service) -> Self {
         Self::Service(service)
+    }
+}
+
+impl From<Release> for Object {
+    fn from(release: Release) -> Self {
+        Self::Release(Box::new(release))
     }
 }
 
@@ -145,6 +153,8 @@ pub enum Key {
     BackupSeries(String),
     /// A deleted volume that had a backup policy, by its uid.
     RecoverableVolume(String),
+    /// A release, by namespace and number.
+    Release(String, u32),
 }
 
 /// The key of a registry object.
@@ -197,6 +207,8 @@ pub enum Table {
     BackupSeries,
     /// Deleted volumes that had a backup policy.
     RecoverableVolume,
+    /// Releases of projects.
+    Release,
 }
 
 impl Table {
@@ -217,6 +229,7 @@ impl Table {
             Self::VolumeMove => Key::VolumeMove(MoveId(0))..=Key::VolumeMove(MoveId(ID_MAX)),
             Self::BackupSeries => Key::BackupSeries(String::new())..=Key::BackupSeries(text_max()),
             Self::RecoverableVolume => Key::RecoverableVolume(String::new())..=Key::RecoverableVolume(text_max()),
+            Self::Release => Key::Release(String::new(), 0)..=Key::Release(text_max(), 0),
             Self::Image => Key::Image(String::new())..=Key::Image(text_max()),
             Self::Tag => Key::Tag(String::new())..=Key::Tag(text_max()),
             Self::Token => Key::Token(TokenId(0))..=Key::Token(TokenId(ID_MAX)),
@@ -252,6 +265,7 @@ impl Object {
         as_node: Node => Node,
         as_service: Service => Service,
         as_revision: Revision => RevisionRecord,
+        as_release: Release => Release,
         as_replica: Replica => Replica,
         as_volume: Volume => VolumeRecord,
         as_volume_move: VolumeMove => VolumeMove,
@@ -274,6 +288,7 @@ impl Object {
             Self::VolumeMove(record) => Key::VolumeMove(record.id()),
             Self::BackupSeries(series) => Key::BackupSeries(BackupSeries::key_of(&series.location, &series.volume)),
             Self::RecoverableVolume(record) => Key::RecoverableVolume(record.key.clone()),
+            Self::Release(release) => Key::Release(release.namespace.to_string(), release.number),
             Self::Image(image) => Key::Image(image.digest.clone()),
             Self::Tag(tag) => Key::Tag(tag.reference.clone()),
             Self::Token(token) => Key::Token(token.id),
@@ -323,6 +338,7 @@ impl Key {
             Self::VolumeMove(_) => Table::VolumeMove,
             Self::BackupSeries(_) => Table::BackupSeries,
             Self::RecoverableVolume(_) => Table::RecoverableVolume,
+            Self::Release(..) => Table::Release,
             Self::Image(_) => Table::Image,
             Self::Tag(_) => Table::Tag,
             Self::Token(_) => Table::Token,
@@ -348,6 +364,7 @@ impl fmt::Display for Key {
             Self::VolumeMove(id) => write!(formatter, "volume move {id}"),
             Self::BackupSeries(key) => write!(formatter, "backup series {key}"),
             Self::RecoverableVolume(uid) => write!(formatter, "recoverable volume {uid}"),
+            Self::Release(namespace, number) => write!(formatter, "release {number} of project {namespace}"),
             Self::Image(digest) => write!(formatter, "image {digest}"),
             Self::Tag(reference) => write!(formatter, "tag {reference}"),
             Self::Token(id) => write!(formatter, "token {id}"),

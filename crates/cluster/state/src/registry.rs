@@ -24,7 +24,7 @@ impl State {
         self.indexes.service_images.keys()
     }
 
-    /// Digests of the images that retained revisions reference, in order.
+    /// Digests of the images that retained revisions and releases reference, in order.
     pub fn images_of_revisions(&self) -> impl Iterator<Item = &String> {
         self.indexes.revision_images.keys()
     }

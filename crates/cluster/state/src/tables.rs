@@ -42,6 +42,7 @@ macro_rules! other {
             | Key::VolumeMove(_)
             | Key::BackupSeries(_)
             | Key::RecoverableVolume(_)
+            | Key::Release(..)
             | Key::Image(_)
             | Key::Tag(_)
             | Key::Token(_)
@@ -112,6 +113,7 @@ impl Tables {
             | Table::VolumeMove
             | Table::BackupSeries
             | Table::RecoverableVolume
+            | Table::Release
             | Table::Image
             | Table::Tag
             | Table::Token

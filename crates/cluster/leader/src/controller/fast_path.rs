@@ -12,7 +12,7 @@ use gantry_model::spec::Mode;
 use gantry_model::{ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{View, reconcile};
 use gantry_scheduler::SchedulerCache;
-use gantry_state::{Object, Op, Outcome, Precondition, State, Transaction};
+use gantry_state::{Key, Object, Op, Outcome, Precondition, State, Transaction};
 
 use super::op_effects::{assumed_replica, service_record};
 use super::{Clocks, Controller, LiveAcks, OPS_PER_PASS, VolatileState};
@@ -30,8 +30,8 @@ impl Controller {
     #[must_use]
     pub fn can_schedule_inline(write: &Transaction) -> bool {
         let is_plain = |op: &Op| {
-            matches!(op, Op::Record(_) | Op::Audit(_))
-                || matches!(op, Op::Put(object) if matches!(**object, Object::Service(_) | Object::Revision(_)))
+            matches!(op, Op::Record(_) | Op::Audit(_) | Op::Delete(Key::Release(..)))
+                || matches!(op, Op::Put(object) if matches!(**object, Object::Service(_) | Object::Revision(_) | Object::Release(_)))
                 || matches!(op, Op::Put(object) if matches!(&**object, Object::Resource(resource) if resource.data().is_some()))
         };
         write.ops.iter().all(is_plain) && write.ops.iter().any(|op| service_record(op).is_some())

@@ -108,6 +108,7 @@ impl Work {
                     | Object::Channel(_)
                     | Object::Token(_)
                     | Object::BackupSeries(_)
+                    | Object::Release(_)
                     | Object::RecoverableVolume(_)
                     | Object::Registry(_) => {}
                 }

@@ -409,6 +409,10 @@ pub fn objects() -> Vec<Object> {
                 "sent_at": AT, "failure": "connection refused", "event_sequence": 7,
             },
         })))),
+        Object::Release(Box::new(record(json!({
+            "namespace": "shop", "number": 3, "author": "ada", "created_at": AT, "restores": 1, "services": { "web": null },
+            "failed": ["web"], "jobs": ["web"],
+        })))),
         Object::from(image()),
         Object::Tag(TagRecord {
             reference: "docker.io/library/app:1".to_string(),

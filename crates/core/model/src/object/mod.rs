@@ -12,6 +12,7 @@ mod node;
 mod pull;
 mod recovery;
 mod registry;
+mod release;
 mod replica;
 mod replica_metadata;
 mod replica_status;
@@ -41,6 +42,7 @@ pub use node::{
 pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
+pub use release::{RELEASES_KEPT, Release};
 pub use replica::{Relocation, Replica, ReplicaExtra};
 pub use replica_metadata::{ReplicaCondition, ReplicaMetadata};
 pub use replica_status::ReplicaStatus;

@@ -145,6 +145,12 @@ impl ServiceSpec {
         mounts.filter_map(|mount| mount.id)
     }
 
+    /// Returns [`Self::mounted_data`], and the versions of the certificates that the ingress serves.
+    pub fn data_versions(&self) -> impl Iterator<Item = crate::DataId> {
+        let certificates = self.ingress.iter().flat_map(IngressRule::secrets);
+        self.mounted_data().chain(certificates.filter_map(|secret| secret.id))
+    }
+
     /// Iterates over the configs and secrets whose current version the replicas use, with duplicates.
     pub fn referenced_data(&self) -> impl Iterator<Item = (DataKind, Name)> {
         let references = self.template.references();

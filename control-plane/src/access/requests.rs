@@ -182,6 +182,18 @@ pub fn apply(request: api::ApplyRequest) -> Derived {
     })
 }
 
+pub fn list_releases(request: api::ListReleasesRequest) -> Derived {
+    Ok(Requirement::new(LIST, SERVICES, Scope::of(&request.namespace)))
+}
+
+/// The handler requires the further permissions that depend on the release.
+pub fn rollback_project(request: api::RollbackProjectRequest) -> Derived {
+    let mut requirement = Requirement::new(UPDATE, SERVICES, Scope::of(&request.namespace));
+    requirement.add(CREATE, SERVICES, Scope::of(&request.namespace));
+    requirement.is_dry_run = request.dry_run;
+    Ok(requirement)
+}
+
 pub fn plan(request: api::PlanRequest) -> Derived {
     let mut requirement = match &request.application {
         Some(message) => application(message, request.prune)?,

@@ -144,6 +144,8 @@ fn cluster(name: &str) -> Option<Method> {
         "ListRegistryTokens" => cluster_list(REGISTRY_TOKENS),
         "ListIdentities" => cluster_list(IDENTITIES),
         "Apply" => write(requests::apply),
+        "ListReleases" => read(requests::list_releases),
+        "RollbackProject" => write(requests::rollback_project),
         "Plan" => read(requests::plan),
         "Delete" => write(requests::delete),
         "StopServices" | "StartServices" | "RestartServices" => write(requests::suspend_services),

@@ -26,7 +26,7 @@ use super::{RpcResult, respond};
 use crate::context::{Context, Cost};
 use crate::current_call::Call;
 use crate::operations::{
-    applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes, plan,
+    applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes, plan, releases,
     services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery,
 };
 use crate::watch_engine::ResponseStream;
@@ -149,6 +149,17 @@ impl Cluster for ClusterService {
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyReply> {
         respond(applications::apply(&self.context, request.into_inner()).await)
+    }
+
+    async fn list_releases(&self, request: Request<api::ListReleasesRequest>) -> RpcResult<api::ListReleasesReply> {
+        respond(releases::list(&self.context, request.get_ref()).await)
+    }
+
+    async fn rollback_project(
+        &self,
+        request: Request<api::RollbackProjectRequest>,
+    ) -> RpcResult<api::RollbackProjectReply> {
+        respond(releases::roll_back(&self.context, request.get_ref()).await)
     }
 
     async fn plan(&self, request: Request<PlanRequest>) -> RpcResult<PlanReply> {

@@ -42,6 +42,8 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
         decode(context, request.application)?
     };
     let cost = estimate_cost(context, &application, bytes, request.prune);
+    let author = Call::current().map(|call| call.principal.name.clone()).unwrap_or_default();
+    let mut release = None;
     let mut retries = 0;
     let committed = loop {
         let mut missing_volume = None;
@@ -59,6 +61,10 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
             }
             let timeout = request.stop_timeout_seconds;
             admission::suspend::set_stop_timeout(state, &mut decision, &application.namespace, &[], timeout);
+            // `gantry service create` adds a service that no manifest has.
+            if !request.create_only {
+                release = admission::releases::record_apply(state, &application, &author, &mut decision);
+            }
             Ok::<Decision, ApiError>(decision)
         };
         let outcome = context.commit_at_cost(cost, request.dry_run, decide).await;
@@ -71,6 +77,7 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
     Ok(api::ApplyReply {
         changes: messages::changes(&committed.decision.changes),
         revision: committed.revision,
+        release: release.unwrap_or_default(),
     })
 }
 

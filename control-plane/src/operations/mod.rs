@@ -26,6 +26,7 @@ pub mod members;
 pub mod messages;
 pub mod nodes;
 pub mod plan;
+pub mod releases;
 pub mod services;
 pub mod settings;
 pub mod suspension;

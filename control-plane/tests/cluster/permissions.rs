@@ -354,6 +354,12 @@ fn workloads(table: &mut Table) {
             services: strings(&[MISSING])
         }),
     );
+    table.add("ListReleases", VIEWERS, message!(api::ListReleasesRequest { namespace: SHOP }));
+    let rollback = message!(api::RollbackProjectRequest {
+        namespace: SHOP,
+        release: u32::MAX
+    });
+    table.add("RollbackProject", EDITORS, rollback);
     table.add("Plan", EDITORS, plan);
     table.add("Plan", CLUSTER_EDITORS, without_nodes);
     table.add(

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Service, TagRecord};
+use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Release, Service, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, Digest, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
@@ -81,8 +81,12 @@ pub fn is_available(state: &State, namespace: &Name, digest: &str) -> bool {
                 .revisions_of(service.id)
                 .any(|revision| uses(&revision.spec, digest))
     };
+    let is_released = || {
+        let mut specs = state.releases(namespace).flat_map(Release::specs);
+        specs.any(|(_, spec)| uses(spec, digest))
+    };
     state.image(digest).is_some()
-        && (is_named(state, Some(namespace), digest) || state.services_in(namespace).any(is_used_by))
+        && (is_named(state, Some(namespace), digest) || state.services_in(namespace).any(is_used_by) || is_released())
 }
 
 fn uses(spec: &ServiceSpec, digest: &str) -> bool {

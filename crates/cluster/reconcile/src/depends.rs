@@ -298,7 +298,9 @@ impl Check<'_> {
         let rollout = other.rollout.as_deref().filter(|_| !self.accepts_any_revision())?;
         let own = self.service.rollout.as_deref().filter(|_| self.is_update);
         let applied_at = own.map_or(self.service.updated_at, |own| own.started_at);
-        if rollout.kind == RolloutKind::Rollback && rollout.started_at >= applied_at {
+        // The rollback of a project writes its services with one time.
+        let is_restored_together = rollout.message.is_empty() && rollout.started_at == self.service.updated_at;
+        if rollout.kind == RolloutKind::Rollback && rollout.started_at >= applied_at && !is_restored_together {
             return Some(format!("it was rolled back to revision {}", rollout.to));
         }
         // A migration that is restarted after a failure pauses its rollout, and may still complete.

@@ -141,7 +141,7 @@ fn keep_or_prune_others(builder: &mut TransactionBuilder<'_>, application: &Appl
     }
 }
 
-fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, ApiError> {
+pub(super) fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, ApiError> {
     gantry_reconcile::claims::check_conflicts(builder.state, builder.services().map(Into::into))?;
     volumes::check(&mut builder)?;
     Ok(builder.finish())

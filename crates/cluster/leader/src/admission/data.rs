@@ -29,17 +29,22 @@ pub struct Versions(BTreeMap<(DataKind, Name), DataId>);
 impl Versions {
     /// Writes the versions into a spec's configs and secrets.
     pub fn fill_in(&self, spec: &mut ServiceSpec) {
-        for container in spec.containers_mut() {
-            for mount in &mut container.configs {
-                mount.id = self.0.get(&(DataKind::Config, mount.source.clone())).copied();
-            }
-            for mount in &mut container.secrets {
-                mount.id = self.0.get(&(DataKind::Secret, mount.source.clone())).copied();
-            }
+        for_each_version(spec, |kind, source, version| *version = self.0.get(&(kind, source.clone())).copied());
+    }
+}
+
+/// Visits each reference of a spec to a config or secret: its kind, its name in the manifest, and its version.
+pub(super) fn for_each_version(spec: &mut ServiceSpec, mut visit: impl FnMut(DataKind, &Name, &mut Option<DataId>)) {
+    for container in spec.containers_mut() {
+        for mount in &mut container.configs {
+            visit(DataKind::Config, &mount.source, &mut mount.id);
         }
-        for secret in spec.ingress.iter_mut().flat_map(|rule| rule.secrets_mut()) {
-            secret.id = self.0.get(&(DataKind::Secret, secret.source.clone())).copied();
+        for mount in &mut container.secrets {
+            visit(DataKind::Secret, &mount.source, &mut mount.id);
         }
+    }
+    for secret in spec.ingress.iter_mut().flat_map(|rule| rule.secrets_mut()) {
+        visit(DataKind::Secret, &secret.source, &mut secret.id);
     }
 }
 
@@ -80,7 +85,8 @@ pub(super) fn kind_name(kind: DataKind) -> &'static str {
     }
 }
 
-fn resolve_one(
+/// Stores the content of one declaration if it is new, and returns its current version.
+pub(super) fn resolve_one(
     builder: &mut TransactionBuilder<'_>,
     kind: DataKind,
     namespace: &Name,
@@ -124,7 +130,7 @@ fn resolve_one(
     Ok(id)
 }
 
-fn change(action: Action, kind: DataKind, name: &Name) -> Change {
+pub(super) fn change(action: Action, kind: DataKind, name: &Name) -> Change {
     Change::new(action, kind_name(kind), name)
 }
 
@@ -158,7 +164,7 @@ pub(crate) fn applied(
     lifecycle::succeeding(stored, resource, builder.env)
 }
 
-/// Stores a config or secret. With new content, it also deletes the earlier versions that no service or retained revision refers to.
+/// Stores a config or secret. With new content, it also deletes the earlier versions that no service, revision or release refers to.
 pub fn store(builder: &mut TransactionBuilder<'_>, resource: Resource) {
     let state = builder.state;
     let key = resource.key();
@@ -188,16 +194,14 @@ fn unused_versions(state: &State, namespace: &Name, versions: &[&DataRecord], no
     }
     for service in state.services_in(namespace) {
         let kept = state.revisions_of(service.id).map(|revision| &revision.spec);
-        for id in kept.chain([&service.spec]).flat_map(|spec| referred_to(spec)) {
+        for id in kept.chain([&service.spec]).flat_map(|spec| spec.data_versions()) {
             unused.remove(&id);
         }
     }
+    for record in state.releases(namespace).flat_map(|release| &release.data) {
+        unused.remove(&record.id);
+    }
     unused
-}
-
-fn referred_to(spec: &ServiceSpec) -> impl Iterator<Item = DataId> {
-    let certificates = spec.ingress.iter().flat_map(|rule| rule.secrets());
-    spec.mounted_data().chain(certificates.filter_map(|secret| secret.id))
 }
 
 /// Returns the services that run, or may return to, a version of a config or secret.
@@ -211,7 +215,7 @@ pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
         let specs = live_specs(state, service);
         let uses = |spec: &ServiceSpec| {
             let mut of_backups = volume_policies::secrets(spec).filter(|_| kind == DataKind::Secret);
-            referred_to(spec).any(|id| ids.contains(&id)) || of_backups.any(|name| *name == resource.metadata.name)
+            spec.data_versions().any(|id| ids.contains(&id)) || of_backups.any(|name| *name == resource.metadata.name)
         };
         !service.deleting && specs.into_iter().any(uses)
     };
@@ -292,7 +296,7 @@ pub(super) fn rotate(
     for service in state.services_in(namespace) {
         let runs_once = service.spec.mode.is_job() && service.spec.cron.is_none();
         let is_skipped = service.deleting || runs_once || !service.quarantine.is_empty();
-        if is_skipped || !is_selected(&service.name) || referred_to(&service.spec).next().is_none() {
+        if is_skipped || !is_selected(&service.name) || service.spec.data_versions().next().is_none() {
             continue;
         }
         let mut spec = ServiceSpec::clone(&service.spec);
@@ -306,20 +310,14 @@ pub(super) fn rotate(
 /// Points a spec at newer versions of its configs and secrets. Returns whether any changed.
 fn renew(state: &State, spec: &mut ServiceSpec, newest: &BTreeMap<(DataKind, Name), DataId>) -> bool {
     let mut any = false;
-    let mut renew = |id: &mut Option<DataId>| {
+    for_each_version(spec, |_, _, id| {
         let used = id.and_then(|id| state.data(id));
         let newer = used.and_then(|used| newest.get(&(used.kind, used.name.clone())));
         if let Some(newer) = newer {
             *id = Some(*newer);
             any = true;
         }
-    };
-    for container in spec.containers_mut() {
-        let mounts = container.configs.iter_mut().chain(&mut container.secrets);
-        mounts.for_each(|mount| renew(&mut mount.id));
-    }
-    let certificates = spec.ingress.iter_mut().flat_map(|rule| rule.secrets_mut());
-    certificates.for_each(|secret| renew(&mut secret.id));
+    });
     any
 }
 

@@ -9,7 +9,7 @@ use gantry_model::resource::{Kind, Resource};
 use gantry_model::{ApiError, Name};
 use gantry_state::{Key, Op, State};
 
-use super::{Action, Change, Decision, TransactionBuilder, data, lifecycle, volume_policies, workload};
+use super::{Action, Change, Decision, TransactionBuilder, data, lifecycle, releases, volume_policies, workload};
 
 /// The services of a namespace to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,12 +47,14 @@ impl DeleteScope {
 /// Fails if a named service or the namespace does not exist.
 pub fn delete(state: &State, env: &dyn Env, namespace: &Name, scope: &DeleteScope) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
-    delete_scope(&mut builder, namespace, scope)?;
+    if delete_scope(&mut builder, namespace, scope)? {
+        releases::keep_outcome(&mut builder, namespace);
+    }
     Ok(builder.finish())
 }
 
 /// Like [`delete`], and lets the next apply choose again where the writable project directories of these services are
-/// stored. That includes services that were deleted earlier.
+/// stored. That includes services that were deleted earlier. The project's releases are deleted with its last service.
 ///
 /// # Errors
 /// See [`delete`].
@@ -63,7 +65,9 @@ pub fn delete_and_forget_directories(
     scope: &DeleteScope,
 ) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
-    delete_scope(&mut builder, namespace, scope)?;
+    if delete_scope(&mut builder, namespace, scope)? {
+        releases::delete_all(&mut builder, namespace);
+    }
     let names = scope.names();
     let selected = state
         .project_directories(namespace)
@@ -76,7 +80,8 @@ pub fn delete_and_forget_directories(
     Ok(builder.finish())
 }
 
-fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &DeleteScope) -> Result<(), ApiError> {
+/// Returns whether no service of the namespace remains.
+fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &DeleteScope) -> Result<bool, ApiError> {
     let state = builder.state;
     let mut services: Vec<Service> = state.services_in(namespace).cloned().collect();
     let exists = |name: &Name| state.service_named(namespace, name).is_some();
@@ -116,7 +121,7 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
         }),
         DeleteScope::OfManifest(_) | DeleteScope::Named(_) => {}
     }
-    Ok(())
+    Ok(is_emptied)
 }
 
 /// Deletes the stored routes and frontends of a namespace.

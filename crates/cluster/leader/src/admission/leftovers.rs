@@ -25,7 +25,7 @@ pub fn is_left_by(record: &VolumeRecord, namespace: &Name) -> bool {
     record.kind == LocalKind::Named && !record.is_released() && is_owned_by(record, namespace)
 }
 
-/// Returns the namespace's private tags and manifests, its volumes, and the volumes that have one of its backup policies. That
+/// Returns the namespace's private tags and manifests, its releases and volumes, and the volumes that have one of its backup policies. That
 /// includes deleted volumes, whose records return if they are recovered.
 #[must_use]
 pub fn of(state: &State, namespace: &Name) -> Vec<Key> {
@@ -44,6 +44,8 @@ pub fn of(state: &State, namespace: &Name) -> Vec<Key> {
             keys.push(Key::RecoverableVolume(record.key.clone()));
         }
     }
+    let releases = state.releases(namespace);
+    keys.extend(releases.map(|release| Key::Release(namespace.to_string(), release.number)));
     keys
 }
 

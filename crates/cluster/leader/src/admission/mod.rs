@@ -42,6 +42,8 @@ mod operate;
 pub mod owners;
 pub mod policy;
 pub mod pools;
+pub mod project_rollback;
+pub mod releases;
 pub mod replicas;
 pub mod resources;
 mod rollout;

@@ -6,7 +6,7 @@ use gantry_env::FreshIds;
 use gantry_model::event::EventKind;
 use gantry_model::limits::REPLICAS_MAX;
 use gantry_model::object::{
-    ConditionKind, ConditionReason, PendingImage, PullStatus, RevisionRecord, Rollout, RolloutKind, RolloutState,
+    ConditionKind, ConditionReason, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind, RolloutState,
     Service, ServiceStatus,
 };
 use gantry_model::phase::Desired;
@@ -71,6 +71,56 @@ pub(super) fn put_workload(
     update.store(builder, reused.flatten())
 }
 
+/// Creates or updates a service with the spec of a release. Nothing is pulled, and nothing that has completed runs again unless it changes.
+pub(super) fn restore_service(
+    builder: &mut TransactionBuilder<'_>,
+    namespace: &Name,
+    name: &Name,
+    spec: ServiceSpec,
+) -> Result<(), ApiError> {
+    let state = builder.state;
+    let revived = state.service_named(namespace, name).and_then(|service| revive(state, service));
+    let existing = match &revived {
+        Some(service) => Some(service),
+        None => find_writable(state, namespace, name)?,
+    };
+    let Some(existing) = existing else {
+        let has_hooks = spec.template.init_containers.iter().any(|container| container.runs_once);
+        create_pinned(builder, (namespace, name), spec, Vec::new(), None)?;
+        // A rollback skips the init containers that run once.
+        if let Some(service) = builder.ops.last_mut().and_then(Op::service_mut).filter(|_| has_hooks) {
+            service.rollout = Some(Box::new(Rollout::new(0, service.revision, RolloutKind::Rollback, service.updated_at)));
+        }
+        return Ok(());
+    };
+    workload::reject_edit(existing, UpdateCause::Rollback)?;
+    reject_one_off(existing, &spec, UpdateCause::Rollback)?;
+    let mut update = Update::plan(builder, existing, spec, UpdateCause::Rollback)?;
+    if revived.is_some() {
+        update.action = Action::Update;
+        update.details.push("no longer being deleted".to_string());
+    }
+    if update.is_empty() {
+        update.skip(builder);
+        return Ok(());
+    }
+    // Replicas that have outlasted a failed rollout can stay.
+    let reused = workload::equivalent_revision(state, existing, &update.spec);
+    update.store(builder, reused)
+}
+
+/// Cancels a deletion that has not stopped any replica yet, as while it waits for the update of a former dependant.
+fn revive(state: &State, service: &Service) -> Option<Service> {
+    let replicas = || state.replicas_of(service.id);
+    let is_intact = replicas().any(Replica::is_active) && replicas().all(|replica| replica.desired != Desired::Remove);
+    (service.deleting && is_intact).then(|| {
+        let mut revived = service.clone();
+        revived.deleting = false;
+        revived.metadata.deleted_at = None;
+        revived
+    })
+}
+
 /// Returns the service of this name, if there is one. Fails if it cannot be replaced.
 fn find_writable<'a>(state: &'a State, namespace: &Name, name: &Name) -> Result<Option<&'a Service>, ApiError> {
     match state.service_named(namespace, name) {
@@ -103,6 +153,18 @@ fn create_service(
     let object = format!("service {namespace}/{name}");
     let now = builder.env.now();
     let pulls = images::pin(builder.state, &mut spec, None, (namespace, object.as_str(), now))?;
+    create_pinned(builder, (namespace, name), spec, pulls, owner)
+}
+
+fn create_pinned(
+    builder: &mut TransactionBuilder<'_>,
+    (namespace, name): (&Name, &Name),
+    spec: ServiceSpec,
+    pulls: Vec<PendingImage>,
+    owner: Option<&OwnerReference>,
+) -> Result<(), ApiError> {
+    let object = format!("service {namespace}/{name}");
+    let now = builder.now;
     validate::service(&object, &spec)?;
     validate::grow(builder, &object, None, spec.mode)?;
     let id = builder.env.service_id();
@@ -331,7 +393,7 @@ fn resolve_images(
     cause: UpdateCause,
 ) -> Result<Option<Vec<PendingImage>>, ApiError> {
     if !matches!(cause, UpdateCause::Apply | UpdateCause::Image) {
-        return Ok(None);
+        return Ok((cause == UpdateCause::Rollback).then(Vec::new));
     }
     // A client names credentials only when it expects a pull.
     let secrets = &existing.spec.image_pull.secrets;
@@ -423,15 +485,13 @@ fn begin_rollout(
         .max();
 
     service.revision = reused.unwrap_or(newest.unwrap_or(existing.revision).max(existing.revision) + 1);
-    let from = rollback_target(builder.state, existing);
-    service.rollout = Some(Box::new(Rollout::new(
-        from,
-        service.revision,
-        RolloutKind::Update,
-        service.updated_at,
-    )));
+    let (from, kind, event) = match cause == UpdateCause::Rollback {
+        true => (existing.revision, RolloutKind::Rollback, EventKind::RollbackStarted),
+        false => (rollback_target(builder.state, existing), RolloutKind::Update, EventKind::RolloutStarted),
+    };
+    service.rollout = Some(Box::new(Rollout::new(from, service.revision, kind, service.updated_at)));
     let message = format!("revision {} to {} ({cause})", existing.revision, service.revision);
-    builder.record(service.reference(), EventKind::RolloutStarted, message);
+    builder.record(service.reference(), event, message);
 }
 
 /// Returns the rollback target of a new rollout: the last fully rolled out revision if it supersedes an unfinished

@@ -19,6 +19,8 @@ pub(crate) enum UpdateCause {
     Certificate,
     /// A refreshed image has another digest.
     Pull,
+    /// The project returns to a release, whose images are pinned already.
+    Rollback,
     Suspend,
     Resume,
 }
@@ -33,6 +35,7 @@ impl fmt::Display for UpdateCause {
             Self::Rotation => "rotation",
             Self::Certificate => "certificate",
             Self::Pull => "pull",
+            Self::Rollback => "rollback",
             Self::Suspend => "suspend",
             Self::Resume => "resume",
         })

@@ -26,7 +26,7 @@ use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::admission::services::update_service;
 use crate::admission::update_cause::UpdateCause;
-use crate::admission::{Decision, TransactionBuilder, images, replicas, volumes};
+use crate::admission::{Decision, TransactionBuilder, images, releases, replicas, volumes};
 use crate::image_access;
 
 /// The wait after the first failed attempt. It doubles with each further one.
@@ -404,6 +404,7 @@ fn finish(builder: &mut TransactionBuilder<'_>, mut service: Service) -> Result<
         return Ok(());
     }
     images::note_volumes(builder.state, &mut spec);
+    releases::pin_pulled(builder, &service, &spec);
     if spec.image_pull.pending {
         let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
         settings.pending = false;

@@ -13,6 +13,7 @@ mod policy;
 mod pools;
 mod pulls;
 mod recovery;
+mod releases;
 mod suspend;
 mod undelete;
 mod updates;

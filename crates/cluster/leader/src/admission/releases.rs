@@ -1,0 +1,294 @@
+//! The numbered releases of a project: when one is stored, how they differ, and which one a rollback returns to.
+//!
+//! **Invariant:** a release is stored in the transaction that it describes, and an apply that changes nothing stores none.
+//! Out of scope: the content of a release, which the state fills in, and restoring one (`project_rollback`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use gantry_model::object::{ConditionKind, ConditionReason, DataRecord, RELEASES_KEPT, Release, Service};
+use gantry_model::spec::{Application, DataKind, ServiceSpec};
+use gantry_model::{DurationMs, Name};
+use gantry_state::{Key, Op, Precondition, State, Transaction};
+
+use super::{Action, Change, Decision, TransactionBuilder, data, diff, unchanged};
+
+/// How long after a release the failure of one of its services counts against it. It exceeds the default progress deadline.
+const FAILURE_WINDOW: DurationMs = DurationMs::secs(15 * 60);
+
+/// Adds a release to the apply of `application`, and returns its number. An apply that leaves the project as it is gets none.
+pub fn record_apply(state: &State, application: &Application, author: &str, decision: &mut Decision) -> Option<u32> {
+    let namespace = &application.namespace;
+    let transaction = &mut decision.transaction;
+    let current = state.releases(namespace).next_back();
+    let applied = application.services.iter().filter(|(_, spec)| is_in_project(spec));
+    let applied: BTreeSet<Name> = applied.map(|(name, _)| name.clone()).collect();
+    // The manifest may have caught up with a change that was made to the service directly.
+    let is_released = |name: &Name| {
+        let released = current.and_then(|release| release.spec(name));
+        let both = released.zip(state.service_named(namespace, name));
+        both.is_some_and(|(released, service)| released.template == service.spec.template)
+    };
+    if !changes_project(state, transaction) && applied.iter().all(is_released) {
+        return None;
+    }
+    let release = successor(state, namespace, author, transaction, applied);
+    Some(store(state, transaction, release))
+}
+
+/// Returns whether a release can have a service with this spec.
+pub(super) fn is_in_project(spec: &ServiceSpec) -> bool {
+    !spec.is_one_off() && !spec.behavior.outside_project
+}
+
+/// Returns whether a transaction creates, deletes or changes a service of a project, or makes one pull its images.
+pub(super) fn changes_project(state: &State, transaction: &Transaction) -> bool {
+    let mut written = transaction.ops.iter().filter_map(Op::service);
+    written.any(|service| {
+        let is_changed = state.service(service.id).is_none_or(|stored| stored.deleting || stored.spec != service.spec);
+        is_in_project(&service.spec) && (is_changed || service.deleting || service.next_pull().is_some())
+    })
+}
+
+/// Returns the next release of a project. It has `services`, and those of the current release that outlast the transaction.
+pub(super) fn successor(
+    state: &State,
+    namespace: &Name,
+    author: &str,
+    transaction: &Transaction,
+    mut services: BTreeSet<Name>,
+) -> Release {
+    let current = state.releases(namespace).next_back();
+    let written = transaction.ops.iter().filter_map(Op::service);
+    let deleted: BTreeSet<&Name> = written.filter(|service| service.deleting).map(|service| &service.name).collect();
+    let earlier = current.iter().flat_map(|release| release.services.keys());
+    let stays = |name: &&Name| !deleted.contains(name) && deployed(state, namespace, name).is_some();
+    services.extend(earlier.filter(stays).cloned());
+    Release {
+        namespace: namespace.clone(),
+        number: current.map_or(1, |release| release.number.saturating_add(1)),
+        author: author.to_string(),
+        created_at: transaction.at,
+        restores: None,
+        services: services.into_iter().map(|name| (name, None)).collect(),
+        data: Vec::new(),
+        failed: BTreeSet::new(),
+        jobs: BTreeSet::new(),
+    }
+}
+
+/// Returns the service that has this name in a project, unless it is being deleted.
+pub(super) fn deployed<'a>(state: &'a State, namespace: &Name, name: &Name) -> Option<&'a Service> {
+    let service = state.service_named(namespace, name);
+    service.filter(|service| !service.deleting && is_in_project(&service.spec))
+}
+
+/// Appends a new release to a transaction that has written its services, and returns its number.
+pub(super) fn store(state: &State, transaction: &mut Transaction, release: Release) -> u32 {
+    let number = release.number;
+    let stored: Vec<&Release> = state.releases(&release.namespace).collect();
+    if let Some(current) = stored.last() {
+        transaction.require.push(unchanged(state, key(current)));
+        transaction.ops.extend(outcome_write(state, current));
+    }
+    if stored.len() >= RELEASES_KEPT {
+        // Neither idle pulls nor a series of failures may displace the last release that has worked.
+        let fallback = previous(state, &release.namespace).map(|release| release.number);
+        let is_spare = |release: &&Release| Some(release.number) != fallback;
+        let earlier = &stored[..stored.len() - 1];
+        let repeated = earlier.windows(2).filter(|pair| is_same(state, pair[0], pair[1]));
+        let mut candidates = repeated.map(|pair| pair[1]).chain(earlier.iter().copied());
+        let evicted = candidates.find(is_spare);
+        transaction.ops.extend(evicted.map(|release| Op::Delete(key(release))));
+    }
+    transaction.require.push(Precondition::Absent(key(&release)));
+    transaction.ops.push(Op::put(release));
+    number
+}
+
+fn key(release: &Release) -> Key {
+    Key::Release(release.namespace.to_string(), release.number)
+}
+
+/// Stores what the services show about the current release, before they are deleted.
+pub(super) fn keep_outcome(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
+    let state = builder.state;
+    if let Some(current) = state.releases(namespace).next_back()
+        && let Some(write) = outcome_write(state, current)
+    {
+        builder.require_unchanged(key(current));
+        builder.ops.push(write);
+    }
+}
+
+/// Deletes the releases of a project.
+pub(super) fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
+    let releases = builder.state.releases(namespace);
+    builder.ops.extend(releases.map(|release| Op::Delete(key(release))));
+}
+
+fn outcome_write(state: &State, current: &Release) -> Option<Op> {
+    let concluded = with_outcome(state, current);
+    (concluded.failed != current.failed || concluded.jobs != current.jobs).then(|| Op::put(concluded.outline()))
+}
+
+/// Returns a release with the failures and completions that its services show, if it is the current one. The others have theirs.
+#[must_use]
+pub fn with_outcome(state: &State, release: &Release) -> Release {
+    let mut concluded = release.clone();
+    let mut newest = state.releases(&release.namespace).rev();
+    if newest.next().is_none_or(|current| current.number != release.number) {
+        return concluded;
+    }
+    let predecessor = newest.next();
+    for (name, spec) in release.specs() {
+        let Some(service) = deployed(state, &release.namespace, name) else {
+            continue;
+        };
+        let earlier = predecessor.and_then(|earlier| earlier.spec(name));
+        let is_unchanged = earlier.is_some_and(|earlier| !earlier.replaces_replicas(spec));
+        if !is_unchanged && has_failed(state, service, release) {
+            concluded.failed.insert(name.clone());
+        }
+        let was_job = is_unchanged && predecessor.is_some_and(|earlier| earlier.jobs.contains(name));
+        if was_job || !gantry_reconcile::completed(state, service).is_empty() {
+            concluded.jobs.insert(name.clone());
+        }
+    }
+    concluded
+}
+
+/// Returns whether a service has failed soon after a release. A later failure is more likely to have another cause.
+fn has_failed(state: &State, service: &Service, release: &Release) -> bool {
+    let status = state.status_of(service.id);
+    let status = status.filter(|status| status.observed_generation == service.generation());
+    let mut conditions = status.iter().flat_map(|status| &status.conditions);
+    let has_failure = conditions.any(|condition| {
+        let is_failure = condition.kind == ConditionKind::Failed || condition.reason == ConditionReason::UpdateFailed;
+        is_failure && condition.since < release.created_at.after(FAILURE_WINDOW)
+    });
+    let mut replicas = state.replicas_of(service.id);
+    has_failure
+        || replicas.any(|replica| {
+            let observed = &replica.observed;
+            let is_current = replica.revision == service.revision && replica.is_active();
+            is_current && observed.is_unhealthy() && observed.ready_since.is_none()
+        })
+}
+
+/// Returns the release that a rollback restores by default: the newest earlier one that differs, preferably one that has not failed.
+/// After a rollback it precedes the restored one, so that a second rollback does not bring back what the first has undone.
+#[must_use]
+pub fn previous<'a>(state: &'a State, namespace: &Name) -> Option<&'a Release> {
+    let current = state.releases(namespace).next_back()?;
+    let mut origin = current.number;
+    while let Some(restored) = state.release(namespace, origin).and_then(|release| release.restores) {
+        origin = restored;
+    }
+    let candidates = || {
+        let earlier = state.releases(namespace).rev();
+        earlier.filter(move |release| release.number < origin && !is_same(state, release, current))
+    };
+    let working = candidates().find(|release| release.failed.is_empty());
+    working.or_else(|| candidates().next())
+}
+
+/// Gives the releases that wait for the images of `service` the digests of `pinned`.
+pub(crate) fn pin_pulled(builder: &mut TransactionBuilder<'_>, service: &Service, pinned: &ServiceSpec) {
+    let state = builder.state;
+    let images = || pinned.images().map(|(image, _)| image);
+    let Some(current) = state.releases(&service.namespace).next_back() else {
+        return;
+    };
+    for release in state.releases(&service.namespace) {
+        let Some(released) = release.spec(&service.name) else {
+            continue;
+        };
+        let waits = released.image_pull.pending || (release.number == current.number && *released == service.spec);
+        if !waits || released.images().map(|(image, _)| image).ne(images()) {
+            continue;
+        }
+        let mut spec = ServiceSpec::clone(released);
+        for ((_, digest), (_, pulled)) in spec.images_mut().zip(pinned.images()) {
+            digest.clone_from(pulled);
+        }
+        let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
+        settings.pending = false;
+        spec.image_pull = settings.into();
+        super::images::note_volumes(state, &mut spec);
+        let mut written = release.outline();
+        written.services.insert(service.name.clone(), Some(Arc::new(spec)));
+        builder.require_unchanged(key(release));
+        builder.ops.push(Op::put(written));
+    }
+    // A release that is stored meanwhile would wait for ever.
+    let next = Key::Release(service.namespace.to_string(), current.number.saturating_add(1));
+    builder.require.push(Precondition::Absent(next));
+}
+
+fn is_same(state: &State, from: &Release, to: &Release) -> bool {
+    differences(state, Some(from), to).next().is_none()
+}
+
+/// Iterates over the configs, secrets and services in which two releases differ. The details of a service can have any value of its spec.
+pub fn differences<'a>(
+    state: &'a State,
+    from: Option<&'a Release>,
+    to: &'a Release,
+) -> impl Iterator<Item = Change> + 'a {
+    let earlier_names = from.into_iter().flat_map(|release| release.services.keys());
+    let names: BTreeSet<&Name> = earlier_names.chain(to.services.keys()).collect();
+    let services = names.into_iter().filter_map(move |name| {
+        let (action, details) = match (from.and_then(|release| release.spec(name)), to.spec(name)) {
+            (Some(before), Some(after)) => (Action::Update, Some(lines(before, after)).filter(|lines| !lines.is_empty())?),
+            (Some(_), None) => (Action::Delete, Vec::new()),
+            (None, _) => (Action::Create, Vec::new()),
+        };
+        Some(Change {
+            details,
+            ..Change::new(action, "service", name)
+        })
+    });
+    data_differences(state, from, to).into_iter().chain(services)
+}
+
+/// Returns the differences between two specs, apart from restarts and the versions of their configs and secrets.
+pub(super) fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
+    let comparable = |spec: &ServiceSpec| {
+        let mut spec = spec.clone();
+        spec.restart_generation = 0;
+        data::for_each_version(&mut spec, |_, _, version| *version = None);
+        spec
+    };
+    match from == to {
+        true => Vec::new(),
+        false => diff::lines(&comparable(from), &comparable(to)),
+    }
+}
+
+/// Returns the newest version of each config and secret of a release.
+pub(super) fn versions(release: &Release) -> BTreeMap<(DataKind, &Name), &DataRecord> {
+    let mut records: Vec<&DataRecord> = release.data.iter().collect();
+    records.sort_by_key(|record| record.version);
+    let by_name = records.into_iter().map(|record| ((record.kind, &record.name), record));
+    by_name.collect()
+}
+
+fn data_differences(state: &State, from: Option<&Release>, to: &Release) -> Vec<Change> {
+    let mut earlier = from.map(versions).unwrap_or_default();
+    let mut changes = Vec::new();
+    for ((kind, name), after) in versions(to) {
+        // A release has no values of secrets, and those of a deleted secret cannot be compared.
+        let has_changed = |before: &DataRecord| match state.data(before.id).zip(state.data(after.id)) {
+            Some((before, after)) => before.data != after.data,
+            None => before.data != after.data,
+        };
+        match earlier.remove(&(kind, name)) {
+            Some(before) if has_changed(before) => changes.push(data::change(Action::Update, kind, name)),
+            Some(_) => {}
+            None => changes.push(data::change(Action::Create, kind, name)),
+        }
+    }
+    changes.extend(earlier.into_keys().map(|(kind, name)| data::change(Action::Delete, kind, name)));
+    changes
+}

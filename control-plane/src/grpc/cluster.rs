@@ -26,8 +26,8 @@ use super::{RpcResult, respond};
 use crate::context::{Context, Cost};
 use crate::current_call::Call;
 use crate::operations::{
-    applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes, plan, releases,
-    services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery,
+    applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes, plan,
+    releases, services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery,
 };
 use crate::watch_engine::ResponseStream;
 use crate::{identities, lookup};

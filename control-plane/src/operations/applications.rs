@@ -42,7 +42,9 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
         decode(context, request.application)?
     };
     let cost = estimate_cost(context, &application, bytes, request.prune);
-    let author = Call::current().map(|call| call.principal.name.clone()).unwrap_or_default();
+    let author = Call::current()
+        .map(|call| call.principal.name.clone())
+        .unwrap_or_default();
     let mut release = None;
     let mut retries = 0;
     let committed = loop {

@@ -38,9 +38,14 @@ pub async fn list(context: &Context, request: &api::ListReleasesRequest) -> Resu
                 false => Vec::new(),
             };
             if !shows_values {
-                changes.iter_mut().flat_map(|change| &mut change.details).for_each(hide_values);
+                changes
+                    .iter_mut()
+                    .flat_map(|change| &mut change.details)
+                    .for_each(hide_values);
             }
-            reply.releases.push(describe(&releases::with_outcome(&state, release), &changes));
+            reply
+                .releases
+                .push(describe(&releases::with_outcome(&state, release), &changes));
             earlier = Some(release);
         }
         Ok::<_, ApiError>(reply)
@@ -121,7 +126,11 @@ fn authorize(state: &State, call: &Call, namespace: &Name, decision: &Decision) 
         }
         let spec = &service.spec;
         needed.extend(data_references(spec).flat_map(|(kind, _, _)| declared(kind.into())));
-        needed.extend(spec.template.references().map(|reference| (verb::GET, Kind::from(reference.kind).plural())));
+        needed.extend(
+            spec.template
+                .references()
+                .map(|reference| (verb::GET, Kind::from(reference.kind).plural())),
+        );
         if !spec.template.tokens().is_empty() {
             needed.insert((verb::GET, resource::SECRETS));
         }

@@ -354,7 +354,11 @@ fn workloads(table: &mut Table) {
             services: strings(&[MISSING])
         }),
     );
-    table.add("ListReleases", VIEWERS, message!(api::ListReleasesRequest { namespace: SHOP }));
+    table.add(
+        "ListReleases",
+        VIEWERS,
+        message!(api::ListReleasesRequest { namespace: SHOP }),
+    );
     let rollback = message!(api::RollbackProjectRequest {
         namespace: SHOP,
         release: u32::MAX

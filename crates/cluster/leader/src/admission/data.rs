@@ -29,7 +29,9 @@ pub struct Versions(BTreeMap<(DataKind, Name), DataId>);
 impl Versions {
     /// Writes the versions into a spec's configs and secrets.
     pub fn fill_in(&self, spec: &mut ServiceSpec) {
-        for_each_version(spec, |kind, source, version| *version = self.0.get(&(kind, source.clone())).copied());
+        for_each_version(spec, |kind, source, version| {
+            *version = self.0.get(&(kind, source.clone())).copied()
+        });
     }
 }
 

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_env::Env;
 use gantry_model::object::{DataRecord, Release, Replica, Service};
 use gantry_model::resource::{DEFAULT_DATA_KEY, ResourceKey};
-use gantry_model::spec::{ContainerSpec, DataKind, DataSpec, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec};
+use gantry_model::spec::{
+    ContainerSpec, DataKind, DataSpec, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec,
+};
 use gantry_model::{ApiError, DataId, Name, Timestamp};
 use gantry_reconcile::{converged, is_migration};
 use gantry_state::State;
@@ -65,8 +67,12 @@ pub fn admit(
     let mut builder = TransactionBuilder::new(state, env);
     builder.network.reserve_server_ports(server_ports);
     // The earlier replicas of a revision must not count towards the rollout that returns to it.
-    let replicas = state.services_in(namespace).flat_map(|service| state.replicas_of(service.id));
-    builder.now = replicas.map(|replica| Timestamp(replica.created_at.0 + 1)).fold(builder.now, Timestamp::max);
+    let replicas = state
+        .services_in(namespace)
+        .flat_map(|service| state.replicas_of(service.id));
+    builder.now = replicas
+        .map(|replica| Timestamp(replica.created_at.0 + 1))
+        .fold(builder.now, Timestamp::max);
 
     let mut jobs = jobs_of(state, &target);
     if request.reruns_jobs {
@@ -82,7 +88,9 @@ pub fn admit(
 
     let added = added_since(state, &target);
     let replaced = specs.keys().filter_map(|name| state.service_named(namespace, name));
-    builder.ingress.release(replaced.chain(added.iter().copied()).map(|service| service.id));
+    builder
+        .ingress
+        .release(replaced.chain(added.iter().copied()).map(|service| service.id));
     let restored: BTreeSet<Name> = specs.keys().cloned().collect();
     for (name, spec) in specs {
         restore_service(&mut builder, namespace, &name, spec)?;
@@ -92,7 +100,9 @@ pub fn admit(
     }
     data::rotate(&mut builder, namespace, |name| {
         let is_added = added.iter().any(|service| service.name == *name);
-        let runs_once = state.service_named(namespace, name).is_some_and(|service| is_job(state, service));
+        let runs_once = state
+            .service_named(namespace, name)
+            .is_some_and(|service| is_job(state, service));
         !target.services.contains_key(name) && !is_added && !runs_once
     })?;
     data::check_mounts(&builder)?;
@@ -121,13 +131,23 @@ fn select<'a>(state: &'a State, request: &ProjectRollback) -> Result<&'a Release
     };
     let hint = format!("list its releases with `gantry compose -p {namespace} history`");
     let is_repeated = request.release.is_some() && current.restores == request.release;
-    if request.expected_current.is_some_and(|expected| expected != current.number) && !is_repeated {
-        let reason = format!("{} has applied release {} in the meantime", current.author, current.number);
+    if request
+        .expected_current
+        .is_some_and(|expected| expected != current.number)
+        && !is_repeated
+    {
+        let reason = format!(
+            "{} has applied release {} in the meantime",
+            current.author, current.number
+        );
         return Err(ApiError::conflict(object, reason).hint(hint));
     }
     let (found, reason) = match request.release {
         Some(number) => (state.release(namespace, number), format!("has no release {number}")),
-        None => (releases::previous(state, namespace), "has no earlier release to roll back to".to_string()),
+        None => (
+            releases::previous(state, namespace),
+            "has no earlier release to roll back to".to_string(),
+        ),
     };
     found.ok_or_else(|| ApiError::not_found(object, reason).hint(hint))
 }
@@ -183,7 +203,12 @@ fn report_unchanged(builder: &mut TransactionBuilder<'_>, mut change: Change, wa
 }
 
 /// Returns the spec of a release with what a rollback leaves as it is: a count that was set by scaling, and the policies of volumes.
-fn restored_spec(state: &State, target: &Release, name: &Name, released: &ServiceSpec) -> Result<ServiceSpec, ApiError> {
+fn restored_spec(
+    state: &State,
+    target: &Release,
+    name: &Name,
+    released: &ServiceSpec,
+) -> Result<ServiceSpec, ApiError> {
     let namespace = &target.namespace;
     let service = deployed(state, namespace, name);
     check_images(state, target, name, service)?;
@@ -240,7 +265,11 @@ fn check_images(state: &State, target: &Release, name: &Name, service: Option<&S
     for container in containers {
         let files = container.project_mounts.iter();
         let files = files.filter_map(|mount| Some((&mount.source, Some(mount.image()?))));
-        for (what, digest) in container.images().map(|(image, digest)| (image, digest.as_ref())).chain(files) {
+        for (what, digest) in container
+            .images()
+            .map(|(image, digest)| (image, digest.as_ref()))
+            .chain(files)
+        {
             let reason = match digest {
                 Some(digest) if exists(digest) => continue,
                 Some(digest) => format!("service {name} needs {what} as {digest}, which is no longer in the cluster"),
@@ -266,18 +295,28 @@ fn restore_data(
     let records = target.data.iter().filter(|record| used.contains(&record.id));
     let names: BTreeMap<DataId, &Name> = records.map(|record| (record.id, &record.name)).collect();
     let rules = specs.values().flat_map(|spec| &spec.ingress);
-    let issued = rules.filter_map(|rule| rule.tls.as_ref()).filter(|tls| tls.acme.is_some());
+    let issued = rules
+        .filter_map(|rule| rule.tls.as_ref())
+        .filter(|tls| tls.acme.is_some());
     let issued: BTreeSet<Name> = issued.map(|tls| tls.secret.source.clone()).collect();
 
     let mut resolved = BTreeMap::new();
     for ((kind, name), record) in releases::versions(target) {
-        let is_used = target.data.iter().any(|other| other.kind == kind && other.name == *name && used.contains(&other.id));
+        let is_used = target
+            .data
+            .iter()
+            .any(|other| other.kind == kind && other.name == *name && used.contains(&other.id));
         if is_used && !(kind == DataKind::Secret && issued.contains(name)) {
-            resolved.insert((kind, name), restore_version(builder, target, record, restores_secrets)?);
+            resolved.insert(
+                (kind, name),
+                restore_version(builder, target, record, restores_secrets)?,
+            );
         }
     }
     for spec in specs.values_mut() {
-        if let Some(name) = volume_policies::secrets(spec).find(|name| state.data_named(DataKind::Secret, namespace, name).is_none()) {
+        if let Some(name) =
+            volume_policies::secrets(spec).find(|name| state.data_named(DataKind::Secret, namespace, name).is_none())
+        {
             return Err(missing_data(target, DataKind::Secret, name));
         }
         data::for_each_version(spec, |kind, source, version| {
@@ -298,14 +337,17 @@ fn restore_version(
     restores_secrets: bool,
 ) -> Result<Option<DataId>, ApiError> {
     let state = builder.state;
-    let DataRecord { kind, name, namespace, .. } = record;
+    let DataRecord {
+        kind, name, namespace, ..
+    } = record;
     let stored = state.resource(&ResourceKey::new((*kind).into(), namespace.as_str(), name.as_str()));
     let earlier = match kind {
         DataKind::Config => Some(&record.data),
         DataKind::Secret => state.data(record.id).map(|version| &version.data),
     };
     let is_owned = stored.is_none_or(data::is_applied);
-    let restorable = earlier.filter(|entries| is_owned && entries.len() == 1 && (*kind == DataKind::Config || restores_secrets));
+    let restorable =
+        earlier.filter(|entries| is_owned && entries.len() == 1 && (*kind == DataKind::Config || restores_secrets));
     let content = restorable.and_then(|entries| entries.get(DEFAULT_DATA_KEY)).cloned();
     if content.is_none() && stored.is_none() {
         return Err(missing_data(target, *kind, name));
@@ -314,11 +356,16 @@ fn restore_version(
     let differs = current.is_some_and(|current| earlier.map_or(restores_secrets, |entries| *entries != current.data));
     let warning = (content.is_none() && differs).then(|| match earlier {
         None => "keeps its value, because the earlier one was deleted with the project".to_string(),
-        Some(_) if is_owned => format!("keeps its new value; --secrets restores that of release {}", target.number),
+        Some(_) if is_owned => format!(
+            "keeps its new value; --secrets restores that of release {}",
+            target.number
+        ),
         Some(_) => "keeps its new content, because it is not defined by the manifest".to_string(),
     });
     // A label marks content as confidential.
-    let labels = stored.filter(|_| !differs).map_or(&record.labels, |stored| &stored.metadata.labels);
+    let labels = stored
+        .filter(|_| !differs)
+        .map_or(&record.labels, |stored| &stored.metadata.labels);
     let declaration = DataSpec {
         content,
         shared_name: None,
@@ -334,7 +381,10 @@ fn restore_version(
 fn missing_data(target: &Release, kind: DataKind, name: &Name) -> ApiError {
     let kind = data::kind_name(kind);
     let error = ApiError::not_found(target.object(), format!("needs {kind} {name}, which was deleted"));
-    error.hint(format!("create it with `gantry {kind} create {name} FILE -n {}`", target.namespace))
+    error.hint(format!(
+        "create it with `gantry {kind} create {name} FILE -n {}`",
+        target.namespace
+    ))
 }
 
 /// Returns the services that later releases have added. Those that no manifest has created are in no release.
@@ -342,7 +392,9 @@ fn added_since<'a>(state: &'a State, target: &Release) -> Vec<&'a Service> {
     let current = state.releases(&target.namespace).next_back();
     let names = current.into_iter().flat_map(|release| release.services.keys());
     let added = names.filter(|name| !target.services.contains_key(*name));
-    added.filter_map(|name| deployed(state, &target.namespace, name)).collect()
+    added
+        .filter_map(|name| deployed(state, &target.namespace, name))
+        .collect()
 }
 
 /// Deletes a service, unless that would interrupt a job.
@@ -350,7 +402,11 @@ fn remove(builder: &mut TransactionBuilder<'_>, service: &Service, release: u32)
     let state = builder.state;
     if is_job(state, service) && state.replicas_of(service.id).any(Replica::holds_resources) {
         let warning = format!("is not in release {release}, but it is a running job, so it is left to finish");
-        report_unchanged(builder, Change::new(Action::Unchanged, "service", &service.name), warning);
+        report_unchanged(
+            builder,
+            Change::new(Action::Unchanged, "service", &service.name),
+            warning,
+        );
     } else {
         delete_service(builder, service.clone(), Some(&format!("not in release {release}")));
     }

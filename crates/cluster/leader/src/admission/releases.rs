@@ -45,7 +45,9 @@ pub(super) fn is_in_project(spec: &ServiceSpec) -> bool {
 pub(super) fn changes_project(state: &State, transaction: &Transaction) -> bool {
     let mut written = transaction.ops.iter().filter_map(Op::service);
     written.any(|service| {
-        let is_changed = state.service(service.id).is_none_or(|stored| stored.deleting || stored.spec != service.spec);
+        let is_changed = state
+            .service(service.id)
+            .is_none_or(|stored| stored.deleting || stored.spec != service.spec);
         is_in_project(&service.spec) && (is_changed || service.deleting || service.next_pull().is_some())
     })
 }
@@ -60,7 +62,10 @@ pub(super) fn successor(
 ) -> Release {
     let current = state.releases(namespace).next_back();
     let written = transaction.ops.iter().filter_map(Op::service);
-    let deleted: BTreeSet<&Name> = written.filter(|service| service.deleting).map(|service| &service.name).collect();
+    let deleted: BTreeSet<&Name> = written
+        .filter(|service| service.deleting)
+        .map(|service| &service.name)
+        .collect();
     let earlier = current.iter().flat_map(|release| release.services.keys());
     let stays = |name: &&Name| !deleted.contains(name) && deployed(state, namespace, name).is_some();
     services.extend(earlier.filter(stays).cloned());
@@ -240,7 +245,10 @@ pub fn differences<'a>(
     let names: BTreeSet<&Name> = earlier_names.chain(to.services.keys()).collect();
     let services = names.into_iter().filter_map(move |name| {
         let (action, details) = match (from.and_then(|release| release.spec(name)), to.spec(name)) {
-            (Some(before), Some(after)) => (Action::Update, Some(lines(before, after)).filter(|lines| !lines.is_empty())?),
+            (Some(before), Some(after)) => (
+                Action::Update,
+                Some(lines(before, after)).filter(|lines| !lines.is_empty())?,
+            ),
             (Some(_), None) => (Action::Delete, Vec::new()),
             (None, _) => (Action::Create, Vec::new()),
         };
@@ -289,6 +297,10 @@ fn data_differences(state: &State, from: Option<&Release>, to: &Release) -> Vec<
             None => changes.push(data::change(Action::Create, kind, name)),
         }
     }
-    changes.extend(earlier.into_keys().map(|(kind, name)| data::change(Action::Delete, kind, name)));
+    changes.extend(
+        earlier
+            .into_keys()
+            .map(|(kind, name)| data::change(Action::Delete, kind, name)),
+    );
     changes
 }

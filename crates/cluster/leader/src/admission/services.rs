@@ -6,8 +6,8 @@ use gantry_env::FreshIds;
 use gantry_model::event::EventKind;
 use gantry_model::limits::REPLICAS_MAX;
 use gantry_model::object::{
-    ConditionKind, ConditionReason, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind, RolloutState,
-    Service, ServiceStatus,
+    ConditionKind, ConditionReason, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind,
+    RolloutState, Service, ServiceStatus,
 };
 use gantry_model::phase::Desired;
 use gantry_model::resource::OwnerReference;
@@ -79,17 +79,28 @@ pub(super) fn restore_service(
     spec: ServiceSpec,
 ) -> Result<(), ApiError> {
     let state = builder.state;
-    let revived = state.service_named(namespace, name).and_then(|service| revive(state, service));
+    let revived = state
+        .service_named(namespace, name)
+        .and_then(|service| revive(state, service));
     let existing = match &revived {
         Some(service) => Some(service),
         None => find_writable(state, namespace, name)?,
     };
     let Some(existing) = existing else {
-        let has_hooks = spec.template.init_containers.iter().any(|container| container.runs_once);
+        let has_hooks = spec
+            .template
+            .init_containers
+            .iter()
+            .any(|container| container.runs_once);
         create_pinned(builder, (namespace, name), spec, Vec::new(), None)?;
         // A rollback skips the init containers that run once.
         if let Some(service) = builder.ops.last_mut().and_then(Op::service_mut).filter(|_| has_hooks) {
-            service.rollout = Some(Box::new(Rollout::new(0, service.revision, RolloutKind::Rollback, service.updated_at)));
+            service.rollout = Some(Box::new(Rollout::new(
+                0,
+                service.revision,
+                RolloutKind::Rollback,
+                service.updated_at,
+            )));
         }
         return Ok(());
     };
@@ -487,7 +498,11 @@ fn begin_rollout(
     service.revision = reused.unwrap_or(newest.unwrap_or(existing.revision).max(existing.revision) + 1);
     let (from, kind, event) = match cause == UpdateCause::Rollback {
         true => (existing.revision, RolloutKind::Rollback, EventKind::RollbackStarted),
-        false => (rollback_target(builder.state, existing), RolloutKind::Update, EventKind::RolloutStarted),
+        false => (
+            rollback_target(builder.state, existing),
+            RolloutKind::Update,
+            EventKind::RolloutStarted,
+        ),
     };
     service.rollout = Some(Box::new(Rollout::new(from, service.revision, kind, service.updated_at)));
     let message = format!("revision {} to {} ({cause})", existing.revision, service.revision);

@@ -66,7 +66,12 @@ pub(super) fn reject_edit(service: &Service, cause: UpdateCause) -> Result<(), A
         reject_new_pods(service)?;
     }
     match describe_owner(service) {
-        Some(object) if matches!(cause, UpdateCause::Apply | UpdateCause::Update | UpdateCause::Image | UpdateCause::Rollback) => {
+        Some(object)
+            if matches!(
+                cause,
+                UpdateCause::Apply | UpdateCause::Update | UpdateCause::Image | UpdateCause::Rollback
+            ) =>
+        {
             let reason = format!("is managed by the Kubernetes object {object}");
             Err(
                 ApiError::about(ErrorCode::Conflict, service.reference(), reason).hint(format!(

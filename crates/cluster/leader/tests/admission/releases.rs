@@ -52,15 +52,19 @@ impl Cluster {
     }
 
     fn release_numbers(&self) -> Vec<u32> {
-        self.state.releases(&name("shop")).map(|release| release.number).collect()
+        self.state
+            .releases(&name("shop"))
+            .map(|release| release.number)
+            .collect()
     }
 
     fn version_of(&self, service: &str) -> Option<String> {
         let service = self.service(service);
         let container = &service.spec.template.first().spec;
-        ["1", "2", "3"].into_iter().map(str::to_string).find(|version| {
-            container.environment == versioned(version).template.first().spec.environment
-        })
+        ["1", "2", "3"]
+            .into_iter()
+            .map(str::to_string)
+            .find(|version| container.environment == versioned(version).template.first().spec.environment)
     }
 
     /// Adds an image, and points the tag of [`IMAGE`] at it.
@@ -72,7 +76,10 @@ impl Cluster {
             digest: digest.to_string(),
             updated_at: Timestamp(1),
         };
-        self.commit(&Transaction::new(Timestamp(1), vec![Op::put(image), Op::put(Object::Tag(tag))]));
+        self.commit(&Transaction::new(
+            Timestamp(1),
+            vec![Op::put(image), Op::put(Object::Tag(tag))],
+        ));
     }
 
     /// Does what the reconciler does once the replicas of deleted services are gone.
@@ -88,7 +95,10 @@ impl Cluster {
 
     fn mounted_content(&self) -> Vec<Vec<u8>> {
         let web = self.service("web");
-        let versions = web.spec.mounted_data().map(|id| self.state.data(id).expect("it exists"));
+        let versions = web
+            .spec
+            .mounted_data()
+            .map(|id| self.state.data(id).expect("it exists"));
         versions.map(gantry_model::object::DataRecord::bundle).collect()
     }
 }
@@ -128,7 +138,10 @@ fn only_an_apply_that_changes_the_project_is_a_release() {
     assert_eq!((second.author.as_str(), second.specs().count()), ("ada", 2));
     let changes = releases::differences(state, state.release(&name("shop"), 1), second);
     let changes: Vec<_> = changes.map(|change| (change.name, change.details)).collect();
-    assert_eq!(changes, [("web".to_string(), vec!["container.environment.V: 1 -> 2".to_string()])]);
+    assert_eq!(
+        changes,
+        [("web".to_string(), vec!["container.environment.V: 1 -> 2".to_string()])]
+    );
 }
 
 #[test]
@@ -169,10 +182,16 @@ fn second_rollback_goes_further_back_and_a_repeated_request_changes_nothing() {
         assert_eq!(cluster.release_numbers(), [1, 2, 3, 4]);
     }
     exact.release = Some(1);
-    assert_eq!(cluster.restore(&exact).map_err(|error| error.code), Err(ErrorCode::Conflict));
+    assert_eq!(
+        cluster.restore(&exact).map_err(|error| error.code),
+        Err(ErrorCode::Conflict)
+    );
     cluster.restore(&request()).expect("release 1 precedes release 2");
     assert_eq!(cluster.version_of("web").as_deref(), Some("1"));
-    assert_eq!(cluster.restore(&request()).map_err(|error| error.code), Err(ErrorCode::NotFound));
+    assert_eq!(
+        cluster.restore(&request()).map_err(|error| error.code),
+        Err(ErrorCode::NotFound)
+    );
 }
 
 #[test]
@@ -195,10 +214,16 @@ fn migration_runs_again_only_on_request() {
     let migration = cluster.service("migrate");
 
     let warnings = cluster.restore(&request()).expect("it is retained");
-    assert_eq!(warnings, ["is a job, so it is not restored; --rerun-jobs runs it again as in release 1"]);
+    assert_eq!(
+        warnings,
+        ["is a job, so it is not restored; --rerun-jobs runs it again as in release 1"]
+    );
     assert_eq!(cluster.service("migrate"), migration);
     assert_eq!(cluster.version_of("web").as_deref(), Some("1"));
-    assert!(cluster.service("web").spec.depends_on.is_empty(), "the migration has not completed");
+    assert!(
+        cluster.service("web").spec.depends_on.is_empty(),
+        "the migration has not completed"
+    );
 
     let again = ProjectRollback {
         release: Some(1),
@@ -290,7 +315,10 @@ fn release_gets_the_digest_of_its_pull_and_is_refused_without_its_image() {
     cluster.commit(&Transaction::new(cluster.env.now(), removal));
     let error = cluster.restore(&request()).expect_err("the image is gone");
     let image = format!("docker.io/library/other:1 as {}", digest("1"));
-    assert_eq!(error.reason, format!("service web needs {image}, which is no longer in the cluster"));
+    assert_eq!(
+        error.reason,
+        format!("service web needs {image}, which is no longer in the cluster")
+    );
 }
 
 #[test]

@@ -92,6 +92,10 @@ pub struct Deployment {
     pub client: Client,
     pub namespace: String,
     pub selected: Names,
+    /// The resource version of the write.
+    pub version: u64,
+    /// The release that the write has stored, or 0 if it has not changed the project.
+    pub release: u32,
     pub tracker: Tracker,
     pub timeout: StopTimeout,
     orphans: Names,
@@ -291,6 +295,8 @@ impl Plan {
             client,
             namespace,
             selected: self.selected,
+            version: reply.revision,
+            release: reply.release,
             tracker,
             timeout: args.timeout,
             orphans: self.orphans,

@@ -18,14 +18,14 @@ use crate::operations::project::{StopTimeout, request_start, restart_services, s
 use crate::output;
 
 // Options that wait for readiness.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Copy, Args)]
 pub struct ReadinessArgs {
     /// Wait for the services to be running and healthy (implies detached mode)
     #[arg(long)]
     pub wait: bool,
     /// Maximum time to wait, in seconds
     #[arg(long, value_name = "SECONDS")]
-    wait_timeout: Option<u64>,
+    pub wait_timeout: Option<u64>,
 }
 
 impl ReadinessArgs {

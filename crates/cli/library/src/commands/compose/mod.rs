@@ -11,6 +11,7 @@ mod list;
 mod logs;
 mod options;
 mod project;
+mod releases;
 mod removal;
 mod rm;
 pub mod run;
@@ -71,6 +72,10 @@ enum Command {
     Stop(lifecycle::StopArgs),
     /// Replace the replicas of services
     Restart(lifecycle::RestartArgs),
+    /// List the releases of a project, or show one
+    History(releases::HistoryArgs),
+    /// Restore the services and configs of an earlier release
+    Rollback(releases::RollbackArgs),
     /// Remove stopped services
     Rm(rm::RmArgs),
     /// Build the images of services
@@ -123,6 +128,8 @@ pub async fn run(global: &Global, args: ComposeArgs) -> Outcome {
         Command::Start(args) => lifecycle::start(global, options, &args).await,
         Command::Stop(args) => lifecycle::stop(global, options, &args).await,
         Command::Restart(args) => lifecycle::restart(global, options, &args).await,
+        Command::History(args) => releases::history(global, options, &args).await,
+        Command::Rollback(args) => releases::rollback(global, options, &args).await,
         Command::Rm(args) => rm::run(global, options, &args).await,
         Command::Build(args) => images::build(global, options, &args).await,
         Command::Pull(args) => images::pull(global, options, &args).await,

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::deploy::{DeployArgs, Deployment, Plan};
 use super::lifecycle::ReadinessArgs;
 use super::options::ProjectOptions;
-use super::{logs, watch};
+use super::{logs, releases, watch};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::interrupt::{EXIT_INTERRUPTED, Interrupts};
@@ -35,6 +35,9 @@ pub struct UpArgs {
     detach: bool,
     #[command(flatten)]
     readiness: ReadinessArgs,
+    /// Restore the previous release if a service fails or does not become healthy (implies --wait)
+    #[arg(long, conflicts_with = "no_start")]
+    rollback_on_failure: bool,
     #[command(flatten)]
     attachment: AttachArgs,
     /// Produce monochrome output
@@ -58,7 +61,7 @@ pub struct UpArgs {
 
 // The options of attached mode.
 #[derive(Debug, Args)]
-#[group(id = "attached", multiple = true, conflicts_with_all = ["detach", "wait", "no_start"])]
+#[group(id = "attached", multiple = true, conflicts_with_all = ["detach", "wait", "no_start", "rollback_on_failure"])]
 struct AttachArgs {
     /// Stop all services when a container exits, and return its exit code
     #[arg(long, conflicts_with = "abort_on_container_failure")]
@@ -115,6 +118,10 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     let progress = options.progress();
     let began = System.now();
     let mut deployment = plan.apply(global, &args.deploy, progress).await?;
+    if args.rollback_on_failure {
+        releases::wait_or_roll_back(&mut deployment, args.readiness, progress).await?;
+        return deployment.remove_orphans(progress).await;
+    }
     if args.detach || args.readiness.wait || args.deploy.no_start {
         if !args.deploy.no_start {
             args.readiness

@@ -55,6 +55,48 @@ fn deployment(tier: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_releases_of_a_project_respect_admission_and_roles() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    let editor = cluster.add_user("editor", "edit", "shop").await;
+    for (number, replicas) in [(1, 2), (2, 1)] {
+        let mut project = application(replicas, IMAGE);
+        for spec in project.services.values_mut() {
+            let environment = &mut spec.template.first_mut().spec.environment;
+            environment.insert("KEY".to_string(), Some(format!("value-{number}")));
+        }
+        let reply = editor.cluster().apply(crate::services::request(&project)).await;
+        assert_eq!(reply.expect("it is valid").into_inner().release, number);
+    }
+    let viewer = cluster.add_user("viewer", "view", "shop").await;
+    for (client, values) in [(&editor, "value-1 -> value-2"), (&viewer, "changed")] {
+        let namespace = "shop".to_string();
+        let reply = client
+            .cluster()
+            .list_releases(api::ListReleasesRequest { namespace })
+            .await;
+        let second = &reply.expect("it may list services").into_inner().releases[1];
+        let variable = format!("container.environment.KEY: {values}");
+        assert_eq!(
+            second.changes[0].details,
+            [variable.as_str(), "mode.replicated.replicas: 2 -> 1"]
+        );
+        assert_eq!(second.author, "editor");
+    }
+
+    let rollback = api::RollbackProjectRequest {
+        namespace: "shop".into(),
+        ..Default::default()
+    };
+    require(&admin, "frozen", "*", "*", "request.userInfo.username != 'editor'").await;
+    assert_denied(editor.cluster().rollback_project(rollback.clone()).await, "frozen");
+    lift(&admin, "frozen").await;
+    let reply = editor.cluster().rollback_project(rollback).await;
+    let reply = reply.expect("no policy forbids it").into_inner();
+    assert_eq!((reply.restored, reply.release), (1, 3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_pods_and_native_changes_of_a_deployment_pass_admission() {
     let (cluster, _agents) = with_agents(1, 1).await;
     let admin = cluster.admin();

@@ -263,3 +263,38 @@ services:
     let images = project.cluster.gantry(&["images"]).ok();
     assert!(images.contains("busybox") && !images.contains("shop-db"), "{images}");
 }
+
+/// `web` crashes in the version `bad`.
+const RELEASED: &str = r#"
+services:
+  migrate: { <<: *base, command: [sh, -c, 'echo VERSION >> /data/runs'], volumes: ['data:/data'] }
+  db: { <<: *base, volumes: ['data:/data'], configs: [settings] }
+  web:
+    <<: *base
+    command: [sh, -c, 'test VERSION != bad || exit 3; trap "exit 0" TERM; touch /tmp/up; sleep 1000 & wait']
+    healthcheck: { test: [CMD, test, -e, /tmp/up], interval: 200ms, start_period: 1h, start_interval: 200ms }
+    depends_on: { migrate: { condition: service_completed_successfully }, db: { condition: service_started } }
+volumes: { data: {} }
+configs: { settings: { content: VERSION } }
+"#;
+
+#[test]
+fn failed_release_is_rolled_back_without_running_its_migration_again() {
+    let project = Project::start(&RELEASED.replace("VERSION", "good"));
+    project.run("up --wait");
+    project.write(&RELEASED.replace("VERSION", "bad"));
+    let failed = project.compose("up --rollback-on-failure");
+    assert_eq!(failed.code, 1, "{}", failed.err);
+    assert!(
+        failed.err.contains("rolled shop back to release 1, as release 3"),
+        "{}",
+        failed.err
+    );
+    assert_eq!(project.running(), "shop-db-1 shop-web-1");
+    assert_eq!(project.in_db("cat /data/runs /settings"), "good\nbad\ngood");
+
+    let history = project.compose("history --format {{.Release}}:{{.Status}}").ok();
+    assert_eq!(history, "1:superseded\n2:failed\n3:current\n");
+    let refused = project.compose("rollback");
+    assert!(refused.err.contains("has no earlier release"), "{}", refused.err);
+}

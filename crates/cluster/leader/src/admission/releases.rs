@@ -97,7 +97,7 @@ pub(super) fn store(state: &State, transaction: &mut Transaction, release: Relea
         transaction.ops.extend(outcome_write(state, current));
     }
     if stored.len() >= RELEASES_KEPT {
-        // Neither idle pulls nor a series of failures may displace the last release that has worked.
+        // Neither idle pulls nor a series of failures may evict the last release that has worked.
         let fallback = previous(state, &release.namespace).map(|release| release.number);
         let is_spare = |release: &&Release| Some(release.number) != fallback;
         let earlier = &stored[..stored.len() - 1];

@@ -151,7 +151,7 @@ fn rollback_restores_changed_added_and_removed_services_with_their_exact_images(
     cluster.rebuild(&digest("2"));
     cluster.release(&application(&[("web", versioned("2")), ("new", spec())]));
     cluster.finish_deletions();
-    cluster.apply(&application(&[("by-hand", spec())]));
+    cluster.apply(&application(&[("manual", spec())]));
 
     assert_eq!(cluster.restore(&request()), Ok(Vec::new()));
     for service in ["web", "old"] {
@@ -160,7 +160,7 @@ fn rollback_restores_changed_added_and_removed_services_with_their_exact_images(
     }
     let rollout = cluster.rollout("web");
     assert_eq!((rollout.kind, rollout.from, rollout.to), (RolloutKind::Rollback, 2, 1));
-    assert!(cluster.service("new").deleting && !cluster.service("by-hand").deleting);
+    assert!(cluster.service("new").deleting && !cluster.service("manual").deleting);
     let third = cluster.state.release(&name("shop"), 3).expect("it is stored");
     assert_eq!((third.restores, third.author.as_str()), (Some(1), "bob"));
     assert!(third.services.keys().eq(&[name("old"), name("web")]));
@@ -322,7 +322,7 @@ fn release_gets_the_digest_of_its_pull_and_is_refused_without_its_image() {
 }
 
 #[test]
-fn failed_releases_are_skipped_and_do_not_displace_the_last_working_one() {
+fn failed_releases_are_skipped_and_do_not_evict_the_last_working_one() {
     let mut cluster = Cluster::new();
     cluster.release(&application(&[("web", versioned("1"))]));
     for attempt in 0..2 * RELEASES_KEPT {

@@ -6,7 +6,7 @@
 //!
 //! From the bottom up: `audit`, `current_call`, `lookup`, `leader_state` and `context`; `watch_engine`; `access`; the writes that several
 //! services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`; `admission`; `operations`; `grpc` and
-//! `kubernetes`; `collectors`; `server`.
+//! `kubernetes`; `collectors` and `notifier`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
 //!
@@ -43,6 +43,8 @@ mod memory;
 mod metrics;
 mod node_images;
 mod node_volumes;
+mod notifications;
+mod notifier;
 mod operations;
 mod peer;
 mod recovery;

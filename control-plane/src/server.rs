@@ -16,6 +16,7 @@ use gantry_proto::api::diagnostics_server::DiagnosticsServer;
 use gantry_proto::api::enrollment_server::EnrollmentServer;
 use gantry_proto::api::keys_server::KeysServer;
 use gantry_proto::api::manifests_server::ManifestsServer;
+use gantry_proto::api::notifications_server::NotificationsServer;
 use gantry_proto::api::resources_server::ResourcesServer;
 use gantry_proto::api::summaries_server::SummariesServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
@@ -38,7 +39,7 @@ use crate::context::{Components, Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{
     AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, KeysService, ManifestsService,
-    ResourcesService, SummariesService, UpgradeService, UsageService, with_discovery,
+    NotificationsService, ResourcesService, SummariesService, UpgradeService, UsageService, with_discovery,
 };
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::keys::{self, LocalKeys};
@@ -46,7 +47,9 @@ use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::recovery::Fence;
 use crate::reverse_tunnel::{ReverseTunnelService, ServerTunnels};
 use crate::session::{self, RelayService, SessionService, UdpHeartbeats};
-use crate::{access, address, backup, join, leadership, memory, metrics, registry, renewal, restore, revocation};
+use crate::{
+    access, address, backup, join, leadership, memory, metrics, notifier, registry, renewal, restore, revocation,
+};
 
 /// Runs a server until `shutdown` is cancelled, then transfers leadership if it is the leader.
 ///
@@ -120,6 +123,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
             peer_builds,
             watches: Default::default(),
             pending_tunnels: Default::default(),
+            backup_schedule: Default::default(),
         })
     });
 
@@ -129,6 +133,8 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let local_keys = LocalKeys::new(context.clone(), credentials.clone(), &config);
     let rotating = task::spawn(local_keys.clone().follow(stop.clone()));
     let diagnostics = DiagnosticsService::new(context.clone(), credentials.clone(), config.data_dir.clone());
+    let notifying = notifier::run(context.clone(), diagnostics.clone(), config.data_dir.clone());
+    let notifying = task::spawn(stop.clone().run_until_cancelled_owned(notifying));
     let upgrader = Upgrader::new(
         format!("server {}", config.advertise),
         &config.data_dir,
@@ -216,7 +222,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     stop.cancel();
     context.pending_tunnels.stop.cancel();
     let _ = tokio::join!(
-        serving, backing_up, heartbeats, leading, releasing, renewing, rotating, revoking, auditing
+        serving, backing_up, heartbeats, leading, releasing, renewing, rotating, revoking, auditing, notifying
     );
     outcome
 }
@@ -256,6 +262,7 @@ fn routes(
         .add_service(ManifestsServer::new(manifests))
         .add_service(UpgradeServer::new(upgrade))
         .add_service(BackupsServer::new(BackupService(context.clone())))
+        .add_service(NotificationsServer::new(NotificationsService(context.clone())))
         .add_service(UsageServer::new(UsageService::new(context.clone())))
         .add_service(RecoveryServer::new(fence))
         .add_service(KeysServer::new(KeysService::new(context.clone(), local_keys)))

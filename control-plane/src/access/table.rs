@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use gantry_auth::resource::{
     BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, KEYS, METRICS, NODES, NODES_PROXY,
-    REGISTRY_TOKENS, SERVERS,
+    NOTIFICATIONS, REGISTRY_TOKENS, SERVERS,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 use gantry_auth::{Attributes, Scope};
@@ -94,6 +94,7 @@ pub fn method(path: &str) -> Option<Method> {
             "ServerReflectionInfo",
         ) => stream(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Keys", _) => keys(name)?,
+        ("gantry.api.v1.Notifications", _) => notifications(name)?,
         ("gantry.api.v1.Summaries", _) => summary(name)?,
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
         ("gantry.api.v1.Diagnostics", "Diagnose" | "GetFindings") => {
@@ -218,6 +219,17 @@ fn keys(name: &str) -> Option<Method> {
         "SyncTrust" => unary(Rule::Certificate, Audit::Read),
         _ => return None,
     })
+}
+
+fn notifications(name: &str) -> Option<Method> {
+    let (verb, audit) = match name {
+        "AddChannel" => (CREATE, Audit::Write),
+        "ListChannels" => (LIST, Audit::Read),
+        "RemoveChannel" => (DELETE, Audit::Write),
+        "TestChannel" => (UPDATE, Audit::Write),
+        _ => return None,
+    };
+    Some(unary(Rule::Fixed(verb, NOTIFICATIONS, Scope::Cluster), audit))
 }
 
 /// The methods of `Engine`. One that is not listed counts as a write.

@@ -13,6 +13,7 @@ use gantry_leader::admission::Decision;
 use gantry_leader::record_once;
 use gantry_model::event::EventKind;
 use gantry_model::{ApiError, DurationMs, ObjectKind, ObjectRef, ServerId, Timestamp};
+use gantry_proto::api::BackupScheduleReport;
 use gantry_rpc::task::spawn_blocking;
 use gantry_state::{NewEvent, State, Transaction};
 use tokio_util::sync::CancellationToken;
@@ -42,6 +43,13 @@ pub struct BackupSchedule {
 /// Writes backups until `stop`, if the server has a schedule.
 pub(crate) async fn run_schedule(context: Arc<Context>, schedule: Option<BackupSchedule>, stop: CancellationToken) {
     let Some(schedule) = schedule else { return };
+    let publish = |failure: String| {
+        let interval_ms = schedule.interval.0;
+        context
+            .backup_schedule
+            .store(Some(Arc::new(BackupScheduleReport { interval_ms, failure })));
+    };
+    publish(String::new());
     let work = async {
         // A server that is joining, or the first one of a new cluster, has nothing to back up yet.
         let mut revision = context.raft.revision();
@@ -52,7 +60,9 @@ pub(crate) async fn run_schedule(context: Arc<Context>, schedule: Option<BackupS
         loop {
             tokio::time::sleep(delay.to_std()).await;
             delay = schedule.interval;
-            if let Err(error) = back_up(&context, &schedule).await {
+            let result = back_up(&context, &schedule).await;
+            publish(result.as_ref().err().map(ToString::to_string).unwrap_or_default());
+            if let Err(error) = result {
                 report(&context, &error).await;
                 delay = delay.min(RETRY_DELAY);
             }

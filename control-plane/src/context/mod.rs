@@ -21,6 +21,7 @@ use arc_swap::ArcSwapOption;
 use gantry_env::Env;
 use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::{ApiError, DurationMs, ServerId};
+use gantry_proto::api::BackupScheduleReport;
 use gantry_raft::Replicated;
 use gantry_rpc::Channels;
 use gantry_state::State;
@@ -92,6 +93,8 @@ pub struct Components {
     pub watches: Watches,
     /// The connections that wait for a reverse tunnel.
     pub pending_tunnels: PendingTunnels,
+    /// The state of this server's scheduled backups, if it has any.
+    pub backup_schedule: ArcSwapOption<BackupScheduleReport>,
 }
 
 /// Heartbeat interval and lease duration of nodes.

@@ -72,6 +72,7 @@ impl DiagnosticsService {
         let context = &self.context;
         let directories = vec![self.data_dir.clone(), self.data_dir.join("raft")];
         let mut report = diagnostics::report(&self.credentials, context.raft.versions(), directories).await;
+        report.backup_schedule = context.backup_schedule.load().as_deref().cloned();
         let mut reply = DiagnoseReply {
             server: context.server.to_string(),
             ..DiagnoseReply::default()
@@ -85,6 +86,8 @@ impl DiagnosticsService {
         reply.last_backup_at_ms = state.last_backup_at().map(|at| at.0);
         if request.servers {
             reply.volumes = volumes(&state, context.env.now());
+            let failing = state.channels().filter(|channel| !channel.delivery.failure.is_empty());
+            reply.failing_channels = failing.map(|channel| channel.name.to_string()).collect();
             reply.volume_findings = volume_findings(&state);
             reply.is_ingress_unserved = gantry_leader::dispatch::is_ingress_unserved(&state);
         }

@@ -7,6 +7,7 @@ mod doctor;
 mod kubernetes;
 mod manifests;
 mod membership;
+mod notifications;
 mod objects;
 mod permissions;
 mod relay;

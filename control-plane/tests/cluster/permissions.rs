@@ -451,6 +451,8 @@ fn usage(table: &mut Table) {
 }
 
 fn administration(table: &mut Table) {
+    table.service = "gantry.api.v1.Notifications";
+    table.add_empty("AddChannel ListChannels RemoveChannel TestChannel", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Backups";
     table.add_empty("Create Confirm Resume", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Cluster";

@@ -67,6 +67,14 @@ pub(super) async fn get(
     judged.await.map_err(failed)
 }
 
+impl DiagnosticsService {
+    /// Takes the measurements of one run. Also returns how long to wait before the next.
+    pub async fn survey(&self) -> (Survey, DurationMs) {
+        let run = Run::collect(self).await;
+        (run.survey, DurationMs(run.reuse_ms))
+    }
+}
+
 impl Run {
     async fn collect(service: &DiagnosticsService) -> Self {
         let context = &service.context;

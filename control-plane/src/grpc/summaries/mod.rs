@@ -32,6 +32,7 @@ use tonic::{Request, Response, Status};
 use super::respond;
 use crate::context::Context;
 use crate::watch_engine::ResponseStream;
+pub use routes::expiring_certificates;
 use stream::Streams;
 
 /// The summaries service of one server.

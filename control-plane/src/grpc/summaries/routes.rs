@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_leader::dispatch::EndpointStatus;
+use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{DataKind, IngressRule, IngressTls};
 use gantry_model::{ApiError, DurationMs, Name, Timestamp};
@@ -140,6 +141,42 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
         status: Some(worse.unwrap_or_else(|| serving.message())),
         certificate,
     }
+}
+
+/// Returns an alert for each host whose certificate has expired, expires soon, or could not be renewed.
+pub fn expiring_certificates(state: &State, now: Timestamp) -> Vec<Alert> {
+    let alert = |rule: Rule<'_>| {
+        let tls = rule.ingress.tls.as_ref()?;
+        let summary = certificate(state, rule.route, tls, now);
+        let status = summary.status.filter(|status| is_problem(status.condition()))?;
+        let remaining = Timestamp(summary.expires_at_ms?).since(now);
+        let reason = match remaining {
+            DurationMs::ZERO => status.reason,
+            remaining => format!(
+                "it expires in {}; {}",
+                gantry_doctor::age::short(remaining),
+                status.reason
+            ),
+        };
+        let namespace = rule.route.namespace;
+        let remedy = match summary.is_acme {
+            true => "check that the host resolves to the ingress, and that its port 80 is reachable".to_string(),
+            false => format!("store a new certificate in secret {namespace}/{}", tls.secret.source),
+        };
+        let object = format!("host {} in namespace {namespace}", rule.ingress.host);
+        Some(Alert::new(
+            AlertKind::CertificateExpiring,
+            &object,
+            &reason,
+            &remedy,
+            now,
+        ))
+    };
+    state
+        .claimants_with_routes()
+        .flat_map(Rule::all)
+        .filter_map(alert)
+        .collect()
 }
 
 fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Timestamp) -> CertificateSummary {

@@ -46,10 +46,23 @@ pub(crate) fn crash_loop(state: &State, service: &Service, tally: &Tally<'_>, no
     if at < crash_loop_due(state, service, now) {
         return None;
     }
+    Some(describe_crash(state, replica, restarts))
+}
+
+/// Describes a replica that keeps exiting soon after it starts, whatever the service's deadline and grace periods.
+#[must_use]
+pub fn crashing_replica(state: &State, service: &Service) -> Option<String> {
+    state.replicas_of(service.id).find_map(|replica| {
+        let (_, restarts) = last_crash(&service.spec, replica)?;
+        Some(describe_crash(state, replica, restarts))
+    })
+}
+
+fn describe_crash(state: &State, replica: &Replica, restarts: u32) -> String {
     let name = display_name(state, replica);
     let message = &replica.observed.message;
     let text = format!("{name} is in a crash loop, restarted {restarts} times: {message}");
-    Some(text.trim_end_matches(": ").to_string())
+    text.trim_end_matches(": ").to_string()
 }
 
 /// Returns the exit time and restart count of a container that is down after several restarts and a brief run. Ignores

@@ -105,6 +105,7 @@ pub use budget::{disrupted_budget_members, drain_blocker, eviction_blocker};
 pub use calendar::{latest_run, local_time, next_run, time_zone};
 pub use convergence::{ServiceProgress, converged};
 pub use cron::{CronRun, cron_run, run_name};
+pub use deadlines::crashing_replica;
 pub use degraded::port_conflicts;
 pub use delete::deletion_blocker;
 pub use depends::{dependants, dependencies, is_migration};

@@ -31,6 +31,10 @@ const EXEMPT: &[(&str, &str)] = &[
     ("agent/src/engine/relay.rs", "connects to the node's containers"),
     ("agent/src/session/mod.rs", "connects to servers"),
     ("control-plane/src/session/origin.rs", "resolves servers"),
+    (
+        "control-plane/src/notifications/mod.rs",
+        "only for a channel whose creator has host access",
+    ),
     ("crates/api/rpc/", "connects to members"),
     (
         "crates/net/datapath/src/dns/",

@@ -1,5 +1,6 @@
 //! The results of checks, and their text and wire forms.
 
+use gantry_model::notification::AlertKind;
 use gantry_proto::api::{DoctorCheck, DoctorFinding, DoctorStatus};
 use serde::Serialize;
 
@@ -51,6 +52,9 @@ pub struct Finding {
     pub reason: String,
     /// What to do.
     pub remedy: String,
+    /// The kind of notification that it causes, if any.
+    #[serde(skip)]
+    pub alert: Option<AlertKind>,
 }
 
 /// One aspect of the cluster.
@@ -78,6 +82,17 @@ impl Check {
     }
 
     pub(crate) fn add(&mut self, status: Status, object: &str, reason: impl Into<String>, remedy: impl Into<String>) {
+        self.add_alerting(None, status, object, reason, remedy);
+    }
+
+    pub(crate) fn add_alerting(
+        &mut self,
+        alert: Option<AlertKind>,
+        status: Status,
+        object: &str,
+        reason: impl Into<String>,
+        remedy: impl Into<String>,
+    ) {
         self.status = self.status.max(status);
         let position = self.findings.partition_point(|finding| finding.status >= status);
         let finding = Finding {
@@ -85,6 +100,7 @@ impl Check {
             object: object.to_string(),
             reason: reason.into(),
             remedy: remedy.into(),
+            alert,
         };
         self.findings.insert(position, finding);
     }

@@ -17,6 +17,8 @@ mod survey;
 mod tests;
 mod volumes;
 
+use gantry_model::notification::{Alert, AlertKind};
+
 pub use findings::{Check, Finding, Status, render};
 pub use survey::{ServerView, Survey};
 pub use volumes::VolumeProblem;
@@ -24,7 +26,7 @@ pub use volumes::VolumeProblem;
 /// Returns the checks, with causes before their effects.
 #[must_use]
 pub fn check(survey: &Survey) -> Vec<Check> {
-    vec![
+    let mut checks = vec![
         members::quorum(survey),
         members::servers(survey),
         members::nodes(survey),
@@ -40,5 +42,32 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         pools::pools(survey),
         members::backup(survey),
         volumes::volumes(survey),
-    ]
+    ];
+    checks.extend(members::notifications(survey));
+    checks
+}
+
+/// Returns the findings about disks, certificates and backups, for notifications.
+#[must_use]
+pub fn alerts(survey: &Survey) -> Vec<Alert> {
+    let checks = [
+        (machines::disks(survey), Some(AlertKind::DiskFull)),
+        (machines::certificates(survey), Some(AlertKind::CertificateExpiring)),
+        (members::backup(survey), None),
+        (volumes::volumes(survey), None),
+    ];
+    let mut alerts = Vec::new();
+    for (check, of_all) in checks {
+        alerts.extend(check.findings.iter().filter_map(|finding| {
+            let kind = finding.alert.or(of_all)?;
+            Some(Alert::new(
+                kind,
+                &finding.object,
+                &finding.reason,
+                &finding.remedy,
+                survey.now,
+            ))
+        }));
+    }
+    alerts
 }

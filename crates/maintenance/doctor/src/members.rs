@@ -1,5 +1,6 @@
 //! Checks the quorum, the members that do not take part, and the age of the last backup.
 
+use gantry_model::notification::AlertKind;
 use gantry_model::{DurationMs, Timestamp};
 
 use super::findings::{Check, Status};
@@ -156,25 +157,55 @@ pub fn backup(survey: &Survey) -> Check {
     let Some(best) = survey.best() else {
         return Check::new("backup", None);
     };
-    let Some(at) = best.reply.last_backup_at_ms.map(Timestamp) else {
-        let mut check = Check::new("backup", Some("none".to_string()));
-        check.add(Status::Warning, "cluster", "no backup is recorded", REMEDY);
-        return check;
-    };
     // The time of a backup is from a server's clock.
-    let now = best
-        .reply
-        .report
-        .as_ref()
-        .map_or(survey.now, |report| Timestamp(report.finished_at_ms));
-    let mut check = Check::new("backup", Some(format!("last taken {}", age::ago(now, at))));
-    if now.since(at) > BACKUP_AGE_MAX {
-        check.add(
-            Status::Warning,
-            "cluster",
-            "the last backup is more than two days old",
-            REMEDY,
-        );
+    let report = best.reply.report.as_ref();
+    let now = report.map_or(survey.now, |report| Timestamp(report.finished_at_ms));
+    let taken_at = best.reply.last_backup_at_ms.map(Timestamp);
+    let summary = taken_at.map_or_else(|| "none".to_string(), |at| format!("last taken {}", age::ago(now, at)));
+    let mut check = Check::new("backup", Some(summary));
+    let mut intervals_ms = Vec::new();
+    for (name, report) in survey.reports() {
+        let Some(schedule) = &report.backup_schedule else {
+            continue;
+        };
+        intervals_ms.push(schedule.interval_ms);
+        if !schedule.failure.is_empty() {
+            let reason = format!("its scheduled backup failed: {}", schedule.failure);
+            let remedy =
+                "check the permissions and the free space of its --backup-dir; the backup is retried every minute";
+            check.add_alerting(Some(AlertKind::BackupFailed), Status::Warning, &name, reason, remedy);
+        }
+    }
+    let interval_ms = intervals_ms.into_iter().min().unwrap_or_default();
+    match taken_at {
+        None => check.add(Status::Warning, "cluster", "no backup is recorded", REMEDY),
+        Some(at) if now.since(at) > BACKUP_AGE_MAX.max(DurationMs(interval_ms.saturating_mul(2))) => {
+            let reason = format!("the last backup was taken {}", age::ago(now, at));
+            check.add_alerting(
+                Some(AlertKind::BackupOverdue),
+                Status::Warning,
+                "cluster",
+                reason,
+                REMEDY,
+            );
+        }
+        Some(_) => {}
     }
     check
+}
+
+/// Returns a check only if a channel fails, because it cannot report that itself.
+pub fn notifications(survey: &Survey) -> Option<Check> {
+    let failing = &survey.best()?.reply.failing_channels;
+    let mut check = Check::new("notifications", Some(format!("channels failing: {}", failing.len())));
+    for name in failing {
+        let reason = "its receiver has not accepted the last message";
+        check.add(
+            Status::Warning,
+            &format!("channel {name}"),
+            reason,
+            "`gantry notify ls` has the reason",
+        );
+    }
+    (!failing.is_empty()).then_some(check)
 }

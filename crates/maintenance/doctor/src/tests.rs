@@ -405,3 +405,34 @@ fn a_volume_needs_its_backups_and_a_recent_standby_copy() {
     assert_eq!(with(|volume| volume.standby_taken_at_ms = None), "volumes warning");
     assert_eq!(with(|volume| volume.standby_every_ms = 29_000), "volumes warning");
 }
+
+#[test]
+fn only_disks_certificates_and_existing_backups_cause_alerts() {
+    use gantry_model::notification::AlertKind;
+    let alerts = |edit: fn(&mut DiagnoseReply)| {
+        let mut survey = healthy();
+        edit(&mut survey.views[0].reply);
+        Vec::from_iter(crate::alerts(&survey).into_iter().map(|alert| alert.kind))
+    };
+    assert_eq!(alerts(|reply| reply.last_backup_at_ms = None), []);
+    assert_eq!(
+        alerts(|reply| reply.last_backup_at_ms = Some(NOW_MS - 3 * DAY_MS)),
+        [AlertKind::BackupOverdue]
+    );
+    assert_eq!(
+        alerts(|reply| alpha(reply).file_systems[0].available_bytes = 0),
+        [AlertKind::DiskFull]
+    );
+    assert_eq!(
+        alerts(|reply| alpha(reply).not_after_ms = NOW_MS + DAY_MS),
+        [AlertKind::CertificateExpiring]
+    );
+    let weekly_and_failing = |reply: &mut DiagnoseReply| {
+        reply.last_backup_at_ms = Some(NOW_MS - 8 * DAY_MS);
+        reply.report.as_mut().unwrap().backup_schedule = Some(gantry_proto::api::BackupScheduleReport {
+            interval_ms: 7 * DAY_MS,
+            failure: "no space left on device".to_string(),
+        });
+    };
+    assert_eq!(alerts(weekly_and_failing), [AlertKind::BackupFailed]);
+}

@@ -1,5 +1,6 @@
 //! Checks the copies, the backups and the standby copies of volumes.
 
+use gantry_model::notification::AlertKind;
 use gantry_model::{DurationMs, Timestamp, plural};
 use gantry_proto::api::{BackupObstacle, VolumeDiagnosis, VolumeProtection};
 
@@ -133,7 +134,14 @@ fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
                 standby(format!("the standby copy on node {node} was taken {taken}"))
             }
         };
-        check.add(Status::Warning, &format!("volume {name}"), reason, remedy);
+        let alert = match finding {
+            VolumeProblem::BackupBlocked | VolumeProblem::BackupFailed | VolumeProblem::CheckFailed => {
+                Some(AlertKind::BackupFailed)
+            }
+            VolumeProblem::BackupOverdue => Some(AlertKind::BackupOverdue),
+            VolumeProblem::StandbyMissing | VolumeProblem::StandbyStale => None,
+        };
+        check.add_alerting(alert, Status::Warning, &format!("volume {name}"), reason, remedy);
     }
 }
 

@@ -24,6 +24,7 @@ pub mod login;
 pub mod namespace;
 pub mod network;
 pub mod node;
+pub mod notify;
 pub mod plan;
 pub mod port_forward;
 pub mod ps;
@@ -56,6 +57,9 @@ pub enum Command {
     Doctor(doctor::DoctorArgs),
     /// Open the web console in a browser
     Console(console::ConsoleArgs),
+    /// Manage the channels that receive notifications of problems
+    #[command(subcommand)]
+    Notify(notify::Command),
     /// Manage nodes
     #[command(subcommand)]
     Node(node::Command),
@@ -236,6 +240,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     match command {
         Command::Doctor(args) => doctor::run(global, &args).await,
         Command::Node(command) => node::run(global, command).await,
+        Command::Notify(command) => notify::run(global, command).await,
         Command::User(command) => user::run(global, command).await,
         Command::Config(command) => data::run(global, DataKind::Config, &command).await,
         Command::Secret(command) => data::run(global, DataKind::Secret, &command).await,

@@ -75,7 +75,7 @@ use crate::grpc::registry::Registries;
 use crate::grpc::upgrade::UpgradeService;
 use crate::host::clock::Clock;
 use crate::host::{blocking, capacity};
-use crate::limits::INCOMING_QUEUE_CAPACITY;
+use crate::limits::{INCOMING_QUEUE_CAPACITY, REPLICA_REQUESTS_MAX};
 use crate::moves::Moves;
 use crate::network::applier::{Datapath, DesiredNetwork, SetNumber};
 use crate::network::host_ports::HostPorts;
@@ -233,7 +233,7 @@ impl Agent {
             lease: Lease::open(&config.run_dir),
             evictions: Default::default(),
             one_offs: Default::default(),
-            restarts: Default::default(),
+            requests: tokio::sync::broadcast::Sender::new(REPLICA_REQUESTS_MAX),
             pod_data: Default::default(),
             pod_tokens: node::pod_tokens::PodTokens::new(servers.clone()),
             volume_moves: Default::default(),

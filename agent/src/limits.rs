@@ -5,6 +5,9 @@ use std::time::Duration;
 use gantry_env::Backoff;
 use gantry_model::{ByteSize, DurationMs};
 
+/// Requests for the containers of replicas that a worker can fall behind by. The caller of one that it misses times out.
+pub(crate) const REPLICA_REQUESTS_MAX: usize = 256;
+
 /// Capacity of the queue of messages from the leader. When it is full the session stops reading, which applies
 /// backpressure.
 pub const INCOMING_QUEUE_CAPACITY: usize = 16;

@@ -89,6 +89,24 @@ impl Record {
         };
         (container, template.container_id(self.item.id, &container.name))
     }
+
+    /// Returns the index of the container with this name, by default that of the first main one.
+    ///
+    /// # Errors
+    /// The error lists the containers.
+    pub fn index_of(&self, name: Option<&str>) -> Result<usize, ApiError> {
+        let template = &self.item.spec.template;
+        let name = name.unwrap_or(template.first().name.as_str());
+        let all = template.init_containers.iter().chain(&template.containers);
+        let names: Vec<&str> = all.map(|container| container.name.as_str()).collect();
+        names.iter().position(|other| *other == name).ok_or_else(|| {
+            let error = ApiError::not_found(
+                format!("replica {}", self.item.name()),
+                format!("has no container '{name}'"),
+            );
+            error.hint(format!("available containers: {}", names.join(", ")))
+        })
+    }
 }
 
 /// Image settings that are needed while the container runs.

@@ -13,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::FusedFuture;
-use gantry_model::container::ContainerStatus;
 use gantry_model::{ApiError, ReplicaId};
 use gantry_proto::api::{ExecInput, ExecOutput, ExecStart, TerminalSize, exec_input, exec_output};
 use gantry_rpc::status::from_error;
@@ -44,9 +43,7 @@ pub(super) async fn open(
         return Err(no_start("exec"));
     };
     let target = service.container_of(&start.replica, &start.container).await?;
-    if let Some((_, entry)) = service.engine.try_find(&start.replica)?
-        && entry.record().lifecycle.state.status == ContainerStatus::Paused
-    {
+    if target.is_paused {
         let object = format!("container {}", target.name);
         return Err(ApiError::conflict(object, "is paused").hint("unpause it with `gantry unpause`"));
     }

@@ -109,6 +109,8 @@ pub(crate) struct Target {
     pub(crate) containers: Containers,
     /// PID of its init process, while running.
     pub(crate) pid: Option<u32>,
+    /// Whether a user has frozen it.
+    pub(crate) is_paused: bool,
     /// Its resource limits.
     pub(crate) resources: Resources,
     /// Returns whether it may still produce output.
@@ -119,8 +121,8 @@ impl NodeService {
     /// Resolves a standalone container by name, ID or ID prefix, or a local replica by ID, `NAMESPACE/ID` or name.
     /// `NAMESPACE/ID/CONTAINER` selects one of a replica's containers.
     pub(crate) async fn target(&self, text: &str) -> Result<Target, ApiError> {
-        if let Some((at, _)) = text.match_indices('/').nth(1) {
-            return self.replica(&text[..at], Some(&text[at + 1..])).await;
+        if let (replica, Some(container)) = split_container(text) {
+            return self.replica(replica, Some(container)).await;
         }
         match self.engine.try_find(text)? {
             Some((id, entry)) => Ok(self.standalone(id, entry)),
@@ -141,6 +143,7 @@ impl NodeService {
         Target {
             id,
             name: record.name.clone(),
+            is_paused: record.lifecycle.machine().is_paused(),
             containers: self.standalone.clone(),
             pid: record.lifecycle.state.pid,
             resources: record.spec.resources.clone(),
@@ -154,19 +157,13 @@ impl NodeService {
     /// Selects a container of a replica, by default its first.
     async fn replica(&self, text: &str, named: Option<&str>) -> Result<Target, ApiError> {
         let record = self.record(text).await?;
-        let template = &record.item.spec.template;
-        let container = named.unwrap_or(template.first().name.as_str());
-        let Some(found) = template.get(container) else {
-            let all = template.init_containers.iter().chain(&template.containers);
-            let names: Vec<&str> = all.map(|container| container.name.as_str()).collect();
-            let reason = format!("has no container '{container}'");
-            let error = ApiError::not_found(format!("replica {}", record.item.name()), reason);
-            return Err(error.hint(format!("available containers: {}", names.join(", "))));
-        };
+        let index = record.index_of(named)?;
+        let (found, container_id) = record.container(index);
         let id = record.item.id;
         let shared = Arc::clone(&self.shared);
         Ok(Target {
-            id: template.container_id(id, &found.name),
+            id: container_id,
+            is_paused: record.machine.containers()[index].is_paused(),
             name: named.map_or_else(|| record.item.name(), |name| format!("{}/{name}", record.item.name())),
             containers: self.containers.clone(),
             // The record has only that of the first container, which is in the same network namespace.
@@ -183,6 +180,14 @@ impl NodeService {
             let reason = format!("not found on node {}", self.node);
             ApiError::not_found(format!("container or replica {text}"), reason)
         })
+    }
+}
+
+/// Splits the container off `NAMESPACE/ID/CONTAINER`.
+fn split_container(text: &str) -> (&str, Option<&str>) {
+    match text.match_indices('/').nth(1) {
+        Some((at, _)) => (&text[..at], Some(&text[at + 1..])),
+        None => (text, None),
     }
 }
 

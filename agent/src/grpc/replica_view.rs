@@ -37,6 +37,8 @@ fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
         .map(|attachment| NetworkMembership::new(&attachment.network))
         .collect();
     let address = (!spec.host_network && observed.pid.is_some()).then_some(IpAddr::V4(item.address));
+    let image = record.images.get(&spec.template.init_containers.len());
+    let started = image.and_then(|image| image.digest).map(|digest| digest.to_string());
     let words = [
         &spec.template.first().spec.entrypoint,
         &spec.template.first().spec.command,
@@ -46,7 +48,9 @@ fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
         name: item.name(),
         node: node.to_string(),
         service: Some(format!("{}/{}", item.namespace, item.service_name)),
-        image_digest: spec.template.first().spec.image_digest.clone().unwrap_or_default(),
+        image_digest: started
+            .or(spec.template.first().spec.image_digest.clone())
+            .unwrap_or_default(),
         image_pulled: false,
         command: words.into_iter().flatten().flatten().cloned().collect(),
         created_at: observed.started_at.get().unwrap_or(observed.at),
@@ -94,6 +98,7 @@ fn own_container(shared: &Shared, record: &Record) -> ContainerSpec {
 fn state(observed: &Observed) -> ContainerState {
     ContainerState {
         status: match observed.phase {
+            _ if observed.is_paused() => ContainerStatus::Paused,
             _ if observed.pid.is_some() => ContainerStatus::Running,
             Phase::Running => ContainerStatus::Restarting,
             phase if phase.is_terminal() => ContainerStatus::Exited,

@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use gantry_model::ReplicaId;
 use gantry_model::version::VersionRange;
 use gantry_model::volume_move::MoveAssignment;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 
 use crate::data_dir::Disk;
 use crate::drivers::Drivers;
@@ -43,8 +43,8 @@ pub struct Shared {
     pub dynamic_info: watch::Sender<NodeDynamicInfo>,
     /// The replicas that the node evicts, each with its status message.
     pub evictions: watch::Sender<BTreeMap<ReplicaId, String>>,
-    /// The number of in-place restarts that were requested of each replica.
-    pub restarts: watch::Sender<BTreeMap<ReplicaId, u64>>,
+    /// What users ask of the containers of replicas, such as a restart in place.
+    pub requests: broadcast::Sender<(ReplicaId, gantry_lifecycle::Event)>,
     /// Whether a leader has sent a set. Notifies whenever a config, a secret or the assignment of a pod changes in `cluster_view`.
     pub pod_data: watch::Sender<bool>,
     /// The service account tokens of the pods.

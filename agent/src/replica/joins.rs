@@ -12,7 +12,7 @@ use gantry_model::spec::{Container, Join, JoinKind, JoinSource, NamespaceMode};
 use gantry_model::{ApiError, DurationMs, Name};
 
 use crate::data_dir::Record;
-use crate::drivers::{LaunchSpec, StandaloneContainers};
+use crate::drivers::{LaunchNetwork, LaunchSpec, StandaloneContainers};
 use crate::host::blocking;
 use crate::node::context::Shared;
 
@@ -40,6 +40,24 @@ pub(super) async fn first_replica(shared: &Arc<Shared>, namespace: &Name, servic
         )
     });
     first.ok_or_else(|| retry(format!("service '{service}' has no replica on this node")))
+}
+
+/// Returns the replica whose network a join uses, if that is what it does.
+pub(super) async fn network_owner(
+    shared: &Arc<Shared>,
+    item: &ReplicaAssignment,
+    join: &Join,
+) -> Result<Option<Record>, Failure> {
+    let (JoinSource::Service { service, .. }, JoinKind::Network) = (&join.source, join.kind) else {
+        return Ok(None);
+    };
+    let owner = first_replica(shared, &item.namespace, service).await?;
+    // Admission lets any editor of the namespace join a service, and so only a network that belongs to that service.
+    let is_network = |join: &Join| join.kind == JoinKind::Network;
+    if owner.item.spec.host_network || owner.item.spec.external_joins().any(is_network) {
+        return Err(retry(format!("service '{service}' has no network of its own")));
+    }
+    Ok(Some(owner))
 }
 
 /// Returns the node's standalone containers.
@@ -112,6 +130,11 @@ async fn add_namespace(
         if let Some(files) = joined.files {
             launch.host_files = files;
         }
+        return Ok(());
+    }
+    if let Some(owner) = network_owner(shared, item, join).await? {
+        let pid = init_process(shared, &owner, &owner.item.spec.template.first().name).await?;
+        launch.network = LaunchNetwork::Path(format!("/proc/{pid}/ns/net").into());
         return Ok(());
     }
     let (name, pid) = source_process(shared, item, &join.source).await?;

@@ -98,9 +98,14 @@ pub(super) async fn prepare_container(
         mounts.iter_mut().for_each(disable_copy);
     }
     let network = attach(shared, item).await?;
-    let hostname = container.hostname.clone().unwrap_or_else(|| default_hostname(item));
-    let host_files = host_files(item, &container, &node, &hostname);
-    let hostname = qualified_hostname(item, hostname);
+    let mut owner = None;
+    for join in target.joins.iter() {
+        owner = owner.or(joins::network_owner(shared, item, join).await?);
+    }
+    let named = owner.as_ref().map_or(item, |owner| &owner.item);
+    let hostname = container.hostname.clone().unwrap_or_else(|| default_hostname(named));
+    let host_files = host_files(named, &container, &node, &hostname);
+    let hostname = qualified_hostname(named, hostname);
     let data_files = files::data(&container, &shared.cluster_view.load().data)?;
     Ok(LaunchSpec {
         id,

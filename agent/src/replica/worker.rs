@@ -25,7 +25,7 @@ use gantry_model::spec::{ContainerSpec, Resources, RestartCondition};
 use gantry_model::{ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
 use gantry_telemetry::SPAN_TARGET;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, broadcast, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -70,11 +70,9 @@ pub(crate) struct Worker {
     record: Record,
     inbox: watch::Receiver<Option<Command>>,
     evictions: watch::Receiver<BTreeMap<ReplicaId, String>>,
-    restarts: watch::Receiver<BTreeMap<ReplicaId, u64>>,
+    requests: broadcast::Receiver<(ReplicaId, Event)>,
     /// The changes since the worker was created.
     pod_data: watch::Receiver<bool>,
-    /// The last of `restarts` that was handled.
-    restarted: Option<u64>,
     shutdown: CancellationToken,
     /// Actions that have not started yet.
     queue: VecDeque<Action>,
@@ -125,7 +123,7 @@ enum Outcome {
 enum Wake {
     Command(Option<Command>),
     Evictions,
-    Restarts,
+    Request(Option<(ReplicaId, Event)>),
     Task(Result<Outcome, JoinError>),
     Timer,
     Shutdown,
@@ -142,6 +140,7 @@ impl Worker {
         let machine = Machine::new(Policy::of(&item.spec, traffic::ports(&item)));
         let desired = item.desired;
         let settings = settings(&item);
+        let is_initializer = item.pod.as_ref().is_some_and(|pod| pod.is_initializer);
         let record = Record {
             item,
             machine,
@@ -150,6 +149,9 @@ impl Worker {
         };
         let mut worker = Self::of(shared, record, inbox, shutdown);
         settings.into_iter().for_each(|event| worker.step(event));
+        if !is_initializer {
+            worker.step(Event::Initialized);
+        }
         worker.follow_template_changes(&worker.record.item.clone());
         worker.step(Event::Desired(desired));
         worker
@@ -166,9 +168,8 @@ impl Worker {
         Self {
             handover: has_client.then(|| shared.one_offs.register(record.item.id)),
             evictions: shared.evictions.subscribe(),
-            restarts: shared.restarts.subscribe(),
+            requests: shared.requests.subscribe(),
             pod_data: shared.pod_data.subscribe(),
-            restarted: None,
             shared,
             record,
             inbox,
@@ -241,7 +242,7 @@ impl Worker {
             Some(outcome) = self.tasks.join_next() => Wake::Task(outcome),
             Ok(()) = self.inbox.changed() => Wake::Command(self.inbox.borrow_and_update().clone()),
             Ok(()) = self.evictions.changed() => Wake::Evictions,
-            Ok(()) = self.restarts.changed() => Wake::Restarts,
+            request = self.requests.recv() => Wake::Request(request.ok()),
             () = self.shared.clock.sleep_until(timer) => Wake::Timer,
         }
     }
@@ -262,14 +263,7 @@ impl Worker {
                     self.step(Event::Evicted(message));
                 }
             }
-            Wake::Restarts => {
-                let requested = self.restarts.borrow().get(&self.id()).copied();
-                if requested > self.restarted {
-                    self.restarted = requested;
-                    let first = self.record.item.spec.template.init_containers.len();
-                    self.step(Event::Container(first, ContainerEvent::Restart));
-                }
-            }
+            Wake::Request(Some((id, event))) if id == self.id() => self.step(event),
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),
             Wake::Task(Ok(Outcome::Blocked(index, event, changes))) => self.on_blocked(index, event, changes),
             Wake::Task(Ok(Outcome::Fetched(index, spec))) => self.on_fetched(index, spec),
@@ -289,7 +283,8 @@ impl Worker {
                 self.find_containers(true);
             }
             Wake::Timer => self.step(Event::Tick),
-            Wake::Command(None) | Wake::Task(Ok(Outcome::Event(None)) | Err(_)) | Wake::Shutdown => {}
+            Wake::Command(None) | Wake::Request(_) | Wake::Task(Ok(Outcome::Event(None)) | Err(_)) | Wake::Shutdown => {
+            }
         }
         self.resize();
         self.run_queued();
@@ -397,7 +392,7 @@ impl Worker {
     /// be gone, and a server may have exited with 0 because the host was shutting down.
     fn reruns_after_reboot(&self, index: usize) -> bool {
         let policy = &self.record.machine.policy().members[index].policy;
-        policy.role == Role::Init
+        (policy.role == Role::Init && !policy.runs_once)
             || (policy.role == Role::Service && policy.restart.condition == RestartCondition::OnFailure)
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::{Container, ContainerSpec, HealthCheck, HealthTest, Hook};
+use gantry_model::spec::{Container, ContainerSpec, HealthCheck, HealthTest, Hook, Join, JoinKind, JoinSource};
 use gantry_model::{DurationMs, ReplicaId};
 
 use super::harness::Fixture;
@@ -354,4 +354,34 @@ async fn removed_node_runs_pre_stop_hooks_within_the_grace_period_and_signals_si
     };
     assert_eq!(outcome(1), (vec![], Some(137)), "its hook used up the grace period");
     assert_eq!(outcome(proxy), (vec![15], Some(143)));
+}
+
+#[tokio::test]
+async fn the_host_network_cannot_be_joined_through_a_service() {
+    let fixture = Fixture::new();
+    let mut agent = fixture.start();
+    let mut owner = replica(1);
+    Arc::make_mut(&mut owner.spec).host_network = true;
+    let mut guest = replica(2);
+    guest.service_name = "guest".parse().expect("a name");
+    let source = JoinSource::Service {
+        service: owner.service_name.clone(),
+        container: owner.spec.template.first().name.clone(),
+    };
+    let kind = JoinKind::Network;
+    Arc::make_mut(&mut guest.spec)
+        .template
+        .first_mut()
+        .joins
+        .push(Join { source, kind });
+    agent.begin_session().await;
+    agent
+        .send_full(vec![Assignment::Replica(owner), Assignment::Replica(guest)])
+        .await;
+    agent.until_phase(2, Phase::Preparing).await;
+    until("the join is refused", || {
+        agent.observed(2).message.contains("no network of its own")
+    })
+    .await;
+    assert!(fixture.machine.container(2).is_none());
 }

@@ -74,7 +74,7 @@ impl Fixture {
             dynamic_info: Default::default(),
             evictions: Default::default(),
             one_offs: Default::default(),
-            restarts: Default::default(),
+            requests: tokio::sync::broadcast::Sender::new(crate::limits::REPLICA_REQUESTS_MAX),
             pod_data: Default::default(),
             pod_tokens: Default::default(),
             volume_moves: Default::default(),

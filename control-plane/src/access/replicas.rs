@@ -54,11 +54,16 @@ pub fn copy_to(request: api::CopyToInput) -> Derived {
 
 /// A command in the replica can do the same by ending its first process.
 pub fn restart(request: api::StopContainerRequest) -> Derived {
-    on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
+    on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
 }
 
 pub fn kill(request: api::KillContainerRequest) -> Derived {
-    on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
+    on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
+}
+
+/// A signal can also suspend it. A command in it can read its variables and files.
+pub fn enter(request: api::ContainerRequest) -> Derived {
+    on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
 }
 
 /// Command lines may hold secrets. Options are passed to the node's `ps`.
@@ -69,5 +74,5 @@ pub fn top(request: api::TopContainerRequest) -> Derived {
 
 pub fn stats(request: api::StatsContainersRequest) -> Derived {
     let only = request.containers.first().filter(|_| request.containers.len() == 1);
-    on_container(GET, REPLICAS, only.map(String::as_str))
+    on_container(GET, REPLICAS, only.map(|name| replica_of(name)))
 }

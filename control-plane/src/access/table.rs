@@ -243,11 +243,12 @@ fn relayed(name: &str) -> Method {
         "CopyTo" => stream(by_request(replicas::copy_to), Audit::Before),
         "RestartContainer" => stream(by_request(replicas::restart), Audit::Before),
         "KillContainer" => stream(by_request(replicas::kill), Audit::Before),
+        "PauseContainer" | "UnpauseContainer" => stream(by_request(replicas::enter), Audit::Before),
+        "InspectContainer" | "DiffContainer" | "ExportContainer" => stream(by_request(replicas::enter), Audit::Read),
         "TopContainer" => stream(by_request(replicas::top), Audit::Read),
         "StatsContainers" => stream(by_request(replicas::stats), Audit::Read),
-        "WaitContainer" | "ListContainers" | "InspectContainer" | "WatchEvents" | "ListVolumes" | "InspectVolume"
-        | "DiffContainer" | "ExportContainer" | "ListImages" | "InspectImage" | "ImageHistory" | "DiskUsage"
-        | "IngressReport" | "Logs" => stream(proxy, Audit::Read),
+        "WaitContainer" | "ListContainers" | "WatchEvents" | "ListVolumes" | "InspectVolume" | "ListImages"
+        | "InspectImage" | "ImageHistory" | "DiskUsage" | "IngressReport" | "Logs" => stream(proxy, Audit::Read),
         _ => stream(proxy, Audit::Before),
     }
 }

@@ -106,14 +106,14 @@ async fn node_of_replica<'a>(
     let options = ExecOptions {
         privileged: false,
         // Files are read and written as the container's root user.
-        sets_user: matches!(method, "CopyFrom" | "CopyTo"),
+        sets_user: matches!(method, "CopyFrom" | "CopyTo" | "DiffContainer" | "ExportContainer"),
     };
     let node = exec::enter(state, replica, options, call)?;
     // The message is not parsed, so each call counts as the most that its equivalent in kubectl could do.
     let (subresource, mut submitted) = match method {
         "Attach" => ("attach", json!({})),
-        "CopyFrom" | "CopyTo" => ("exec", json!({"command": ["tar"]})),
-        "TopContainer" => ("exec", json!({"command": ["ps"]})),
+        "CopyFrom" | "CopyTo" | "DiffContainer" | "ExportContainer" => ("exec", json!({"command": ["tar"]})),
+        "TopContainer" | "InspectContainer" => ("exec", json!({"command": ["ps"]})),
         _ => ("exec", json!({"command": ["kill"]})),
     };
     for stream in ["stdin", "stdout", "stderr"] {

@@ -574,7 +574,7 @@ fn replica_access(table: &mut Table) {
         let container = format!("{replica}/proxy");
         let container = container.as_str();
         let request = message!(api::ContainerRequest { container: container });
-        table.add("TopContainer CopyFrom", admitted, request);
+        table.add("TopContainer CopyFrom KillContainer PauseContainer", admitted, request);
     }
     for (container, viewers, editors) in [
         (qualified.clone(), VIEWERS, EDITORS),
@@ -585,12 +585,13 @@ fn replica_access(table: &mut Table) {
         let container = container.as_str();
         let request = message!(api::ContainerRequest { container: container });
         table.add(
-            "TopContainer CopyFrom RestartContainer KillContainer",
+            "TopContainer CopyFrom RestartContainer KillContainer PauseContainer UnpauseContainer InspectContainer DiffContainer \
+                ExportContainer",
             editors,
             request.clone(),
         );
         table.add("StatsContainers", viewers, request.clone());
-        table.add("ExportContainer CommitContainer", CLUSTER_ADMINS, request);
+        table.add("CommitContainer", CLUSTER_ADMINS, request);
         let input = api::copy_to_input::Input::Start(message!(api::CopyToStart { container: container }));
         table.add("CopyTo", editors, message!(api::CopyToInput { input: input }));
         for (run, admitted) in [(None, editors), (Some(api::RunSpec::default()), CLUSTER_ADMINS)] {

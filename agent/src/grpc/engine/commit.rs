@@ -4,11 +4,10 @@
 //! consistent snapshot, and the container keeps its files.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use gantry_archive::{CopyMode, copy_tree};
 use gantry_image_store::{ConfigDocument, HistoryEntry, ImageDraft, ImageInfo, Store, UpperLayer};
-use gantry_model::container::ContainerStatus;
+use gantry_model::container::{Container, ContainerStatus};
 use gantry_model::{ApiError, Digest, DurationMs, ImageReference, Timestamp};
 use gantry_proto::api::{CommitContainerRequest, ImportImageReply};
 
@@ -16,14 +15,13 @@ use super::super::{NodeService, parse_reference};
 use super::changes;
 use crate::drivers::Runtime;
 use crate::drivers::images::wire_info;
-use crate::engine::record::Record;
 
 /// Time allowed for writing the image, during which its content is protected from garbage collection.
 const LEASE_TTL: DurationMs = DurationMs::secs(3600);
 
 /// The inputs of a commit.
 struct Commit {
-    record: Arc<Record>,
+    container: Container,
     upper: PathBuf,
     reference: Option<ImageReference>,
     request: CommitContainerRequest,
@@ -34,26 +32,27 @@ pub(super) async fn commit(
     service: &NodeService,
     request: CommitContainerRequest,
 ) -> Result<ImportImageReply, ApiError> {
-    let (id, entry) = service.engine.find(&request.container)?;
-    let record = entry.record();
+    let container = service.inspect(&request.container)?;
+    let id = container.id;
+    let containers = service.target(&request.container).await?.containers;
     let reference = match request.reference.as_str() {
         "" => None,
         text => Some(parse_reference(text)?),
     };
-    let should_pause = request.pause && record.lifecycle.state.status == ContainerStatus::Running;
+    let should_pause = request.pause && container.state.status == ContainerStatus::Running;
     if should_pause {
-        service.standalone.freeze(id, true).await?;
+        containers.freeze(id, true).await?;
     }
     let commit = Commit {
-        upper: service.engine.context().store.container(id).join("bundle/upper"),
-        record,
+        upper: containers.bundle(id).join("upper"),
+        container,
         reference,
         request,
         now: service.shared.clock.now(),
     };
     let written = service.images.with_store(move |store| commit.write(store)).await;
     if should_pause {
-        service.standalone.freeze(id, false).await?;
+        containers.freeze(id, false).await?;
     }
     let info = written?;
     service.images.refresh();
@@ -66,19 +65,19 @@ pub(super) async fn commit(
 
 impl Commit {
     fn write(&self, store: &Store) -> Result<ImageInfo, ApiError> {
+        let object = format!("container {}", self.container.name);
         let base: Digest = self
-            .record
+            .container
             .image_digest
             .parse()
-            .map_err(|error| ApiError::internal(self.record.object(), format!("invalid image digest: {error}")))?;
+            .map_err(|error| ApiError::internal(object.as_str(), format!("invalid image digest: {error}")))?;
         let mut config = store.config_document(base)?;
         let lease = store.lease(LEASE_TTL)?;
         let workspace = store.workspace();
         let upper = workspace.create_subdir("upper")?;
         if self.upper.is_dir() {
-            copy_tree(&self.upper, &upper, CopyMode::Copy).map_err(|error| {
-                ApiError::internal(self.record.object(), format!("failed to copy its files: {error}"))
-            })?;
+            copy_tree(&self.upper, &upper, CopyMode::Copy)
+                .map_err(|error| ApiError::internal(object.as_str(), format!("failed to copy its files: {error}")))?;
         }
         // The base image's layers must be unpacked before a layer can be added on top.
         store.unpack(base)?;
@@ -106,12 +105,12 @@ impl Commit {
         }
         config.history.push(HistoryEntry {
             created: Some(created.to_string()),
-            created_by: self.record.command.join(" "),
+            created_by: self.container.command.join(" "),
             author: self.request.author.clone(),
             comment: self.request.message.clone(),
             empty_layer: false,
         });
-        changes::container(&mut config.config, &self.record.spec.container);
+        changes::container(&mut config.config, &self.container.spec.container);
         changes::apply_all(&mut config.config, &self.request.changes)
     }
 }

@@ -1,7 +1,6 @@
 //! RPC handlers to create, start, stop, list and remove containers.
 
-use std::time::Duration;
-
+use gantry_lifecycle::StopOptions;
 use gantry_model::container::{Container, NetworkMembership, RunSpec};
 use gantry_model::spec::{Resources, RestartPolicy};
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Name, NameError, signal};
@@ -15,14 +14,10 @@ use gantry_proto::api::{
 use nix::libc;
 
 use super::super::NodeService;
-use super::ensure_image;
+use super::{ensure_image, replicas};
 use crate::engine::WaitCondition;
 use crate::engine::command::{ContainerUpdate, Stop};
 use crate::engine::filters::Filters;
-
-/// How long the restart of a replica is awaited, and how often it is checked.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
-const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Decodes the spec of a request.
 pub(super) fn spec(spec: Option<api::RunSpec>) -> Result<RunSpec, ApiError> {
@@ -57,38 +52,6 @@ fn parse_signal(text: &str) -> Result<i32, ApiError> {
     })
 }
 
-/// Restarts the first container of a replica in place, so that it keeps its writable layer. Its connections are not drained.
-pub(super) async fn restart_replica(
-    service: &NodeService,
-    request: &StopContainerRequest,
-) -> Result<Container, ApiError> {
-    let record = service.record(&request.container).await?;
-    let id = record.item.id;
-    let shared = &service.shared;
-    if record.item.spec.mode.is_job() || request.grace_ms.is_some() || !request.signal.is_empty() {
-        let reason =
-            "cannot be restarted in place: it is a job, or the request overrides its stop signal or grace period";
-        let object = format!("replica {}", record.item.name());
-        return Err(ApiError::invalid(object, reason).hint("use `gantry service restart`"));
-    }
-    shared.restarts.send_modify(|restarts| {
-        restarts.retain(|other, _| shared.outbox.phase(*other).is_some());
-        *restarts.entry(id).or_default() += 1;
-    });
-    let before = record.machine.observed().started_at.get();
-    let restarted = async {
-        while let Ok(current) = service.record(&request.container).await
-            && current.machine.observed().started_at.get() == before
-            && !current.machine.observed().phase.is_terminal()
-        {
-            tokio::time::sleep(RESTART_POLL_INTERVAL).await;
-        }
-    };
-    // The restart continues after a timeout, and the reply shows its state.
-    let _ = tokio::time::timeout(RESTART_TIMEOUT, restarted).await;
-    service.inspect(&id.to_string())
-}
-
 pub(super) async fn stop(
     service: &NodeService,
     request: &StopContainerRequest,
@@ -98,11 +61,14 @@ pub(super) async fn stop(
         "" => None,
         text => Some(parse_signal(text)?),
     };
-    let stop = Stop {
-        grace: request.grace_ms.map(DurationMs),
-        signal,
-    };
-    service.engine.stop(&request.container, stop, then_start).await
+    let grace = request.grace_ms.map(DurationMs);
+    if then_start && replicas::is_qualified(&request.container) {
+        return replicas::restart(service, &request.container, StopOptions { grace, signal }).await;
+    }
+    service
+        .engine
+        .stop(&request.container, Stop { grace, signal }, then_start)
+        .await
 }
 
 pub(super) async fn kill(service: &NodeService, request: &KillContainerRequest) -> Result<Container, ApiError> {
@@ -110,25 +76,18 @@ pub(super) async fn kill(service: &NodeService, request: &KillContainerRequest) 
         "" => libc::SIGKILL,
         text => parse_signal(text)?,
     };
-    match request.container.split_once('/') {
-        Some((namespace, _)) if !namespace.is_empty() => signal_replica(service, &request.container, signal).await,
-        Some(_) | None => service.engine.kill(&request.container, signal).await,
+    match replicas::is_qualified(&request.container) {
+        true => replicas::signal(service, &request.container, signal).await,
+        false => service.engine.kill(&request.container, signal).await,
     }
 }
 
-/// Signals the first container of a replica. If that exits, the service's restart policy applies.
-async fn signal_replica(service: &NodeService, name: &str, signal: i32) -> Result<Container, ApiError> {
-    let record = service.record(name).await?;
-    if record.machine.observed().pid.is_none() {
-        let object = format!("replica {}", record.item.name());
-        return Err(ApiError::conflict(object, "is not running"));
+/// Freezes or thaws a container.
+pub(super) async fn pause(service: &NodeService, container: &str, is_paused: bool) -> Result<Container, ApiError> {
+    match replicas::is_qualified(container) {
+        true => replicas::pause(service, container, is_paused).await,
+        false => service.engine.freeze(container, is_paused).await,
     }
-    // The replica may be gone after the signal.
-    let reply = service.inspect(&record.item.id.to_string())?;
-    let index = record.item.spec.template.init_containers.len();
-    let id = record.container(index).1;
-    service.shared.drivers.runtime.signal(id, signal).await?;
-    Ok(reply)
 }
 
 pub(super) async fn wait(

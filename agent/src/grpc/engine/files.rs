@@ -107,10 +107,12 @@ pub(super) async fn copy_from(
 }
 
 pub(super) async fn export(service: &NodeService, container: &str) -> Result<ResponseStream<Chunk>, ApiError> {
+    let permit = admit(service, container)?;
     let target = service.target(container).await?;
     let handle = handle(service, &target).await?;
     let name = target.name;
     Ok(send_bytes(move |sink| {
+        let _permit = permit;
         handle.export(sink).map_err(|error| copy_error(&name, &error))
     }))
 }
@@ -143,6 +145,7 @@ pub(super) async fn copy_to(service: &NodeService, mut input: Streaming<CopyToIn
 }
 
 pub(super) async fn diff(service: &NodeService, container: &str) -> Result<DiffContainerReply, ApiError> {
+    let _permit = admit(service, container)?;
     let target = service.target(container).await?;
     let handle = handle(service, &target).await?;
     let id = target.id;

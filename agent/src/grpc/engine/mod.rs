@@ -8,6 +8,7 @@ mod ensure_image;
 mod events;
 mod files;
 pub(super) mod images;
+mod replicas;
 mod stats;
 pub(super) mod volumes;
 
@@ -109,11 +110,7 @@ impl Engine for NodeService {
         &self,
         request: Request<StopContainerRequest>,
     ) -> Result<Response<StandaloneContainer>, Status> {
-        let request = authorized(request)?;
-        respond_with(match request.container.split_once('/') {
-            Some((namespace, _)) if !namespace.is_empty() => containers::restart_replica(self, &request).await,
-            Some(_) | None => containers::stop(self, &request, true).await,
-        })
+        respond_with(containers::stop(self, &authorized(request)?, true).await)
     }
 
     async fn kill_container(
@@ -127,14 +124,14 @@ impl Engine for NodeService {
         &self,
         request: Request<ContainerRequest>,
     ) -> Result<Response<StandaloneContainer>, Status> {
-        respond_with(self.engine.freeze(&authorized(request)?.container, true).await)
+        respond_with(containers::pause(self, &authorized(request)?.container, true).await)
     }
 
     async fn unpause_container(
         &self,
         request: Request<ContainerRequest>,
     ) -> Result<Response<StandaloneContainer>, Status> {
-        respond_with(self.engine.freeze(&authorized(request)?.container, false).await)
+        respond_with(containers::pause(self, &authorized(request)?.container, false).await)
     }
 
     async fn wait_container(

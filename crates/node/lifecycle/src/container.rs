@@ -101,8 +101,13 @@ impl ContainerMachine {
             ContainerEvent::Finish => self.finish(),
             ContainerEvent::Stop(options) => actions.extend(self.on_stop(options, policy, now)),
             ContainerEvent::Restart => actions.extend(self.on_restart(policy, now)),
+            ContainerEvent::RestartWith(options) => actions.extend(self.on_restart_with(options, policy, now)),
             ContainerEvent::SpecChanged => actions.extend(self.on_spec_changed(policy, now)),
-            ContainerEvent::Paused(is_paused) => self.is_paused = is_paused && self.has_process(),
+            ContainerEvent::Paused(is_paused) => {
+                self.is_paused = is_paused && self.has_process();
+                // A check in progress would fail because of the pause.
+                self.checks.resume(now);
+            }
             ContainerEvent::Prepared { image_health } => actions.extend(self.on_prepared(image_health, policy)),
             ContainerEvent::PrepareFailed(failure) => self.on_prepare_failed(failure, policy, now),
             ContainerEvent::PrepareBlocked(message) if self.is_preparing() => {
@@ -208,7 +213,7 @@ impl ContainerMachine {
     /// Returns whether the container may receive traffic.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.has_started() && self.checks.is_ready()
+        self.has_started() && self.checks.is_ready() && !self.is_paused
     }
 
     /// Returns whether the container has ever run; for an init container, to completion.
@@ -284,7 +289,9 @@ impl ContainerMachine {
     /// Returns why the container is not ready, if something has failed or it has ended.
     #[must_use]
     pub fn message(&self) -> &str {
-        if self.is_running() {
+        if self.is_running() && self.is_paused {
+            "paused"
+        } else if self.is_running() {
             &self.check_message
         } else {
             &self.message
@@ -294,6 +301,9 @@ impl ContainerMachine {
     /// Returns what [`Self::message`] reports, if code depends on that.
     #[must_use]
     pub fn reason(&self) -> Option<StateReason> {
+        if self.is_running() && self.is_paused {
+            return Some(StateReason::Paused);
+        }
         self.reason.filter(|reason| match reason {
             StateReason::CheckFailing => self.is_running(),
             _ => matches!(self.stage, Stage::Preparing { .. }),
@@ -310,6 +320,11 @@ impl ContainerMachine {
         self.stage = Stage::Idle;
         self.message.clear();
         self.reason = None;
+    }
+
+    /// Completes a container that need not run.
+    pub(crate) fn skip(&mut self) {
+        self.end(Ending::Completed, "has run in another replica".to_string());
     }
 
     fn on_start(&mut self) -> Option<ContainerAction> {
@@ -332,6 +347,23 @@ impl ContainerMachine {
             *until = now;
         }
         (self.is_running() && self.is_wanted()).then(|| self.stop(StopCause::Requested, policy, now))
+    }
+
+    fn on_restart_with(
+        &mut self,
+        options: StopOptions,
+        policy: &ContainerPolicy,
+        now: Timestamp,
+    ) -> Option<ContainerAction> {
+        let policy = ContainerPolicy {
+            stop_grace: options.grace.unwrap_or(policy.stop_grace),
+            ..policy.clone()
+        };
+        let mut action = self.on_restart(&policy, now)?;
+        if let ContainerAction::Process(_, Operation::Signal { signal, .. }) = &mut action {
+            *signal = options.signal;
+        }
+        Some(action)
     }
 
     fn on_spec_changed(&mut self, policy: &ContainerPolicy, now: Timestamp) -> Option<ContainerAction> {
@@ -518,7 +550,7 @@ impl ContainerMachine {
         if grace == DurationMs::ZERO {
             return self.kill(cause, now);
         }
-        let in_hooks = !policy.hooks.pre_stop.is_empty() && !self.is_exiting;
+        let in_hooks = !policy.hooks.pre_stop.is_empty() && !self.is_exiting && !self.is_paused;
         self.stage = Stage::Stopping {
             cause,
             in_hooks,

@@ -54,6 +54,9 @@ pub struct ContainerPolicy {
     /// Whether a failed initial start (e.g. a failed init container) counts towards the job's backoff limit, as in
     /// Kubernetes. Otherwise the replica is rejected and rescheduled indefinitely.
     pub counts_starts: bool,
+    /// Whether an init container runs once for its service, and so not again after a reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_once: bool,
     /// Whether a sidecar stops only after the sidecars that follow it. Its grace period begins with the replica's stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stops_in_turn: bool,
@@ -90,6 +93,7 @@ impl ContainerPolicy {
         Self {
             role,
             counts_starts: false,
+            runs_once: false,
             stops_in_turn: false,
             fails_alone: false,
             reports_details: false,
@@ -196,6 +200,12 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
             max_attempts: None,
             ..spec.restart.clone().into_inner()
         };
+    }
+    // It may be a migration, so its failure fails the replica until a user tries again.
+    if container.runs_once {
+        policy.runs_once = true;
+        policy.counts_starts = true;
+        policy.restart.condition = RestartCondition::None;
     }
     policy.counts_starts |= spec.behavior.retries_starts_in_place;
     policy.stops_in_turn = role == Role::Sidecar && spec.behavior.sidecars_stop_in_turn;

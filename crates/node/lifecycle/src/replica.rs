@@ -134,6 +134,7 @@ struct ContainerCheckpoint {
     in_hooks: bool,
     has_started: bool,
     is_ready: bool,
+    is_paused: bool,
 }
 
 impl Machine {
@@ -258,6 +259,11 @@ impl Machine {
             Event::StopTimeout(grace) => return self.on_stop_timeout(grace, now),
             Event::Deadline(deadline) => self.deadline = deadline,
             Event::ClosedGates(gates) => self.closed_gates = gates,
+            Event::Initialized => {
+                let all = self.containers.iter_mut().zip(&self.policy.members);
+                all.filter(|(_, member)| member.policy.runs_once)
+                    .for_each(|(container, _)| container.skip());
+            }
             Event::Added(member) => {
                 self.policy.members.push(*member);
                 self.containers.push(ContainerMachine::default());
@@ -367,7 +373,8 @@ impl Machine {
             // After a reboot, the replica is initialized again.
             self.unblocked[index] &= has_survivors;
             let is_lost = !has_survivors && *found == RecoveredContainer::Missing;
-            if is_lost && self.role(index) == Role::Init && self.has_completed(index) {
+            let reruns = self.role(index) == Role::Init && !self.policy.members[index].policy.runs_once;
+            if is_lost && reruns && self.has_completed(index) {
                 self.containers[index].reset();
             }
         }
@@ -579,6 +586,7 @@ impl Machine {
                 in_hooks,
                 has_started: container.has_started(),
                 is_ready: container.is_ready(),
+                is_paused: container.is_paused(),
             }
         };
         Checkpoint {

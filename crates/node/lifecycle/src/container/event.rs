@@ -75,6 +75,8 @@ pub enum ContainerEvent {
     Stop(StopOptions),
     /// Stop the container and start it again, whatever its restart policy, or else end its backoff. It counts as no failure.
     Restart,
+    /// The same, with this grace period and signal.
+    RestartWith(StopOptions),
     /// The same, because the container has a new image or size. It counts as a restart, and resets the backoff.
     SpecChanged,
     /// The container was frozen (true) or thawed.

@@ -22,6 +22,8 @@ pub enum Event {
     Deadline(Option<DurationMs>),
     /// Sets the readiness gates that are closed. The replica is ready only if there are none.
     ClosedGates(Vec<String>),
+    /// Another replica has run the init containers that run once. Must precede the first [`Event::Desired`].
+    Initialized,
     /// Adds an ephemeral container after the others, and starts it.
     Added(Box<Member>),
     /// Sets the size that is in effect for the container with this index.

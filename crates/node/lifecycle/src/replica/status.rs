@@ -126,6 +126,9 @@ impl Machine {
     fn reason(&self) -> Option<StateReason> {
         match (&self.state, &self.containers[..]) {
             _ if self.eviction.is_some() => self.has_expired.then_some(StateReason::DeadlineExceeded),
+            (State::Active, _) if self.mains().next().is_some_and(ContainerMachine::is_paused) => {
+                Some(StateReason::Paused)
+            }
             _ if self.awaited_gate().is_some() => Some(StateReason::GateClosed),
             _ if self.listening_reason().is_some() => self.listening_reason(),
             (State::Active, [only]) => only.reason(),

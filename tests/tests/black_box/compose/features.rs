@@ -138,9 +138,6 @@ fn containers_share_volumes_and_namespaces_and_mount_images() {
         });
     }
 
-    let scaled = cluster.gantry(&["service", "scale", "app=2"]);
-    assert!(scaled.err.contains("run in each new replica"), "{}", scaled.err);
-
     let home = cluster.host_of(&cluster.until_ready("heir", 1)[0]);
     let _ = cluster.gantry(&["delete", "-n", "shop", "--volumes", "once"]).ok();
     let _ = cluster.gantry_on(&home, &["volume", "prune", "-f"]).ok();

@@ -1,4 +1,4 @@
-//! `gantry compose logs`, `exec`, `run`, `cp`, `top` and `watch`, and `gantry port-forward`, as the editor of one namespace.
+//! `gantry compose logs`, `exec`, `run`, `cp`, `top`, `watch` and the commands for containers, and `gantry port-forward`, as the editor of one namespace.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -41,6 +41,27 @@ volumes:
   data:
 secrets:
   token: { file: ./token }
+"#;
+
+const VERBS: &str = r#"
+name: shop
+x-base: &base
+  image: busybox:v1
+  command: [sleep, "1000"]
+  stop_grace_period: 0s
+  restart: always
+services:
+  web:
+    <<: *base
+    scale: 2
+    ports: ["80"]
+    command: [sh, -c, 'echo served > /tmp/index.html; exec httpd -f -h /tmp']
+    volumes: ["data:/data"]
+    pre_start: [{ command: [sh, -c, 'echo ran >> /data/hooks'] }]
+  side: { <<: *base, network_mode: "service:web", environment: { OWN: side } }
+  task: { <<: *base, restart: "no", command: [sh, -c, 'until test -e /tmp/end; do sleep 0.05; done; exit 3'] }
+volumes:
+  data:
 "#;
 
 /// A cluster and the project of its user `alice`, who works on `h1`, which is not a node.
@@ -277,4 +298,53 @@ fn an_editor_reaches_the_logs_files_processes_and_ports_of_a_project() {
     );
     let followed = following.until_prints("| again\n");
     assert_eq!(followed.matches("db is up").count(), 1, "{followed}");
+}
+
+#[test]
+fn an_editor_acts_on_the_containers_of_services_and_on_single_replicas() {
+    let shop = Shop::start();
+    shop.write("compose.yaml", VERBS);
+    let run = |script: &str| shop.sh(script).ok();
+    let states = || run("gantry compose ps -a web --format '{{.State}} {{.ExitCode}}'").replace('\n', ",");
+    run("gantry compose create");
+    assert_eq!(states(), "created 0,created 0,");
+    run("gantry compose up --wait");
+    assert_eq!(run("gantry compose exec web cat /data/hooks"), "ran\n");
+    assert!(run("gantry compose images side").contains("shop-side-2   busybox"));
+    assert_eq!(run("gantry compose port web 80"), run("gantry port shop-web-2 80"));
+    assert!(shop.sh("gantry compose port web 81").fails_with(1).contains("80/tcp"));
+    let names = run("gantry compose stats --no-stream --format {{.Name}} web task");
+    assert_eq!(names, "shop-task-1\nshop-web-1\nshop-web-2\n");
+    let beside = "gantry compose run --rm side sh -c 'echo $OWN; wget -qO- 127.0.0.1'";
+    assert_eq!(run(beside), "side\nserved\n");
+
+    run("gantry pause shop-web-1");
+    shop.until_prints("gantry compose ps --status paused --format {{.Name}}", "shop-web-1\n");
+    assert!(
+        shop.sh("gantry exec shop/web.1 true")
+            .fails_with(1)
+            .contains("is paused")
+    );
+    run("gantry unpause shop-web-1 && gantry restart -t 0 shop-web-1");
+    run("gantry update --memory 64m shop-web-1");
+
+    // A slot stays empty in spite of the restart policy, and its next replica does not repeat the hook.
+    run("gantry kill shop-web-2");
+    assert!(states().ends_with(",exited 137,"), "{}", states());
+    run("gantry start shop-web-2");
+    assert_eq!(run("gantry exec shop-web-2 cat /data/hooks"), "ran\n");
+    run("gantry compose kill web");
+    assert_eq!(states(), "exited 137,exited 137,");
+
+    run("gantry exec -d shop-task-1 touch /tmp/end");
+    let waited = shop.sh("gantry compose wait task");
+    assert!(
+        waited.code == 3 && waited.out.ends_with("exited with status code 3\n"),
+        "{waited:?}"
+    );
+    let events = run("gantry compose events --json --since 1h --until 0s task | tail -1");
+    let event: Value = serde_json::from_str(&events).expect("JSON");
+    assert_eq!([&event["action"], &event["attributes"]["exitCode"]], ["die", "3"]);
+    run("gantry rm shop-task-1");
+    shop.until_prints("gantry compose ps -aq task", "");
 }

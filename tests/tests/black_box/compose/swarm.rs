@@ -162,15 +162,8 @@ fn every_command_accepts_the_printed_names(cluster: &Cluster) {
 }
 
 fn container_commands_recognize_replicas(cluster: &Cluster) {
-    for (command, advice) in [
-        ("stop", "`gantry compose -p my-shop stop web`"),
-        ("start", "`gantry compose -p my-shop start web`"),
-        ("rm -f", "`gantry service rm my-shop/web`"),
-        ("commit", "`gantry export my-shop-web-1 |"),
-    ] {
-        let refusal = gantry(cluster, &format!("{command} my-shop-web-1")).fails_with(1);
-        assert!(refusal.contains(advice), "{refusal}");
-    }
+    let refusal = gantry(cluster, "rename my-shop-web-1 other").fails_with(1);
+    assert!(refusal.contains("change the manifest of my-shop/web"), "{refusal}");
     let on_agent = |line: &str| cluster.gantry_on("h2", &line.split(' ').collect::<Vec<_>>());
     let _ = on_agent("create --name lone busybox:v1 true").ok();
     for command in ["commit", "start -a", "attach", "inspect"] {
@@ -188,7 +181,7 @@ fn container_commands_recognize_replicas(cluster: &Cluster) {
     assert_eq!(gantry(cluster, "restart my-shop-web-1").ok(), "my-shop-web-1\n");
     assert_ne!(started(), before);
     let whole = gantry(cluster, "kill my-shop/web").fails_with(1);
-    assert!(whole.contains("`gantry compose -p my-shop stop -t 0 web`"), "{whole}");
+    assert!(whole.contains("`gantry compose -p my-shop kill web`"), "{whole}");
     assert_eq!(gantry(cluster, "kill -s CONT my-shop-web-1").ok(), "my-shop-web-1\n");
 }
 

@@ -142,7 +142,7 @@ pub enum Command {
     Login(login::LoginArgs),
     /// Log out from a registry
     Logout(login::LogoutArgs),
-    /// Manage standalone containers
+    /// Manage containers and single replicas
     #[command(subcommand)]
     Container(container::Command),
     /// Docker's container commands, which need no `container` before them.

@@ -184,6 +184,7 @@ fn status(replica: &Replica, now: Timestamp) -> String {
     let phase = match status {
         ReplicaStatus::Draining => "draining".to_string(),
         ReplicaStatus::Stopping => "stopping".to_string(),
+        ReplicaStatus::Paused => return format!("running {since} (paused)"),
         _ => observed.phase.to_string(),
     };
     let awaited = observed

@@ -580,3 +580,39 @@ fn an_ephemeral_container_runs_once_and_affects_neither_readiness_nor_outcome() 
     assert_eq!(fixture.exit(2, 137), "L");
     assert_eq!(fixture.outcome().0, Phase::Completed);
 }
+
+#[test]
+fn a_paused_replica_gets_no_traffic_until_it_is_unpaused() {
+    let pause = |is_paused| Event::Container(0, ContainerEvent::Paused(is_paused));
+    let mut fixture = Fixture::of(&[Role::Service]);
+    fixture.start(0);
+    fixture.step(pause(true));
+    assert_eq!(fixture.status(), (false, "paused"));
+    assert!(fixture.observed().is_paused());
+    fixture.step(pause(false));
+    assert_eq!(fixture.status(), (true, ""));
+}
+
+#[test]
+fn an_init_container_that_runs_once_is_skipped_elsewhere_and_not_repeated_by_a_reboot() {
+    let once = ContainerPolicy {
+        runs_once: true,
+        ..policy_for(Role::Init)
+    };
+    let policy = replica(vec![once, policy_for(Role::Service)]);
+    let mut skipping = Fixture {
+        machine: Machine::new(policy.clone()),
+        now: Timestamp(1_000),
+    };
+    skipping.step(Event::Initialized);
+    skipping.step(Event::Desired(Desired::Run));
+    skipping.start(1);
+    assert_eq!(skipping.status(), (true, ""));
+
+    let mut fixture = Fixture::new(policy);
+    fixture.start(0);
+    fixture.exit(0, 0);
+    fixture.start(1);
+    fixture.step(Event::Recovered(vec![RecoveredContainer::Missing; 2]));
+    assert_eq!(fixture.observed().containers[0].state, RunState::Terminated);
+}

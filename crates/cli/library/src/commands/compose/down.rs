@@ -22,7 +22,7 @@ use crate::operations::project::selection::{self, Names, Services, strings};
 use crate::output;
 
 // Arguments of `gantry compose down`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct DownArgs {
     /// Services to remove [default: all]
     #[arg(value_name = "SERVICE")]
@@ -41,6 +41,16 @@ pub struct DownArgs {
     now: bool,
     #[command(flatten)]
     timeout: StopTimeout,
+}
+
+impl DownArgs {
+    /// Returns the arguments of `down --remove-orphans`.
+    pub fn with_orphans() -> Self {
+        Self {
+            remove_orphans: true,
+            ..Self::default()
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

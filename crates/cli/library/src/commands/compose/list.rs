@@ -7,7 +7,7 @@ use clap::Args;
 use gantry_auth::{resource, verb};
 use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
-use gantry_model::object::{Node, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service, Slot};
+use gantry_model::object::{Node, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{Mode, PortSpec, ServiceSpec};
 use gantry_model::{ApiError, Timestamp};
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::options::ProjectOptions;
 use super::project::Project;
+use super::running::{add_created, container_name};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::project::selection::{self, Services};
@@ -108,6 +109,7 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     let named = Services::of(project.manifest.as_ref(), &services).named(&args.names)?;
     let shows_others = args.names.is_empty() && args.orphans != Some(false);
     let states: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
+    add_created(&mut replicas, &services);
     replicas.sort_by_cached_key(|replica| (replica.service_name.clone(), replica.slot, Reverse(replica.created_at)));
     let mut table = Table::new(&["NAME", "IMAGE", "COMMAND", "SERVICE", "CREATED", "STATUS", "PORTS"]).wide(&["NODE"]);
     let mut slots = BTreeSet::new();
@@ -129,7 +131,7 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
             replica,
         };
         let is_wanted = match states.is_empty() {
-            true => args.all || matches!(row.state(), "running" | "restarting" | "unknown"),
+            true => args.all || matches!(row.state(), "running" | "paused" | "restarting" | "unknown"),
             false => states.contains(&row.state()),
         };
         let is_current = is_newest && !row.is_scaled_in();
@@ -180,6 +182,7 @@ impl Row<'_> {
             ReplicaStatus::Unreachable => "unknown",
             ReplicaStatus::Stopping if self.replica.desired == Desired::Remove => "removing",
             ReplicaStatus::Restarting(_) => "restarting",
+            ReplicaStatus::Paused => "paused",
             _ => "running",
         }
     }
@@ -203,6 +206,7 @@ impl Row<'_> {
             ("running", "") => format!("Up {up}"),
             ("running", "starting") => format!("Up {up} (health: starting)"),
             ("running", health) => format!("Up {up} ({health})"),
+            ("paused", _) => format!("Up {up} (Paused)"),
             ("restarting", _) => format!("Restarting ({code}) {ago} ago"),
             ("exited", _) => format!("Exited ({code}) {ago} ago"),
             ("created", _) => "Created".to_string(),
@@ -216,12 +220,7 @@ impl Row<'_> {
         let replica = self.replica;
         let container = &self.spec.template.first().spec;
         let node = self.node.map_or("", |node| node.name.as_str());
-        let name = match replica.slot {
-            Slot::Node(_) if !node.is_empty() => format!("{}-{}-{node}", replica.namespace, replica.service_name),
-            Slot::Node(_) | Slot::Index(_) => {
-                format!("{}-{}-{}", replica.namespace, replica.service_name, replica.slot)
-            }
-        };
+        let name = container_name(replica, replica.service_name.as_str(), self.node);
         let words = container.entrypoint.iter().chain(&container.command).flatten();
         let mut command = words.map(String::as_str).collect::<Vec<_>>().join(" ");
         if !no_trunc {
@@ -236,7 +235,7 @@ impl Row<'_> {
         let status = self.status(now);
         let ports = ports.join(", ");
         let service = self.service_name().as_str();
-        let exit = (*replica.observed.last_exit).filter(|_| self.state() != "running");
+        let exit = (*replica.observed.last_exit).filter(|_| !matches!(self.state(), "running" | "paused"));
         let docker = json!({
             "ID": replica.id.to_string(), "Name": name, "Names": name, "Image": container.image, "Command": command,
             "Project": replica.namespace, "Service": service, "CreatedAt": age::precise(replica.created_at),

@@ -1,9 +1,12 @@
 //! `gantry compose`: the commands of Docker Compose, against the cluster. A project is a namespace.
 
 mod config;
+mod containers;
 mod cp;
+mod create;
 mod deploy;
 mod down;
+mod events;
 mod exec;
 mod images;
 mod lifecycle;
@@ -18,6 +21,7 @@ pub mod run;
 mod running;
 mod top;
 mod up;
+mod used_images;
 mod version;
 mod watch;
 
@@ -76,6 +80,24 @@ enum Command {
     History(releases::HistoryArgs),
     /// Restore the services and configs of an earlier release
     Rollback(releases::RollbackArgs),
+    /// Create services without starting them
+    Create(Box<create::CreateArgs>),
+    /// Force stop the containers of services, or send them a signal
+    Kill(containers::KillArgs),
+    /// Pause services
+    Pause(containers::ServiceArgs),
+    /// Unpause services
+    Unpause(containers::ServiceArgs),
+    /// Block until the containers of services stop, and exit with their code
+    Wait(containers::WaitArgs),
+    /// Display the resource usage of containers
+    Stats(containers::StatsArgs),
+    /// Print the published address of a port
+    Port(containers::PortArgs),
+    /// Receive real time events from containers
+    Events(events::EventsArgs),
+    /// List the images that the containers use
+    Images(used_images::ImagesArgs),
     /// Remove stopped services
     Rm(rm::RmArgs),
     /// Build the images of services
@@ -134,6 +156,15 @@ pub async fn run(global: &Global, args: ComposeArgs) -> Outcome {
         Command::Build(args) => images::build(global, options, &args).await,
         Command::Pull(args) => images::pull(global, options, &args).await,
         Command::Push(args) => images::push(global, options, &args).await,
+        Command::Create(args) => create::run(global, options, &args).await,
+        Command::Kill(args) => containers::kill(global, options, &args).await,
+        Command::Pause(args) => containers::pause(global, options, &args, true).await,
+        Command::Unpause(args) => containers::pause(global, options, &args, false).await,
+        Command::Wait(args) => containers::wait(global, options, &args).await,
+        Command::Stats(args) => containers::stats(global, options, &args).await,
+        Command::Port(args) => containers::port(global, options, &args).await,
+        Command::Events(args) => events::run(global, options, &args).await,
+        Command::Images(args) => used_images::run(global, options, &args).await,
         // The commands below have no dry run.
         _ if options.dry_run => {
             let error = ApiError::invalid("--dry-run", "is not supported by this command");

@@ -13,7 +13,8 @@ use gantry_model::container::PullPolicy;
 use gantry_model::object::{Replica, Service, ServiceStatus};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
-    EndpointMode, HealthCheck, HealthTest, JobSpec, Mode, OneOff, RestartCondition, ServiceAffinityRule, ServiceSpec,
+    Dependency, DependencyCondition, EndpointMode, HealthCheck, HealthTest, JobSpec, Join, JoinKind, JoinSource, Mode,
+    MountKind, OneOff, RestartCondition, ServiceAffinityRule, ServiceSpec,
 };
 use gantry_model::{ApiError, DurationMs, ErrorCode, NAME_LENGTH_MAX, Name};
 use gantry_proto::api::{AttachStart, DeleteServicesRequest};
@@ -173,24 +174,25 @@ async fn deploy(
     args: &RunArgs,
     progress: progress::Mode,
 ) -> Result<(Deployment, Name), Failure> {
+    let unchanged = files.clone();
     files.overrides = args.overrides(global, &files)?;
     let manifest = manifest::read(global, &files)?;
     let declared = &manifest.application.services;
     let service = Services::declared(&manifest.application).find(&args.words[0])?;
-    if service.as_str() != args.words[0] {
-        let object = format!("service {}", args.words[0]);
-        let reason = format!("runs only in the replicas of {service}");
-        return Err(ApiError::invalid(object, reason)
-            .hint("use `gantry compose exec`")
-            .into());
-    }
+    let colocated = declared.get(&service).and_then(|spec| {
+        let mut further = spec.template.containers.iter().skip(1);
+        further
+            .find(|container| container.name.as_str() == args.words[0])
+            .cloned()
+    });
+    let prefix = colocated.as_ref().map_or(&service, |container| &container.name);
     let name = args.name.clone();
-    let name = name.unwrap_or_else(|| job_name(&service, System.random_u64()));
+    let name = name.unwrap_or_else(|| job_name(prefix, System.random_u64()));
     if declared.contains_key(&name) {
         let error = ApiError::conflict(format!("--name {name}"), "is the name of a service");
         return Err(error.hint("use another name").into());
     }
-    let options = DeployArgs {
+    let mut options = DeployArgs {
         services: files.services,
         no_deps: args.no_deps,
         remove_orphans: args.remove_orphans,
@@ -202,8 +204,16 @@ async fn deploy(
         },
         ..DeployArgs::default()
     };
+    if colocated.is_some() && !args.no_deps {
+        // The service with the network is a dependency, which the options must not change.
+        super::deploy::up(global, manifest::read(global, &unchanged)?, &options).await?;
+        options.no_deps = true;
+    }
     let mut plan = Plan::new(global, manifest, &options).await?;
-    plan.substitute(&service, &name, |spec| args.job(&service, spec))?;
+    plan.substitute(&service, &name, |spec| match &colocated {
+        Some(container) => args.job(&service, &beside(&service, spec, &container.name)),
+        None => args.job(&service, spec),
+    })?;
     Ok((plan.apply(global, &options, progress).await?, name))
 }
 
@@ -300,6 +310,54 @@ fn read_variables(path: &Path) -> Result<BTreeMap<String, String>, ApiError> {
         std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
     gantry_compose::env_file(&text, &known.collect())
         .map_err(|error| ApiError::invalid(path.display().to_string(), error.to_string()))
+}
+
+/// Returns a service that runs only a further container of the service `host`, in the network of its first replica.
+fn beside(host: &Name, spec: &ServiceSpec, name: &Name) -> ServiceSpec {
+    let mut own = spec.clone();
+    own.template.init_containers.clear();
+    own.template.containers.retain(|container| container.name == *name);
+    own.ports.clear();
+    own.policy = None;
+    own.networks = Default::default();
+    own.depends_on = Default::default();
+    let started = Dependency {
+        condition: DependencyCondition::Started,
+        restart: false,
+        required: true,
+    };
+    own.depends_on.insert(host.clone(), started);
+    let of_host = |container: &Name| JoinSource::Service {
+        service: host.clone(),
+        container: container.clone(),
+    };
+    let container = own.template.first_mut();
+    container.start_after = None;
+    for join in container.joins.iter_mut() {
+        let JoinSource::Container(other) = join.source.clone() else {
+            continue;
+        };
+        // Of another service, only the anonymous volumes are inherited.
+        let source = spec.template.get(other.as_str()).filter(|_| join.kind.is_volumes());
+        for mut mount in source.into_iter().flat_map(|source| source.spec.mounts.clone()) {
+            let is_shared = matches!(
+                mount.kind,
+                MountKind::Bind { .. } | MountKind::Volume { name: Some(_), .. }
+            );
+            if is_shared && !container.spec.mounts_at(&mount.target) {
+                mount.read_only |= join.kind == JoinKind::ReadOnlyVolumes;
+                container.spec.mounts.push(mount);
+            }
+        }
+        join.source = of_host(&other);
+    }
+    if !spec.host_network && container.joins.iter().all(|join| join.kind != JoinKind::Network) {
+        container.joins.push(Join {
+            source: of_host(&spec.template.first().name),
+            kind: JoinKind::Network,
+        });
+    }
+    own
 }
 
 /// Returns a job with the process, data, placement and networks of a service, and nothing that attracts traffic.

@@ -1,9 +1,9 @@
-//! Finds the running replicas that an argument of `exec`, `cp`, `top` or `watch` denotes.
+//! Finds the running replicas that the arguments of a command denote, and names their containers.
 
 use gantry_client::{Client, Engine};
-use gantry_model::object::{Replica, Service, Slot};
-use gantry_model::phase::Phase;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::object::{Node, NodeStatus, Replica, Service, Slot, Suspension};
+use gantry_model::phase::{Desired, Observed, Phase};
+use gantry_model::{ApiError, ErrorCode, ReplicaId};
 
 use crate::args::Global;
 use crate::operations::names;
@@ -91,6 +91,100 @@ impl Running {
         };
         let object = format!("service {}/{name}", self.global.namespace());
         Err(ApiError::not_found(object, reason).hint("run `gantry compose ps -a` to see its state"))
+    }
+}
+
+/// One container of a replica.
+pub struct Member {
+    pub replica: Replica,
+    /// As in [`Selected`].
+    pub container: String,
+    /// The service of the Compose file that it stands for.
+    pub service: String,
+    /// `shop-web-1`.
+    pub name: String,
+    /// Whether it runs a command of `gantry compose run`.
+    pub is_one_off: bool,
+    pub is_node_down: bool,
+}
+
+impl Member {
+    /// Returns the containers of `replicas` that belong to the `named` services, or to any.
+    pub fn all_of(replicas: &[Replica], services: &[Service], nodes: &[Node], named: &[String]) -> Vec<Self> {
+        let mut members = Vec::new();
+        for replica in replicas {
+            let Some(service) = services.iter().find(|service| service.id == replica.service) else {
+                continue;
+            };
+            let node = nodes.iter().find(|node| Some(node.id) == replica.node);
+            let own = service.spec.one_off_of().unwrap_or(&service.name);
+            let further = service.spec.template.containers.iter().skip(1);
+            for container in std::iter::once("").chain(further.map(|container| container.name.as_str())) {
+                let (declared, prefix) = match container {
+                    "" => (own.as_str(), service.name.as_str()),
+                    name => (name, name),
+                };
+                if named.is_empty() || named.iter().any(|name| name == declared) {
+                    members.push(Self {
+                        replica: replica.clone(),
+                        container: container.to_string(),
+                        service: declared.to_string(),
+                        name: container_name(replica, prefix, node),
+                        is_one_off: service.spec.is_one_off(),
+                        is_node_down: node.is_some_and(|node| node.status == NodeStatus::Down),
+                    });
+                }
+            }
+        }
+        members
+    }
+
+    /// Returns its engine, and its name there.
+    ///
+    /// # Errors
+    /// Fails if no server is reachable.
+    pub async fn engine(&self, client: &Client) -> Result<(Engine, String), ApiError> {
+        engine_of(client, &self.replica, &self.container).await
+    }
+}
+
+/// Returns the name that Compose gives to the container of `service` in a replica. That of a global service has the name of its node.
+pub fn container_name(replica: &Replica, service: &str, node: Option<&Node>) -> String {
+    match (replica.slot, node) {
+        (Slot::Node(_), Some(node)) => format!("{}-{service}-{}", replica.namespace, node.name),
+        (slot, _) => format!("{}-{service}-{slot}", replica.namespace),
+    }
+}
+
+/// Adds a pending replica for each slot of the services that were created and never started. Compose has a container there.
+pub fn add_created(replicas: &mut Vec<Replica>, services: &[Service]) {
+    for service in services {
+        // Unlike a new revision, a start or stop increases only the generation.
+        let is_new =
+            service.suspension == Some(Suspension::Stopped) && service.generation() == u64::from(service.revision);
+        if !is_new || replicas.iter().any(|replica| replica.service == service.id) {
+            continue;
+        }
+        replicas.extend((1..=service.spec.mode.slots().unwrap_or(1)).map(|index| Replica {
+            id: ReplicaId(service.id.0.wrapping_add(index.into())),
+            service: service.id,
+            namespace: service.namespace.clone(),
+            service_name: service.name.clone(),
+            slot: Slot::Index(index),
+            revision: service.revision,
+            node: None,
+            address: None,
+            desired: Desired::Run,
+            desired_reason: Default::default(),
+            held: false,
+            is_watched: false,
+            observed: Observed::default(),
+            explanation: None,
+            created_at: service.updated_at,
+            assigned_at: Default::default(),
+            desired_since: Default::default(),
+            extra: Default::default(),
+        }));
     }
 }
 

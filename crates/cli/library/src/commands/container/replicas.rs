@@ -1,8 +1,7 @@
 //! What the commands for standalone containers do with the name of a service or replica.
 //!
-//! `restart`, `kill` and `wait` work on a replica. `stop` and `start` work on the only replica of a service, by stopping or starting the
-//! service. The cluster would undo or cannot make the other changes, so those commands fail with the
-//! command to use instead.
+//! They act on that one replica. The name of a service is refused with the command to use instead, unless it is the `container_name`
+//! of its only replica.
 //!
 //! **Invariant:** the servers are asked only after the node has refused the name, so standalone containers do not depend on them.
 
@@ -10,27 +9,25 @@ use std::time::Duration;
 
 use gantry_client::{Client, Engine};
 use gantry_model::object::Replica;
-use gantry_model::phase::Phase;
-use gantry_model::spec::Mode;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::phase::Health;
+use gantry_model::spec::Resources;
+use gantry_model::{ApiError, ErrorCode, signal};
+use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
 use gantry_proto::api::{
-    CommitContainerRequest, ContainerRequest, KillContainerRequest, RemoveContainerRequest, RenameContainerRequest,
+    ContainerRequest, DeleteServicesRequest, KillContainerRequest, RemoveContainerRequest, RenameContainerRequest,
     StopContainerRequest, UpdateContainerRequest, WaitContainerRequest,
 };
 
 use crate::args::{Global, NodeArgs};
-use crate::failure::{Failure, Outcome};
-use crate::operations::batch;
+use crate::failure::Outcome;
 use crate::operations::names::{self, Target};
-use crate::operations::project::{start_quietly, stop_quietly};
+use crate::operations::replica_control::{self, Replicas};
+use crate::operations::{batch, deploy};
 use crate::output;
 
 /// After this time without an answer from the servers, the node's error is reported.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The interval at which `wait` reads a replica.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A command that changes or awaits a container.
 #[derive(Clone)]
@@ -50,7 +47,6 @@ pub enum Action {
     },
     Rename(String),
     Update(Box<UpdateContainerRequest>),
-    Commit(CommitContainerRequest),
 }
 
 impl Action {
@@ -92,11 +88,6 @@ impl Action {
             Self::Update(request) => {
                 let request = UpdateContainerRequest { container, ..*request };
                 engine.update_container(request).await?;
-            }
-            Self::Commit(request) => {
-                let request = CommitContainerRequest { container, ..request };
-                let images = engine.commit_container(request).await?.images;
-                return Ok(output::lines(images.iter().map(|image| &image.digest)));
             }
         }
         Ok(format!("{name}\n"))
@@ -155,9 +146,10 @@ async fn instead(
     if error.code != ErrorCode::NotFound && (!may_be_unknown || engine.is_standalone(text).await) {
         return Err(error);
     }
-    let (client, found) = match tokio::time::timeout(LOOKUP_TIMEOUT, lookup(global, text)).await {
+    let is_removal = matches!(action, Action::Remove { .. });
+    let (client, found) = match tokio::time::timeout(LOOKUP_TIMEOUT, lookup(global, text, is_removal)).await {
         Ok(Ok((client, Some(found)))) => (client, found),
-        Ok(Err(ambiguous)) if ambiguous.code == ErrorCode::Invalid && !matches!(action, Action::Remove { .. }) => {
+        Ok(Err(ambiguous)) if ambiguous.code == ErrorCode::Invalid && !is_removal => {
             return Err(ambiguous);
         }
         Ok(_) | Err(_) => return Err(error),
@@ -165,74 +157,133 @@ async fn instead(
     let Some(replica) = &found.replica else {
         return Err(refusal(action, text, &found, error.code));
     };
-    if matches!(action, Action::Wait(until) if *until == i32::from(Until::NotRunning)) {
-        return Ok(format!("{}\n", exit_code(&client, replica).await?));
-    }
-    let is_possible = match action {
-        Action::Kill(_) => true,
-        Action::Restart(_) => replica.is_active() && replica.observed.phase == Phase::Running,
-        Action::Stop(request) => request.signal.is_empty() && replica.is_active() && is_alone(&client, replica).await?,
-        Action::Start => is_alone(&client, replica).await?,
-        Action::Pause | Action::Unpause | Action::Wait(_) | Action::Remove { .. } => false,
-        Action::Rename(_) | Action::Update(_) | Action::Commit(_) => false,
-    };
-    if !is_possible {
-        return Err(refusal(action, text, &found, error.code));
+    if let Action::Wait(until) = action {
+        let until = Until::try_from(*until).unwrap_or(Until::NotRunning);
+        return Ok(format!("{}\n", wait(&client, replica, until).await?));
     }
     names::require_intended(global, text, &found)?;
-    match change(&client, action, replica).await {
-        Ok(()) => Ok(format!("{text}\n")),
-        Err(Failure::Problem(error)) => Err(error),
-        // The details have been printed.
-        Err(_) => Err(ApiError::conflict(text, "did not reach the requested state")),
+    change(&client, action, replica, || {
+        refusal(action, text, &found, ErrorCode::Invalid)
+    })
+    .await?;
+    Ok(format!("{text}\n"))
+}
+
+/// Changes a replica, or fails with `refusal` if only its manifest can.
+async fn change(
+    client: &Client,
+    action: &Action,
+    replica: &Replica,
+    refusal: impl Fn() -> ApiError,
+) -> Result<(), ApiError> {
+    let on_node = async |action: &Action| {
+        let (engine, container) = Engine::of_replica(client, replica).await?;
+        action.call(&engine, &container).await.map(drop)
+    };
+    match action {
+        Action::Start => replica_control::start(client, replica).await,
+        Action::Restart(_) if !replica.is_active() => replica_control::start(client, replica).await,
+        Action::Stop(request) => {
+            if !request.signal.is_empty() && replica.observed.pid.is_some() {
+                on_node(&Action::Kill(request.signal.clone())).await?;
+            }
+            let seconds = request.grace_ms.map(|ms| u32::try_from(ms / 1000).unwrap_or(u32::MAX));
+            replica_control::stop(client, replica, seconds).await
+        }
+        Action::Remove { force, volumes } => remove(client, replica, *force, *volumes).await,
+        Action::Update(request) if request.restart.is_none() => {
+            let changes = Option::<Resources>::from_proto(request.resources.clone())?;
+            replica_control::resize(client, replica, &changes.unwrap_or_default()).await
+        }
+        Action::Update(_) | Action::Rename(_) | Action::Wait(_) => Err(refusal()),
+        Action::Restart(_) | Action::Kill(_) | Action::Pause | Action::Unpause if !replica.holds_resources() => {
+            Err(ApiError::conflict(replica.object(), "is not running"))
+        }
+        Action::Kill(text)
+            if signal::number(text) == signal::number("SIGKILL") && is_restored_by_up(client, replica).await? =>
+        {
+            replica_control::stop(client, replica, Some(0)).await
+        }
+        Action::Restart(_) | Action::Kill(_) | Action::Pause | Action::Unpause => on_node(action).await,
     }
 }
 
-/// Returns whether the replica's service asks for no other replica.
-async fn is_alone(client: &Client, replica: &Replica) -> Result<bool, ApiError> {
-    let services = client.services(replica.namespace.as_str()).await?;
-    let service = services.iter().find(|service| service.id == replica.service);
-    Ok(service.is_some_and(|service| service.spec.mode == Mode::Replicated { replicas: 1 }))
+/// Returns whether a replica may stay down after a kill, as in Docker, because applying its project brings it back. Any other is left
+/// to its restart policy.
+async fn is_restored_by_up(client: &Client, replica: &Replica) -> Result<bool, ApiError> {
+    let service = client
+        .service(replica.namespace.as_str(), replica.service_name.as_str())
+        .await?;
+    Ok(!service.spec.behavior.outside_project && !service.spec.mode.is_job())
 }
 
-/// Makes a change that is possible for a replica.
-async fn change(client: &Client, action: &Action, replica: &Replica) -> Outcome {
+/// Removes a replica. The job of a one-off command goes with it.
+async fn remove(client: &Client, replica: &Replica, force: bool, volumes: bool) -> Result<(), ApiError> {
     let namespace = replica.namespace.as_str();
-    let service = &replica.service_name;
-    if matches!(action, Action::Start) {
-        return start_quietly(client, namespace, service).await;
+    let name = replica.service_name.as_str();
+    let service = client.service(namespace, name).await?;
+    if force && !replica.observed.phase.is_terminal() {
+        replica_control::stop(client, replica, Some(0)).await?;
     }
-    if let Action::Stop(request) = action {
-        let seconds = request.grace_ms.map(|ms| u32::try_from(ms / 1000).unwrap_or(u32::MAX));
-        return stop_quietly(client, namespace, service, seconds).await;
+    if service.spec.is_one_off() && (force || replica.observed.phase.is_terminal()) {
+        let request = DeleteServicesRequest {
+            namespace: namespace.to_string(),
+            services: vec![name.to_string()],
+            ..DeleteServicesRequest::default()
+        };
+        return deploy::request_deletion(client, &request).await.map(drop);
     }
-    let (engine, container) = Engine::of_replica(client, replica).await?;
-    action.call(&engine, &container).await?;
+    replica_control::remove(client, replica).await?;
+    if volumes && service.has_anonymous_volumes() {
+        output::warn(&format!(
+            "the anonymous volumes belong to the service; remove them with `gantry compose -p {namespace} rm -v {name}`"
+        ));
+    }
     Ok(())
 }
 
-async fn lookup(global: &Global, text: &str) -> Result<(Client, Option<Target>), ApiError> {
+/// Returns what a name denotes. For a removal, an alias denotes no replica: scripts remove a name before they use it.
+async fn lookup(global: &Global, text: &str, is_removal: bool) -> Result<(Client, Option<Target>), ApiError> {
     let unavailable = |error: ApiError| ApiError::unavailable(error.object, error.reason);
     let client = Client::open(global).await.map_err(unavailable)?;
     let (namespace, name) = names::resolve(global, &client, text).await?;
-    let found = names::target(&client, &namespace, &name).await?;
+    let mut found = names::target(&client, &namespace, &name).await?;
+    if let Some(target) = found.as_mut().filter(|target| target.replica.is_none()) {
+        let spec = client.service(&namespace, &name).await?.spec;
+        let mut aliases = spec.networks.values().flat_map(|network| &network.aliases);
+        if spec.mode.slots() == Some(1) && aliases.any(|alias| alias == text) && !is_removal {
+            target.replica = names::replica(global, &client, text).await.ok();
+        }
+    }
     Ok((client, found))
 }
 
-/// Waits until a replica has ended, or its container has exited and is restarted.
-async fn exit_code(client: &Client, replica: &Replica) -> Result<i32, ApiError> {
-    let before = *replica.observed.last_exit;
-    let unknown = |reason: &str| ApiError::conflict(replica.object(), reason);
+/// Waits for a condition of a replica, and returns its exit code.
+async fn wait(client: &Client, replica: &Replica, until: Until) -> Result<i32, ApiError> {
+    let mut replicas = Replicas::beside(client, replica, 0);
     loop {
-        let slot = client.replicas(replica.namespace.as_str(), &replica.name()).await?;
-        let now = slot.iter().find(|current| current.id == replica.id);
-        let observed = &now.ok_or_else(|| unknown("was removed"))?.observed;
-        let exit = *observed.last_exit;
-        if observed.phase.is_terminal() || exit != before {
-            let reason = format!("is {} and has no exit code", observed.phase);
-            return exit.map(|exit| exit.code).ok_or_else(|| unknown(&reason));
+        replicas.changed().await?;
+        let current = replicas.get(replica.id);
+        let failed = |reason: &str| Err(ApiError::conflict(replica.object(), reason));
+        match (until, current) {
+            (Until::Removed, None) => {
+                let last = replicas.seen.get(&replica.id).unwrap_or(replica);
+                return Ok(last.observed.last_exit.map_or(0, |exit| exit.code));
+            }
+            (Until::Healthy, Some(current)) if current.is_ready() => return Ok(0),
+            (Until::Healthy, Some(current)) if current.observed.health == Health::Unhealthy => {
+                return failed("is unhealthy");
+            }
+            (Until::Healthy, _) if current.is_none_or(|current| !current.is_active()) => {
+                return failed("is not running");
+            }
+            (Until::Removed | Until::Healthy, _) => {}
+            (Until::Unspecified | Until::NotRunning | Until::NextExit, _) => {
+                if let Some(exit) = replicas.exit_since(replica)? {
+                    return Ok(exit.code);
+                }
+            }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -242,12 +293,13 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
     let compose = |command: &str| format!("`gantry compose -p {} {command} {}`", found.namespace, found.service);
     let hint = match action {
         Action::Start => format!("start the service with {}", compose("start")),
-        Action::Pause | Action::Unpause => format!("use {} and {}", compose("stop"), compose("start")),
+        Action::Pause => format!("pause all replicas of the service with {}", compose("pause")),
+        Action::Unpause => format!("unpause all replicas of the service with {}", compose("unpause")),
         Action::Stop(_) => format!("stop all replicas of the service with {}", compose("stop")),
         Action::Restart(_) => format!("replace all replicas of the service with `gantry service restart {service}`"),
         Action::Kill(_) => format!(
             "kill all replicas of the service with {}, or name one as {service}.SLOT",
-            compose("stop -t 0")
+            compose("kill")
         ),
         Action::Wait(_) => format!(
             "wait for an exit with `gantry wait {service}.SLOT`, or for readiness with {}",
@@ -255,11 +307,10 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
         ),
         Action::Remove { .. } => format!("remove the service with all its replicas with `gantry service rm {service}`"),
         Action::Rename(_) | Action::Update(_) => format!("change the manifest of {service}, and apply it"),
-        Action::Commit(_) => format!("use `gantry export {text} | gantry image import - IMAGE`"),
     };
     let error = match found.replica {
         Some(_) => {
-            let reason = format!("is a replica of the service {service}, not a standalone container");
+            let reason = format!("has the name and the restart policy of its service, {service}");
             ApiError::invalid(text, reason)
         }
         // `rm -f web` before `run --name web` must not fail because of a service.

@@ -194,9 +194,15 @@ pub async fn start(global: &Global, args: &StartArgs) -> Outcome {
         let error = ApiError::invalid("start", "cannot attach to more than one container");
         return Err(error.hint("remove -a and -i, or specify a single container").into());
     };
-    let hint =
-        "-a and -i apply only to standalone containers, which have no namespace; use `gantry compose up SERVICE`";
-    require_unqualified(global, container).map_err(|error| error.hint(hint))?;
+    if require_unqualified(global, container).is_err() || !engine.is_standalone(container).await {
+        Action::Start.perform(global, &engine, container).await?;
+        let (engine, container) = locate(global, args.node.name(), container).await?;
+        let start = AttachStart {
+            container,
+            ..streams(&[], args.interactive)?
+        };
+        return attach_existing(&engine, start, &args.detach_keys, true).await;
+    }
     let start = AttachStart {
         container: container.clone(),
         start_existing: true,
@@ -219,7 +225,10 @@ async fn attach_existing(engine: &Engine, mut start: AttachStart, keys: &str, fo
     let keys = DetachKeys::parse(keys)?;
     let container = start.container.clone();
     let found = Container::from_proto(engine.inspect_container(ContainerRequest { container }).await?)?;
-    start.container = found.id.to_string();
+    // A user without access to the node must name a replica with its namespace.
+    if found.service.is_none() {
+        start.container = found.id.to_string();
+    }
     start.stdin &= found.spec.container.stdin_open;
     let options = AttachOptions {
         tty: found.spec.container.tty,

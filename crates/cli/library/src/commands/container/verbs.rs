@@ -3,8 +3,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::Args;
-use gantry_client::Engine;
+use gantry_client::Client;
 use gantry_model::container::{Container, FileChange, FileChangeKind};
+use gantry_model::spec::PortSpec;
 use gantry_model::{ApiError, DurationMs};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
@@ -20,6 +21,7 @@ use super::replicas::Action;
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
 use crate::operations::images::publish::publish;
+use crate::operations::names;
 use crate::output::{self, Format, Table};
 
 // Containers by name, id or id prefix.
@@ -251,13 +253,10 @@ pub async fn diff(global: &Global, args: &SingleArgs) -> Outcome {
 
 /// Lists a container's published ports.
 pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
-    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
-    let request = ContainerRequest { container };
-    let reply = engine.inspect_container(request).await?;
-    let found = Container::from_proto(reply)?;
+    let ports = published_ports(global, args).await?;
     let mut table = Table::new(&["PORT", "PUBLISHED"]);
     let mut lines = String::new();
-    for port in &found.ports {
+    for port in &ports {
         let container_port = format!("{}/{}", port.target, port.protocol);
         let requested = args.port.as_deref().map(str::to_lowercase);
         if requested
@@ -291,19 +290,31 @@ pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
     global.print_list(&table, "no published ports")
 }
 
+/// Returns the ports of a container. Only the service of a replica knows the numbers that were allocated.
+async fn published_ports(global: &Global, args: &PortArgs) -> Result<Vec<PortSpec>, ApiError> {
+    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
+    if container != args.container {
+        let client = Client::open(global).await?;
+        let (namespace, service) = names::service_of(global, &client, &args.container).await?;
+        return Ok(client.service(&namespace, &service).await?.ports);
+    }
+    let reply = engine.inspect_container(ContainerRequest { container }).await?;
+    Ok(Container::from_proto(reply)?.ports)
+}
+
 /// Creates an image from a container's changes.
 pub async fn commit(global: &Global, args: &CommitArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
+    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     let request = CommitContainerRequest {
-        container: String::new(),
+        container,
         reference: args.reference.clone(),
         message: args.message.clone(),
         author: args.author.clone(),
         changes: args.change.clone(),
         pause: args.pause.unwrap_or(!args.no_pause),
     };
-    let action = Action::Commit(request);
-    let digests = action.perform(global, &engine, &args.container).await?;
+    let images = engine.commit_container(request).await?.images;
+    let digests = output::lines(images.iter().map(|image| &image.digest));
     if !args.reference.is_empty() {
         publish(global, &engine, std::slice::from_ref(&args.reference)).await?;
     }

@@ -10,7 +10,7 @@ use gantry_client::Client;
 use gantry_model::{ApiError, Name};
 use gantry_proto::api::ServicesRequest;
 
-use self::selection::{Names, Services, strings};
+use self::selection::{Names, strings};
 use self::tracker::Tracker;
 use self::view::Goal;
 use crate::failure::Outcome;
@@ -23,23 +23,6 @@ pub struct StopTimeout {
     /// Time that containers get to stop before they are killed, instead of their `stop_grace_period`
     #[arg(short = 't', long = "timeout", value_name = "SECONDS")]
     pub seconds: Option<u32>,
-}
-
-/// Starts one service with its dependencies, and prints no progress.
-pub async fn start_quietly(client: &Client, namespace: &str, name: &Name) -> Outcome {
-    let mut deployed = selection::deployed(client, namespace).await?;
-    deployed.retain(|service| !service.deleting);
-    let mut names = Services::of(None, &deployed).with_dependencies(&Names::from([name.clone()]));
-    names.retain(|listed| listed == name || deployed.iter().any(|service| service.name == *listed));
-    let version = request_start(client, namespace, strings(&names)).await?;
-    let mut tracker = Tracker::new(client, namespace, version, Mode::Quiet);
-    tracker.wait(&names.into_iter().collect(), Goal::Started).await
-}
-
-/// Stops one service, and prints no progress. `seconds` replaces its grace period.
-pub async fn stop_quietly(client: &Client, namespace: &str, name: &Name, seconds: Option<u32>) -> Outcome {
-    let names = Names::from([name.clone()]);
-    stop_services(client, namespace, &names, StopTimeout { seconds }, Mode::Quiet).await
 }
 
 /// Replaces the replicas of services, and waits for the new ones. Stopped services are started.

@@ -7,9 +7,13 @@ use gantry_cli_library::Global;
 
 use crate::cluster;
 use crate::completion::CompletionArgs;
+#[cfg(target_os = "linux")]
 use crate::daemon::agent::AgentArgs;
+#[cfg(target_os = "linux")]
 use crate::daemon::server::ServerArgs;
+#[cfg(target_os = "linux")]
 use crate::dev::DevArgs;
+#[cfg(target_os = "linux")]
 use crate::oci::OciArgs;
 
 /// Run containers on one machine or hundreds, using your existing Compose file.
@@ -46,13 +50,17 @@ pub enum Command {
     #[command(flatten)]
     Client(Box<gantry_cli_library::Command>),
     /// Run a control plane server
-    Server(Box<ServerArgs>),
+    #[cfg(target_os = "linux")]
+Server(Box<ServerArgs>),
     /// Run a node agent
-    Agent(Box<AgentArgs>),
+    #[cfg(target_os = "linux")]
+Agent(Box<AgentArgs>),
     /// Run a single-node cluster (server and agent in one process)
-    Dev(Box<DevArgs>),
+    #[cfg(target_os = "linux")]
+Dev(Box<DevArgs>),
     /// Run containers using the runc-compatible OCI runtime
-    Oci(OciArgs),
+    #[cfg(target_os = "linux")]
+Oci(OciArgs),
     /// Generate a shell completion script
     Completion(CompletionArgs),
     /// Generate man pages
@@ -67,7 +75,13 @@ impl Command {
 
     /// Returns whether the command runs until it is stopped.
     pub const fn is_daemon(&self) -> bool {
-        matches!(self, Self::Server(_) | Self::Agent(_) | Self::Dev(_))
+        match self {
+#[cfg(target_os = "linux")]
+Self::Server(_) | Self::Agent(_) | Self::Dev(_) => true,
+#[cfg(target_os = "linux")]
+Self::Oci(_) => false,
+Self::Cluster(_) | Self::Client(_) | Self::Completion(_) | Self::Man(_) => false,
+}
     }
 }
 

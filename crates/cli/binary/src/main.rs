@@ -1,21 +1,30 @@
 //! The `gantry` binary: the client commands of `gantry-cli-library`, the daemons, and the commands that open a server's files.
+//!
+//! On systems other than Linux it has only the client commands and `cluster init --ssh`.
 
 mod args;
 mod cluster;
 mod completion;
+#[cfg(target_os = "linux")]
 mod config_file;
+#[cfg(target_os = "linux")]
 mod daemon;
+#[cfg(target_os = "linux")]
 mod dev;
 mod docker_aliases;
 mod help;
 mod manual;
+#[cfg(target_os = "linux")]
 mod oci;
+#[cfg(target_os = "linux")]
 mod pools;
+mod server_flags;
 
 use std::process::ExitCode;
 
 use clap::CommandFactory;
 use gantry_cli_library::{EXIT_NOT_RUN, Failure, Global, Outcome, output};
+#[cfg(target_os = "linux")]
 use gantry_model::ApiError;
 
 use self::args::{Cli, Command};
@@ -31,20 +40,12 @@ const EXIT_USAGE: u8 = 2;
 static ALLOCATOR: gantry_sys::allocator::Allocator = gantry_sys::allocator::Allocator;
 
 fn main() -> ExitCode {
-    if let Some(code) = gantry_control_plane::run_manifest_trial_if_invoked() {
-        exit_fast(code);
-    }
-    if let Some(outcome) = gantry_upgrade::run_step(check_configuration) {
-        exit_fast(outcome.map_or_else(|error| Failure::from(error).report(), |()| 0));
-    }
-    if let Some(code) = oci::run_if_invoked(std::env::args_os()) {
-        exit_fast(code);
-    }
-    if let Some(outcome) = daemon::helpers::run_if_invoked() {
-        exit_fast(outcome.map_or_else(|failure| failure.report(), |()| 0));
-    }
+#[cfg(target_os = "linux")]
+exit_after_internal_command();
     clap_complete::CompleteEnv::with_factory(Cli::command).complete();
-    let words = config_file::expand(std::env::args_os().collect())
+    let words: Vec<_> = std::env::args_os().collect();
+#[cfg(target_os = "linux")]
+    let words = config_file::expand(words)
         .unwrap_or_else(|error| exit_fast(Failure::from(error).report()));
     let cli = match docker_aliases::parse(words) {
         Ok(cli) if cli.global.namespace.is_some() && !cli.command.takes_namespace() => {
@@ -88,7 +89,25 @@ fn main() -> ExitCode {
     exit_fast(code)
 }
 
+/// Runs the helper process or the OCI runtime that this binary was invoked as, if any, and exits.
+#[cfg(target_os = "linux")]
+fn exit_after_internal_command() {
+    if let Some(code) = gantry_control_plane::run_manifest_trial_if_invoked() {
+        exit_fast(code);
+    }
+    if let Some(outcome) = gantry_upgrade::run_step(check_configuration) {
+        exit_fast(outcome.map_or_else(|error| Failure::from(error).report(), |()| 0));
+    }
+    if let Some(code) = oci::run_if_invoked(std::env::args_os()) {
+        exit_fast(code);
+    }
+    if let Some(outcome) = daemon::helpers::run_if_invoked() {
+        exit_fast(outcome.map_or_else(|failure| failure.report(), |()| 0));
+    }
+}
+
 /// Checks the command line and the configuration file of a daemon, without starting it.
+#[cfg(target_os = "linux")]
 fn check_configuration() -> Result<(), ApiError> {
     let words = config_file::expand(std::env::args_os().collect())?;
     let invalid = |error: clap::Error| ApiError::invalid("options", error.to_string());
@@ -118,10 +137,14 @@ async fn run(global: &Global, command: Command) -> Outcome {
     match command {
         Command::Cluster(command) => cluster::run(global, command).await,
         Command::Client(command) => gantry_cli_library::run(global, *command).await,
-        Command::Server(args) => daemon::server::run(*args).await,
-        Command::Agent(args) => daemon::agent::run(*args).await,
-        Command::Dev(args) => dev::run(*args).await,
-        Command::Oci(args) => args.run(),
+        #[cfg(target_os = "linux")]
+Command::Server(args) => daemon::server::run(*args).await,
+        #[cfg(target_os = "linux")]
+Command::Agent(args) => daemon::agent::run(*args).await,
+        #[cfg(target_os = "linux")]
+Command::Dev(args) => dev::run(*args).await,
+        #[cfg(target_os = "linux")]
+Command::Oci(args) => args.run(),
         Command::Completion(args) => completion::registration(&args),
         Command::Man(args) => manual::write_man_pages(&args),
     }

@@ -1,8 +1,11 @@
 //! The subcommands of `gantry cluster` that create, read or unlock the files of a server.
 
+#[cfg(target_os = "linux")]
 mod backup;
 mod init;
+#[cfg(target_os = "linux")]
 mod repository;
+#[cfg(target_os = "linux")]
 mod unlock;
 
 use clap::Subcommand;
@@ -16,11 +19,14 @@ pub enum Command {
     #[command(flatten)]
     Client(Box<ClusterCommand>),
     /// Save the cluster's state to a file or a restic repository
-    Backup(Box<backup::BackupArgs>),
+    #[cfg(target_os = "linux")]
+Backup(Box<backup::BackupArgs>),
     /// Create the first server of a lost cluster from a backup
-    Restore(Box<backup::RestoreArgs>),
+    #[cfg(target_os = "linux")]
+Restore(Box<backup::RestoreArgs>),
     /// Give the unlock key, from stdin or a prompt, to the server on this machine
-    Unlock(unlock::UnlockArgs),
+    #[cfg(target_os = "linux")]
+Unlock(unlock::UnlockArgs),
 }
 
 /// Runs a `gantry cluster` subcommand.
@@ -28,8 +34,11 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     match command {
         Command::Init(args) => init::run(global, *args).await,
         Command::Client(command) => gantry_cli_library::run_cluster(global, *command).await,
-        Command::Backup(args) => backup::backup(global, &args).await,
-        Command::Restore(args) => backup::restore(global, *args).await,
-        Command::Unlock(args) => unlock::unlock(&args).await,
+        #[cfg(target_os = "linux")]
+Command::Backup(args) => backup::backup(global, &args).await,
+        #[cfg(target_os = "linux")]
+Command::Restore(args) => backup::restore(global, *args).await,
+        #[cfg(target_os = "linux")]
+Command::Unlock(args) => unlock::unlock(&args).await,
     }
 }

@@ -21,8 +21,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-/// Default data directory of a server.
-pub const SERVER_DIR: &str = "/var/lib/gantry/server";
+pub use crate::server_flags::{SERVER_DIR, parse_advertised};
+
 /// Default data directory of an agent.
 pub const AGENT_DIR: &str = "/var/lib/gantry/agent";
 /// The context of a development cluster, which lies beside its data directories and marks them as such.
@@ -196,16 +196,6 @@ pub fn shutdown_on_signal() -> std::io::Result<CancellationToken> {
     Ok(token)
 }
 
-/// Parses the value of `--advertise`, which other machines connect to.
-pub fn parse_advertised(address: &str) -> Result<String, &'static str> {
-    match with_port(address, 1).parse::<SocketAddr>() {
-        Ok(parsed) if parsed.ip().is_unspecified() => {
-            Err("other machines cannot connect to it; specify an address or name of this machine")
-        }
-        Ok(_) | Err(_) => Ok(address.to_string()),
-    }
-}
-
 /// Returns the default advertised address: the listen address if it is specific, otherwise the local address used to
 /// reach `servers`.
 pub fn advertised(listen: SocketAddr, servers: &[String]) -> String {
@@ -232,14 +222,6 @@ pub fn local_address(servers: &[String], port: u16) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_wildcard_address_cannot_be_advertised() {
-        for address in ["0.0.0.0", "0.0.0.0:7600", "::", "[::]:7600"] {
-            assert!(parse_advertised(address).is_err(), "{address}");
-        }
-        assert_eq!(parse_advertised("alpha").as_deref(), Ok("alpha"));
-    }
 
     #[test]
     fn specific_listen_address_is_advertised() {

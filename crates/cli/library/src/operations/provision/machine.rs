@@ -170,9 +170,10 @@ impl<'a> Machine<'a> {
     /// Runs the preflight checks for the roles that the machine is to get.
     pub fn check(&self, roles: &[Role]) -> Result<(), ApiError> {
         let copies_binary = self.args.package.is_none() && !self.keeps_installation();
+        let platform = if cfg!(target_os = "linux") { std::env::consts::ARCH } else { std::env::consts::OS };
         let required = Requirements {
             roles,
-            architecture: copies_binary.then_some(std::env::consts::ARCH),
+            architecture: copies_binary.then_some(platform),
             servers: self.servers,
             time_ms: self.time_ms.clone(),
         };

@@ -4,6 +4,7 @@ mod machine;
 
 // Installation and upgrades.
 mod install;
+mod installer;
 mod upgrade;
 
 // Backup and recovery.

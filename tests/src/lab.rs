@@ -186,6 +186,14 @@ impl Lab {
         Process(pid.trim().parse().expect("deploy/lab prints a process id"))
     }
 
+    /// Returns whether this machine has the programs of a booted host. If not, prints the reason for skipping the test.
+    #[must_use]
+    pub fn can_boot() -> bool {
+        let mut programs = ["/lib/systemd/systemd", "/usr/sbin/sshd", "/usr/bin/sudo"].into_iter();
+        let missing = programs.find(|program| !Path::new(program).exists());
+        missing.inspect(|program| eprintln!("SKIP: {program} is not installed")).is_none()
+    }
+
     /// Powers a host off and boots it with systemd and sshd. It then has a root file system of its own, which persists between boots.
     pub fn boot(&self, host: &str) {
         let _ = self.run(&["boot", host]).ok();

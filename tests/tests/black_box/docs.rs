@@ -2,7 +2,7 @@
 //!
 //! A guide's `yaml` blocks are saved as `compose.yaml` and its `dockerfile` blocks as `Dockerfile`. Its `sh` blocks run on
 //! a node. Blocks tagged `sh no-run` are skipped here; `crates/cli/binary/src/manual.rs` parses their commands.
-//! Blocks tagged `yaml kubernetes` are only checked.
+//! Blocks tagged `yaml kubernetes` are only checked. `operations/install.rs` follows the guides that set up machines.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -56,7 +56,7 @@ fn docs() -> PathBuf {
 }
 
 /// Returns the tag and the content of each fenced block of a page.
-fn code_blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
+pub fn code_blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     let blocks = page.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.split_once('\n'))
 }
@@ -175,11 +175,6 @@ fn manifests_are_valid() {
             assert_eq!(output.code, 0, "{}:\n{code}\n{}", path.display(), output.err);
         }
     }
-}
-
-#[test]
-fn getting_started_guide_runs() {
-    follow("getting-started.md", 2, &[("nginx:alpine", WEB)]);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod console;
 mod containers;
 mod data;
 mod data_directories;
+mod dev;
 mod disk_pressure;
 mod dockerfiles;
 mod docs;

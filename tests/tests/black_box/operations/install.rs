@@ -1,4 +1,4 @@
-//! Follows `install.md` and `add-nodes.md` on hosts that boot a real systemd and sshd.
+//! Follows `getting-started.md`, `install.md` and `add-nodes.md` on hosts that boot a real systemd and sshd.
 //!
 //! `h1` is the workstation. `h2` to `h4` are set up over SSH, `h5` manually and `h6` from cloud-init user data.
 
@@ -9,6 +9,8 @@ use std::process::{Command, Stdio};
 use gantry_tests::{CommandOutput, Lab, Process, binary, busybox_rootfs, until};
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::docs::code_blocks;
 
 const POWER_OFF: &str = "RTMIN+4";
 const REBOOT: &str = "RTMIN+5";
@@ -36,14 +38,19 @@ fn checkout() -> PathBuf {
     Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests")).join("..")
 }
 
-/// Returns the `sh` blocks of a page as one script.
-fn commands_of(page: &str) -> String {
-    let mut page = fs::read_to_string(checkout().join("docs/operations").join(page)).expect("the page is readable");
+/// Returns a page of the manual with the lab's addresses.
+fn read_page(page: &str) -> String {
+    let mut page = fs::read_to_string(checkout().join("docs").join(page)).expect("the page is readable");
     for (documented, actual) in ADDRESSES {
         page = page.replace(documented, actual);
     }
-    let blocks = page.split("```").skip(1).step_by(2);
-    blocks.filter_map(|block| block.strip_prefix("sh\n")).collect()
+    page
+}
+
+/// Returns the `sh` blocks of a page as one script.
+fn commands_of(page: &str) -> String {
+    let page = read_page(&format!("operations/{page}"));
+    code_blocks(&page).filter(|(tag, _)| *tag == "sh").map(|(_, code)| code).collect()
 }
 
 struct Site {
@@ -53,20 +60,11 @@ struct Site {
 }
 
 impl Site {
-    fn start() -> Self {
+    fn start(machines: &[&str]) -> Self {
         let site = Self {
-            lab: Lab::up(1 + MACHINES.len()),
+            lab: Lab::up(1 + machines.len()),
             dir: TempDir::new().expect("temporary directory"),
         };
-        // `cargo xtask` would wait for the lints, which lock the build directory while these tests run.
-        let tests = std::env::current_exe().expect("the test's path");
-        let mut xtask = Command::new(tests.with_file_name("../xtask"));
-        xtask.env("CARGO_MANIFEST_DIR", checkout().join("crates/dev/xtask"));
-        // The release key is created there.
-        xtask.env("HOME", site.dir.path());
-        xtask.args(["package", "--compression", "0", "--binary", &binary(), "--out"]);
-        let packaged = xtask.arg(site.dir.path()).current_dir(checkout()).output();
-        let _ = CommandOutput::of(&packaged.expect("deploy/setup has built xtask")).ok();
         // `ssh` ignores HOME, so a wrapper keeps it away from the user's own keys and known hosts.
         site.local_ok(&format!(
             r#"mkdir bin; ln -s '{}' bin/gantry; ssh-keygen -q -t ed25519 -N '' -f key
@@ -80,7 +78,7 @@ impl Site {
             for home in /root /home/admin; do mkdir -p $home/.ssh; echo '{key}' >$home/.ssh/authorized_keys; done"
         );
         std::thread::scope(|scope| {
-            for host in MACHINES {
+            for &host in machines {
                 let site = &site;
                 let users = &users;
                 scope.spawn(move || {
@@ -90,6 +88,19 @@ impl Site {
             }
         });
         site
+    }
+
+    /// Writes a release into the workstation's home directory.
+    fn package(&self) {
+        // `cargo xtask` would wait for the lints, which lock the build directory while these tests run.
+        let tests = std::env::current_exe().expect("the test's path");
+        let mut xtask = Command::new(tests.with_file_name("../xtask"));
+        xtask.env("CARGO_MANIFEST_DIR", checkout().join("crates/dev/xtask"));
+        // The release key is created there.
+        xtask.env("HOME", self.dir.path());
+        xtask.args(["package", "--compression", "0", "--binary", &binary(), "--out"]);
+        let packaged = xtask.arg(self.dir.path()).current_dir(checkout()).output();
+        let _ = CommandOutput::of(&packaged.expect("deploy/setup has built xtask")).ok();
     }
 
     fn run(&self, host: &str, home: &str, script: &str) -> CommandOutput {
@@ -158,14 +169,41 @@ impl Site {
 }
 
 #[test]
-fn machines_are_installed_and_survive_restarts_and_reboots() {
-    for program in ["/lib/systemd/systemd", "/usr/sbin/sshd", "/usr/bin/sudo"] {
-        if !Path::new(program).exists() {
-            eprintln!("SKIP: {program} is not installed");
-            return;
+fn getting_started_guide_runs_with_only_the_binary() {
+    if !Lab::can_boot() {
+        return;
+    }
+    let site = Site::start(&MACHINES[..3]);
+    let project = site.dir.path().join("hello");
+    fs::create_dir(&project).expect("the directory can be created");
+    // `--wait` returns when the replicas are ready, which other nodes learn a moment later.
+    let retrying = "curl --fail --silent --retry 30 --retry-delay 1 --retry-all-errors";
+    let page = read_page("getting-started.md").replace("curl --fail", retrying);
+    let mut output = String::new();
+    for (tag, code) in code_blocks(&page) {
+        match tag {
+            "dockerfile" => {
+                fs::write(project.join("Dockerfile"), code).expect("the file can be written");
+                // The hosts reach no registry.
+                let archive = busybox_rootfs(site.dir.path());
+                site.local_ok(&format!("gantry image import '{}' busybox", archive.display()));
+            }
+            "yaml" => fs::write(project.join("compose.yaml"), code).expect("the file can be written"),
+            "sh" => output += &site.local_ok(&format!("cd hello\n{code}")),
+            _ => panic!("unknown block tag '{tag}'"),
         }
     }
-    let site = Site::start();
+    let responses: Vec<&str> = output.lines().filter(|line| line.starts_with("Hello")).collect();
+    assert_eq!(responses, ["Hello", "Hello again", "Hello again"], "{output}");
+}
+
+#[test]
+fn machines_are_installed_and_survive_restarts_and_reboots() {
+    if !Lab::can_boot() {
+        return;
+    }
+    let site = Site::start(&MACHINES);
+    site.package();
     site.local_ok(&commands_of("add-nodes.md"));
     let status = site.json("cluster status");
     let servers = status["servers"].as_array().expect("a list");
@@ -243,6 +281,7 @@ fn package_is_installed_manually(site: &Site) {
     }
     site.local_ok("gantry cluster token create agent >agent.token");
     site.copy("*.deb SHA256SUMS* release.pub agent.token", "h5");
+    site.copy(&format!("'{}/deploy/install'", checkout().display()), "h5");
     site.on("h5", &commands_of("install.md"));
     site.until_ready(4);
     assert_eq!(site.json("node inspect h5")["facts"]["labels"]["disk"], "ssd");

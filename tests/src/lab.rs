@@ -191,7 +191,9 @@ impl Lab {
     pub fn can_boot() -> bool {
         let mut programs = ["/lib/systemd/systemd", "/usr/sbin/sshd", "/usr/bin/sudo"].into_iter();
         let missing = programs.find(|program| !Path::new(program).exists());
-        missing.inspect(|program| eprintln!("SKIP: {program} is not installed")).is_none()
+        missing
+            .inspect(|program| eprintln!("SKIP: {program} is not installed"))
+            .is_none()
     }
 
     /// Powers a host off and boots it with systemd and sshd. It then has a root file system of its own, which persists between boots.

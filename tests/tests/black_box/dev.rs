@@ -20,7 +20,8 @@ volumes:
 ";
 
 /// Prints everything that a node creates outside its data directory.
-const MACHINE_STATE: &str = "ip -br link | cut -d ' ' -f 1; ip -4 route; ip rule; nft list tables; find /sys/fs/cgroup -name 'gantry*'
+const MACHINE_STATE: &str =
+    "ip -br link | cut -d ' ' -f 1; ip -4 route; ip rule; nft list tables; find /sys/fs/cgroup -name 'gantry*'
     grep gantry /proc/mounts | grep -v 'overlay\\|cgroup' || true; ls -A /run/gantry 2>/dev/null || true
     pgrep -l 'gantry|exe|shim|sleep|httpd|nft' || true";
 
@@ -35,13 +36,16 @@ impl Laptop {
         let srv = laptop.0.root("h1").join("srv");
         let installed = srv.join("gantry");
         let linked = fs::hard_link(binary(), &installed);
-        linked.or_else(|_| fs::copy(binary(), &installed).map(drop)).expect("the binary can be copied");
+        linked
+            .or_else(|_| fs::copy(binary(), &installed).map(drop))
+            .expect("the binary can be copied");
         fs::create_dir(srv.join("app")).expect("the directory can be created");
         let _ = busybox_rootfs(&srv);
         for (name, text) in [("compose.yaml", MANIFEST), ("Dockerfile", "FROM busybox\n")] {
             fs::write(srv.join("app").join(name), text).expect("the file can be written");
         }
-        let users = "chmod -R a+rX /srv/app /srv/busybox.tar; ln -s /srv/gantry /usr/bin/gantry; groupadd --force gantry
+        let users =
+            "chmod -R a+rX /srv/app /srv/busybox.tar; ln -s /srv/gantry /usr/bin/gantry; groupadd --force gantry
             useradd -m -G gantry member; useradd -m outsider";
         laptop.ok("root", users);
         laptop
@@ -49,7 +53,17 @@ impl Laptop {
 
     fn sh(&self, user: &str, script: &str) -> CommandOutput {
         let script = format!("cd /srv/app; {script}");
-        let as_user = ["timeout", "120", "setpriv", "--reuid", user, "--regid", user, "--init-groups", "--reset-env"];
+        let as_user = [
+            "timeout",
+            "120",
+            "setpriv",
+            "--reuid",
+            user,
+            "--regid",
+            user,
+            "--init-groups",
+            "--reset-env",
+        ];
         self.0.exec("h1", &[&as_user[..], &["sh", "-ec", &script]].concat())
     }
 
@@ -65,22 +79,34 @@ impl Laptop {
     fn until(&self, user: &str, script: &str, expected: &str) {
         until(&format!("`{script}` prints {expected}"), || {
             let output = self.sh(user, script);
-            (output.out == expected).then_some(()).ok_or_else(|| format!("{output:?}"))
+            (output.out == expected)
+                .then_some(())
+                .ok_or_else(|| format!("{output:?}"))
         });
     }
 
     /// Starts a daemon in the background, with its output in `/srv/NAME.log` and its process ID in `/srv/NAME.pid`.
     fn spawn(&self, name: &str) {
-        self.ok("root", &format!(": >/srv/{name}.log; setsid gantry {name} >>/srv/{name}.log 2>&1 & echo $! >/srv/{name}.pid"));
+        self.ok(
+            "root",
+            &format!(": >/srv/{name}.log; setsid gantry {name} >>/srv/{name}.log 2>&1 & echo $! >/srv/{name}.pid"),
+        );
     }
 
     fn start_dev(&self) {
         self.spawn("dev");
-        self.until("root", "grep -o 'gantry is ready' /srv/dev.log || cat /srv/dev.log >&2", "gantry is ready\n");
+        self.until(
+            "root",
+            "grep -o 'gantry is ready' /srv/dev.log || cat /srv/dev.log >&2",
+            "gantry is ready\n",
+        );
     }
 
     fn deploy(&self) {
-        self.ok("member", "gantry image import /srv/busybox.tar busybox; gantry compose up --wait");
+        self.ok(
+            "member",
+            "gantry image import /srv/busybox.tar busybox; gantry compose up --wait",
+        );
     }
 }
 
@@ -99,7 +125,10 @@ fn a_group_uses_it_and_stop_and_reset_leave_nothing_behind() {
         laptop.refuses("outsider", command, "usermod -aG gantry");
     }
     laptop.deploy();
-    laptop.ok("member", "gantry run -d --init --name always --restart always busybox sleep 9999");
+    laptop.ok(
+        "member",
+        "gantry run -d --init --name always --restart always busybox sleep 9999",
+    );
     laptop.ok("member", "gantry run -d --init --name once busybox sleep 9999");
 
     laptop.ok("root", "kill -INT $(cat /srv/dev.pid)");
@@ -138,9 +167,16 @@ fn its_data_becomes_the_first_node_of_a_cluster() {
     laptop.spawn("server");
     laptop.spawn("agent");
     laptop.until("root", STOPS, "web\n");
-    laptop.until("root", "gantry node ls -o json | grep -o '10.77.0.1:7601'", "10.77.0.1:7601\n");
+    laptop.until(
+        "root",
+        "gantry node ls -o json | grep -o '10.77.0.1:7601'",
+        "10.77.0.1:7601\n",
+    );
     assert_eq!(laptop.ok("root", "gantry node ls --format '{{.ID}}'"), node);
     let settings = laptop.ok("root", "gantry cluster update -o json; gantry cluster status -o json");
-    assert!(settings.contains("10.77.0.1:7600") && !settings.contains("127.0.0.1"), "{settings}");
+    assert!(
+        settings.contains("10.77.0.1:7600") && !settings.contains("127.0.0.1"),
+        "{settings}"
+    );
     laptop.refuses("member", "gantry ps", "no cluster identity");
 }

@@ -51,16 +51,16 @@ pub enum Command {
     Client(Box<gantry_cli_library::Command>),
     /// Run a control plane server
     #[cfg(target_os = "linux")]
-Server(Box<ServerArgs>),
+    Server(Box<ServerArgs>),
     /// Run a node agent
     #[cfg(target_os = "linux")]
-Agent(Box<AgentArgs>),
+    Agent(Box<AgentArgs>),
     /// Run a single-node cluster (server and agent in one process)
     #[cfg(target_os = "linux")]
-Dev(Box<DevArgs>),
+    Dev(Box<DevArgs>),
     /// Run containers using the runc-compatible OCI runtime
     #[cfg(target_os = "linux")]
-Oci(OciArgs),
+    Oci(OciArgs),
     /// Generate a shell completion script
     Completion(CompletionArgs),
     /// Generate man pages
@@ -76,12 +76,12 @@ impl Command {
     /// Returns whether the command runs until it is stopped.
     pub const fn is_daemon(&self) -> bool {
         match self {
-#[cfg(target_os = "linux")]
-Self::Server(_) | Self::Agent(_) | Self::Dev(_) => true,
-#[cfg(target_os = "linux")]
-Self::Oci(_) => false,
-Self::Cluster(_) | Self::Client(_) | Self::Completion(_) | Self::Man(_) => false,
-}
+            #[cfg(target_os = "linux")]
+            Self::Server(_) | Self::Agent(_) | Self::Dev(_) => true,
+            #[cfg(target_os = "linux")]
+            Self::Oci(_) => false,
+            Self::Cluster(_) | Self::Client(_) | Self::Completion(_) | Self::Man(_) => false,
+        }
     }
 }
 

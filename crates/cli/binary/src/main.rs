@@ -40,13 +40,12 @@ const EXIT_USAGE: u8 = 2;
 static ALLOCATOR: gantry_sys::allocator::Allocator = gantry_sys::allocator::Allocator;
 
 fn main() -> ExitCode {
-#[cfg(target_os = "linux")]
-exit_after_internal_command();
+    #[cfg(target_os = "linux")]
+    exit_after_internal_command();
     clap_complete::CompleteEnv::with_factory(Cli::command).complete();
     let words: Vec<_> = std::env::args_os().collect();
-#[cfg(target_os = "linux")]
-    let words = config_file::expand(words)
-        .unwrap_or_else(|error| exit_fast(Failure::from(error).report()));
+    #[cfg(target_os = "linux")]
+    let words = config_file::expand(words).unwrap_or_else(|error| exit_fast(Failure::from(error).report()));
     let cli = match docker_aliases::parse(words) {
         Ok(cli) if cli.global.namespace.is_some() && !cli.command.takes_namespace() => {
             let message = "-n/--namespace cannot be used with this command: its resources are not namespaced\n";
@@ -138,13 +137,13 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Cluster(command) => cluster::run(global, command).await,
         Command::Client(command) => gantry_cli_library::run(global, *command).await,
         #[cfg(target_os = "linux")]
-Command::Server(args) => daemon::server::run(*args).await,
+        Command::Server(args) => daemon::server::run(*args).await,
         #[cfg(target_os = "linux")]
-Command::Agent(args) => daemon::agent::run(*args).await,
+        Command::Agent(args) => daemon::agent::run(*args).await,
         #[cfg(target_os = "linux")]
-Command::Dev(args) => dev::run(*args).await,
+        Command::Dev(args) => dev::run(*args).await,
         #[cfg(target_os = "linux")]
-Command::Oci(args) => args.run(),
+        Command::Oci(args) => args.run(),
         Command::Completion(args) => completion::registration(&args),
         Command::Man(args) => manual::write_man_pages(&args),
     }

@@ -28,5 +28,4 @@ mod tests {
         }
         assert_eq!(parse_advertised("alpha").as_deref(), Ok("alpha"));
     }
-
 }

@@ -66,7 +66,10 @@ fn a_signed_release_is_installed_from_a_file_or_a_url() {
     let url = serve(publisher.0.path().to_path_buf());
     let installed = |script: &str| publisher.sh(&format!("{script}; prefix/bin/gantry")).ok();
     assert_eq!(installed("release 1.9.0-rc1; install $archive"), "gantry 1.9.0-rc1\n");
-    assert_eq!(installed(&format!("release 1.9.0; install {url}/$archive")), "gantry 1.9.0\n");
+    assert_eq!(
+        installed(&format!("release 1.9.0; install {url}/$archive")),
+        "gantry 1.9.0\n"
+    );
     let rotated = format!("release 1.10.0 other; cat trusted.pub other.pub >both; install --key both {url}/1.10.0/");
     assert_eq!(installed(&rotated), "gantry 1.10.0\n");
     let error = publisher.sh("install 1.9.0").fails_with(1);
@@ -80,19 +83,36 @@ fn a_tampered_or_unsigned_release_is_refused() {
     let publisher = Publisher::new();
     for (change, reason) in [
         ("echo >>$archive", "does not match its signed checksum"),
-        ("echo >>$archive; (cd 1.0.0; sha256sum gantry-* >SHA256SUMS)", "is not signed by the key"),
+        (
+            "echo >>$archive; (cd 1.0.0; sha256sum gantry-* >SHA256SUMS)",
+            "is not signed by the key",
+        ),
         ("rm 1.0.0/SHA256SUMS.minisig", "has no signed checksums"),
-        ("release 1.0.0 other; cp other.pub 1.0.0/release.pub", "is not signed by the key"),
-        ("sed -i 's/gantry 1.0.0/gantry 2.0.0/' 1.0.0/*.minisig", "is not signed by the key"),
-        ("minisign -Sm 1.0.0/SHA256SUMS -s trusted.key", "is not signed by the key"),
+        (
+            "release 1.0.0 other; cp other.pub 1.0.0/release.pub",
+            "is not signed by the key",
+        ),
+        (
+            "sed -i 's/gantry 1.0.0/gantry 2.0.0/' 1.0.0/*.minisig",
+            "is not signed by the key",
+        ),
+        (
+            "minisign -Sm 1.0.0/SHA256SUMS -s trusted.key",
+            "is not signed by the key",
+        ),
         (
             ": >1.0.0/SHA256SUMS; minisign -Sm 1.0.0/SHA256SUMS -s trusted.key -t 'checksums of gantry 1.0.0'",
             "is not listed",
         ),
-        ("archive=1.0.0/gantry-1.0.0-linux-s390x.tar.gz", "is not a file of gantry 1.0.0 for this machine"),
+        (
+            "archive=1.0.0/gantry-1.0.0-linux-s390x.tar.gz",
+            "is not a file of gantry 1.0.0 for this machine",
+        ),
         (": >trusted.pub", "no minisign public key"),
     ] {
-        let error = publisher.sh(&format!("release 1.0.0; {change}; install $archive")).fails_with(1);
+        let error = publisher
+            .sh(&format!("release 1.0.0; {change}; install $archive"))
+            .fails_with(1);
         assert!(error.contains(reason), "{change}: {error}");
         assert!(!publisher.0.path().join("prefix").exists(), "{change}");
     }

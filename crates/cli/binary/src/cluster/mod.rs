@@ -20,13 +20,13 @@ pub enum Command {
     Client(Box<ClusterCommand>),
     /// Save the cluster's state to a file or a restic repository
     #[cfg(target_os = "linux")]
-Backup(Box<backup::BackupArgs>),
+    Backup(Box<backup::BackupArgs>),
     /// Create the first server of a lost cluster from a backup
     #[cfg(target_os = "linux")]
-Restore(Box<backup::RestoreArgs>),
+    Restore(Box<backup::RestoreArgs>),
     /// Give the unlock key, from stdin or a prompt, to the server on this machine
     #[cfg(target_os = "linux")]
-Unlock(unlock::UnlockArgs),
+    Unlock(unlock::UnlockArgs),
 }
 
 /// Runs a `gantry cluster` subcommand.
@@ -35,10 +35,10 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Init(args) => init::run(global, *args).await,
         Command::Client(command) => gantry_cli_library::run_cluster(global, *command).await,
         #[cfg(target_os = "linux")]
-Command::Backup(args) => backup::backup(global, &args).await,
+        Command::Backup(args) => backup::backup(global, &args).await,
         #[cfg(target_os = "linux")]
-Command::Restore(args) => backup::restore(global, *args).await,
+        Command::Restore(args) => backup::restore(global, *args).await,
         #[cfg(target_os = "linux")]
-Command::Unlock(args) => unlock::unlock(&args).await,
+        Command::Unlock(args) => unlock::unlock(&args).await,
     }
 }

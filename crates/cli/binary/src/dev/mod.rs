@@ -181,7 +181,10 @@ async fn announce(client: &Client, dirs: &Dirs, group: Option<&Group>) -> Infall
     }
     let shared = dirs.shared_context();
     let context = match Config::default().read_dir_path() == shared {
-        true => format!(" (if you have a context of another cluster, with --context {})", shared.display()),
+        true => format!(
+            " (if you have a context of another cluster, with --context {})",
+            shared.display()
+        ),
         false => format!(" with --context {}", shared.display()),
     };
     let users = match group {

@@ -170,4 +170,3 @@ fn print(global: &Global, args: &InitArgs, advertise: &str, report: &InitReport)
         )
     })
 }
-

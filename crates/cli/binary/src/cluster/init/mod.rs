@@ -18,7 +18,10 @@ use crate::server_flags::{SERVER_DIR, parse_advertised};
 
 // Arguments of `gantry cluster init`.
 #[derive(Debug, Args)]
-#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "the flags are only validated and forwarded"))]
+#[cfg_attr(
+    not(target_os = "linux"),
+    expect(dead_code, reason = "the flags are only validated and forwarded")
+)]
 pub struct InitArgs {
     /// Server data directory
     #[arg(long, value_name = "DIR", default_value = SERVER_DIR)]
@@ -78,10 +81,12 @@ pub async fn run(global: &Global, args: InitArgs) -> Outcome {
     let settings = settings(&flags, std::env::args_os())?;
     match &args.remote.ssh {
         Some(destination) => init_over_ssh(global, destination, &args.remote, settings).await,
-#[cfg(target_os = "linux")]
-None => local::run(global, args, &settings).await,
-#[cfg(not(target_os = "linux"))]
-None => Err(ApiError::invalid("cluster init", "a server requires Linux").hint("name a Linux machine with --ssh USER@HOST").into()),
+        #[cfg(target_os = "linux")]
+        None => local::run(global, args, &settings).await,
+        #[cfg(not(target_os = "linux"))]
+        None => Err(ApiError::invalid("cluster init", "a server requires Linux")
+            .hint("name a Linux machine with --ssh USER@HOST")
+            .into()),
     }
 }
 

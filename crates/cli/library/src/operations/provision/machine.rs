@@ -170,7 +170,11 @@ impl<'a> Machine<'a> {
     /// Runs the preflight checks for the roles that the machine is to get.
     pub fn check(&self, roles: &[Role]) -> Result<(), ApiError> {
         let copies_binary = self.args.package.is_none() && !self.keeps_installation();
-        let platform = if cfg!(target_os = "linux") { std::env::consts::ARCH } else { std::env::consts::OS };
+        let platform = if cfg!(target_os = "linux") {
+            std::env::consts::ARCH
+        } else {
+            std::env::consts::OS
+        };
         let required = Requirements {
             roles,
             architecture: copies_binary.then_some(platform),

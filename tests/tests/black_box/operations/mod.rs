@@ -18,6 +18,7 @@ mod keys;
 mod logs;
 mod monitoring;
 mod network_probes;
+mod notifications;
 mod status;
 
 // Node pressure, the idle test and the soak test.

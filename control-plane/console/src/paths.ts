@@ -20,6 +20,7 @@ export const paths = {
   events: (namespace?: string, q?: string) => withQuery("/events", { namespace, q }),
   replica: (namespace: string, service: string, id: string, tab?: string): string =>
     paths.service(namespace, service, `replicas/${encode(id)}${tab ? `/${tab}` : ""}`),
+  deletedVolumes: () => "/volumes?state=deleted",
   deploy: (namespace?: string) => withQuery("/deploy", { namespace }),
 };
 

@@ -99,6 +99,13 @@ export function useStream<I extends DescMessage, O extends DescMessage>(
   });
 }
 
+/** Reads once per `key`, so that what a user confirms or edits does not change when the tab is shown again. */
+export function useOnce<T>(key: string | null, read: (signal: AbortSignal) => Promise<T>): Query<T> {
+  return useSource<T>(key, { keepPrevious: true }, async ({ signal, emit, last }) =>
+    emit(last ?? (await read(signal))),
+  );
+}
+
 /** One attempt to read. `last` is the latest data of an earlier attempt with the same key. */
 export type Source<T> = (attempt: { signal: AbortSignal; emit: (data: T) => void; last?: T }) => Promise<void>;
 

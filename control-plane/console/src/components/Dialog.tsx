@@ -1,6 +1,6 @@
 // Modal dialogs on the native element, which traps the focus, restores it, and closes on Escape.
 
-import { useId, useLayoutEffect, useRef, useState, type FormEvent, type ReactNode } from "react";
+import { useId, useLayoutEffect, useRef, useState, type FormEvent, type ReactNode, type SyntheticEvent } from "react";
 import { toApiError, type ApiError } from "@/api/errors";
 import { Button } from "./Button";
 import { ErrorNotice } from "./States";
@@ -21,8 +21,10 @@ export function Dialog({ title, wide, onClose, children }: DialogProps) {
     dialog?.showModal();
     return () => dialog?.close();
   }, []);
+  // React passes the event on to an enclosing dialog.
+  const cancel = ({ target }: SyntheticEvent) => target === element.current && onClose();
   return (
-    <dialog ref={element} className={wide ? "dialog wide" : "dialog"} aria-labelledby={id} onCancel={onClose}>
+    <dialog ref={element} className={wide ? "dialog wide" : "dialog"} aria-labelledby={id} onCancel={cancel}>
       <h2 id={id}>{title}</h2>
       {children}
     </dialog>
@@ -34,12 +36,14 @@ interface ConfirmProps extends DialogProps {
   label: string;
   danger?: boolean;
   disabled?: boolean;
+  /** The caller replaces the dialog after a success. */
+  keepOpen?: boolean;
   /** The dialog closes when this succeeds, and shows the error otherwise. */
   onConfirm: () => Promise<unknown>;
 }
 
 /** A dialog that asks before an action. Its children may be form fields. */
-export function ConfirmDialog({ label, danger, disabled, onConfirm, children, ...dialog }: ConfirmProps) {
+export function ConfirmDialog({ label, danger, disabled, keepOpen, onConfirm, children, ...dialog }: ConfirmProps) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<ApiError>();
   const submit = (event: FormEvent) => {
@@ -47,7 +51,7 @@ export function ConfirmDialog({ label, danger, disabled, onConfirm, children, ..
     setBusy(true);
     setError(undefined);
     onConfirm()
-      .then(dialog.onClose, (thrown) => setError(toApiError(thrown)))
+      .then(keepOpen ? undefined : dialog.onClose, (thrown) => setError(toApiError(thrown)))
       .finally(() => setBusy(false));
   };
   return (

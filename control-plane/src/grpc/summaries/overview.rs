@@ -171,7 +171,10 @@ fn node_problem(state: &State, node: &Node) -> Problem {
         (NodeStatus::Ready, Some(condition)) => (0, conditions::hint(&condition, &node.name)),
         (NodeStatus::Ready, None) | (NodeStatus::Down, _) => (
             node.status_since.millis(),
-            "check the machine, its network and its agent".to_string(),
+            format!(
+                "check the machine, its network and its agent; if it is lost for good, run `gantry node rm {}`",
+                node.name
+            ),
         ),
     };
     Problem {

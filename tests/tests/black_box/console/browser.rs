@@ -12,7 +12,12 @@ const IMAGE: &str = "busybox:1";
 
 #[test]
 fn the_console_works_in_a_browser() {
-    run_specs(&[]);
+    run_specs(&["--grep-invert", "actions.spec.ts"]);
+}
+
+#[test]
+fn the_console_acts_in_a_browser() {
+    run_specs(&["actions.spec.ts"]);
 }
 
 /// The part of the suite that CI runs.
@@ -21,8 +26,8 @@ fn a_user_logs_in_and_follows_a_rollout_in_a_browser() {
     run_specs(&["login.spec.ts", "rollout.spec.ts"]);
 }
 
-/// Runs the given files of the suite, or else all.
-fn run_specs(files: &[&str]) {
+/// Runs the part of the suite that these arguments of Playwright select.
+fn run_specs(selection: &[&str]) {
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests"));
     let console = package.join("../control-plane/console");
     if !Path::new(CHROMIUM).exists() {
@@ -45,7 +50,7 @@ fn run_specs(files: &[&str]) {
     let viewer = add_user(&cluster, "victor", "view");
     let mut proxy = Proxy::start(&cluster, &[]);
     let mut playwright = on_network(&cluster, "node_modules/.bin/playwright");
-    playwright.arg("test").args(files).current_dir(console).envs([
+    playwright.arg("test").args(selection).current_dir(console).envs([
         ("CHROMIUM", CHROMIUM.to_string()),
         ("CONSOLE_URL", PROXY.to_string()),
         ("CONSOLE_LINK", proxy.link()),

@@ -1,11 +1,12 @@
 // One application: what needs attention, the graph and the table of its services, and its usage.
 
+import { Cluster } from "@proto/cluster_pb";
 import { Summaries, type ServiceSummaries, type ServiceSummary } from "@proto/summaries_pb";
 import { Activity, Boxes, Rocket } from "lucide-react";
 import { useMemo } from "react";
 import { Link, useParams } from "wouter";
 import { useCan } from "@/api/access";
-import { useStream } from "@/api/query";
+import { useQuery, useStream } from "@/api/query";
 import { LinkButton } from "@/components/Button";
 import { Pager, ProblemsFilter, SearchInput, useWindow } from "@/components/Filters";
 import { Card, Page } from "@/components/Page";
@@ -15,8 +16,10 @@ import { Time } from "@/components/Time";
 import { UsageCharts } from "@/components/UsageCharts";
 import { capitalize, formatCount, plural } from "@/format";
 import { paths } from "@/paths";
+import { ApplicationActions } from "./ApplicationActions";
 import { crumbsOf, formatImage, NoMatches, Readiness, StatusCell } from "./cells";
 import { ExplainButton, ExplanationNotice, isProblem } from "./Explanation";
+import { Releases } from "./Releases";
 import { ServiceGraph } from "./ServiceGraph";
 
 /** The services of one page, which also bounds the graph. */
@@ -24,6 +27,9 @@ const SERVICES_PER_PAGE = 30;
 
 /** The number of problems that are explained without a click. */
 const EXPLANATIONS_MAX = 3;
+
+/** Releases have no stream. */
+const RELEASES_REFRESH_MS = 3_000;
 
 const subjectOf = ({ namespace, name, status }: ServiceSummary) => ({ namespace, object: name, name, status });
 const linkTo = ({ namespace, name }: ServiceSummary) => <Link href={paths.service(namespace, name)}>{name}</Link>;
@@ -72,6 +78,18 @@ function Application({ namespace }: { namespace: string }) {
   const query = useStream(Summaries.method.watchServices, { namespace, window }, { keepPrevious: true });
   const { services = [], counts } = query.data ?? {};
   const canMeasure = useCan("get", "metrics", namespace);
+  const canList = useCan("list", "services", namespace);
+  const history = useQuery(Cluster.method.listReleases, canList ? { namespace } : null, {
+    refreshMs: RELEASES_REFRESH_MS,
+  });
+  const actions = (
+    <>
+      <Links namespace={namespace} />
+      {counts && counts.total > 0 && (
+        <ApplicationActions {...{ namespace, counts }} canRollBack={Boolean(history.data?.previous)} />
+      )}
+    </>
+  );
   const empty = (
     <NoMatches window={window} noun="services">
       <Empty icon={Boxes} title="This namespace has no services" />
@@ -84,12 +102,7 @@ function Application({ namespace }: { namespace: string }) {
     </>
   );
   return (
-    <Page
-      title={namespace}
-      crumbs={crumbsOf()}
-      description={describe(query.data)}
-      actions={<Links {...{ namespace }} />}
-    >
+    <Page title={namespace} crumbs={crumbsOf()} description={describe(query.data)} actions={actions}>
       {services
         .filter(({ status }) => isProblem(status))
         .slice(0, EXPLANATIONS_MAX)
@@ -107,6 +120,7 @@ function Application({ namespace }: { namespace: string }) {
           )}
         </Loaded>
       </Card>
+      <Releases namespace={namespace} history={history.data} />
       {canMeasure && Boolean(counts?.total) && <UsageCharts scope={{ namespace }} />}
     </Page>
   );

@@ -10,6 +10,7 @@ import { Dialog } from "@/components/Dialog";
 import { Prose } from "@/components/Prose";
 import { Loaded, Notice } from "@/components/States";
 import { capitalize } from "@/format";
+import { NextSteps } from "../actions/NextSteps";
 
 /** A service or a replica. */
 interface Subject {
@@ -65,7 +66,7 @@ export function ExplanationNotice({ title, ...subject }: Subject & { title?: Rea
       }
       actions={isCut && <ExplainButton {...subject} label="All reasons" />}
     >
-      {data && <Reasons reply={data} limit={NOTICE_REASONS_MAX} />}
+      {data && <Reasons namespace={subject.namespace} reply={data} limit={NOTICE_REASONS_MAX} />}
       {error && `No explanation is available: ${error.message}`}
     </Notice>
   );
@@ -93,7 +94,7 @@ function ExplanationDialog({ onClose, ...subject }: Subject & { onClose: () => v
       <Loaded query={query} rows={3}>
         {(reply) => (
           <Notice tone={toneOf(subject.status)} title={capitalize(reply.summary)}>
-            <Reasons reply={reply} />
+            <Reasons namespace={subject.namespace} reply={reply} />
           </Notice>
         )}
       </Loaded>
@@ -104,7 +105,15 @@ function ExplanationDialog({ onClose, ...subject }: Subject & { onClose: () => v
   );
 }
 
-function Reasons({ reply: { summary, reasons, hint }, limit }: { reply: ExplainReply; limit?: number }) {
+function Reasons({
+  reply: { summary, reasons, hint },
+  namespace,
+  limit,
+}: {
+  namespace: string;
+  reply: ExplainReply;
+  limit?: number;
+}) {
   const further = reasons.filter((reason) => !summary.endsWith(reason)).slice(0, limit);
   return (
     <div className="reasons">
@@ -120,6 +129,7 @@ function Reasons({ reply: { summary, reasons, hint }, limit }: { reply: ExplainR
           <strong>Next step:</strong> <Prose text={hint} />
         </p>
       )}
+      <NextSteps hint={hint} namespace={namespace} />
     </div>
   );
 }

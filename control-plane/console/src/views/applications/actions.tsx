@@ -1,17 +1,19 @@
-// Scales and restarts a service, and controls a cron job. The server reports what applies, and whether the user may.
+// The actions on a service or a cron job. The server reports what applies, and whether the user may.
 
 import { Cluster, ControlCronJobRequest_Action as CronAction, type ServiceReply } from "@proto/cluster_pb";
 import type { ServiceDetail, ServiceSummary } from "@proto/summaries_pb";
-import { Pause, Play, RotateCw, Scaling } from "lucide-react";
-import { useState } from "react";
+import { Pause, Play, RotateCw, Scaling, Square, Trash2 } from "lucide-react";
+import { useLocation } from "wouter";
 import { useCan } from "@/api/access";
 import { call } from "@/api/client";
 import { ActionButton } from "@/components/ActionButton";
-import { Button } from "@/components/Button";
-import { ConfirmDialog } from "@/components/Dialog";
+import { DialogButton } from "@/components/DialogButton";
 import { Notice } from "@/components/States";
 import { toast } from "@/components/Toasts";
-import { capitalize, plural } from "@/format";
+import { capitalize } from "@/format";
+import { paths } from "@/paths";
+import { QuestionDialog } from "../actions/parts";
+import { LifecycleDialog, ScaleDialog } from "../actions/services";
 import { isCronJob, isJob } from "./cells";
 
 /** A service as its stream reports it. */
@@ -35,16 +37,40 @@ export function ServiceActions({ detail, summary }: ServiceProps) {
   const { namespace, name: service } = summary;
   const mayScale = useCan("update", "services/scale", namespace, service);
   const mayUpdate = useCan("update", "services", namespace, service);
-  const [isScaling, setScaling] = useState(false);
+  const mayDelete = useCan("delete", "services", namespace, service);
+  // Stopping needs the permission for all services of the namespace.
+  const maySuspend = useCan("update", "services", namespace);
+  const [, navigate] = useLocation();
+  const verb = summary.status?.label === "stopped" ? "Start" : "Stop";
+  const hint = detail.actionsHint && `${capitalize(detail.actionsHint)}.`;
+  const deletion = {
+    title: `Delete ${service}?`,
+    label: "Delete",
+    body: `${summary.kubernetesObject || "The service"} is deleted with its replicas, history and logs. Its volumes are kept.`,
+    run: () =>
+      call(Cluster.method.delete, { namespace, services: [service] }).then(() =>
+        navigate(paths.application(namespace)),
+      ),
+    done: `Deleting ${service}`,
+  };
   return (
     <>
-      {(mayScale === undefined || mayUpdate === undefined) && <span hidden aria-busy />}
-      {mayScale && detail.canScale && (
-        <Button icon={Scaling} onClick={() => setScaling(true)}>
-          Scale
-        </Button>
-      )}
-      {isScaling && <ScaleDialog detail={detail} summary={summary} onClose={() => setScaling(false)} />}
+      {mayUpdate === undefined && <span hidden aria-busy />}
+      <DialogButton
+        key={verb}
+        icon={verb === "Start" ? Play : Square}
+        when={maySuspend && detail.canRestart}
+        dialog={(props) => <LifecycleDialog {...props} verb={verb} namespace={namespace} services={[service]} />}
+      >
+        {verb}
+      </DialogButton>
+      <DialogButton
+        icon={Scaling}
+        when={mayScale && detail.canScale}
+        dialog={(props) => <ScaleDialog {...props} {...{ namespace, service, hint }} />}
+      >
+        Scale
+      </DialogButton>
       {mayUpdate && isCronJob(summary) && <CronActions summary={summary} />}
       {mayUpdate && detail.canRestart && !isCronJob(summary) && (
         <ActionButton
@@ -56,6 +82,9 @@ export function ServiceActions({ detail, summary }: ServiceProps) {
           Restart
         </ActionButton>
       )}
+      <DialogButton icon={Trash2} when={mayDelete} dialog={(props) => <QuestionDialog {...props} {...deletion} />}>
+        Delete
+      </DialogButton>
     </>
   );
 }
@@ -94,34 +123,5 @@ function CronActions({ summary: { namespace, name: service, status } }: { summar
         Run now
       </ActionButton>
     </>
-  );
-}
-
-/** The largest number that the request can carry. The server has a lower limit, and names it. */
-const UINT32_MAX = 2 ** 32 - 1;
-
-function ScaleDialog({ detail, summary, onClose }: ServiceProps & { onClose: () => void }) {
-  const { namespace, name: service } = summary;
-  const current = summary.replicas?.desired ?? 0;
-  const [text, setText] = useState(`${current}`);
-  const replicas = text === "" ? current : Number(text);
-  const scale = async () => {
-    showWarnings(await call(Cluster.method.scaleService, { namespace, service, replicas }));
-    toast(`Scaling ${service} to ${plural(replicas, "replica")}`);
-  };
-  const [title, isFewer] = [`Scale ${service}`, replicas < current];
-  return (
-    <ConfirmDialog title={title} label="Scale" danger={isFewer} onConfirm={scale} onClose={onClose}>
-      <label className="field">
-        Replicas
-        <input type="number" required min={0} max={UINT32_MAX} value={text} onChange={(e) => setText(e.target.value)} />
-      </label>
-      {isFewer && replicas >= 0 && (
-        <Notice tone="warn">
-          {replicas === 0 ? "The service stops serving." : `This stops ${plural(current - replicas, "replica")}.`}
-        </Notice>
-      )}
-      <ActionsHint detail={detail} />
-    </ConfirmDialog>
   );
 }

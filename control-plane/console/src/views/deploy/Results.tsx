@@ -8,8 +8,9 @@ import {
   type ManifestReply,
   type TextRange,
 } from "@proto/manifests_pb";
-import { Badge, type Tone } from "@/components/Badge";
+import { Badge } from "@/components/Badge";
 import { LinkButton } from "@/components/Button";
+import { ACTIONS, Details, isEffective } from "@/components/ChangeList";
 import { Prose } from "@/components/Prose";
 import { TONE_ICONS } from "@/components/States";
 import { capitalize, formatCount, plural } from "@/format";
@@ -51,18 +52,9 @@ export function Diagnostics(props: { diagnostics: ManifestDiagnostic[]; onReveal
   );
 }
 
-/** The actions in the order in which they are listed. */
-const ACTIONS: { action: Action; tone: Tone; planned: string; applied: string }[] = [
-  { action: Action.DELETE, tone: "bad", planned: "Delete", applied: "Deleted" },
-  { action: Action.UPDATE, tone: "info", planned: "Update", applied: "Updated" },
-  { action: Action.CREATE, tone: "ok", planned: "Create", applied: "Created" },
-  { action: Action.KEPT, tone: "warn", planned: "Keep", applied: "Kept" },
-  { action: Action.UNCHANGED, tone: "neutral", planned: "Unchanged", applied: "Unchanged" },
-];
-
 /** `1 to update, 2 to create`, or `1 updated, 2 created`. Empty if nothing changes. */
 export function summarize(changes: ManifestChange[], isApplied: boolean): string {
-  return ACTIONS.filter(({ action }) => action !== Action.KEPT && action !== Action.UNCHANGED)
+  return ACTIONS.filter(isEffective)
     .map((entry) => ({ ...entry, count: changes.filter(({ action }) => action === entry.action).length }))
     .filter(({ count }) => count > 0)
     .map(({ count, planned, applied }) =>
@@ -96,32 +88,13 @@ export function Changes({ reply, isApplied }: { reply: ManifestReply; isApplied:
               change.rollout && <span className="muted">Replaces replicas</span>
             )}
           </div>
-          {change.details.length > 0 && <div className="details mono">{change.details.map(toDetail)}</div>}
+          <Details details={change.details} />
           {change.kind === "service" && (
             <Placements placements={reply.placements.filter(({ service }) => service === change.name)} />
           )}
         </li>
       ))}
     </ul>
-  );
-}
-
-/** Colours the parts of `FIELD: OLD -> NEW` or `FIELD: VALUE`. */
-function toDetail(detail: string, index: number) {
-  const [, field = "", value = detail] = /^(\S+: )(.*)$/s.exec(detail) ?? [];
-  const [before, after, ...rest] = value.split(" -> ");
-  const isChange = after !== undefined && rest.length === 0;
-  return (
-    <p key={index}>
-      <span className="muted">{field}</span>
-      {isChange ? (
-        <>
-          <span className="tone-bad toned">{before}</span> → <span className="tone-ok toned">{after}</span>
-        </>
-      ) : (
-        value
-      )}
-    </p>
   );
 }
 

@@ -7,6 +7,7 @@ import { DataPage } from "./DataPage";
 export default function ConfigsPage() {
   return (
     <DataPage
+      kind="config"
       method={Summaries.method.watchConfigs}
       title="Configs"
       description="Files and settings that containers receive from the cluster."

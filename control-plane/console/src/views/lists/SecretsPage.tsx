@@ -7,6 +7,7 @@ import { DataPage } from "./DataPage";
 export default function SecretsPage() {
   return (
     <DataPage
+      kind="secret"
       method={Summaries.method.watchSecrets}
       title="Secrets"
       description="Their values are never sent to the console."

@@ -1,15 +1,21 @@
 // The volumes of services, and the nodes that hold their data.
 
 import { Summaries, type VolumeSummary } from "@proto/summaries_pb";
+import { BackupObstacle } from "@proto/volume_policy_pb";
 import { HardDrive } from "lucide-react";
+import type { ReactNode } from "react";
 import { Link } from "wouter";
+import { useCan } from "@/api/access";
 import { useStream } from "@/api/query";
 import { StatusBadge } from "@/components/Badge";
-import { NamespaceSelect, Pager, ProblemsFilter, useWindow } from "@/components/Filters";
+import { DialogButton } from "@/components/DialogButton";
+import { NamespaceSelect, Pager, ProblemsFilter, Segmented, useWindow } from "@/components/Filters";
 import { Time } from "@/components/Time";
 import { formatBytes } from "@/format";
 import { paths, useParam } from "@/paths";
-import { Detailed, ListPage, Name, NAMESPACE, NONE, type List } from "./parts";
+import { BackupDialog, PromoteDialog, RestoreDialog } from "../actions/volumes";
+import { DeletedVolumes } from "./DeletedVolumes";
+import { actionsColumn, Detailed, ListPage, Name, NAMESPACE, NONE, type List } from "./parts";
 
 function lastBackup({ protection, backupFailure }: VolumeSummary) {
   if (!protection?.hasBackupPolicy) return NONE;
@@ -30,13 +36,49 @@ function lastBackup({ protection, backupFailure }: VolumeSummary) {
 }
 
 function standby({ protection, standbyFailure }: VolumeSummary) {
-  if (!protection?.hasStandbyPolicy) return NONE;
-  if (!protection.standbyNode) return "none";
+  if (!protection?.standbyNode) return "none";
   return (
     <span title={standbyFailure || undefined}>
       {protection.standbyNode},{" "}
       {protection.standbyTakenAtMs === undefined ? "incomplete" : <Time ms={protection.standbyTakenAtMs} />}
     </span>
+  );
+}
+
+function Actions({ namespace, name, protection, status }: VolumeSummary) {
+  const mayBackUp = useCan("create", "volumes/snapshots", namespace);
+  const mayReplace = useCan("update", "volumes");
+  const target = { namespace, volume: name };
+  const hasBackups = protection?.hasBackupPolicy === true;
+  const isUnreachable = status?.label === "unreachable";
+  const isNew = protection?.backupObstacle === BackupObstacle.NEW_VOLUME;
+  return (
+    <>
+      <DialogButton
+        small
+        variant="ghost"
+        when={mayBackUp && hasBackups && !isUnreachable}
+        dialog={(props) => <BackupDialog {...props} {...target} isNew={isNew} />}
+      >
+        Back up
+      </DialogButton>
+      <DialogButton
+        small
+        variant="ghost"
+        when={mayReplace && isUnreachable && protection?.standbyTakenAtMs !== undefined}
+        dialog={(props) => <PromoteDialog {...props} {...target} isUnreachable />}
+      >
+        Promote
+      </DialogButton>
+      <DialogButton
+        small
+        variant="ghost"
+        when={mayReplace && hasBackups}
+        dialog={(props) => <RestoreDialog {...props} {...target} isUnreachable={isUnreachable} />}
+      >
+        Restore
+      </DialogButton>
+    </>
   );
 }
 
@@ -46,10 +88,11 @@ const LIST: List<VolumeSummary> = {
   noun: "volumes",
   icon: HardDrive,
   advice: "A volume is created when a replica that mounts it is placed on a node.",
+  isWide: true,
   rowKey: ({ namespace, name }) => `${namespace}/${name}`,
   columns: [
     { header: "Volume", cell: ({ name, volume }) => <Name>{volume?.nameOnNode || name}</Name> },
-    NAMESPACE,
+    { ...NAMESPACE, width: "10%" },
     {
       header: "Service",
       width: "10%",
@@ -67,7 +110,8 @@ const LIST: List<VolumeSummary> = {
     },
     {
       header: "Node",
-      width: "10%",
+      width: "8%",
+      optional: true,
       cell: ({ node }) =>
         node ? (
           <Link className="quiet" href={paths.node(node)}>
@@ -79,7 +123,7 @@ const LIST: List<VolumeSummary> = {
     },
     {
       header: "Size",
-      width: "12%",
+      width: "9%",
       optional: true,
       cell: ({ sizeBytes, sizeLimitBytes }) => (
         <>
@@ -88,8 +132,17 @@ const LIST: List<VolumeSummary> = {
         </>
       ),
     },
-    { header: "Last backup", width: "12%", optional: true, cell: lastBackup },
-    { header: "Standby", width: "12%", optional: true, cell: standby },
+    {
+      header: "Last backup",
+      width: "15%",
+      optional: true,
+      cell: (row) => (
+        <>
+          <div className="truncate">{lastBackup(row)}</div>
+          {row.protection?.hasStandbyPolicy && <div className="muted detail">standby: {standby(row)}</div>}
+        </>
+      ),
+    },
     {
       header: "Status",
       cell: ({ status }) => (
@@ -98,10 +151,23 @@ const LIST: List<VolumeSummary> = {
         </Detailed>
       ),
     },
+    actionsColumn("160px", (row) => <Actions {...row} />),
   ],
 };
 
+const STATES = [
+  { value: "", label: "Current" },
+  { value: "deleted", label: "Deleted" },
+];
+
 export default function VolumesPage() {
+  const [state, setState] = useParam("state");
+  const mayRecover = useCan("create", "nodes/proxy");
+  const choice = mayRecover && <Segmented label="State" value={state} options={STATES} onChange={setState} />;
+  return state === "deleted" ? <DeletedVolumes>{choice}</DeletedVolumes> : <CurrentVolumes>{choice}</CurrentVolumes>;
+}
+
+function CurrentVolumes({ children }: { children: ReactNode }) {
   const window = useWindow();
   const [namespace] = useParam("namespace");
   const query = useStream(Summaries.method.watchVolumes, { namespace, window }, { keepPrevious: true });
@@ -113,6 +179,7 @@ export default function VolumesPage() {
       rows={({ volumes }) => volumes}
       pager={({ total }) => <Pager window={window} total={total} />}
     >
+      {children}
       <NamespaceSelect />
       <ProblemsFilter />
     </ListPage>

@@ -39,24 +39,34 @@ interface ListProps<Data, Row> {
   pager: (data: Data) => ReactNode;
   /** The number of rows that match, if the server counts them. */
   total?: number;
+  /** The buttons in the header. */
+  actions?: ReactNode;
   /** Filters besides the search. */
   children?: ReactNode;
 }
 
 /** A view that consists of filters and a table. */
-export function ListPage<Data, Row>({ list, query, rows, pager, total, children }: ListProps<Data, Row>) {
+export function ListPage<Data, Row>({ list, query, rows, pager, total, actions, children }: ListProps<Data, Row>) {
   const { title, description, noun, icon, advice, columns, rowKey } = list;
   const [parameters, setParameters] = useSearchParams();
-  const clear = <Button onClick={() => setParameters({})}>Clear filters</Button>;
-  const empty = parameters.toString() ? (
-    <Empty icon={SearchX} title={`No ${noun} match`} action={clear} />
-  ) : (
-    <Empty icon={icon} title={`No ${noun} yet`}>
-      {advice}
-    </Empty>
-  );
+  // `state` selects the list, and is no filter.
+  const unfiltered = [...parameters].filter(([name]) => name === "state");
+  const clear = <Button onClick={() => setParameters(unfiltered)}>Clear filters</Button>;
+  const empty =
+    parameters.size > unfiltered.length ? (
+      <Empty icon={SearchX} title={`No ${noun} match`} action={clear} />
+    ) : (
+      <Empty icon={icon} title={`No ${noun} yet`}>
+        {advice}
+      </Empty>
+    );
   return (
-    <Page title={title} description={description} badge={total ? <Badge>{formatCount(total)}</Badge> : undefined}>
+    <Page
+      title={title}
+      description={description}
+      actions={actions}
+      badge={total ? <Badge>{formatCount(total)}</Badge> : undefined}
+    >
       <div className="toolbar">
         <SearchInput label={`Search ${noun}`} />
         {children}
@@ -140,6 +150,12 @@ export const NAMESPACE: Column<{ namespace: string }> = {
       NONE
     ),
 };
+
+/** The last column, with the buttons of a row. */
+export function actionsColumn<Row>(width: string, buttons: (row: Row) => ReactNode): Column<Row> {
+  const cell = (row: Row) => <div className="row row-actions">{buttons(row)}</div>;
+  return { header: "Actions", hideHeader: true, end: true, width, cell };
+}
 
 /** Shows `items`, and counts those of `total` that are left out. */
 export function Several({ items, total = items.length }: { items: ReactNode[]; total?: number }) {

@@ -14,6 +14,7 @@ import { Time } from "@/components/Time";
 import { UsageCharts } from "@/components/UsageCharts";
 import { formatCount } from "@/format";
 import { paths } from "@/paths";
+import { NextSteps } from "../actions/NextSteps";
 import { NodeActions } from "./NodeActions";
 import { NodeReplicas, NodeServices, NodeVolumes } from "./NodeTables";
 
@@ -128,6 +129,7 @@ function Remaining({ node }: { node: string }) {
           <Prose text={data.hint} />
         </p>
       )}
+      <NextSteps hint={data.hint} />
     </Notice>
   );
 }

@@ -12,6 +12,7 @@ import { Prose } from "@/components/Prose";
 import { Loaded, TONE_ICONS } from "@/components/States";
 import { Time } from "@/components/Time";
 import { formatConstant, plural } from "@/format";
+import { NextSteps } from "../actions/NextSteps";
 
 const TONES: Record<DoctorStatus, Tone> = {
   [DoctorStatus.UNSPECIFIED]: "neutral",
@@ -76,6 +77,7 @@ function Check({ check: { name, status, summary, findings, findingsOmitted } }: 
             <p className="muted">
               <Prose text={remedy} />
             </p>
+            <NextSteps hint={remedy} />
           </div>
         ))}
         {findingsOmitted > 0 && (

@@ -12,6 +12,7 @@ import { Notice, TONE_ICONS } from "@/components/States";
 import { Time } from "@/components/Time";
 import { formatCount, plural } from "@/format";
 import { paths } from "@/paths";
+import { NextSteps } from "../actions/NextSteps";
 
 const PROBLEMS_SHOWN = 5;
 
@@ -76,6 +77,7 @@ function Item({ problem: { kind, namespace, name, status, sinceMs, hint } }: { p
             <Prose text={hint} />
           </p>
         )}
+        <NextSteps hint={hint} namespace={namespace} />
       </div>
     </li>
   );

@@ -1,14 +1,14 @@
 //! Lists the cluster's replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::Client;
+use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
-use gantry_model::object::{NodeStatus, Replica, ReplicaStatus, Slot};
+use gantry_model::object::{ConditionKind, NodeStatus, Replica, ReplicaStatus, Service, ServiceStatus, Slot};
 use gantry_model::phase::{Desired, Health, Phase};
-use gantry_model::{ApiError, NodeId, Timestamp};
+use gantry_model::{ApiError, NodeId, ServiceId, Timestamp};
 
 use super::names;
 use crate::args::Global;
@@ -70,7 +70,21 @@ pub async fn replicas(global: &Global, client: &Client, args: &ReplicaArgs) -> R
     let names: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node.name.clone())).collect();
     let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
     let down_since: BTreeMap<_, _> = down.map(|node| (node.id, node.status_since)).collect();
-    Ok(table(replicas, &names, &down_since, System.now()))
+    let statuses = statuses(client, &replicas).await;
+    Ok(table(replicas, &statuses, &names, &down_since, System.now()))
+}
+
+/// Returns the statuses of the replicas' services, as far as the caller may list them.
+async fn statuses(client: &Client, replicas: &[Replica]) -> BTreeMap<ServiceId, ServiceStatus> {
+    let namespaces: BTreeSet<&str> = replicas.iter().map(|replica| replica.namespace.as_str()).collect();
+    let scope = match (namespaces.first(), namespaces.len()) {
+        (None, _) => return BTreeMap::new(),
+        (Some(only), 1) => *only,
+        (Some(_), _) => "",
+    };
+    let listed = client.list::<(Service, Option<ServiceStatus>)>(&Query::namespace(scope)).await;
+    let statuses = listed.unwrap_or_default().into_iter().filter_map(|(_, status)| status);
+    statuses.map(|status| (status.service, status)).collect()
 }
 
 /// Non-terminal replicas are shown even if no longer desired, because they are still running. For a desired slot, the
@@ -101,6 +115,7 @@ pub fn order(
 
 fn table(
     replicas: Vec<Replica>,
+    statuses: &BTreeMap<ServiceId, ServiceStatus>,
     nodes: &BTreeMap<NodeId, String>,
     down_since: &BTreeMap<NodeId, Timestamp>,
     now: Timestamp,
@@ -121,11 +136,11 @@ fn table(
                 format!("unknown {}", age::short(now.since(*since))),
                 format!("node {node} is down; last reported as {}", replica.observed.phase),
             ),
-            None => (
-                replica.observed.phase.to_string(),
-                status(&replica, now),
-                replica.status_message().into_owned(),
-            ),
+            None => {
+                let (status, message) = impaired(&replica, statuses.get(&replica.service), now)
+                    .unwrap_or_else(|| (status(&replica, now), replica.status_message().into_owned()));
+                (replica.observed.phase.to_string(), status, message)
+            }
         };
         // Field names as in `docker service ps`.
         let docker = serde_json::json!({
@@ -150,6 +165,17 @@ fn table(
         table.add_docker(docker);
     }
     table
+}
+
+/// Returns the status and the message of a replica that is ready but does not work, such as `running 3m (wrong port)`.
+fn impaired(replica: &Replica, status: Option<&ServiceStatus>, now: Timestamp) -> Option<(String, String)> {
+    let label = status?.impairment_of(replica)?;
+    let since = age::short(now.since(replica.observed.started_at.get()?));
+    let message = match replica.observed.message.as_str() {
+        "" => status?.condition(ConditionKind::Degraded)?.message.as_str(),
+        own => own,
+    };
+    Some((format!("running {since} ({label})"), message.to_string()))
 }
 
 /// `shop/web.3`.
@@ -229,7 +255,7 @@ const fn desired_name(desired: Desired) -> &'static str {
 mod tests {
     use gantry_model::explain::Explanation;
     use gantry_model::phase::{Exit, Observed};
-    use gantry_model::{Name, ReplicaId, ServiceId};
+    use gantry_model::{Name, ReplicaId};
 
     use super::*;
 
@@ -290,7 +316,7 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
 0000000000002   shop/web.2   -       pending 3m               0          no suitable node: 1 node is drained
 0000000000003   shop/web.3   alpha   failed 3m ago (exit 1)   3          gave up
 ";
-        let text = table(replicas, &nodes, &BTreeMap::new(), Timestamp(180_000)).render(false);
+        let text = table(replicas, &BTreeMap::new(), &nodes, &BTreeMap::new(), Timestamp(180_000)).render(false);
         assert_eq!(text, expected);
     }
 
@@ -344,7 +370,7 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
         let replicas = vec![replica(1, at(Phase::Running)), replica(2, at(Phase::Failed))];
         let nodes = [(NodeId(1), "alpha".to_string())].into();
         let down_since = [(NodeId(1), Timestamp(60_000))].into();
-        let table = table(replicas, &nodes, &down_since, Timestamp(240_000));
+        let table = table(replicas, &BTreeMap::new(), &nodes, &down_since, Timestamp(240_000));
         let [running, failed] = [0, 1].map(|row| &table.rows[row].cells);
         assert_eq!(running[3], "unknown 3m");
         assert_eq!(running[5], "node alpha is down; last reported as running");

@@ -7,9 +7,9 @@ use clap::Args;
 use gantry_auth::{resource, verb};
 use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
-use gantry_model::object::{Node, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service};
+use gantry_model::object::{Node, NodeCondition, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service, ServiceStatus};
 use gantry_model::phase::{Desired, Health, Phase};
-use gantry_model::spec::{Mode, PortSpec, ServiceSpec};
+use gantry_model::spec::{Mode, PortMode, PortSpec, ServiceSpec};
 use gantry_model::{ApiError, Timestamp};
 use serde_json::{Value, json};
 
@@ -100,12 +100,13 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     let project = Project::select(global, &options.files_for(&args.names))?;
     let client = Client::open(&project.global).await?;
     let query = Query::namespace(&project.namespace);
-    let (services, mut replicas, revisions, nodes) = tokio::try_join!(
-        client.list::<Service>(&query),
+    let (listed, mut replicas, revisions, nodes) = tokio::try_join!(
+        client.list::<(Service, Option<ServiceStatus>)>(&query),
         client.list::<Replica>(&query),
         client.list::<RevisionRecord>(&query),
         client.nodes(),
     )?;
+    let (services, statuses): (Vec<Service>, Vec<Option<ServiceStatus>>) = listed.into_iter().unzip();
     let named = Services::of(project.manifest.as_ref(), &services).named(&args.names)?;
     let shows_others = args.names.is_empty() && args.orphans != Some(false);
     let states: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
@@ -127,6 +128,8 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
                 .find(is_revision)
                 .map_or(&service.spec, |revision| &revision.spec),
             node: nodes.iter().find(|node| Some(node.id) == replica.node),
+            status: statuses.iter().flatten().find(|status| status.service == service.id),
+            nodes: &nodes,
             service,
             replica,
         };
@@ -159,7 +162,10 @@ struct Row<'a> {
     service: &'a Service,
     replica: &'a Replica,
     spec: &'a ServiceSpec,
+    status: Option<&'a ServiceStatus>,
     node: Option<&'a Node>,
+    /// All nodes of the cluster.
+    nodes: &'a [Node],
 }
 
 impl Row<'_> {
@@ -187,13 +193,32 @@ impl Row<'_> {
         }
     }
 
+    fn impairment(&self) -> Option<&'static str> {
+        self.status?.impairment_of(self.replica)
+    }
+
+    /// Returns whether some node publishes a port, rather than leaving it to a host program.
+    fn is_published(&self, port: &PortSpec) -> bool {
+        let is_kept = |condition: &NodeCondition| {
+            matches!(condition, NodeCondition::PortInUse(conflict)
+                if (Some(conflict.port), conflict.protocol) == (port.published, port.protocol)
+                    && (conflict.address.is_none() || conflict.address == port.host_ip))
+        };
+        let is_publisher = |node: &&Node| match port.mode {
+            PortMode::Ingress => node.status == NodeStatus::Ready,
+            PortMode::Host => Some(node.id) == self.replica.node,
+        };
+        let mut publishers = self.nodes.iter().filter(is_publisher).peekable();
+        publishers.peek().is_none() || publishers.any(|node| !node.facts.conditions.iter().any(is_kept))
+    }
+
     fn health(&self) -> &'static str {
         match self.replica.observed.health {
             _ if self.state() != "running" => "",
             Health::None => "",
             Health::Starting => "starting",
-            Health::Healthy => "healthy",
-            Health::Unhealthy => "unhealthy",
+            Health::Healthy if self.impairment().is_none() => "healthy",
+            Health::Healthy | Health::Unhealthy => "unhealthy",
         }
     }
 
@@ -202,7 +227,7 @@ impl Row<'_> {
         let (code, ended) = (*observed.last_exit).map_or((0, observed.at), |exit| (exit.code, exit.at));
         let up = age::docker(now.since(observed.started_at.get().unwrap_or(observed.at)));
         let ago = age::docker(now.since(ended));
-        match (self.state(), self.health()) {
+        match (self.state(), self.impairment().unwrap_or_else(|| self.health())) {
             ("running", "") => format!("Up {up}"),
             ("running", "starting") => format!("Up {up} (health: starting)"),
             ("running", health) => format!("Up {up} ({health})"),
@@ -227,7 +252,7 @@ impl Row<'_> {
             command = output::truncate(&command, COMMAND_LENGTH_MAX);
         }
         let command = format!("{command:?}");
-        let published = self.service.ports.iter().filter(|_| replica.holds_resources());
+        let published = self.service.ports.iter().filter(|port| replica.holds_resources() && self.is_published(port));
         let (ports, publishers): (Vec<String>, Vec<Value>) = published.map(port).unzip();
         let created = format!("{} ago", age::docker(now.since(replica.created_at)));
         let labels: BTreeMap<&String, &String> = self.spec.template.labels.iter().chain(&container.labels).collect();

@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, DEADLINE, Lab, Process, Stopwatch, binary, program_rootfs, until, within};
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, DEADLINE, Lab, Process, Stopwatch, binary, program_rootfs, until, within};
 use nix::sched::{CloneFlags, setns};
 
 const SHAPE: ClusterSpec = ClusterSpec {
@@ -25,12 +25,16 @@ fn start() -> Cluster {
 
 /// Deploys the service `web` with one replica on h2 and the additional keys in `extra`.
 fn apply_web(cluster: &Cluster, extra: &str) {
+    let _ = try_apply_web(cluster, extra).ok();
+}
+
+fn try_apply_web(cluster: &Cluster, extra: &str) -> CommandOutput {
     let text = format!(
         "name: shop\nservices:\n  web:\n    image: busybox:v1\n    command: [sh, -c, '{SERVE}']\n    stop_grace_period: 0s\n    \
          deploy: {{ placement: {{ constraints: [node.hostname == h2] }} }}\n    {extra}\n"
     );
     let manifest = cluster.manifest("web.yaml", &text);
-    let _ = cluster.gantry(&["apply", "--wait", "-f", &manifest]).ok();
+    cluster.gantry(&["apply", "--wait", "-f", &manifest])
 }
 
 /// Starts a web server on a host that responds with `host`, and waits until it listens.
@@ -91,10 +95,11 @@ fn udp_socket(cluster: &Cluster, host: &str, port: u16) -> UdpSocket {
 fn host_program_keeps_its_port_until_it_stops_permanently() {
     let cluster = start();
     let programs = [2222, 2223].map(|port| host_program(&cluster, "h2", port));
-    apply_web(
+    let applied = try_apply_web(
         &cluster,
         "ports: ['2222:80', { target: 80, published: '2223', mode: host }]",
     );
+    assert!(applied.err.contains("port 2223/tcp is published on no node"), "{applied:?}");
     until_body(&cluster, "h1", "10.77.0.3:2222", "container");
     for port in [2222, 2223] {
         assert_eq!(get(&cluster, "h1", &format!("10.77.0.2:{port}")), "host");

@@ -2,20 +2,24 @@
 //!
 //! Out of scope: deciding whether a service has converged or failed, which the leader does.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
 use gantry_client::{Client, Query, Update};
-use gantry_model::object::{JobOutcome, Service, ServiceStatus};
+use gantry_model::object::{ConditionKind, ConditionReason, JobOutcome, Rollout, Service, ServiceStatus};
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId};
-use gantry_proto::api::{ExplainReply, ExplainRequest};
+use gantry_proto::api::ExplainRequest;
 
+use super::report::{Failed, Incident};
 use crate::failure::{self, Failure, Outcome};
 use crate::output::progress::StatusLines;
 
 /// Delay before the watch is retried while no server is available.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How long a port conflict on some nodes is watched. The other nodes may be about to report it too.
+pub const CONFLICT_SETTLE_TIME: DurationMs = DurationMs(1000);
 
 // Arguments of commands that can wait.
 #[derive(Debug, Clone, Args)]
@@ -102,7 +106,9 @@ async fn follow(client: &Client, args: &WaitArgs, mut follower: Follower) -> Out
     }
     follower.progress.is_quiet = args.quiet;
     match tokio::time::timeout(args.timeout.to_std(), follower.run(client)).await {
-        Ok(outcome) => outcome,
+        Ok(Ok(failed)) if failed.is_empty() => Ok(()),
+        Ok(Ok(failed)) => Err(follower.incident(failed).report(client).await),
+        Ok(Err(error)) => Err(error.into()),
         Err(_) => follower.report_timeout(client, args.timeout).await,
     }
 }
@@ -141,7 +147,12 @@ impl Followed {
         if self.is_deleted {
             return self.job_outcome().is_some_and(|end| end.failure.is_none());
         }
-        self.status.as_ref().is_some_and(ServiceStatus::is_converged)
+        self.status.as_ref().is_some_and(ServiceStatus::is_converged) && !self.is_degraded(ConditionReason::AwaitingPort)
+    }
+
+    fn is_degraded(&self, reason: ConditionReason) -> bool {
+        let degraded = self.status.as_ref().and_then(|status| status.condition(ConditionKind::Degraded));
+        degraded.is_some_and(|degraded| degraded.reason == reason)
     }
 
     fn summary(&self) -> &str {
@@ -172,14 +183,23 @@ impl Follower {
         follower
     }
 
-    async fn run(&mut self, client: &Client) -> Outcome {
+    /// Returns the services that have failed; none if all have reached the goal.
+    async fn run(&mut self, client: &Client) -> Result<BTreeMap<Name, Failed>, ApiError> {
         let query = Query::namespace(&self.namespace);
         let mut watch = client
             .watch::<(Service, Option<ServiceStatus>)>(&query)
             .starting_at(self.version);
         let mut is_synced = false;
+        let mut is_settling = false;
         loop {
-            match watch.next().await {
+            let next = match is_settling {
+                true => tokio::time::timeout(CONFLICT_SETTLE_TIME.to_std(), watch.next()).await,
+                false => Ok(watch.next().await),
+            };
+            let Ok(next) = next else {
+                return Ok(BTreeMap::new());
+            };
+            match next {
                 // Servers may be unavailable for as long as `--timeout` allows.
                 Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
                     self.watch_error = Some(error);
@@ -187,8 +207,14 @@ impl Follower {
                 }
                 update => is_synced = self.apply(update?),
             }
-            if is_synced && let Some(outcome) = self.evaluate() {
-                return outcome;
+            let has_conflict = |followed: &Followed| followed.is_degraded(ConditionReason::PortPartlyPublished);
+            match is_synced.then(|| self.evaluate()).flatten() {
+                Some(failed) if failed.is_empty() && !is_settling && self.services.values().any(has_conflict) => {
+                    is_settling = true;
+                }
+                Some(failed) => return Ok(failed),
+                None if is_synced => is_settling = false,
+                None => {}
             }
         }
     }
@@ -231,8 +257,8 @@ impl Follower {
         self.names.is_empty() || self.names.iter().any(|name| name == service.name.as_str())
     }
 
-    /// Updates the progress display and returns the outcome once there is one.
-    fn evaluate(&mut self) -> Option<Outcome> {
+    /// Updates the progress display and returns the services that have failed, once the wait is over.
+    fn evaluate(&mut self) -> Option<BTreeMap<Name, Failed>> {
         let existing: Vec<&Followed> = self.services.values().filter(|followed| !followed.is_deleted).collect();
         // A service without a current status keeps its last line.
         if existing.iter().all(|followed| followed.status.is_some()) {
@@ -242,31 +268,36 @@ impl Follower {
             self.progress.show(&lines);
         }
         if self.goal == Goal::Deleted {
-            return existing.is_empty().then_some(Ok(()));
+            return existing.is_empty().then(BTreeMap::new);
         }
-        let to_error = |followed: &Followed| Some(failure(&followed.service, self.failure_reason(followed)?));
-        let failed: Vec<ApiError> = self
-            .services
-            .values()
-            .filter_map(to_error)
-            .chain(self.missing())
-            .collect();
-        for error in &failed {
-            failure::print(error);
-        }
-        if !failed.is_empty() {
-            return Some(Err(Failure::REPORTED));
-        }
-        self.services.values().all(Followed::is_converged).then_some(Ok(()))
+        let to_failed = |followed: &Followed| Some(self.failed(followed, self.failure_reason(followed)?));
+        let failed: BTreeMap<Name, Failed> = self.services.values().filter_map(to_failed).chain(self.missing()).collect();
+        (!failed.is_empty() || self.services.values().all(Followed::is_converged)).then_some(failed)
     }
 
-    /// Returns an error for each named service that the watch has never seen.
-    fn missing(&self) -> impl Iterator<Item = ApiError> {
-        let seen: BTreeSet<&str> = self.services.keys().map(Name::as_str).collect();
-        let missing = self.names.iter().filter(move |name| !seen.contains(name.as_str()));
-        missing.map(move |name| {
-            let object = format!("service {}/{name}", self.namespace);
-            ApiError::not_found(object, "was deleted before its outcome was seen").hint("see `gantry events`")
+    fn failed(&self, followed: &Followed, reason: &str) -> (Name, Failed) {
+        let service = &followed.service;
+        let failed = Failed {
+            revision: self.expected.get(&service.id).copied().unwrap_or(service.revision),
+            reason: reason.to_string(),
+        };
+        (service.name.clone(), failed)
+    }
+
+    fn incident(&self, failed: BTreeMap<Name, Failed>) -> Incident {
+        Incident {
+            namespace: self.namespace.clone(),
+            failed,
+            ..Incident::default()
+        }
+    }
+
+    /// Returns the named services that the watch has never seen.
+    fn missing(&self) -> impl Iterator<Item = (Name, Failed)> {
+        let names = self.names.iter().filter_map(|name| Name::long(name.as_str()).ok());
+        names.filter(|name| !self.services.contains_key(name)).map(|name| {
+            let reason = "was deleted before its outcome was seen".to_string();
+            (name, Failed { revision: 0, reason })
         })
     }
 
@@ -280,7 +311,11 @@ impl Follower {
         if service.deleting && (service.spec.job.ttl.is_none() || service.job.ended.is_none()) {
             return Some("is being deleted");
         }
-        let failure = followed.status.as_ref()?.failure(*self.expected.get(&service.id)?)?;
+        let status = followed.status.as_ref()?;
+        // A running rollout handles the failures of its replicas itself.
+        let is_rolling = service.rollout.as_deref().is_some_and(Rollout::is_running);
+        let defect = status.defect().filter(|_| !is_rolling || status.is_converged());
+        let failure = status.failure(*self.expected.get(&service.id)?).or(defect)?;
         Some(failure.message.as_str())
     }
 
@@ -306,7 +341,16 @@ impl Follower {
 
     /// Explains each unfinished service after the timeout.
     async fn report_timeout(&self, client: &Client, timeout: DurationMs) -> Outcome {
-        for followed in self.unfinished(timeout)? {
+        let unfinished = self.unfinished(timeout)?;
+        if self.goal == Goal::Converged {
+            let failed = unfinished.iter().map(|followed| self.failed(followed, followed.summary()));
+            let incident = Incident {
+                timeout: Some(format!("did not reach its desired state within {timeout}")),
+                ..self.incident(failed.collect())
+            };
+            return Err(incident.report(client).await);
+        }
+        for followed in unfinished {
             let service = &followed.service;
             let request = ExplainRequest {
                 namespace: service.namespace.to_string(),
@@ -314,46 +358,13 @@ impl Follower {
                 ..ExplainRequest::default()
             };
             let explained = client.cluster().explain(&request).await.unwrap_or_default();
-            let reason = timeout_reason(self.goal, timeout, followed.summary(), &explained);
+            let separator = if explained.summary.is_empty() { "" } else { ": " };
+            let reason = format!("still exists after {timeout}{separator}{}", explained.summary);
             let error = ApiError::new(ErrorCode::Timeout, service.object(), reason).hint(explained.hint);
             failure::print(&error);
         }
         Err(Failure::REPORTED)
     }
-}
-
-/// Describes a service at the timeout. The server's explanation adds only a replica's problem that `status` lacks, such
-/// as that its node is down.
-fn timeout_reason(goal: Goal, timeout: DurationMs, status: &str, explained: &ExplainReply) -> String {
-    if goal == Goal::Deleted {
-        let separator = if explained.summary.is_empty() { "" } else { ": " };
-        return format!("still exists after {timeout}{separator}{}", explained.summary);
-    }
-    let of_replicas = explained.replica_reason.as_ref();
-    let new = of_replicas.filter(|shared| !status.contains(&shared.reason));
-    let detail = new.map(|shared| format!("; {}: {}", shared.replicas, shared.reason));
-    format!(
-        "did not reach its desired state within {timeout}: {status}{}",
-        detail.unwrap_or_default()
-    )
-}
-
-/// Returns the error of a service that will not converge, with a hint.
-pub fn failure(service: &Service, reason: &str) -> ApiError {
-    let hint = if service.pull.failed {
-        "check the image name; if it is private, run `gantry login` and apply with --with-registry-auth".to_string()
-    } else if service.spec.template.all().count() > 1 {
-        format!(
-            "see `gantry explain {0}/{1}` and `gantry logs {0}/{1} --container NAME`",
-            service.namespace, service.name
-        )
-    } else {
-        format!(
-            "see `gantry explain {0}/{1}` and `gantry logs {0}/{1}`",
-            service.namespace, service.name
-        )
-    };
-    ApiError::conflict(service.object(), reason).hint(hint)
 }
 
 /// Like [`wait_for_write`], for several services in turn.
@@ -382,38 +393,13 @@ mod tests {
     }
 
     #[test]
-    fn timeout_states_each_fact_once() {
-        let explained = ExplainReply {
-            summary: "being deleted".to_string(),
-            replica_reason: Some(gantry_proto::api::ReplicaReason {
-                replicas: "db.1, db.2".to_string(),
-                reason: "waiting for node alpha".to_string(),
-            }),
-            ..ExplainReply::default()
-        };
-        let reason = |goal, status| timeout_reason(goal, DurationMs::secs(5), status, &explained);
-        assert_eq!(
-            reason(Goal::Converged, "0/2 ready; db.1: waiting for node alpha"),
-            "did not reach its desired state within 5s: 0/2 ready; db.1: waiting for node alpha"
-        );
-        assert_eq!(
-            reason(Goal::Converged, "0/2 ready"),
-            "did not reach its desired state within 5s: 0/2 ready; db.1, db.2: waiting for node alpha"
-        );
-        assert_eq!(
-            reason(Goal::Deleted, "2/2 ready"),
-            "still exists after 5s: being deleted"
-        );
-    }
-
-    #[test]
     fn deleted_service_fails_unless_it_is_a_completed_job() {
         let succeeds = |goal: Goal, update: Update<(Service, Option<ServiceStatus>)>| {
             let mut follower = Follower::new(goal, "shop", &[]);
             follower.apply(Update::Applied((service(&json!({})), None)));
             assert!(follower.evaluate().is_none());
             follower.apply(update);
-            follower.evaluate().expect("an outcome").is_ok()
+            follower.evaluate().expect("an outcome").is_empty()
         };
         let deleted = |ended: Value| Update::Deleted((service(&json!({ "revision": 1, "ended": ended })), None));
         assert!(succeeds(Goal::Converged, deleted(json!({ "at": 1 }))));
@@ -431,7 +417,7 @@ mod tests {
     fn service_that_is_gone_before_the_first_state_is_a_failure() {
         for (goal, succeeds) in [(Goal::Converged, false), (Goal::Deleted, true)] {
             let mut follower = Follower::new(goal, "shop", &["web".to_string()]);
-            assert_eq!(follower.evaluate().expect("an outcome").is_ok(), succeeds);
+            assert_eq!(follower.evaluate().expect("an outcome").is_empty(), succeeds);
         }
     }
 
@@ -450,7 +436,7 @@ mod tests {
             written.revision = revision;
             let mut follower = Follower::after_write(&written);
             follower.apply(Update::Applied((current.clone(), Some(status.clone()))));
-            assert_eq!(follower.evaluate().expect("an outcome").is_ok(), succeeds);
+            assert_eq!(follower.evaluate().expect("an outcome").is_empty(), succeeds);
         }
     }
 

@@ -22,6 +22,7 @@ pub mod project;
 pub mod provision;
 pub mod replica_control;
 pub mod replicas;
+pub mod report;
 pub mod resources;
 pub mod services;
 pub mod stats;

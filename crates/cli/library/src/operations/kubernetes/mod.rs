@@ -91,7 +91,7 @@ impl Manifest {
             return Err(failure);
         }
         print(global, &written, "no changes\n")?;
-        Ok(wait::until(&client, wait, &self.objects, Goal::Ready).await?)
+        wait::until(&client, wait, &self.objects, Goal::Ready).await
     }
 
     /// Deletes the objects, in the reverse order of an apply.
@@ -105,7 +105,7 @@ impl Manifest {
         let outcome = self.log.flush(global, deleted);
         print(global, &written, "nothing was deleted\n")?;
         outcome?;
-        Ok(wait::until(&client, wait, &self.objects, Goal::Deleted).await?)
+        wait::until(&client, wait, &self.objects, Goal::Deleted).await
     }
 
     /// Looks up the custom types that the manifests do not define, and sorts the objects.

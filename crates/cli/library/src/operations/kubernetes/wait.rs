@@ -8,7 +8,9 @@ use gantry_kube_objects::Json as _;
 use gantry_model::{ApiError, ErrorCode};
 use serde_json::Value;
 
+use crate::failure::Outcome;
 use crate::operations::follow::WaitArgs;
+use crate::operations::report::{Failed, Incident};
 
 /// The time between two reads of a status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,7 +34,7 @@ enum Progress {
 ///
 /// # Errors
 /// Fails if a workload fails, a status cannot be read, or the timeout expires.
-pub async fn until(client: &Client, args: &WaitArgs, objects: &[Object], goal: Goal) -> Result<(), ApiError> {
+pub async fn until(client: &Client, args: &WaitArgs, objects: &[Object], goal: Goal) -> Outcome {
     let is_awaited = |object: &&Object| goal == Goal::Deleted || WORKLOADS.contains(&object.built_in_kind());
     let mut deadline = std::pin::pin!(tokio::time::sleep(args.timeout.to_std()));
     for object in objects.iter().filter(|_| args.wait).filter(is_awaited) {
@@ -46,12 +48,34 @@ pub async fn until(client: &Client, args: &WaitArgs, objects: &[Object], goal: G
                 },
             }
         };
-        if let Some(code) = code {
-            let hint = "`gantry explain` and `kubectl describe` show the cause";
-            return Err(ApiError::new(code, object.title(), reason).hint(hint));
+        let Some(code) = code else { continue };
+        if goal == Goal::Ready
+            && let Some(incident) = incident(client, object, &reason).await
+        {
+            return Err(incident.report(client).await);
         }
+        let hint = format!("see `gantry events -n {}`", object.namespace);
+        return Err(ApiError::new(code, object.title(), reason).hint(hint).into());
     }
     Ok(())
+}
+
+/// Returns the failure of the service that runs a workload, if it has one.
+async fn incident(client: &Client, object: &Object, reason: &str) -> Option<Incident> {
+    let services = client.services(&object.namespace).await.ok()?;
+    let service = services.into_iter().find(|service| {
+        let owner = service.managing_owner();
+        owner.is_some_and(|owner| owner.name.as_str() == object.name())
+    })?;
+    let failed = Failed {
+        revision: service.revision,
+        reason: reason.to_string(),
+    };
+    Some(Incident {
+        namespace: object.namespace.clone(),
+        failed: [(service.name, failed)].into(),
+        ..Incident::default()
+    })
 }
 
 async fn poll(client: &Client, object: &Object, goal: Goal) -> Result<Progress, ApiError> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_env::{Env, System};
-use gantry_model::{ApiError, DurationMs, Name};
+use gantry_model::{DurationMs, Name};
 use serde_json::json;
 
 use crate::output::progress::Mode;
@@ -23,16 +23,25 @@ pub enum Progress {
     Working(&'static str, String),
     /// A word such as `Started`.
     Done(&'static str),
-    /// The service will not reach the goal.
-    Failed(ApiError),
+    /// Like `Done`, with what is wrong.
+    Warned(&'static str, String),
+    /// The service will not reach the goal, for this reason.
+    Failed(String),
 }
 
 impl Progress {
+    /// Returns whether the service has reached the goal.
+    pub const fn is_done(&self) -> bool {
+        matches!(self, Self::Done(_) | Self::Warned(..))
+    }
+
     /// Returns the status, the text and the details, as in Compose's JSON output.
     fn words(&self) -> (&'static str, &'static str, &str) {
         match self {
             Self::Working(text, details) => ("Working", *text, details.as_str()),
             Self::Done(text) => ("Done", *text, ""),
+            // The details follow as a warning.
+            Self::Warned(text, _) => ("Warning", *text, ""),
             Self::Failed(_) => ("Error", "Error", ""),
         }
     }
@@ -107,6 +116,7 @@ impl Display {
             let (mark, time) = match progress {
                 Progress::Working(..) => (style::warning(SPINNER[frame], colored), elapsed.0),
                 Progress::Done(_) => (style::success("✔", colored), changed.0),
+                Progress::Warned(..) => (style::warning("!", colored), changed.0),
                 Progress::Failed(_) => (style::error("✘", colored), changed.0),
             };
             let namespace = &self.namespace;

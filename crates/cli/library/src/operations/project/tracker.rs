@@ -6,15 +6,18 @@ use std::time::Duration;
 use futures::stream::{self, LocalBoxStream};
 use futures::{FutureExt, StreamExt};
 use gantry_client::{Client, Listed, Query, Update, Watch};
+use gantry_env::{Env, System};
 use gantry_model::object::{Replica, Service, ServiceStatus};
 use gantry_model::phase::Desired;
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, DurationMs, Name};
 use tokio::time::sleep;
 
 use super::display::{Display, FRAME, Progress};
 use super::selection::Names;
 use super::view::{Goal, View};
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
+use crate::operations::report::{Failed, Incident};
+use crate::output;
 use crate::output::progress::Mode;
 
 /// The exit of a container that was not asked to stop.
@@ -48,6 +51,10 @@ pub struct Tracker {
     pub unchanged: Names,
     /// The longest time that [`Self::wait`] waits.
     pub timeout: Option<Duration>,
+    /// Whether the report of a failure suggests to return to the previous release.
+    pub offers_rollback: bool,
+    /// Since when each service that has to settle has been at the goal, on the monotonic clock.
+    settling: BTreeMap<Name, DurationMs>,
 }
 
 fn updates<T: Listed + 'static>(
@@ -76,13 +83,15 @@ impl Tracker {
             exits: VecDeque::new(),
             unchanged: Names::new(),
             timeout: None,
+            offers_rollback: false,
+            settling: BTreeMap::new(),
         }
     }
 
     /// Shows the progress of the services until all have reached the goal.
     ///
     /// # Errors
-    /// Fails if a service fails or the timeout expires. The details have already been printed.
+    /// Fails if a service fails or the timeout expires. The report has already been printed.
     pub async fn wait(&mut self, names: &Names, goal: Goal) -> Outcome {
         if names.is_empty() {
             return Ok(());
@@ -100,21 +109,18 @@ impl Tracker {
                     all = self.confirm(names, goal, &all).await?;
                 }
             }
-            let is_done = !all.is_empty() && all.values().all(|progress| matches!(progress, Progress::Done(_)));
-            if !is_done && is_late {
-                all = names
-                    .iter()
-                    .map(|name| (name.clone(), self.timed_out(name, all.get(name))))
-                    .collect();
+            let is_done = !all.is_empty() && all.values().all(Progress::is_done);
+            if !is_done && (is_late || all.values().any(is_failed)) {
+                return self.report(names, all, &mut display).await;
             }
-            let is_over = is_done || all.values().any(is_failed);
-            display.show(&all, is_over);
-            if is_over {
-                return report(all);
+            display.show(&all, is_done);
+            if is_done {
+                self.warn(&all);
+                return Ok(());
             }
             tokio::select! {
                 changed = self.changed() => changed?,
-                () = sleep(FRAME.to_std()), if display.is_animated() => {}
+                () = sleep(FRAME.to_std()), if display.is_animated() || !self.settling.is_empty() => {}
                 () = &mut deadline => is_late = true,
             }
         }
@@ -185,16 +191,44 @@ impl Tracker {
         }
     }
 
-    /// A service that is done stays so, as its container may exit at any time.
-    fn progress(&self, names: &Names, goal: Goal, before: &BTreeMap<Name, Progress>) -> BTreeMap<Name, Progress> {
-        let progress_of = |name: &Name| match (before.get(name), self.view.progress(name, goal)) {
-            (Some(done @ Progress::Done(_)), _) if goal == Goal::Started => done.clone(),
-            (None, Progress::Done(_)) if goal == Goal::Started && self.unchanged.contains(name) => {
-                Progress::Done(if self.view.has_ended(name) { "Exited" } else { "Running" })
+    fn progress(&mut self, names: &Names, goal: Goal, before: &BTreeMap<Name, Progress>) -> BTreeMap<Name, Progress> {
+        let mut all = BTreeMap::new();
+        for name in names {
+            let progress = match (before.get(name), self.view.progress(name, goal)) {
+                // A service that has started stays so, as its container may exit at any time.
+                (Some(done), now) if goal == Goal::Started && done.is_done() && !self.view.revokes_start(name, &now) => {
+                    done.clone()
+                }
+                (None, Progress::Done(_)) if goal == Goal::Started && self.unchanged.contains(name) => {
+                    Progress::Done(if self.view.has_ended(name) { "Exited" } else { "Running" })
+                }
+                (_, progress) => self.settled(name, goal, progress),
+            };
+            all.insert(name.clone(), progress);
+        }
+        // As long as another service waits for it to be healthy or to complete, a start is no success.
+        let unfinished: Names = names.iter().filter(|name| !all[*name].is_done()).cloned().collect();
+        for (name, progress) in all.iter_mut().filter(|_| matches!(goal, Goal::Started | Goal::Ready)) {
+            if progress.is_done() && unfinished.iter().any(|other| self.view.is_awaited_by(name, other)) {
+                *progress = self.view.waiting(name);
             }
-            (_, progress) => progress,
-        };
-        names.iter().map(|name| (name.clone(), progress_of(name))).collect()
+        }
+        all
+    }
+
+    /// Withholds the success of a service until it has lasted for its [settle time](View::settle_time).
+    fn settled(&mut self, name: &Name, goal: Goal, progress: Progress) -> Progress {
+        let period = self.view.settle_time(name, goal);
+        if !progress.is_done() || period == DurationMs::ZERO {
+            self.settling.remove(name);
+            return progress;
+        }
+        let now = System.monotonic();
+        let since = *self.settling.entry(name.clone()).or_insert(now);
+        match now.saturating_sub(since) < period {
+            true => self.view.waiting(name),
+            false => progress,
+        }
     }
 
     /// Judges the services with the current replicas. Their watch may be behind a status that reports the exit of a container.
@@ -214,26 +248,46 @@ impl Tracker {
         Ok(all)
     }
 
-    fn timed_out(&self, name: &Name, progress: Option<&Progress>) -> Progress {
-        let details = match progress {
-            Some(Progress::Working(_, details)) => details.as_str(),
-            Some(over @ (Progress::Done(_) | Progress::Failed(_))) => return over.clone(),
-            None => "its state was not received",
+    /// Prints the report of a failure or a timeout, after marking only the services that have caused it.
+    async fn report(&self, names: &Names, mut all: BTreeMap<Name, Progress>, display: &mut Display) -> Outcome {
+        let is_timeout = !all.values().any(|progress| matches!(progress, Progress::Failed(_)));
+        let failed = |name: &Name| {
+            let reason = match all.get(name) {
+                Some(Progress::Failed(reason)) => reason.clone(),
+                Some(Progress::Working(_, details)) if is_timeout => details.clone(),
+                None => "its state was not received".to_string(),
+                Some(_) => return None,
+            };
+            let revision = self.view.services.get(name).map_or(0, |seen| seen.expected);
+            Some((name.clone(), Failed { revision, reason }))
         };
-        let namespace = &self.namespace;
         let seconds = self.timeout.unwrap_or_default().as_secs();
-        let reason = format!("was not ready within {seconds}s: {details}");
-        let error = ApiError::new(ErrorCode::Timeout, format!("service {namespace}/{name}"), reason);
-        Progress::Failed(error.hint(format!("see `gantry explain {namespace}/{name}`")))
+        let incident = Incident {
+            namespace: self.namespace.clone(),
+            failed: names.iter().filter_map(failed).collect(),
+            timeout: is_timeout.then(|| format!("was not ready within {seconds}s")),
+            offers_rollback: self.offers_rollback,
+        };
+        let report = incident.investigate(&self.client).await;
+        let roots = report.roots();
+        for (name, progress) in &mut all {
+            if roots.contains(name) {
+                *progress = Progress::Failed(String::new());
+            } else if !progress.is_done() {
+                *progress = Progress::Warned("Waiting", String::new());
+            }
+        }
+        display.show(&all, true);
+        Err(report.print())
     }
-}
 
-fn report(all: BTreeMap<Name, Progress>) -> Outcome {
-    let mut outcome = Ok(());
-    for progress in all.into_values() {
-        if let Progress::Failed(error) = progress {
-            outcome = Err(Failure::Exit(Failure::from(error).report()));
+    /// Prints what is wrong with the services that have reached the goal.
+    fn warn(&self, all: &BTreeMap<Name, Progress>) {
+        for (name, progress) in all.iter().filter(|_| !matches!(self.mode, Mode::Quiet | Mode::Rawjson)) {
+            if let Progress::Warned(_, details) = progress {
+                let service = format!("{}/{name}", self.namespace);
+                output::warn(&format!("service {service}: {details}; see `gantry explain {service}`"));
+            }
         }
     }
-    outcome
 }

@@ -5,13 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::{ConditionKind, ConditionReason, Replica, Service, ServiceStatus, Slot, Suspension};
-use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::Mode;
-use gantry_model::{ApiError, Name, ReplicaId};
+use gantry_model::object::{ConditionKind, ConditionReason, Replica, Rollout, Service, ServiceCondition, ServiceStatus, Slot, Suspension};
+use gantry_model::phase::{Desired, Health, Phase, StateReason};
+use gantry_model::spec::{DependencyCondition, Mode};
+use gantry_model::{DurationMs, Name, ReplicaId};
 
 use super::display::Progress;
-use crate::operations::follow;
+use crate::operations::follow::CONFLICT_SETTLE_TIME;
+use crate::operations::report::meets;
+
+/// How long a container without a check or a port must run to count as ready. Compose polls at this interval.
+const UNCHECKED_SETTLE_TIME: DurationMs = DurationMs(500);
 
 /// What a command waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +37,7 @@ pub struct Seen {
     /// Absent until the leader has seen the latest write of the service.
     status: Option<ServiceStatus>,
     /// The newest revision seen. A rollback to another one is a failure.
-    expected: u32,
+    pub expected: u32,
     pub is_deleted: bool,
 }
 
@@ -102,15 +106,12 @@ impl View {
                 Goal::Started | Goal::Ready if outcome.is_some_and(|end| end.failure.is_none()) => {
                     Progress::Done("Exited")
                 }
-                Goal::Started | Goal::Ready => {
-                    let error = ApiError::not_found(format!("service {name}"), "was deleted");
-                    Progress::Failed(error.hint("see `gantry events`"))
-                }
+                Goal::Started | Goal::Ready => Progress::Failed("was deleted".to_string()),
             };
         };
         match goal {
             Goal::Started | Goal::Ready => self.start_progress(seen, goal),
-            Goal::Stopped if seen.service.suspension != Some(Suspension::Stopped) => seen.failed("was started again"),
+            Goal::Stopped if seen.service.suspension != Some(Suspension::Stopped) => Progress::Failed("was started again".to_string()),
             Goal::Stopped if seen.converged_by().is_some() => Progress::Done("Stopped"),
             Goal::Stopped => seen.working("Stopping"),
             Goal::Removed if !seen.service.deleting => Progress::Done("Removed"),
@@ -121,9 +122,12 @@ impl View {
     fn start_progress(&self, seen: &Seen, goal: Goal) -> Progress {
         let service = &seen.service;
         if service.suspension == Some(Suspension::Stopped) {
-            return seen.failed("was stopped");
+            return Progress::Failed("was stopped".to_string());
         }
         let failure = seen.status.as_ref().and_then(|status| status.failure(seen.expected));
+        if let Some(defect) = seen.defect(goal) {
+            return Progress::Failed(defect.message.to_string());
+        }
         // The status is the only source for nodes that are skipped, for schedules and for stages.
         let is_converged = seen.converged_by().is_some_and(|reason| {
             reason == ConditionReason::AwaitingPromotion || !matches!(service.spec.mode, Mode::Replicated { .. })
@@ -131,35 +135,116 @@ impl View {
         let is_converged = is_converged && failure.is_none();
         let has_started = is_converged || self.fills(seen, has_started);
         if goal == Goal::Started && has_started {
-            return Progress::Done("Started");
+            return self.started(seen);
         }
         let available = seen
             .status
             .as_ref()
             .and_then(|status| status.condition(ConditionKind::Available));
         let is_available = available.is_some_and(|condition| condition.holds) && !service.spec.mode.is_job();
-        let serves = |replica: &Replica| replica.is_ready() || replica.observed.phase == Phase::Completed;
-        if is_converged || (is_available && self.fills(seen, serves)) {
-            return Progress::Done(if self.has_ended(&service.name) {
-                "Exited"
-            } else {
-                "Healthy"
-            });
+        // Between two crashes, a container without a check is ready for a moment.
+        let is_steady = |replica: &Replica| !has_crashed(replica) || seen.converged_by().is_some();
+        let serves =
+            |replica: &Replica| (replica.is_ready() && is_steady(replica)) || replica.observed.phase == Phase::Completed;
+        if (is_converged || (is_available && self.fills(seen, serves)))
+            && let Some(ready) = self.ready(seen)
+        {
+            return ready;
         }
         if let Some(failure) = failure {
-            return seen.failed(&failure.message);
+            return Progress::Failed(failure.message.to_string());
         }
         if service.deleting && service.job.ended.is_none() {
-            return seen.failed("is being deleted");
+            return Progress::Failed("is being deleted".to_string());
         }
         let mut replicas = self.replicas_of(&service.name);
         let is_unhealthy = |replica: &&Replica| {
             replica.revision == seen.expected && replica.is_active() && replica.observed.is_unhealthy()
         };
         match replicas.find(is_unhealthy) {
-            Some(replica) if goal == Goal::Ready => seen.failed(&format!("{} is unhealthy", replica.name())),
+            Some(replica) if goal == Goal::Ready => Progress::Failed(format!("{} is unhealthy", replica.name())),
             Some(_) | None => seen.working(if has_started { "Waiting" } else { "Starting" }),
         }
+    }
+
+    /// Returns the progress of a service whose containers have started.
+    fn started(&self, seen: &Seen) -> Progress {
+        let mut current = self.current(seen);
+        if let Some(replica) = current.find(|replica| has_crashed(replica) && !replica.is_ready()) {
+            let word = if replica.is_active() { "Restarting" } else { "Exited" };
+            let code = replica.observed.last_exit.map_or(0, |exit| exit.code);
+            return Progress::Warned(word, format!("{} exited with code {code}", replica.name()));
+        }
+        match seen.degraded() {
+            Some(degraded) => Progress::Warned("Running", degraded.message.to_string()),
+            None => Progress::Done("Started"),
+        }
+    }
+
+    /// Returns the progress of a service whose replicas are ready, unless it is still open whether they work.
+    fn ready(&self, seen: &Seen) -> Option<Progress> {
+        if self.has_ended(&seen.service.name) {
+            return Some(Progress::Done("Exited"));
+        }
+        let Some(degraded) = seen.degraded() else {
+            let is_closed = |replica: &Replica| {
+                matches!(replica.observed.reason, Some(StateReason::NotListening | StateReason::WrongPort))
+            };
+            let is_status_behind = seen.converged_by().is_none() && self.current(seen).any(is_closed);
+            return (!is_status_behind).then_some(Progress::Done("Healthy"));
+        };
+        let is_final = matches!(
+            degraded.reason,
+            ConditionReason::NotListening | ConditionReason::PortPartlyPublished
+        );
+        is_final.then(|| Progress::Warned("Running", degraded.message.to_string()))
+    }
+
+    fn current<'a>(&'a self, seen: &'a Seen) -> impl Iterator<Item = &'a Replica> {
+        let replicas = self.replicas_of(&seen.service.name);
+        replicas.filter(|replica| replica.revision == seen.service.revision && replica.desired == Desired::Run)
+    }
+
+    /// Returns whether `progress` replaces the word that a service has started: it has crashed, or its port is not published.
+    pub fn revokes_start(&self, name: &Name, progress: &Progress) -> bool {
+        let has_defect = || self.services.get(name).is_some_and(|seen| seen.defect(Goal::Started).is_some());
+        matches!(progress, Progress::Warned(..)) || has_defect()
+    }
+
+    /// Returns for how long a service must stay at the goal before that is believed.
+    pub fn settle_time(&self, name: &Name, goal: Goal) -> DurationMs {
+        let Some(seen) = self.services.get(name) else {
+            return DurationMs::ZERO;
+        };
+        let spec = &seen.service.spec;
+        let is_unchecked = |replica: &Replica| replica.is_ready() && replica.observed.health == Health::None;
+        if seen.degraded().is_some_and(|degraded| degraded.reason == ConditionReason::PortPartlyPublished) {
+            CONFLICT_SETTLE_TIME
+        } else if goal == Goal::Ready
+            && seen.converged_by().is_none()
+            && spec.ports.is_empty()
+            && self.current(seen).any(is_unchecked)
+        {
+            UNCHECKED_SETTLE_TIME
+        } else {
+            DurationMs::ZERO
+        }
+    }
+
+    /// Returns whether `dependant` needs more of a service than its start, and has yet to get it.
+    pub fn is_awaited_by(&self, name: &Name, dependant: &Name) -> bool {
+        let dependency = self.services.get(dependant).and_then(|seen| seen.service.spec.depends_on.get(name));
+        let (Some(dependency), Some(seen)) = (dependency, self.services.get(name)) else {
+            return false;
+        };
+        dependency.condition != DependencyCondition::Started
+            && !self.current(seen).any(|replica| meets(replica, dependency.condition))
+    }
+
+    /// Returns the progress of a service that is not at the goal yet.
+    pub fn waiting(&self, name: &Name) -> Progress {
+        let seen = self.services.get(name);
+        seen.map_or_else(|| Progress::Working("Waiting", String::new()), |seen| seen.working("Waiting"))
     }
 
     /// Returns whether every slot, or one of a job, has an accepted replica of the current revision, and the others are stopping.
@@ -192,6 +277,12 @@ impl View {
     }
 }
 
+/// Returns whether the replica's container has exited with an error, and no check has passed since.
+fn has_crashed(replica: &Replica) -> bool {
+    let observed = &replica.observed;
+    observed.last_exit.is_some_and(|exit| exit.code != 0) && observed.health != Health::Healthy
+}
+
 /// Returns whether the replica's container has started, even if it has exited since.
 pub fn has_started(replica: &Replica) -> bool {
     replica.observed.started_at.is_some() || matches!(replica.observed.phase, Phase::Running | Phase::Completed)
@@ -208,8 +299,15 @@ impl Seen {
         Progress::Working(text, summary.unwrap_or_default())
     }
 
-    fn failed(&self, reason: &str) -> Progress {
-        Progress::Failed(follow::failure(&self.service, reason))
+    fn degraded(&self) -> Option<&ServiceCondition> {
+        self.status.as_ref()?.condition(ConditionKind::Degraded)
+    }
+
+    /// Returns the defect that ends the wait for a goal. A running rollout handles the failures of its replicas itself.
+    fn defect(&self, goal: Goal) -> Option<&ServiceCondition> {
+        let is_rolling = self.service.rollout.as_deref().is_some_and(Rollout::is_running);
+        let defect = self.status.as_ref()?.defect()?;
+        (defect.reason == ConditionReason::PortUnpublished || (goal == Goal::Ready && !is_rolling)).then_some(defect)
     }
 }
 
@@ -240,6 +338,24 @@ mod tests {
             view.set_replica(from_value(replica).expect("a replica"));
         }
         view.progress(&name, Goal::Started)
+    }
+
+    #[test]
+    fn pull_fails_after_three_attempts_of_which_the_command_has_seen_one() {
+        for (before, now, has_failed) in [(0, 2, false), (0, 3, true), (8, 8, false), (8, 9, true)] {
+            let mut view = View::default();
+            for attempts in [before, now] {
+                let containers = json!([{ "name": "main", "spec": { "image": "i" } }]);
+                let service = json!({
+                    "id": ServiceId(1), "namespace": "shop", "name": "web", "revision": 1, "created_at": 0, "updated_at": 0,
+                    "spec": { "mode": { "replicated": { "replicas": 1 } }, "template": { "containers": containers } },
+                    "pull": { "images": [{ "image": "i" }], "attempts": attempts },
+                });
+                view.set_service(from_value(service).expect("a service"), None, false);
+            }
+            let found = view.progress(&Name::new("web").expect("a name"), Goal::Started);
+            assert_eq!(matches!(found, Progress::Failed(_)), has_failed, "{found:?}");
+        }
     }
 
     #[test]

@@ -1,0 +1,149 @@
+//! Describes why one service has failed, and what to do next.
+
+use gantry_model::Name;
+use gantry_model::object::{ConditionReason, ServiceStatus};
+use gantry_model::phase::{Exit, Phase, StateReason};
+
+use super::Incident;
+use super::excerpt::Culprit;
+use super::project::{Member, Project};
+
+/// The exit codes after SIGKILL and SIGTERM, which may be Gantry's own reaction to a failure.
+const STOP_CODES: [i32; 2] = [137, 143];
+
+/// One reason for the failure of a command.
+#[derive(Debug, Default)]
+pub struct Cause {
+    /// The services that fail in the same way.
+    pub services: Vec<Name>,
+    pub text: String,
+    /// Whether no container shows the cause, so that the server's explanation may add to it.
+    pub is_vague: bool,
+    /// The container whose logs matter.
+    pub culprit: Option<Culprit>,
+    /// Its last log lines, formatted.
+    pub excerpt: String,
+    /// The services that wait for these.
+    pub waiting: Vec<Name>,
+    pub help: Vec<String>,
+}
+
+impl Cause {
+    /// Describes the failure of a service, without the logs.
+    pub fn of(project: &Project, incident: &Incident, name: &Name) -> Self {
+        let failed = incident.failed.get(name);
+        let mut cause = Self {
+            services: vec![name.clone()],
+            text: failed.map(|failed| failed.reason.clone()).unwrap_or_default(),
+            ..Self::default()
+        };
+        let member = project.members.get(name);
+        match member.filter(|member| !member.service.deleting && member.reason() != Some(ConditionReason::Stopped)) {
+            Some(member) => cause.examine(member, failed.map(|failed| failed.revision)),
+            None => cause.help.push(format!("see `gantry events -n {}`", incident.namespace)),
+        }
+        let running = cause.culprit.as_ref().filter(|culprit| cause.is_vague && culprit.replica.is_active());
+        if let Some(culprit) = running.filter(|_| project.must_complete(name)) {
+            cause.text = format!("{} is still running, and has to complete", culprit.name());
+        }
+        if let Some(timeout) = &incident.timeout {
+            cause.text = format!("{timeout}: {}", cause.text);
+        }
+        cause
+    }
+
+    fn examine(&mut self, member: &Member, expected: Option<u32>) {
+        let service = &member.service;
+        let qualified = format!("{}/{}", service.namespace, service.name);
+        let status = member.status.as_ref();
+        let newest = member.replicas.iter().map(|replica| replica.revision).max();
+        let revision = expected.unwrap_or_else(|| match member.failed_update() {
+            Some(_) => newest.unwrap_or(service.revision),
+            None => service.revision,
+        });
+        let verdict = status.and_then(|status| status.failure(revision));
+        let defect = status.and_then(ServiceStatus::defect);
+        let explain = format!("see `gantry explain {qualified}`");
+        if let Some(conflict) = defect.filter(|defect| defect.reason == ConditionReason::PortUnpublished) {
+            self.text = conflict.message.to_string();
+            self.help = vec!["stop that program, or publish another port".to_string(), explain];
+            return;
+        }
+        let culprit = Culprit::among(&member.replicas, revision);
+        let culprit = culprit.filter(|_| !service.pull.failed);
+        let symptom = culprit.as_ref().and_then(|culprit| symptom(culprit, member));
+        self.is_vague = symptom.is_none() && verdict.is_none();
+        self.text = match (verdict, symptom) {
+            (Some(verdict), Some(symptom)) if verdict.reason == ConditionReason::JobFailed => {
+                format!("the job failed: {symptom}")
+            }
+            (Some(verdict), Some(symptom)) if verdict.reason == ConditionReason::CrashLoop => {
+                format!("is in a crash loop: {symptom}")
+            }
+            (Some(verdict), Some(symptom)) if verdict.reason == ConditionReason::ReplicaFailed => symptom,
+            // A failed update has stopped its replica, which may have overwritten the exit.
+            (Some(verdict), _) => verdict.message.to_string(),
+            (None, Some(symptom)) => member.failed_update().unwrap_or(symptom),
+            (None, None) if self.text.is_empty() => status.map(|status| status.summary.to_string()).unwrap_or_default(),
+            (None, None) => std::mem::take(&mut self.text),
+        };
+        self.help.extend(remedy(member, culprit.as_ref()));
+        self.culprit = culprit.filter(Culprit::has_run);
+        let Some(culprit) = &self.culprit else {
+            self.help.push(explain);
+            return;
+        };
+        // The logs of a service would bury the failure under the lines of an older revision.
+        let has_others = member.replicas.iter().any(|replica| replica.revision != revision);
+        let object = match has_others {
+            true => format!("{}/{}", service.namespace, culprit.replica.id),
+            false => qualified,
+        };
+        let option = culprit.container.as_ref().map(|name| format!(" --container {name}"));
+        self.help.push(format!("see `gantry logs {object}{}`", option.unwrap_or_default()));
+    }
+}
+
+/// Describes what is wrong with a container, if it shows that.
+fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
+    let replica = &culprit.replica;
+    let observed = &replica.observed;
+    let message = &observed.message;
+    let name = culprit.name();
+    let again = if replica.is_active() { " and is being restarted" } else { "" };
+    let how = match culprit.exit {
+        _ if matches!(observed.reason, Some(StateReason::WrongPort | StateReason::NotListening)) => message.to_string(),
+        Some(Exit { code, oom_killed, .. }) if oom_killed && code != 0 => {
+            let mut containers = member.service.spec.template.all();
+            let own = containers.find(|container| culprit.container.as_ref().is_none_or(|name| container.name == *name));
+            let limit = own.and_then(|container| container.spec.resources.memory_limit);
+            let limit = limit.map(|limit| format!(" (its limit is {limit})"));
+            format!("was killed for lack of memory{}", limit.unwrap_or_default())
+        }
+        _ if observed.is_unhealthy() && observed.pid.is_some() => format!("is unhealthy: {message}"),
+        Some(Exit { code, .. }) if STOP_CODES.contains(&code) && !message.is_empty() => format!("failed: {message}"),
+        Some(Exit { code: code @ 129..=192, .. }) => format!("was killed by signal {}{again}", code - 128),
+        Some(Exit { code, .. }) => format!("exited with code {code}{again}"),
+        None if matches!(observed.phase, Phase::Failed | Phase::Rejected) => format!("cannot start: {message}"),
+        None => return None,
+    };
+    Some(format!("{name} {}", how.trim_end_matches(": ")))
+}
+
+/// Returns what usually resolves the failure, unless that depends on the logs.
+fn remedy(member: &Member, culprit: Option<&Culprit>) -> Option<String> {
+    if member.service.pull.failed {
+        let text = "check the image name; if it is private, run `gantry login` and apply with --with-registry-auth";
+        return Some(text.to_string());
+    }
+    let culprit = culprit?;
+    let replica = &culprit.replica;
+    if replica.observed.oom_killed_at().is_some() {
+        Some("raise the memory limit, or let the program use less".to_string())
+    } else if replica.observed.reason == Some(StateReason::WrongPort) {
+        Some("let the program listen on 0.0.0.0 and on the container port of the service, or change that port".to_string())
+    } else {
+        let why = replica.explanation.as_ref().filter(|_| replica.node.is_none())?;
+        (!why.hint.is_empty()).then(|| why.hint.clone())
+    }
+}

@@ -1,0 +1,161 @@
+//! The report of a command whose services have failed: each root cause once, with the last log lines of its container, the services
+//! that only wait for it, what still serves, and the next command.
+//!
+//! **Invariant:** a command in the report names its namespace, so it works from any directory.
+
+mod cause;
+pub mod excerpt;
+mod project;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::join_all;
+use gantry_client::Client;
+use gantry_model::Name;
+use gantry_proto::api::ExplainRequest;
+
+use self::cause::Cause;
+use self::project::Project;
+pub use self::project::meets;
+use crate::failure::Failure;
+use crate::output::{self, style};
+
+/// Maximum number of causes that a report describes, and of services that it lists in a line.
+const CAUSES_MAX: usize = 5;
+const NAMES_MAX: usize = 10;
+
+/// A service that has not reached the goal of a command.
+#[derive(Debug, Clone)]
+pub struct Failed {
+    /// The revision that the command has waited for.
+    pub revision: u32,
+    /// What the command has seen. The report replaces it if the replicas show a cause.
+    pub reason: String,
+}
+
+/// What a report is about.
+#[derive(Debug, Default)]
+pub struct Incident {
+    pub namespace: String,
+    pub failed: BTreeMap<Name, Failed>,
+    /// If the command has given up waiting, the words for that, such as `was not ready within 5s`.
+    pub timeout: Option<String>,
+    /// Whether the project has an earlier release to return to.
+    pub offers_rollback: bool,
+}
+
+/// A report that is ready to print.
+#[derive(Debug, Default)]
+pub struct Report {
+    namespace: String,
+    causes: Vec<Cause>,
+    /// The lines about the rest of the project: a label and the services.
+    context: Vec<(&'static str, Vec<String>)>,
+    offers_rollback: bool,
+}
+
+impl Incident {
+    /// Finds the causes. Whatever the caller may not read, or the cluster does not deliver, is left out.
+    pub async fn investigate(&self, client: &Client) -> Report {
+        let project = Project::read(client, &self.namespace).await;
+        let roots = project.roots(self);
+        let mut causes: Vec<Cause> = Vec::new();
+        for cause in roots.iter().map(|root| Cause::of(&project, self, root)) {
+            match causes.iter_mut().find(|earlier| earlier.text == cause.text) {
+                Some(earlier) => earlier.services.extend(cause.services),
+                None => causes.push(cause),
+            }
+        }
+        for cause in &mut causes {
+            cause.waiting = project.waiting_for(&cause.services);
+        }
+        let context = project.context(self, &causes);
+        let described = causes.iter_mut().take(CAUSES_MAX);
+        join_all(described.map(|cause| self.add_details(client, cause))).await;
+        Report {
+            namespace: self.namespace.clone(),
+            offers_rollback: self.offers_rollback,
+            causes,
+            context,
+        }
+    }
+
+    /// Prints the report, and returns the failure of the command.
+    pub async fn report(&self, client: &Client) -> Failure {
+        self.investigate(client).await.print()
+    }
+
+    async fn add_details(&self, client: &Client, cause: &mut Cause) {
+        if let Some(culprit) = &cause.culprit {
+            cause.excerpt = excerpt::read(client, culprit).await;
+        }
+        let Some(name) = cause.services.first().filter(|_| cause.is_vague) else {
+            return;
+        };
+        let request = ExplainRequest {
+            namespace: self.namespace.clone(),
+            object: name.to_string(),
+            ..ExplainRequest::default()
+        };
+        let explained = client.cluster().explain(&request).await.unwrap_or_default();
+        // The status lacks some problems of replicas, such as that their node is down.
+        if let Some(shared) = explained.replica_reason.filter(|shared| !cause.text.contains(&shared.reason)) {
+            cause.text.push_str(&format!("; {}: {}", shared.replicas, shared.reason));
+        }
+        if !explained.hint.is_empty() && cause.culprit.is_none() {
+            cause.help.insert(0, explained.hint);
+        }
+    }
+}
+
+impl Report {
+    /// Returns the services that have failed themselves.
+    pub fn roots(&self) -> BTreeSet<&Name> {
+        self.causes.iter().flat_map(|cause| &cause.services).collect()
+    }
+
+    /// Prints the report to stderr, and returns the failure of the command.
+    pub fn print(&self) -> Failure {
+        output::note_lines(&self.render(style::on_stderr()));
+        Failure::REPORTED
+    }
+
+    fn render(&self, colored: bool) -> String {
+        let namespace = &self.namespace;
+        let (described, others) = self.causes.split_at(self.causes.len().min(CAUSES_MAX));
+        let mut text = String::new();
+        for cause in described {
+            let noun = if cause.services.len() == 1 { "service" } else { "services" };
+            let names = list(cause.services.iter().map(|name| format!("{namespace}/{name}")));
+            text.push_str(&format!("{} {noun} {names}: {}\n", style::error("error:", colored), cause.text));
+            text.push_str(&cause.excerpt);
+            if !cause.waiting.is_empty() {
+                text.push_str(&format!("  waiting for it: {}\n", list(cause.waiting.iter().map(Name::to_string))));
+            }
+        }
+        if !others.is_empty() {
+            let names = others.iter().flat_map(|cause| &cause.services);
+            text.push_str(&format!("also failed: {}\n", list(names.map(Name::to_string))));
+        }
+        for (label, services) in &self.context {
+            text.push_str(&format!("{label}: {}\n", list(services.iter().cloned())));
+        }
+        let rollback = format!("return to the previous release with `gantry compose -p {namespace} rollback`");
+        let mut printed = BTreeSet::new();
+        let help = described.iter().flat_map(|cause| &cause.help);
+        for line in help.chain(self.offers_rollback.then_some(&rollback)) {
+            if printed.insert(line) {
+                text.push_str(&format!("{} {line}\n", style::help("help:", colored)));
+            }
+        }
+        text
+    }
+}
+
+fn list(mut items: impl Iterator<Item = String>) -> String {
+    let named = items.by_ref().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
+    match items.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}

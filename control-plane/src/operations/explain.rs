@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot};
+use gantry_model::explain::Filter;
+use gantry_model::object::{Availability, ConditionKind, Node, NodeStatus, Replica, Rollout, Service, Slot};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, Timestamp, plural};
@@ -183,9 +184,12 @@ fn describe_headroom(state: &State, service: &Service, now: Timestamp) -> Option
     if !matches!(service.spec.mode, Mode::Replicated { .. }) || service.deleting || !service.quarantine.is_empty() {
         return None;
     }
-    // Next to a slot that does not start, spare capacity would read as the reason.
+    // Next to a problem, spare capacity would read as the reason.
     let progress = converged(state, service.id);
-    if progress.ready < progress.wanted {
+    let status = state.status_of(service.id);
+    let is_degraded = status.is_some_and(|status| status.condition(ConditionKind::Degraded).is_some());
+    let is_rolling = service.rollout.as_deref().is_some_and(Rollout::is_open);
+    if progress.ready < progress.wanted || progress.failed || is_degraded || is_rolling {
         return None;
     }
     let room = headroom(&SchedulerCache::from_state(state), state, service, now);
@@ -199,6 +203,10 @@ fn describe_headroom(state: &State, service: &Service, now: Timestamp) -> Option
         ));
     }
     Some(match room.limit {
+        // A service that reserves nothing always ends at the addresses.
+        Some(limit) if limit.rejections.iter().any(|rejection| rejection.filter == Filter::Address) => {
+            format!("capacity for {}", plural(room.more, "more replica"))
+        }
         Some(limit) => format!(
             "capacity for {}; then {}",
             plural(room.more, "more replica"),

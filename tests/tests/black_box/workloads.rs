@@ -63,7 +63,7 @@ fn a_canary_waits_for_its_promotion() {
 
     let followed = apply(cluster, "canary", &services("two"), &["--wait"]);
     assert!(
-        followed.err.contains("gantry service promote web"),
+        followed.err.contains("gantry service promote canary/web"),
         "the output should name the pending promotion: {followed:?}"
     );
     let _ = followed.ok();
@@ -72,7 +72,7 @@ fn a_canary_waits_for_its_promotion() {
     assert!(list.contains("to 2, awaiting promotion"), "{list}");
     let why = cluster.gantry(&["explain", "web"]).ok();
     assert!(
-        why.contains("33 % of the replicas run revision 2") && why.contains("gantry service abort web"),
+        why.contains("33 % of the replicas run revision 2") && why.contains("gantry service abort canary/web"),
         "{why}"
     );
     let _ = cluster.gantry(&["service", "promote", "web", "--wait"]).ok();
@@ -135,7 +135,7 @@ fn a_rollout_is_paused_and_resumed() {
     assert!(again.contains("already paused"), "{again}");
     let why = cluster.gantry(&["explain", "web"]).ok();
     assert!(
-        why.contains("paused by the user") && why.contains("gantry service resume web"),
+        why.contains("paused by the user") && why.contains("gantry service resume pause/web"),
         "{why}"
     );
     assert_eq!(rollout(cluster, "web")["state"], "paused");

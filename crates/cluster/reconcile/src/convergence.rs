@@ -91,7 +91,10 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
         && matches!(rollout.state, RolloutState::Running | RolloutState::Paused)
         && !rollout.message.is_empty()
     {
-        return rollout.message.clone();
+        return match rollout.is_running() {
+            true => format!("rolling back to revision {}: {}", rollout.to, rollout.message),
+            false => rollout.message.clone(),
+        };
     }
     let running = service.rollout.as_deref().filter(|rollout| rollout.is_running());
     if let Some(why) = running.and_then(|rollout| rollout.blocked.as_ref()) {

@@ -6,7 +6,7 @@ use gantry_model::spec::{Container, FailureAction, ServiceSpec};
 use gantry_model::{DurationMs, Timestamp};
 use gantry_state::State;
 
-use crate::depends::is_migration;
+use crate::depends::{dependencies, has_run, is_migration};
 use crate::names::display_name;
 use crate::strategy::{available_at, config_of};
 use crate::tally::Tally;
@@ -113,9 +113,15 @@ fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp
         .iter()
         .chain([&service])
         .map(|service| last_starting(state, service, now));
-    let minimum = match others.is_empty() && spec.depends_on.is_empty() {
-        true => CRASH_LOOP_DURATION,
-        false => CRASH_LOOP_DURATION_DEPENDENT,
+    // A check shows when a service has initialized, and one that waits for a dependency does not run yet.
+    let may_initialize = |other: &Service| {
+        let is_waiting = other.spec.depends_on.contains_key(&service.name) && !has_run(state, other.id);
+        let mut containers = other.spec.template.long_running();
+        !is_waiting && !is_migration(state, other) && !containers.all(Container::has_readiness_check)
+    };
+    let minimum = match others.iter().copied().chain(dependencies(state, service)).any(may_initialize) {
+        true => CRASH_LOOP_DURATION_DEPENDENT,
+        false => CRASH_LOOP_DURATION,
     };
     let checks = spec
         .containers()

@@ -228,7 +228,7 @@ impl Check<'_> {
                 return Some(Unmet {
                     blocker: Blocker::Pending,
                     reason: format!("{name} to start"),
-                    hint: format!("see 'gantry explain {name}'"),
+                    hint: format!("see 'gantry explain {}/{name}'", other.namespace),
                 });
             }
             None => {}
@@ -241,7 +241,8 @@ impl Check<'_> {
         if rollout_failure.is_none() && !is_pulling && self.is_satisfied(other, &replicas, condition) {
             return None;
         }
-        let blocker = blocked(other, replicas.iter().copied()).map(|(blocker, _)| blocker);
+        let blocked_by = blocked(other, replicas.iter().copied());
+        let blocker = blocked_by.map(|(blocker, _)| blocker);
         let failure = rollout_failure
             .or_else(|| retry::failure(self.state, other))
             .or_else(|| never_ready(other, &replicas, condition));
@@ -249,7 +250,11 @@ impl Check<'_> {
             return dependency.required.then(|| Unmet {
                 blocker: Blocker::Failed,
                 reason: format!("dependency {name} failed: {failure}"),
-                hint: format!("see 'gantry logs {name}', then apply again"),
+                // A dependency that is blocked itself has no logs.
+                hint: blocked_by.map_or_else(
+                    || format!("see 'gantry logs {}/{name}', then apply again", other.namespace),
+                    |(_, why)| why.hint.clone(),
+                ),
             });
         }
         let is_staged = strategy::awaiting_promotion(other).is_some() || blocker == Some(Blocker::Promotion);
@@ -341,6 +346,11 @@ fn never_ready(other: &Service, replicas: &[&Replica], condition: DependencyCond
         fails && observed.ready_since.is_none()
     };
     let current = replicas.iter().filter(|replica| replica.revision == other.revision);
+    let mut wanted = current.clone().filter(|replica| replica.desired == Desired::Run).peekable();
+    let has_ended = wanted.peek().is_some() && wanted.all(|replica| replica.observed.phase == Phase::Completed);
+    if condition == DependencyCondition::Healthy && has_ended && other.spec.restart.condition != RestartCondition::Any {
+        return Some("it exited with code 0 instead of becoming healthy".to_string());
+    }
     let mut active = current.filter(|replica| replica.is_active()).peekable();
     active.peek()?;
     (condition == DependencyCondition::Healthy && active.all(|replica| never_became_ready(replica)))
@@ -352,7 +362,7 @@ fn hint(other: &Service, name: &Name, condition: DependencyCondition) -> String 
     if condition == DependencyCondition::CompletedSuccessfully && restarts_for_ever {
         return format!("{name} is restarted whenever it exits: set restart: \"no\" or on-failure on it");
     }
-    format!("see 'gantry explain {name}'")
+    format!("see 'gantry explain {}/{name}'", other.namespace)
 }
 
 fn is_healthy(replica: &Replica) -> bool {

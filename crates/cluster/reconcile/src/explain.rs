@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use gantry_model::event::EventKind;
 use gantry_model::explain::{Filter, NodeRejection};
 use gantry_model::object::{
-    Availability, ConditionKind, NodeStatus, Replica, Rollout, RolloutState, Service, Suspension,
+    Availability, ConditionKind, ConditionReason, NodeStatus, Replica, Rollout, RolloutKind, RolloutState, Service, Suspension,
 };
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
 use gantry_model::volume_move::MovePhase;
-use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp, plural};
 use gantry_scheduler::explain_removed_directory;
 use gantry_state::State;
 
@@ -74,28 +74,44 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         diagnosis.hint = format!("start it with 'gantry compose -p {namespace} start {name}'");
         return diagnosis;
     }
-    let failure = stored_failure(state, service).filter(|message| !diagnosis.summary.contains(*message));
-    diagnosis
-        .reasons
-        .extend(failure.map(|message| format!("failed: {message}")));
+    let qualified = format!("{}/{}", service.namespace, service.name);
+    match stored_failure(state, service) {
+        Some(failure) if failure.contains(&diagnosis.summary) => diagnosis.summary = failure.to_string(),
+        Some(failure) if !diagnosis.summary.contains(failure) => diagnosis.reasons.push(format!("failed: {failure}")),
+        Some(_) | None => {}
+    }
+    let status = state.status_of(service.id);
+    if let Some(degraded) = status.and_then(|status| status.condition(ConditionKind::Degraded)) {
+        let count = diagnosis.summary.split(';').next().unwrap_or_default();
+        if progress.ready >= progress.wanted && !progress.failed {
+            diagnosis.summary = format!("{count}, but {}", degraded.message);
+        } else if degraded.reason != ConditionReason::OutOfMemory {
+            diagnosis.reasons.push(degraded.message.to_string());
+        }
+        if degraded.reason == ConditionReason::OutOfMemory {
+            diagnosis.hint = "raise the memory limit".to_string();
+        }
+    }
+    diagnosis.reasons.extend(still_serving(state, service, progress.failed));
     if let Some(rollout) = &service.rollout {
         match rollout.state {
             RolloutState::Paused => {
-                // The summary gives the cause.
-                diagnosis
-                    .reasons
-                    .push(format!("rollout to revision {} is paused", rollout.to));
-                let back = format!("roll back with 'gantry service abort {}'", service.name);
-                let resume = format!("'gantry service resume {}'", service.name);
+                if stored_failure(state, service) != Some(diagnosis.summary.as_str()) {
+                    diagnosis.reasons.push(format!("rollout to revision {} is paused", rollout.to));
+                }
+                let back = format!("roll back with 'gantry service abort {qualified}'");
+                let resume = format!("'gantry service resume {qualified}'");
                 diagnosis.hint = match (rollout.paused_by_user, depends::is_migration(state, service)) {
                     (true, true) => format!("continue with {resume}"),
                     (true, false) => format!("continue with {resume}, or {back}"),
-                    (false, true) => format!("see 'gantry logs {}', fix the cause and apply again", service.name),
+                    (false, true) => format!("see 'gantry logs {qualified}', fix the cause and apply again"),
                     (false, false) => format!(
                         "inspect the failed replicas, then apply a corrected manifest, or {back}, or ignore the failure with {resume}"
                     ),
                 };
             }
+            // Before its first replica, a service has no revision to leave.
+            RolloutState::Running if rollout.from == 0 => {}
             RolloutState::Running => {
                 diagnosis.reasons.push(format!(
                     "rollout from revision {} to {} is running",
@@ -112,12 +128,12 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     if let Some(stage) = strategy::awaiting_promotion(service) {
         diagnosis.reasons.push(stage);
         diagnosis.hint = format!(
-            "continue with 'gantry service promote {0}', or roll back with 'gantry service abort {0}'",
-            service.name
+            "continue with 'gantry service promote {qualified}', or roll back with 'gantry service abort {qualified}'"
         );
     }
     if let Some(gate) = depends::gate(state, service) {
-        diagnosis.reasons.push(gate.summary);
+        // The summary describes a pull in more detail.
+        diagnosis.reasons.extend(service.describe_pull().is_none().then_some(gate.summary));
         diagnosis.hint = gate.hint;
     }
     if let Some(cron) = &service.spec.cron {
@@ -180,10 +196,32 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         diagnosis.hint = hint;
     }
     for (names, reason) in by_reason.named(state) {
-        diagnosis.reasons.push(format!("{names}: {reason}"));
+        let has_reason = |line: &String| line.contains(&reason);
+        // The summary names only one of the replicas.
+        let is_stuck = !progress.failed && !service.deleting && !service.spec.mode.is_job();
+        if diagnosis.replicas.len() > 1 && is_stuck && has_reason(&diagnosis.summary) {
+            diagnosis.summary = format!("{} of {} ready", progress.ready, progress.wanted);
+        }
+        let is_repeated = has_reason(&diagnosis.summary) || diagnosis.reasons.iter().any(has_reason);
+        let is_pulling = service.spec.image_pull.pending && progress.ready == 0;
+        if !is_pulling && !is_repeated {
+            diagnosis.reasons.push(format!("{names}: {reason}"));
+        }
         diagnosis.replica_reason.get_or_insert((names, reason));
     }
     diagnosis
+}
+
+/// Describes the earlier revision that serves instead of one that has failed.
+fn still_serving(state: &State, service: &Service, has_failed: bool) -> Option<String> {
+    let rollout = service.rollout.as_deref().filter(|_| has_failed)?;
+    let serving = state.replicas_of(service.id).filter(|replica| {
+        let is_up = replica.node.is_some_and(|node| state.is_ready(node));
+        is_up && replica.is_endpoint() && (replica.revision != service.revision || rollout.kind == RolloutKind::Rollback)
+    });
+    let revisions: Vec<u32> = serving.map(|replica| replica.revision).collect();
+    let newest = revisions.iter().max()?;
+    Some(format!("revision {newest} still serves, with {}", plural(revisions.len(), "replica")))
 }
 
 /// Returns the message of the `Failed` condition, unless the status is of an earlier generation.
@@ -467,7 +505,8 @@ fn logs_hint(state: &State, replica: &Replica) -> String {
         awaited.min_by_key(|container| (container.last_exit.is_none(), container.last_exit.map(|exit| exit.at)));
     let option = cause.map(|container| format!(" --container {}", container.name));
     format!(
-        "see 'gantry logs {}{}'",
+        "see 'gantry logs {}/{}{}'",
+        replica.namespace,
         display_name(state, replica),
         option.unwrap_or_default()
     )

@@ -472,7 +472,7 @@ fn exceeded(rollout: &Rollout, config: &UpdateConfig, slots: usize) -> Option<St
     let failed = rollout.failed.len();
     let allowed = config.max_failure_permille as usize * slots;
     (failed * 1000 > allowed).then(|| match slots {
-        1 => format!("the only replica failed with revision {}", rollout.to),
+        1 => format!("revision {} failed", rollout.to),
         _ => format!("{failed} of {slots} replicas failed with revision {}", rollout.to),
     })
 }
@@ -498,7 +498,7 @@ fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &
         config.failure_action == FailureAction::Rollback && rollout.kind == RolloutKind::Update && from != rollout.to;
     let former = state.revision_of(builder.service.id, from).filter(|_| should_roll_back);
     match former.map(|former| rollback_to(state, builder.service, former, now)) {
-        Some(Ok(back)) => return roll_back(builder, back, format!("{message}, rolling back to revision {from}")),
+        Some(Ok(back)) => return roll_back(builder, back, message),
         Some(Err(error)) => message = format!("{message}; cannot roll back to revision {from}: {}", error.reason),
         None => {}
     }
@@ -510,7 +510,7 @@ fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &
 }
 
 fn roll_back(builder: &mut PlanBuilder<'_>, mut back: Service, message: String) {
-    builder.record(EventKind::RollbackStarted, message.clone());
+    builder.record(EventKind::RollbackStarted, format!("{message}, rolling back to revision {}", back.revision));
     if let Some(warning) = rollback_warning(builder.view.state, builder.service, back.revision) {
         builder.record(EventKind::Warning, warning);
     }

@@ -188,7 +188,7 @@ impl Assessor<'_> {
             text.push_str(&format!(", {word} revision {}", rollout.to));
         }
         if is_active && strategy::awaiting_promotion(service).is_some() {
-            let name = &service.name;
+            let name = format!("{}/{}", service.namespace, service.name);
             text.push_str(&format!(
                 ", waiting for 'gantry service promote {name}' or 'gantry service abort {name}'"
             ));

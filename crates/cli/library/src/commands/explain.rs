@@ -16,6 +16,7 @@ use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::endpoints::problems;
 use crate::operations::names;
+use crate::operations::report::excerpt::{self, Culprit};
 use crate::output::style;
 
 // Arguments of `gantry explain`.
@@ -53,7 +54,20 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
         let node = |item: &NodeVerdict| json!({ "node": item.node, "fits": item.rejection.is_empty(), "reason": item.rejection });
         json["nodes"] = reply.nodes.iter().map(node).collect();
     }
-    global.print(&reply.object, &json, || text(&reply, style::on_stdout()))
+    let logs = last_logs(&client, &request).await;
+    global.print(&reply.object, &json, || text(&reply, &logs, style::on_stdout()))
+}
+
+/// Returns the last log lines of the newest revision of a service or replica, if one of its containers is failing.
+async fn last_logs(client: &Client, request: &ExplainRequest) -> String {
+    let replicas = client.replicas(&request.namespace, &request.object).await.unwrap_or_default();
+    let newest = replicas.iter().map(|replica| replica.revision).max();
+    let culprit = newest.and_then(|revision| Culprit::among(&replicas, revision));
+    let is_ready = |culprit: &Culprit| culprit.replica.is_ready() && culprit.replica.observed.reason.is_none();
+    match culprit.filter(|culprit| culprit.is_failing() && culprit.has_run() && !is_ready(culprit)) {
+        Some(culprit) => excerpt::read(client, &culprit).await,
+        None => String::new(),
+    }
 }
 
 /// Explains the frontend, or else the route, that the request names. Returns `None` unless the caller can list exactly one.
@@ -82,7 +96,7 @@ async fn explain_endpoints(client: &Client, request: &ExplainRequest) -> Option<
     None
 }
 
-fn text(reply: &ExplainReply, colored: bool) -> String {
+fn text(reply: &ExplainReply, logs: &str, colored: bool) -> String {
     let mut text = format!("{}: {}\n", reply.object, reply.summary);
     for reason in reply
         .reasons
@@ -99,6 +113,7 @@ fn text(reply: &ExplainReply, colored: bool) -> String {
         };
         text.push_str(&format!("  {}: {verdict}\n", node.node));
     }
+    text.push_str(logs);
     if !reply.hint.is_empty() {
         text.push_str(&format!("{} {}\n", style::help("help:", colored), reply.hint));
     }
@@ -125,6 +140,6 @@ mod tests {
             ..ExplainReply::default()
         };
         let expected = "replica shop/web.2: pending: no suitable node\n  - 2 nodes lack memory\n  alpha: is drained\nhelp: add a node\n";
-        assert_eq!(text(&reply, false), expected);
+        assert_eq!(text(&reply, "", false), expected);
     }
 }

@@ -1,8 +1,8 @@
 //! The status that clients wait on.
 
-use gantry_model::object::{ConditionKind, ConditionReason, NodeStatus, ServiceStatus};
-use gantry_model::phase::{Exit, Health, Observed, ObservedContainer, Phase};
-use gantry_model::spec::{Container, FailureAction, Mode, Probe, ProbeAction, ServiceSpec};
+use gantry_model::object::{ConditionKind, ConditionReason, NodeCondition, NodeStatus, PortConflict, ServiceStatus};
+use gantry_model::phase::{Exit, Health, Observed, ObservedContainer, Phase, StateReason};
+use gantry_model::spec::{Container, FailureAction, Mode, PortMode, PortSpec, Probe, ProbeAction, Protocol, ServiceSpec};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_reconcile::{Target, assess, explain};
 use gantry_state::{Object, Op};
@@ -284,7 +284,7 @@ fn hint_names_the_failed_init_container() {
         observed.containers = vec![crashed_helper(0, now)].into();
     });
     let diagnosis = explain(&world.state, Target::Replica(replica)).expect("it exists");
-    assert_eq!(diagnosis.hint, "see 'gantry logs web.1 --container helper'");
+    assert_eq!(diagnosis.hint, "see 'gantry logs shop/web.1 --container helper'");
 }
 
 #[test]
@@ -296,4 +296,63 @@ fn summary_names_the_finalizers_that_hold_a_deletion() {
     world.delete_service(id);
     let summary = status(&world, id).summary;
     assert!(summary.ends_with("; waiting for finalizers: a/b"), "{summary}");
+}
+
+fn degradation(world: &World, id: ServiceId) -> Option<ConditionReason> {
+    Some(status(world, id).condition(ConditionKind::Degraded)?.reason)
+}
+
+#[test]
+fn port_is_unpublished_only_if_every_ready_node_has_a_conflict() {
+    let (mut world, nodes) = World::with_nodes(2);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    let port = PortSpec {
+        target: 80,
+        published: Some(22),
+        published_last: None,
+        protocol: Protocol::Tcp,
+        mode: PortMode::Ingress,
+        host_ip: None,
+        interface: None,
+        name: None,
+    };
+    world.edit_service(id, |service| service.ports = vec![port]);
+    for (node, address, expected) in [
+        (nodes[0], None, ConditionReason::PortPartlyPublished),
+        (nodes[1], Some([127, 0, 0, 1].into()), ConditionReason::PortPartlyPublished),
+        (nodes[1], None, ConditionReason::PortUnpublished),
+    ] {
+        let conflict = PortConflict {
+            service: Some(id),
+            port: 22,
+            protocol: Protocol::Tcp,
+            address,
+        };
+        world.edit_node(node, |node| node.facts.conditions = [NodeCondition::PortInUse(conflict)].into());
+        assert_eq!(degradation(&world, id), Some(expected));
+    }
+}
+
+#[test]
+fn wrong_port_gets_time_to_start_and_an_oom_kill_is_forgotten() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    assert_eq!(degradation(&world, id), None);
+    let at = world.now;
+    report(&mut world, id, |observed| {
+        observed.started_at = at.into();
+        observed.reason = Some(StateReason::WrongPort);
+    });
+    assert_eq!(degradation(&world, id), Some(ConditionReason::AwaitingPort));
+    let exit = Exit {
+        code: 137,
+        oom_killed: true,
+        at,
+    };
+    report(&mut world, id, |observed| *observed.last_exit = Some(exit));
+    assert_eq!(degradation(&world, id), Some(ConditionReason::OutOfMemory));
+    world.advance(DurationMs::secs(60));
+    assert_eq!(degradation(&world, id), Some(ConditionReason::WrongPort));
 }

@@ -753,7 +753,8 @@ fn project_directory_on_a_removed_node_is_explained_without_its_constraint() {
         world.rounds(20);
         let why = explain(&world.state, Target::Service(id)).expect("it exists");
         let reason = format!("./data was on node {node}, which was removed");
-        assert!(why.reasons.iter().any(|line| line.contains(&reason)), "{why:?}");
+        let lines = why.reasons.iter().chain([&why.summary]);
+        assert_eq!(lines.filter(|line| line.contains(&reason)).count(), 1, "{why:?}");
         assert!(why.hint.contains("'gantry delete'"), "{why:?}");
     }
 }

@@ -260,7 +260,7 @@ fn failed_rollout_rolls_back_to_previous_revision() {
         assert!(
             progress.failed
                 && progress.message.starts_with("5 of 5 ready")
-                && progress.message.contains("rolling back"),
+                && progress.message.contains("the last update failed"),
             "{progress:?}"
         );
     }

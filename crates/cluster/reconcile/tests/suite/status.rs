@@ -75,7 +75,8 @@ fn unschedulable_replica_reports_its_shortfall() {
     let id = world.apply_spec("big", spec);
     world.rounds(2);
     let diagnosis = explain(&world.state, Target::Service(id)).expect("it exists");
-    let text = diagnosis.reasons.join("\n");
+    assert!(diagnosis.reasons.is_empty(), "{diagnosis:?}");
+    let text = &diagnosis.summary;
     assert!(
         text.contains("2 nodes lack memory (closest: ") && text.contains(" lacks 4 GiB of 8 GiB)"),
         "{text}"
@@ -84,10 +85,7 @@ fn unschedulable_replica_reports_its_shortfall() {
         diagnosis.hint,
         "lower the reservation to at most 4 GiB, or add a larger node"
     );
-    assert_eq!(
-        converged(&world.state, id).message,
-        format!("0 of 1 ready; {}", diagnosis.reasons[0])
-    );
+    assert_eq!(converged(&world.state, id).message, diagnosis.summary);
     let replica = explain(&world.state, Target::Replica(diagnosis.replicas[0])).expect("it exists");
     assert!(
         replica.reasons.iter().any(|reason| reason.ends_with("(alpha, beta)")),

@@ -204,7 +204,12 @@ fn describe_headroom(state: &State, service: &Service, now: Timestamp) -> Option
     }
     Some(match room.limit {
         // A service that reserves nothing always ends at the addresses.
-        Some(limit) if limit.rejections.iter().any(|rejection| rejection.filter == Filter::Address) => {
+        Some(limit)
+            if limit
+                .rejections
+                .iter()
+                .any(|rejection| rejection.filter == Filter::Address) =>
+        {
             format!("capacity for {}", plural(room.more, "more replica"))
         }
         Some(limit) => format!(

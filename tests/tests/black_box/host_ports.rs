@@ -6,7 +6,9 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, DEADLINE, Lab, Process, Stopwatch, binary, program_rootfs, until, within};
+use gantry_tests::{
+    Cluster, ClusterSpec, CommandOutput, DEADLINE, Lab, Process, Stopwatch, binary, program_rootfs, until, within,
+};
 use nix::sched::{CloneFlags, setns};
 
 const SHAPE: ClusterSpec = ClusterSpec {
@@ -99,7 +101,10 @@ fn host_program_keeps_its_port_until_it_stops_permanently() {
         &cluster,
         "ports: ['2222:80', { target: 80, published: '2223', mode: host }]",
     );
-    assert!(applied.err.contains("port 2223/tcp is published on no node"), "{applied:?}");
+    assert!(
+        applied.err.contains("port 2223/tcp is published on no node"),
+        "{applied:?}"
+    );
     until_body(&cluster, "h1", "10.77.0.3:2222", "container");
     for port in [2222, 2223] {
         assert_eq!(get(&cluster, "h1", &format!("10.77.0.2:{port}")), "host");

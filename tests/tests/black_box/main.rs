@@ -19,6 +19,7 @@ mod end_to_end;
 mod failover;
 mod firewalls;
 mod frontends;
+mod gallery;
 mod history;
 mod host_ports;
 mod identities;

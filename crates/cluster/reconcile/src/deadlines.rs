@@ -119,7 +119,12 @@ fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp
         let mut containers = other.spec.template.long_running();
         !is_waiting && !is_migration(state, other) && !containers.all(Container::has_readiness_check)
     };
-    let minimum = match others.iter().copied().chain(dependencies(state, service)).any(may_initialize) {
+    let minimum = match others
+        .iter()
+        .copied()
+        .chain(dependencies(state, service))
+        .any(may_initialize)
+    {
         true => CRASH_LOOP_DURATION_DEPENDENT,
         false => CRASH_LOOP_DURATION,
     };

@@ -346,7 +346,10 @@ fn never_ready(other: &Service, replicas: &[&Replica], condition: DependencyCond
         fails && observed.ready_since.is_none()
     };
     let current = replicas.iter().filter(|replica| replica.revision == other.revision);
-    let mut wanted = current.clone().filter(|replica| replica.desired == Desired::Run).peekable();
+    let mut wanted = current
+        .clone()
+        .filter(|replica| replica.desired == Desired::Run)
+        .peekable();
     let has_ended = wanted.peek().is_some() && wanted.all(|replica| replica.observed.phase == Phase::Completed);
     if condition == DependencyCondition::Healthy && has_ended && other.spec.restart.condition != RestartCondition::Any {
         return Some("it exited with code 0 instead of becoming healthy".to_string());

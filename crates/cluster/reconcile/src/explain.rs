@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use gantry_model::event::EventKind;
 use gantry_model::explain::{Filter, NodeRejection};
 use gantry_model::object::{
-    Availability, ConditionKind, ConditionReason, NodeStatus, Replica, Rollout, RolloutKind, RolloutState, Service, Suspension,
+    Availability, ConditionKind, ConditionReason, NodeStatus, Replica, Rollout, RolloutKind, RolloutState, Service,
+    Suspension,
 };
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
@@ -97,7 +98,9 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         match rollout.state {
             RolloutState::Paused => {
                 if stored_failure(state, service) != Some(diagnosis.summary.as_str()) {
-                    diagnosis.reasons.push(format!("rollout to revision {} is paused", rollout.to));
+                    diagnosis
+                        .reasons
+                        .push(format!("rollout to revision {} is paused", rollout.to));
                 }
                 let back = format!("roll back with 'gantry service abort {qualified}'");
                 let resume = format!("'gantry service resume {qualified}'");
@@ -133,7 +136,9 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     }
     if let Some(gate) = depends::gate(state, service) {
         // The summary describes a pull in more detail.
-        diagnosis.reasons.extend(service.describe_pull().is_none().then_some(gate.summary));
+        diagnosis
+            .reasons
+            .extend(service.describe_pull().is_none().then_some(gate.summary));
         diagnosis.hint = gate.hint;
     }
     if let Some(cron) = &service.spec.cron {
@@ -217,11 +222,16 @@ fn still_serving(state: &State, service: &Service, has_failed: bool) -> Option<S
     let rollout = service.rollout.as_deref().filter(|_| has_failed)?;
     let serving = state.replicas_of(service.id).filter(|replica| {
         let is_up = replica.node.is_some_and(|node| state.is_ready(node));
-        is_up && replica.is_endpoint() && (replica.revision != service.revision || rollout.kind == RolloutKind::Rollback)
+        is_up
+            && replica.is_endpoint()
+            && (replica.revision != service.revision || rollout.kind == RolloutKind::Rollback)
     });
     let revisions: Vec<u32> = serving.map(|replica| replica.revision).collect();
     let newest = revisions.iter().max()?;
-    Some(format!("revision {newest} still serves, with {}", plural(revisions.len(), "replica")))
+    Some(format!(
+        "revision {newest} still serves, with {}",
+        plural(revisions.len(), "replica")
+    ))
 }
 
 /// Returns the message of the `Failed` condition, unless the status is of an earlier generation.

@@ -510,7 +510,10 @@ fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &
 }
 
 fn roll_back(builder: &mut PlanBuilder<'_>, mut back: Service, message: String) {
-    builder.record(EventKind::RollbackStarted, format!("{message}, rolling back to revision {}", back.revision));
+    builder.record(
+        EventKind::RollbackStarted,
+        format!("{message}, rolling back to revision {}", back.revision),
+    );
     if let Some(warning) = rollback_warning(builder.view.state, builder.service, back.revision) {
         builder.record(EventKind::Warning, warning);
     }

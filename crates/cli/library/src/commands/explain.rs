@@ -60,7 +60,10 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
 
 /// Returns the last log lines of the newest revision of a service or replica, if one of its containers is failing.
 async fn last_logs(client: &Client, request: &ExplainRequest) -> String {
-    let replicas = client.replicas(&request.namespace, &request.object).await.unwrap_or_default();
+    let replicas = client
+        .replicas(&request.namespace, &request.object)
+        .await
+        .unwrap_or_default();
     let newest = replicas.iter().map(|replica| replica.revision).max();
     let culprit = newest.and_then(|revision| Culprit::among(&replicas, revision));
     let is_ready = |culprit: &Culprit| culprit.replica.is_ready() && culprit.replica.observed.reason.is_none();

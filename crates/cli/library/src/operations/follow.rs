@@ -147,11 +147,15 @@ impl Followed {
         if self.is_deleted {
             return self.job_outcome().is_some_and(|end| end.failure.is_none());
         }
-        self.status.as_ref().is_some_and(ServiceStatus::is_converged) && !self.is_degraded(ConditionReason::AwaitingPort)
+        self.status.as_ref().is_some_and(ServiceStatus::is_converged)
+            && !self.is_degraded(ConditionReason::AwaitingPort)
     }
 
     fn is_degraded(&self, reason: ConditionReason) -> bool {
-        let degraded = self.status.as_ref().and_then(|status| status.condition(ConditionKind::Degraded));
+        let degraded = self
+            .status
+            .as_ref()
+            .and_then(|status| status.condition(ConditionKind::Degraded));
         degraded.is_some_and(|degraded| degraded.reason == reason)
     }
 
@@ -271,7 +275,12 @@ impl Follower {
             return existing.is_empty().then(BTreeMap::new);
         }
         let to_failed = |followed: &Followed| Some(self.failed(followed, self.failure_reason(followed)?));
-        let failed: BTreeMap<Name, Failed> = self.services.values().filter_map(to_failed).chain(self.missing()).collect();
+        let failed: BTreeMap<Name, Failed> = self
+            .services
+            .values()
+            .filter_map(to_failed)
+            .chain(self.missing())
+            .collect();
         (!failed.is_empty() || self.services.values().all(Followed::is_converged)).then_some(failed)
     }
 
@@ -343,7 +352,9 @@ impl Follower {
     async fn report_timeout(&self, client: &Client, timeout: DurationMs) -> Outcome {
         let unfinished = self.unfinished(timeout)?;
         if self.goal == Goal::Converged {
-            let failed = unfinished.iter().map(|followed| self.failed(followed, followed.summary()));
+            let failed = unfinished
+                .iter()
+                .map(|followed| self.failed(followed, followed.summary()));
             let incident = Incident {
                 timeout: Some(format!("did not reach its desired state within {timeout}")),
                 ..self.incident(failed.collect())

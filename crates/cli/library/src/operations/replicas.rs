@@ -82,7 +82,9 @@ async fn statuses(client: &Client, replicas: &[Replica]) -> BTreeMap<ServiceId, 
         (Some(only), 1) => *only,
         (Some(_), _) => "",
     };
-    let listed = client.list::<(Service, Option<ServiceStatus>)>(&Query::namespace(scope)).await;
+    let listed = client
+        .list::<(Service, Option<ServiceStatus>)>(&Query::namespace(scope))
+        .await;
     let statuses = listed.unwrap_or_default().into_iter().filter_map(|(_, status)| status);
     statuses.map(|status| (status.service, status)).collect()
 }

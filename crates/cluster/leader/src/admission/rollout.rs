@@ -123,8 +123,10 @@ fn promote(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(Event
     }
     if rollout.state == RolloutState::Paused {
         return Err(
-            ApiError::about(ErrorCode::Conflict, service.reference(), "its rollout is paused")
-                .hint(format!("resume it first: 'gantry service resume {}/{}'", service.namespace, service.name)),
+            ApiError::about(ErrorCode::Conflict, service.reference(), "its rollout is paused").hint(format!(
+                "resume it first: 'gantry service resume {}/{}'",
+                service.namespace, service.name
+            )),
         );
     }
     if rollout.stage_reached_at.is_none() && !all {

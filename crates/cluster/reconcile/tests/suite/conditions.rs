@@ -2,7 +2,9 @@
 
 use gantry_model::object::{ConditionKind, ConditionReason, NodeCondition, NodeStatus, PortConflict, ServiceStatus};
 use gantry_model::phase::{Exit, Health, Observed, ObservedContainer, Phase, StateReason};
-use gantry_model::spec::{Container, FailureAction, Mode, PortMode, PortSpec, Probe, ProbeAction, Protocol, ServiceSpec};
+use gantry_model::spec::{
+    Container, FailureAction, Mode, PortMode, PortSpec, Probe, ProbeAction, Protocol, ServiceSpec,
+};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_reconcile::{Target, assess, explain};
 use gantry_state::{Object, Op};
@@ -320,7 +322,11 @@ fn port_is_unpublished_only_if_every_ready_node_has_a_conflict() {
     world.edit_service(id, |service| service.ports = vec![port]);
     for (node, address, expected) in [
         (nodes[0], None, ConditionReason::PortPartlyPublished),
-        (nodes[1], Some([127, 0, 0, 1].into()), ConditionReason::PortPartlyPublished),
+        (
+            nodes[1],
+            Some([127, 0, 0, 1].into()),
+            ConditionReason::PortPartlyPublished,
+        ),
         (nodes[1], None, ConditionReason::PortUnpublished),
     ] {
         let conflict = PortConflict {
@@ -329,7 +335,9 @@ fn port_is_unpublished_only_if_every_ready_node_has_a_conflict() {
             protocol: Protocol::Tcp,
             address,
         };
-        world.edit_node(node, |node| node.facts.conditions = [NodeCondition::PortInUse(conflict)].into());
+        world.edit_node(node, |node| {
+            node.facts.conditions = [NodeCondition::PortInUse(conflict)].into()
+        });
         assert_eq!(degradation(&world, id), Some(expected));
     }
 }

@@ -7,7 +7,9 @@ use clap::Args;
 use gantry_auth::{resource, verb};
 use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
-use gantry_model::object::{Node, NodeCondition, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service, ServiceStatus};
+use gantry_model::object::{
+    Node, NodeCondition, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service, ServiceStatus,
+};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{Mode, PortMode, PortSpec, ServiceSpec};
 use gantry_model::{ApiError, Timestamp};
@@ -252,7 +254,11 @@ impl Row<'_> {
             command = output::truncate(&command, COMMAND_LENGTH_MAX);
         }
         let command = format!("{command:?}");
-        let published = self.service.ports.iter().filter(|port| replica.holds_resources() && self.is_published(port));
+        let published = self
+            .service
+            .ports
+            .iter()
+            .filter(|port| replica.holds_resources() && self.is_published(port));
         let (ports, publishers): (Vec<String>, Vec<Value>) = published.map(port).unzip();
         let created = format!("{} ago", age::docker(now.since(replica.created_at)));
         let labels: BTreeMap<&String, &String> = self.spec.template.labels.iter().chain(&container.labels).collect();

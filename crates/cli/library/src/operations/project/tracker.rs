@@ -196,7 +196,9 @@ impl Tracker {
         for name in names {
             let progress = match (before.get(name), self.view.progress(name, goal)) {
                 // A service that has started stays so, as its container may exit at any time.
-                (Some(done), now) if goal == Goal::Started && done.is_done() && !self.view.revokes_start(name, &now) => {
+                (Some(done), now)
+                    if goal == Goal::Started && done.is_done() && !self.view.revokes_start(name, &now) =>
+                {
                     done.clone()
                 }
                 (None, Progress::Done(_)) if goal == Goal::Started && self.unchanged.contains(name) => {

@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::{ConditionKind, ConditionReason, Replica, Rollout, Service, ServiceCondition, ServiceStatus, Slot, Suspension};
+use gantry_model::object::{
+    ConditionKind, ConditionReason, Replica, Rollout, Service, ServiceCondition, ServiceStatus, Slot, Suspension,
+};
 use gantry_model::phase::{Desired, Health, Phase, StateReason};
 use gantry_model::spec::{DependencyCondition, Mode};
 use gantry_model::{DurationMs, Name, ReplicaId};
@@ -111,7 +113,9 @@ impl View {
         };
         match goal {
             Goal::Started | Goal::Ready => self.start_progress(seen, goal),
-            Goal::Stopped if seen.service.suspension != Some(Suspension::Stopped) => Progress::Failed("was started again".to_string()),
+            Goal::Stopped if seen.service.suspension != Some(Suspension::Stopped) => {
+                Progress::Failed("was started again".to_string())
+            }
             Goal::Stopped if seen.converged_by().is_some() => Progress::Done("Stopped"),
             Goal::Stopped => seen.working("Stopping"),
             Goal::Removed if !seen.service.deleting => Progress::Done("Removed"),
@@ -144,8 +148,9 @@ impl View {
         let is_available = available.is_some_and(|condition| condition.holds) && !service.spec.mode.is_job();
         // Between two crashes, a container without a check is ready for a moment.
         let is_steady = |replica: &Replica| !has_crashed(replica) || seen.converged_by().is_some();
-        let serves =
-            |replica: &Replica| (replica.is_ready() && is_steady(replica)) || replica.observed.phase == Phase::Completed;
+        let serves = |replica: &Replica| {
+            (replica.is_ready() && is_steady(replica)) || replica.observed.phase == Phase::Completed
+        };
         if (is_converged || (is_available && self.fills(seen, serves)))
             && let Some(ready) = self.ready(seen)
         {
@@ -188,7 +193,10 @@ impl View {
         }
         let Some(degraded) = seen.degraded() else {
             let is_closed = |replica: &Replica| {
-                matches!(replica.observed.reason, Some(StateReason::NotListening | StateReason::WrongPort))
+                matches!(
+                    replica.observed.reason,
+                    Some(StateReason::NotListening | StateReason::WrongPort)
+                )
             };
             let is_status_behind = seen.converged_by().is_none() && self.current(seen).any(is_closed);
             return (!is_status_behind).then_some(Progress::Done("Healthy"));
@@ -207,7 +215,11 @@ impl View {
 
     /// Returns whether `progress` replaces the word that a service has started: it has crashed, or its port is not published.
     pub fn revokes_start(&self, name: &Name, progress: &Progress) -> bool {
-        let has_defect = || self.services.get(name).is_some_and(|seen| seen.defect(Goal::Started).is_some());
+        let has_defect = || {
+            self.services
+                .get(name)
+                .is_some_and(|seen| seen.defect(Goal::Started).is_some())
+        };
         matches!(progress, Progress::Warned(..)) || has_defect()
     }
 
@@ -218,7 +230,10 @@ impl View {
         };
         let spec = &seen.service.spec;
         let is_unchecked = |replica: &Replica| replica.is_ready() && replica.observed.health == Health::None;
-        if seen.degraded().is_some_and(|degraded| degraded.reason == ConditionReason::PortPartlyPublished) {
+        if seen
+            .degraded()
+            .is_some_and(|degraded| degraded.reason == ConditionReason::PortPartlyPublished)
+        {
             CONFLICT_SETTLE_TIME
         } else if goal == Goal::Ready
             && seen.converged_by().is_none()
@@ -233,7 +248,10 @@ impl View {
 
     /// Returns whether `dependant` needs more of a service than its start, and has yet to get it.
     pub fn is_awaited_by(&self, name: &Name, dependant: &Name) -> bool {
-        let dependency = self.services.get(dependant).and_then(|seen| seen.service.spec.depends_on.get(name));
+        let dependency = self
+            .services
+            .get(dependant)
+            .and_then(|seen| seen.service.spec.depends_on.get(name));
         let (Some(dependency), Some(seen)) = (dependency, self.services.get(name)) else {
             return false;
         };
@@ -244,7 +262,10 @@ impl View {
     /// Returns the progress of a service that is not at the goal yet.
     pub fn waiting(&self, name: &Name) -> Progress {
         let seen = self.services.get(name);
-        seen.map_or_else(|| Progress::Working("Waiting", String::new()), |seen| seen.working("Waiting"))
+        seen.map_or_else(
+            || Progress::Working("Waiting", String::new()),
+            |seen| seen.working("Waiting"),
+        )
     }
 
     /// Returns whether every slot, or one of a job, has an accepted replica of the current revision, and the others are stopping.

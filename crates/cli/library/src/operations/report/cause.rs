@@ -40,9 +40,14 @@ impl Cause {
         let member = project.members.get(name);
         match member.filter(|member| !member.service.deleting && member.reason() != Some(ConditionReason::Stopped)) {
             Some(member) => cause.examine(member, failed.map(|failed| failed.revision)),
-            None => cause.help.push(format!("see `gantry events -n {}`", incident.namespace)),
+            None => cause
+                .help
+                .push(format!("see `gantry events -n {}`", incident.namespace)),
         }
-        let running = cause.culprit.as_ref().filter(|culprit| cause.is_vague && culprit.replica.is_active());
+        let running = cause
+            .culprit
+            .as_ref()
+            .filter(|culprit| cause.is_vague && culprit.replica.is_active());
         if let Some(culprit) = running.filter(|_| project.must_complete(name)) {
             cause.text = format!("{} is still running, and has to complete", culprit.name());
         }
@@ -100,7 +105,8 @@ impl Cause {
             false => qualified,
         };
         let option = culprit.container.as_ref().map(|name| format!(" --container {name}"));
-        self.help.push(format!("see `gantry logs {object}{}`", option.unwrap_or_default()));
+        self.help
+            .push(format!("see `gantry logs {object}{}`", option.unwrap_or_default()));
     }
 }
 
@@ -110,19 +116,32 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
     let observed = &replica.observed;
     let message = &observed.message;
     let name = culprit.name();
-    let again = if replica.is_active() { " and is being restarted" } else { "" };
+    let again = if replica.is_active() {
+        " and is being restarted"
+    } else {
+        ""
+    };
     let how = match culprit.exit {
-        _ if matches!(observed.reason, Some(StateReason::WrongPort | StateReason::NotListening)) => message.to_string(),
+        _ if matches!(
+            observed.reason,
+            Some(StateReason::WrongPort | StateReason::NotListening)
+        ) =>
+        {
+            message.to_string()
+        }
         Some(Exit { code, oom_killed, .. }) if oom_killed && code != 0 => {
             let mut containers = member.service.spec.template.all();
-            let own = containers.find(|container| culprit.container.as_ref().is_none_or(|name| container.name == *name));
+            let own =
+                containers.find(|container| culprit.container.as_ref().is_none_or(|name| container.name == *name));
             let limit = own.and_then(|container| container.spec.resources.memory_limit);
             let limit = limit.map(|limit| format!(" (its limit is {limit})"));
             format!("was killed for lack of memory{}", limit.unwrap_or_default())
         }
         _ if observed.is_unhealthy() && observed.pid.is_some() => format!("is unhealthy: {message}"),
         Some(Exit { code, .. }) if STOP_CODES.contains(&code) && !message.is_empty() => format!("failed: {message}"),
-        Some(Exit { code: code @ 129..=192, .. }) => format!("was killed by signal {}{again}", code - 128),
+        Some(Exit {
+            code: code @ 129..=192, ..
+        }) => format!("was killed by signal {}{again}", code - 128),
         Some(Exit { code, .. }) => format!("exited with code {code}{again}"),
         None if matches!(observed.phase, Phase::Failed | Phase::Rejected) => format!("cannot start: {message}"),
         None => return None,
@@ -141,7 +160,10 @@ fn remedy(member: &Member, culprit: Option<&Culprit>) -> Option<String> {
     if replica.observed.oom_killed_at().is_some() {
         Some("raise the memory limit, or let the program use less".to_string())
     } else if replica.observed.reason == Some(StateReason::WrongPort) {
-        Some("let the program listen on 0.0.0.0 and on the container port of the service, or change that port".to_string())
+        Some(
+            "let the program listen on 0.0.0.0 and on the container port of the service, or change that port"
+                .to_string(),
+        )
     } else {
         let why = replica.explanation.as_ref().filter(|_| replica.node.is_none())?;
         (!why.hint.is_empty()).then(|| why.hint.clone())

@@ -41,7 +41,13 @@ impl Culprit {
             let replica = &culprit.replica;
             let is_wanted = replica.desired == Desired::Run;
             let first_slot = std::cmp::Reverse(replica.slot);
-            (culprit.is_failing(), is_wanted, !replica.is_ready(), first_slot, replica.created_at)
+            (
+                culprit.is_failing(),
+                is_wanted,
+                !replica.is_ready(),
+                first_slot,
+                replica.created_at,
+            )
         };
         of_revision.map(Self::of).max_by_key(rank)
     }
@@ -51,10 +57,12 @@ impl Culprit {
         let observed = &replica.observed;
         let containers = observed.containers.iter().filter(|_| observed.containers.len() > 1);
         let awaited = containers.filter(|container| container.is_awaited() && container.started_at.is_some());
-        let first = awaited.min_by_key(|container| (container.last_exit.is_none(), container.last_exit.map(|exit| exit.at)));
+        let first =
+            awaited.min_by_key(|container| (container.last_exit.is_none(), container.last_exit.map(|exit| exit.at)));
         let exit = first.map_or(*observed.last_exit, |container| container.last_exit);
         // A replica that was stopped on request has failed only if it had been restarted.
-        let is_requested = replica.desired != Desired::Run && observed.phase == Phase::Stopped && observed.total_restarts() == 0;
+        let is_requested =
+            replica.desired != Desired::Run && observed.phase == Phase::Stopped && observed.total_restarts() == 0;
         let has_recovered = observed.ready && observed.health == Health::Healthy;
         Self {
             replica: replica.clone(),
@@ -101,7 +109,10 @@ pub async fn read(client: &Client, culprit: &Culprit) -> String {
     let lines = last_lines(&records, culprit.exit);
     match (records.iter().find(|record| record.warning), lines.is_empty()) {
         (Some(warning), true) => {
-            format!("  the logs of {name} are unavailable: {}\n", String::from_utf8_lossy(&warning.line))
+            format!(
+                "  the logs of {name} are unavailable: {}\n",
+                String::from_utf8_lossy(&warning.line)
+            )
         }
         (None, true) => format!("  {name} has logged nothing\n"),
         (_, false) => {
@@ -129,7 +140,8 @@ async fn records(client: &Client, culprit: &Culprit) -> Result<Vec<LogRecord>, A
 
 /// Returns the last lines before the exit. Each run of a crash loop prints the same ones, so a line appears only at its last place.
 fn last_lines(records: &[LogRecord], exit: Option<Exit>) -> Vec<String> {
-    let is_early = |record: &&LogRecord| exit.is_none_or(|exit| record.at_ns / 1_000_000 <= exit.at.after(EXIT_SLACK).0);
+    let is_early =
+        |record: &&LogRecord| exit.is_none_or(|exit| record.at_ns / 1_000_000 <= exit.at.after(EXIT_SLACK).0);
     let logged = records.iter().filter(|record| !record.warning);
     let has_early = logged.clone().any(|record| is_early(&record));
     let mut lines: Vec<String> = Vec::new();

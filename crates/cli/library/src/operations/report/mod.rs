@@ -99,8 +99,13 @@ impl Incident {
         };
         let explained = client.cluster().explain(&request).await.unwrap_or_default();
         // The status lacks some problems of replicas, such as that their node is down.
-        if let Some(shared) = explained.replica_reason.filter(|shared| !cause.text.contains(&shared.reason)) {
-            cause.text.push_str(&format!("; {}: {}", shared.replicas, shared.reason));
+        if let Some(shared) = explained
+            .replica_reason
+            .filter(|shared| !cause.text.contains(&shared.reason))
+        {
+            cause
+                .text
+                .push_str(&format!("; {}: {}", shared.replicas, shared.reason));
         }
         if !explained.hint.is_empty() && cause.culprit.is_none() {
             cause.help.insert(0, explained.hint);
@@ -125,12 +130,23 @@ impl Report {
         let (described, others) = self.causes.split_at(self.causes.len().min(CAUSES_MAX));
         let mut text = String::new();
         for cause in described {
-            let noun = if cause.services.len() == 1 { "service" } else { "services" };
+            let noun = if cause.services.len() == 1 {
+                "service"
+            } else {
+                "services"
+            };
             let names = list(cause.services.iter().map(|name| format!("{namespace}/{name}")));
-            text.push_str(&format!("{} {noun} {names}: {}\n", style::error("error:", colored), cause.text));
+            text.push_str(&format!(
+                "{} {noun} {names}: {}\n",
+                style::error("error:", colored),
+                cause.text
+            ));
             text.push_str(&cause.excerpt);
             if !cause.waiting.is_empty() {
-                text.push_str(&format!("  waiting for it: {}\n", list(cause.waiting.iter().map(Name::to_string))));
+                text.push_str(&format!(
+                    "  waiting for it: {}\n",
+                    list(cause.waiting.iter().map(Name::to_string))
+                ));
             }
         }
         if !others.is_empty() {

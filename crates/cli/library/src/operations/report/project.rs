@@ -40,7 +40,9 @@ impl Member {
         Some(match rollout.state {
             RolloutState::Paused => format!("the rollout is paused: {cause}"),
             RolloutState::Running => format!("rolling back to revision {}: {cause}", rollout.to),
-            RolloutState::Completed | RolloutState::Superseded => format!("rolled back to revision {}: {cause}", rollout.to),
+            RolloutState::Completed | RolloutState::Superseded => {
+                format!("rolled back to revision {}: {cause}", rollout.to)
+            }
         })
     }
 
@@ -52,13 +54,19 @@ impl Member {
     }
 
     fn meets(&self, condition: DependencyCondition) -> bool {
-        let mut current = self.replicas.iter().filter(|replica| replica.revision == self.service.revision);
+        let mut current = self
+            .replicas
+            .iter()
+            .filter(|replica| replica.revision == self.service.revision);
         self.failed_update().is_none() && current.any(|replica| meets(replica, condition))
     }
 
     /// Returns whether it is more than late.
     fn is_failing(&self) -> bool {
-        let failed = self.status.as_ref().and_then(|status| status.condition(ConditionKind::Failed));
+        let failed = self
+            .status
+            .as_ref()
+            .and_then(|status| status.condition(ConditionKind::Failed));
         let culprit = Culprit::among(&self.replicas, self.service.revision);
         failed.is_some() || self.failed_update().is_some() || culprit.is_some_and(|culprit| culprit.is_failing())
     }
@@ -186,7 +194,10 @@ impl Project {
         let mut unready = Vec::new();
         for (name, member) in &self.members {
             let cause = causes.iter().find(|cause| cause.services.contains(name));
-            let expected = incident.failed.get(name).map_or(member.service.revision, |failed| failed.revision);
+            let expected = incident
+                .failed
+                .get(name)
+                .map_or(member.service.revision, |failed| failed.revision);
             let is_explained = cause.is_some() || causes.iter().any(|cause| cause.waiting.contains(name));
             let is_idle = member.status.as_ref().is_some_and(ServiceStatus::is_converged) || member.service.deleting;
             match member.describe_serving(expected, cause.and_then(|cause| cause.culprit.as_ref())) {

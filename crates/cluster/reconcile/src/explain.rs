@@ -83,9 +83,11 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     }
     let status = state.status_of(service.id);
     if let Some(degraded) = status.and_then(|status| status.condition(ConditionKind::Degraded)) {
-        let count = diagnosis.summary.split(';').next().unwrap_or_default();
         if progress.ready >= progress.wanted && !progress.failed {
-            diagnosis.summary = format!("{count}, but {}", degraded.message);
+            diagnosis.summary = format!(
+                "{} of {} ready, but {}",
+                progress.ready, progress.wanted, degraded.message
+            );
         } else if degraded.reason != ConditionReason::OutOfMemory {
             diagnosis.reasons.push(degraded.message.to_string());
         }

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use gantry_client::Client;
 use gantry_model::Name;
+use gantry_model::object::ServiceStatus;
 use gantry_proto::api::ExplainRequest;
 
 use self::cause::Cause;
@@ -69,7 +70,7 @@ impl Incident {
         for cause in &mut causes {
             cause.waiting = project.waiting_for(&cause.services);
         }
-        let context = project.context(self, &causes);
+        let context = self.context(&project, &causes);
         let described = causes.iter_mut().take(CAUSES_MAX);
         join_all(described.map(|cause| self.add_details(client, cause))).await;
         Report {
@@ -83,6 +84,32 @@ impl Incident {
     /// Prints the report, and returns the failure of the command.
     pub async fn report(&self, client: &Client) -> Failure {
         self.investigate(client).await.print()
+    }
+
+    /// Returns what still serves, and the services that neither do that nor are explained by `causes`.
+    fn context(&self, project: &Project, causes: &[Cause]) -> Vec<(&'static str, Vec<String>)> {
+        let mut serving = Vec::new();
+        let mut unready = Vec::new();
+        for (name, member) in &project.members {
+            let cause = causes.iter().find(|cause| cause.services.contains(name));
+            let expected = self
+                .failed
+                .get(name)
+                .map_or(member.service.revision, |failed| failed.revision);
+            let is_explained = cause.is_some() || causes.iter().any(|cause| cause.waiting.contains(name));
+            let is_idle = member.status.as_ref().is_some_and(ServiceStatus::is_converged) || member.service.deleting;
+            match member.describe_serving(expected, cause.and_then(|cause| cause.culprit.as_ref())) {
+                Some(text) => serving.push(text),
+                None if is_explained || is_idle || member.service.spec.mode.is_job() => {}
+                None => unready.push(name.to_string()),
+            }
+        }
+        if serving.is_empty() && !project.members.is_empty() {
+            serving.push("nothing".to_string());
+        }
+        let mut lines = vec![("not ready yet", unready), ("still serving", serving)];
+        lines.retain(|(_, services)| !services.is_empty());
+        lines
     }
 
     async fn add_details(&self, client: &Client, cause: &mut Cause) {

@@ -9,7 +9,6 @@ use gantry_model::phase::Phase;
 use gantry_model::spec::DependencyCondition;
 
 use super::Incident;
-use super::cause::Cause;
 use super::excerpt::Culprit;
 
 /// A service with its replicas.
@@ -72,7 +71,7 @@ impl Member {
     }
 
     /// Describes the replicas that receive traffic, except `culprit`. `expected` is the revision that should.
-    fn describe_serving(&self, expected: u32, culprit: Option<&Culprit>) -> Option<String> {
+    pub fn describe_serving(&self, expected: u32, culprit: Option<&Culprit>) -> Option<String> {
         let status = self.status.as_ref().filter(|_| !self.service.spec.mode.is_job())?;
         let serving = self.replicas.iter().filter(|replica| {
             let is_culprit = culprit.is_some_and(|culprit| culprit.replica.id == replica.id);
@@ -186,31 +185,5 @@ impl Project {
     pub fn waiting_for(&self, roots: &[Name]) -> Vec<Name> {
         let waits = |name: &&Name| self.obstacles(name).into_iter().any(|other| roots.contains(other));
         self.members.keys().filter(waits).cloned().collect()
-    }
-
-    /// Returns what still serves, and the services that neither do that nor are explained by `causes`.
-    pub fn context(&self, incident: &Incident, causes: &[Cause]) -> Vec<(&'static str, Vec<String>)> {
-        let mut serving = Vec::new();
-        let mut unready = Vec::new();
-        for (name, member) in &self.members {
-            let cause = causes.iter().find(|cause| cause.services.contains(name));
-            let expected = incident
-                .failed
-                .get(name)
-                .map_or(member.service.revision, |failed| failed.revision);
-            let is_explained = cause.is_some() || causes.iter().any(|cause| cause.waiting.contains(name));
-            let is_idle = member.status.as_ref().is_some_and(ServiceStatus::is_converged) || member.service.deleting;
-            match member.describe_serving(expected, cause.and_then(|cause| cause.culprit.as_ref())) {
-                Some(text) => serving.push(text),
-                None if is_explained || is_idle || member.service.spec.mode.is_job() => {}
-                None => unready.push(name.to_string()),
-            }
-        }
-        if serving.is_empty() && !self.members.is_empty() {
-            serving.push("nothing".to_string());
-        }
-        let mut lines = vec![("not ready yet", unready), ("still serving", serving)];
-        lines.retain(|(_, services)| !services.is_empty());
-        lines
     }
 }

@@ -297,9 +297,12 @@ impl RunArgs {
         container.tty = self.terminal.tty();
         container.stdin_open = self.terminal.interactive;
         container.labels.extend(labels(&self.label)?);
-        for (name, value) in self.environment()? {
+        let environment = self.environment()?;
+        let values = environment.values().filter(|value| !value.is_empty()).cloned().collect();
+        for (name, value) in environment {
             container.environment.insert(name, Some(value));
         }
+        job.mark_confidential(&values);
         Ok(job)
     }
 }

@@ -2,25 +2,50 @@
 
 import type { ServiceSummary } from "@proto/summaries_pb";
 import { Globe } from "lucide-react";
-import { useMemo, useState, type CSSProperties } from "react";
+import { useLayoutEffect, useMemo, useRef, useState, type CSSProperties } from "react";
 import { Link } from "wouter";
 import { toneOf } from "@/components/Badge";
 import { capitalize, formatCount, plural } from "@/format";
 import { paths } from "@/paths";
 import { formatImage, formatPublished } from "./cells";
-import { ENTRIES_MAX, layOut, type Layout } from "./graph";
+import { ENTRIES_MAX, layOut, scaleToFit, type Layout } from "./graph";
 import "./graph.css";
 
 const entriesOf = ({ routes, ports }: ServiceSummary) => [...routes, ...ports.map(formatPublished)];
 
-/** Draws services with an arrow to each dependency. Those without any arrow follow in a grid. */
+/** As in graph.css. */
+const PADDING_PX = 24;
+
+/** Returns a ref, and the width of its element in pixels. */
+function useWidth() {
+  const ref = useRef<HTMLDivElement>(null);
+  const [width, setWidth] = useState(Infinity);
+  useLayoutEffect(() => {
+    const measure = () => setWidth(ref.current?.clientWidth ?? Infinity);
+    const observer = new ResizeObserver(measure);
+    if (ref.current) observer.observe(ref.current);
+    measure();
+    return () => observer.disconnect();
+  }, []);
+  return [ref, width] as const;
+}
+
+/**
+ * Draws services with an arrow to each dependency: to the right if that fits, or else downwards. Those without any arrow
+ * follow in a grid. If neither fits, all are in a grid and name their dependencies.
+ */
 export function ServiceGraph({ services }: { services: ServiceSummary[] }) {
+  const [ref, width] = useWidth();
+  const available = Math.max(width - 2 * PADDING_PX, 1);
   const vertices = services.map((one) => ({ name: one.name, entries: entriesOf(one), dependsOn: one.dependsOn }));
-  const layout = useMemo(() => layOut(vertices), [JSON.stringify(vertices)]);
-  const alone = services.filter(({ name }) => !layout.boxes.some((box) => box.name === name));
+  const right = useMemo(() => layOut(vertices, "right"), [JSON.stringify(vertices)]);
+  const isTooWide = !scaleToFit(right, available);
+  const layout = useMemo(() => (isTooWide ? layOut(vertices, "down") : right), [right, isTooWide]);
+  const scale = scaleToFit(layout, available);
+  const alone = services.filter(({ name }) => !scale || !layout.boxes.some((box) => box.name === name));
   return (
-    <div className="graph">
-      {layout.boxes.length > 0 && <Connected layout={layout} services={services} />}
+    <div className="graph" ref={ref} data-direction={!scale ? "none" : isTooWide ? "down" : "right"}>
+      {scale && layout.boxes.length > 0 && <Connected layout={layout} scale={scale} services={services} />}
       {alone.length > 0 && (
         <div className="graph-alone">
           {alone.map((service) => (
@@ -28,21 +53,21 @@ export function ServiceGraph({ services }: { services: ServiceSummary[] }) {
           ))}
         </div>
       )}
-      {layout.omitted > 0 && (
+      {scale && layout.omitted > 0 && (
         <p className="muted">Not drawn: {plural(layout.omitted, "dependency", "dependencies")}.</p>
       )}
     </div>
   );
 }
 
-function Connected({ layout, services }: { layout: Layout; services: ServiceSummary[] }) {
+function Connected({ layout, scale, services }: { layout: Layout; scale: number; services: ServiceSummary[] }) {
   const { width, height, boxes, arrows } = layout;
   const [active, setActive] = useState<string>();
   return (
-    <div className="graph-scroller">
-      <div className="graph-canvas" style={{ width, height }}>
+    <div className="graph-connected">
+      <div className="graph-canvas" style={{ width, height, zoom: scale }}>
         <svg width={width} height={height} aria-hidden>
-          <marker id="arrowhead" viewBox="0 0 6 8" refX="5" refY="4" markerWidth="5" markerHeight="6" orient="0">
+          <marker id="arrowhead" viewBox="0 0 6 8" refX="5" refY="4" markerWidth="5" markerHeight="6" orient="auto">
             <path d="M0,0 6,4 0,8z" />
           </marker>
           {arrows.map(({ from, to, path }) => (

@@ -6,18 +6,20 @@ import { memo, useLayoutEffect, useRef, type CSSProperties, type UIEvent } from 
 import { formatDateTime } from "@/format";
 import { toRuns } from "./ansi";
 import type { LogLine } from "./buffer";
+import { keyOf, type Writer } from "./writers";
 
 /** What a line shows. */
 interface Appearance {
   pattern: RegExp | undefined;
   showsTime: boolean;
-  showsReplica: boolean;
   /** Offered on every line during a search. */
   onReveal: (line: LogLine) => void;
 }
 
 interface LinesProps extends Appearance {
   lines: LogLine[];
+  /** Empty unless each line names its replica. */
+  writers: Map<string, Writer>;
   wraps: boolean;
   /** Keeps the last line in sight. */
   follows: boolean;
@@ -32,13 +34,13 @@ const LINE_HEIGHT_PX = 20;
 const END_MARGIN_PX = 30;
 
 /** The longest name of a replica that is shown in full. */
-const NAME_LENGTH_MAX = 28;
+const NAME_LENGTH_MAX = 40;
 
 /** A scrolling list of log lines. */
-export function LogLines({ lines, wraps, follows, revealed, onScrollUp, ...appearance }: LinesProps) {
+export function LogLines({ lines, writers, wraps, follows, revealed, onScrollUp, ...appearance }: LinesProps) {
   const { scroller, virtualizer, onScroll } = useScrolling({ lines, follows, revealed, onScrollUp });
   const items = virtualizer.getVirtualItems();
-  const nameLength = lines.reduce((longest, line) => Math.max(longest, line.replica.length), 0);
+  const nameLength = Math.max(0, ...[...writers.values()].map(({ label }) => label.length));
   const style = {
     paddingTop: items[0]?.start ?? 0,
     height: virtualizer.getTotalSize(),
@@ -61,7 +63,7 @@ export function LogLines({ lines, wraps, follows, revealed, onScrollUp, ...appea
           const className = `log-line ${line.kind}${line.id === revealed ? " revealed" : ""}`;
           return (
             <div key={key} className={className} data-index={index} ref={virtualizer.measureElement}>
-              <Line line={line} {...appearance} />
+              <Line line={line} {...writers.get(keyOf(line))} {...appearance} />
             </div>
           );
         })}
@@ -108,7 +110,8 @@ const clock = new Intl.DateTimeFormat("en-GB", {
   fractionalSecondDigits: 3,
 });
 
-const Line = memo(function Line({ line, pattern, showsTime, showsReplica, onReveal }: Appearance & { line: LogLine }) {
+const Line = memo(function Line(props: Appearance & Partial<Writer> & { line: LogLine }) {
+  const { line, label, series, pattern, showsTime, onReveal } = props;
   if (line.kind === "warning") return <span className="log-text">{line.text}</span>;
   const ms = Number(line.atNs / 1_000_000n);
   return (
@@ -118,9 +121,13 @@ const Line = memo(function Line({ line, pattern, showsTime, showsReplica, onReve
           {clock.format(ms)}
         </time>
       )}
-      {showsReplica && (
-        <span className="log-replica truncate" style={colorOf(line.replica)} title={`${line.replica} on ${line.node}`}>
-          {line.replica}
+      {label && (
+        <span
+          className="log-replica truncate"
+          style={{ "--series": `var(--series-${series})` } as CSSProperties}
+          title={`${line.replica} (${line.replicaId}) of revision ${line.revision} on ${line.node}`}
+        >
+          {label}
         </span>
       )}
       <span className="log-text" title={line.kind === "stderr" ? "Standard error" : undefined}>
@@ -143,11 +150,3 @@ const Line = memo(function Line({ line, pattern, showsTime, showsReplica, onReve
     </>
   );
 });
-
-const SERIES = 8;
-
-/** Gives consecutive slots different colours, and a replica the same one on every visit. */
-function colorOf(replica: string): CSSProperties {
-  const sum = [...replica].reduce((total, character) => total + character.charCodeAt(0), 0);
-  return { "--series": `var(--series-${(sum % SERIES) + 1})` } as CSSProperties;
-}

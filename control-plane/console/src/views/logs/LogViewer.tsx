@@ -1,5 +1,6 @@
 // The log of a service or a replica. What is selected is in the address; the search covers the lines that are loaded.
 
+import type { ReplicaSummary } from "@proto/summaries_pb";
 import { ArrowDownToLine, Clock, Download, Pause, RotateCw, ScrollText, SearchX, WrapText } from "lucide-react";
 import { useCallback, useEffect, useMemo, useRef, useState, type ReactNode } from "react";
 import { staleness } from "@/api/connection";
@@ -18,6 +19,7 @@ import { patternOf } from "./ansi";
 import { LINES_MAX, type LogBuffer, type LogLine } from "./buffer";
 import { LogLines } from "./LogLines";
 import { DOWNLOAD_BYTES_MAX, readLog, useLog, useReplicas, type LogTarget } from "./source";
+import { labelOf, writersOf } from "./writers";
 import "./logs.css";
 
 interface ViewerProps {
@@ -60,10 +62,27 @@ export function LogViewer({ namespace, service, replica, containers }: ViewerPro
   );
 }
 
+/** Returns labels by target: each slot, followed by its replicas if it has several. */
+function choicesOf(replicas: ReplicaSummary[]): Map<string, string> {
+  const choices = new Map<string, string>();
+  for (const slot of replicas.map(({ name }) => name).sort(new Intl.Collator("en", { numeric: true }).compare)) {
+    choices.set(slot, slot);
+    const ofSlot = replicas
+      .filter(({ name }) => name === slot)
+      .sort((a, b) => Number(a.createdAtMs - b.createdAtMs))
+      .map(({ id, revision, status }) => ({ replica: slot, replicaId: id, revision, status }));
+    for (const source of ofSlot.length > 1 ? ofSlot : []) {
+      choices.set(source.replicaId, `${labelOf(source, ofSlot)} (${source.status?.label})`);
+    }
+  }
+  return choices;
+}
+
 function ReplicaSelect(service: { namespace: string; service: string }) {
   const [selected, select] = useParam("replica");
   const replicas = useReplicas(service);
-  const names = new Set([...(replicas.data?.replicas.map(({ name }) => name) ?? []), selected].filter(Boolean));
+  const choices = choicesOf(replicas.data?.replicas ?? []);
+  if (selected && !choices.has(selected)) choices.set(selected, selected);
   return (
     <select
       aria-label="Replica"
@@ -72,8 +91,10 @@ function ReplicaSelect(service: { namespace: string; service: string }) {
       onFocus={replicas.refresh}
     >
       <option value="">All replicas</option>
-      {[...names].sort(new Intl.Collator("en", { numeric: true }).compare).map((name) => (
-        <option key={name}>{name}</option>
+      {[...choices].map(([value, label]) => (
+        <option key={value} value={value}>
+          {label}
+        </option>
       ))}
     </select>
   );
@@ -138,7 +159,12 @@ function Output({ log, data, showsReplica }: OutputProps) {
     },
     [data.buffer],
   );
-  const view = { pattern, showsTime, showsReplica, wraps, onReveal };
+  const writers = useMemo(() => {
+    const found = writersOf(all);
+    if (found.size < 2 && !showsReplica) found.clear();
+    return found;
+  }, [all, showsReplica]);
+  const view = { pattern, showsTime, writers, wraps, onReveal };
   return (
     <>
       {lines.length > 0 ? (

@@ -10,7 +10,10 @@ import { sanitize, withoutColors } from "./ansi";
 export interface LogLine {
   id: string;
   atNs: bigint;
+  /** The slot, such as `web.2`. */
   replica: string;
+  replicaId: string;
+  revision: number;
   node: string;
   kind: "stdout" | "stderr" | "warning";
   /** Without control characters. */
@@ -56,14 +59,25 @@ export class LogBuffer {
 
   /** Adds a record of the current connection. */
   add(record: LogRecord): void {
-    const { replica, node, partial, stream, warning } = record;
+    const { replica, replicaId, revision, node, partial, stream, warning } = record;
     const colored = sanitize(decoder.decode(record.line));
     // A warning has no time.
     const atNs = warning ? this.newestNs : record.atNs;
-    const id = warning ? `${atNs} ${colored}` : this.nextId(`${atNs} ${replica} ${node} ${stream}`);
+    const id = warning ? `${atNs} ${colored}` : this.nextId(`${atNs} ${replica} ${replicaId} ${node} ${stream}`);
     const kind = warning ? "warning" : stream === STDERR ? "stderr" : "stdout";
     this.length += colored.length - (this.byId.get(id)?.colored.length ?? 0);
-    this.byId.set(id, { id, atNs, replica, node, kind, text: withoutColors(colored), colored, partial });
+    this.byId.set(id, {
+      id,
+      atNs,
+      replica,
+      replicaId,
+      revision,
+      node,
+      kind,
+      text: withoutColors(colored),
+      colored,
+      partial,
+    });
     if (atNs > this.newestNs) this.newestNs = atNs;
     if (this.byId.size > 2 * LINES_MAX || this.length > 2 * LENGTH_MAX) this.lines();
   }

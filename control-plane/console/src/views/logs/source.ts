@@ -63,7 +63,7 @@ export function useReplicas(service: { namespace: string; service: string }): Qu
   return useSource<ReplicaSummaries>(JSON.stringify(service), {}, async ({ signal, emit }) => {
     const done = new AbortController();
     signal.addEventListener("abort", () => done.abort());
-    const request = { ...service, window: { limit: CHOICES_MAX } };
+    const request = { ...service, includeEnded: true, window: { limit: CHOICES_MAX } };
     for await (const message of await openStream(Summaries.method.watchReplicas, request, done.signal)) {
       emit(message);
       break;
@@ -85,7 +85,7 @@ export async function readLog(target: LogTarget, cancel: AbortController): Promi
     cancel.signal,
   )) {
     const time = new Date(Number(record.atNs / 1_000_000n)).toISOString();
-    const prefix = record.warning ? "warning: " : isContinued ? "" : `${time} ${record.replica} `;
+    const prefix = record.warning ? "warning: " : isContinued ? "" : `${time} ${record.replicaId} ${record.replica} `;
     pending.push(prefix, record.line.slice(), record.partial ? "" : "\n");
     isContinued = record.partial;
     bytes += prefix.length + record.line.length + 1;

@@ -21,6 +21,10 @@ export const paths = {
   replica: (namespace: string, service: string, id: string, tab?: string): string =>
     paths.service(namespace, service, `replicas/${encode(id)}${tab ? `/${tab}` : ""}`),
   deletedVolumes: () => "/volumes?state=deleted",
+  routes: (namespace: string, q: string) => withQuery("/routes", { namespace, q }),
+  /** `type` is the API version and the resource, such as `apps/v1/deployments`. */
+  objects: (type: string, namespace?: string) => withQuery("/objects", { type, namespace }),
+  object: (type: string, namespace: string, name: string) => withQuery("/objects/yaml", { type, namespace, name }),
   deploy: (namespace?: string) => withQuery("/deploy", { namespace }),
 };
 

@@ -172,7 +172,10 @@ fn attributes(request: &api::ReviewAccessRequest) -> Result<Attributes, ApiError
     let requested = Scope::of(&request.namespace);
     let mut attributes = Attributes::new(&request.verb, &request.resource, requested).named(&request.name);
     if !request.api_group.is_empty() && request.api_group != API_GROUP {
-        attributes.api_group.clone_from(&request.api_group);
+        attributes.api_group = match request.api_group.as_str() {
+            "core" => String::new(),
+            group => group.to_string(),
+        };
         return Ok(attributes);
     }
     match (request.verb.as_str(), request.resource.as_str()) {

@@ -36,7 +36,11 @@ function review(permission: Permission): Promise<boolean> {
 
 /** Returns whether the user has the permission; undefined until that is known. */
 export function useCan(verb: string, resource: string, namespace = "", name = ""): boolean | undefined {
-  const permission = { verb, resource, namespace, name };
+  return useAllowed({ verb, resource, namespace, name });
+}
+
+/** Like `useCan`, for any API group. */
+export function useAllowed(permission: Permission): boolean | undefined {
   return useSource<boolean>(JSON.stringify(permission), {}, async ({ emit }) => emit(await review(permission))).data;
 }
 

@@ -3,6 +3,7 @@
 import {
   Activity,
   Boxes,
+  Braces,
   FileCog,
   Globe,
   HardDrive,
@@ -45,6 +46,8 @@ export const VIEWS: View[] = [
   { pattern: "/routes", load: () => import("@/views/lists/RoutesPage") },
   { pattern: "/configs", load: () => import("@/views/lists/ConfigsPage") },
   { pattern: "/secrets", load: () => import("@/views/lists/SecretsPage") },
+  { pattern: "/objects", load: () => import("@/views/objects/ObjectsPage") },
+  { pattern: "/objects/yaml", load: () => import("@/views/objects/ObjectPage") },
   { pattern: "/users", load: () => import("@/views/lists/UsersPage") },
   { pattern: "/audit", load: () => import("@/views/lists/AuditPage") },
 ];
@@ -71,6 +74,14 @@ export const DESTINATIONS: Destination[] = [
   { group: "Resources", label: "Routes", href: "/routes", icon: Globe, permission: list("routes") },
   { group: "Resources", label: "Configs", href: "/configs", icon: FileCog, permission: list("configs") },
   { group: "Resources", label: "Secrets", href: "/secrets", icon: KeyRound, permission: list("secrets") },
+  // A role may cover any one type, so this is offered like the overview.
+  {
+    group: "Resources",
+    label: "Kubernetes",
+    href: "/objects",
+    icon: Braces,
+    permission: { verb: "get", resource: "cluster" },
+  },
   { group: "Access", label: "Users", href: "/users", icon: Users, permission: list("users") },
   { group: "Access", label: "Audit log", href: "/audit", icon: ScrollText, permission: list("audit") },
 ];

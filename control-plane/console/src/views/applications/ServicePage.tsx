@@ -14,6 +14,7 @@ import { UsageCharts } from "@/components/UsageCharts";
 import { capitalize } from "@/format";
 import { paths } from "@/paths";
 import { EventTable } from "../events/EventTable";
+import { YamlLink } from "../objects/YamlLink";
 import { RolloutTab } from "../rollout/RolloutTab";
 import { ServiceActions } from "./actions";
 import { crumbsOf, formatAmount, formatImage, isCronJob } from "./cells";
@@ -46,7 +47,15 @@ function Service({ namespace, service, tab }: { namespace: string; service: stri
       crumbs={crumbsOf(namespace)}
       badge={summary && <StatusBadge status={summary.status} />}
       description={summary && describe(summary)}
-      actions={summary && query.data && <ServiceActions detail={query.data} summary={summary} />}
+      actions={
+        summary &&
+        query.data && (
+          <>
+            <YamlLink service={summary} />
+            <ServiceActions detail={query.data} summary={summary} />
+          </>
+        )
+      }
     >
       {summary && query.data ? (
         <Content detail={query.data} summary={summary} tab={tab} window={window} />

@@ -1,6 +1,7 @@
 // The text editor of the manifest.
 
 import { setDiagnostics } from "@codemirror/lint";
+import { Compartment, EditorState, Transaction } from "@codemirror/state";
 import { EditorView } from "@codemirror/view";
 import type { ManifestDiagnostic, TextRange } from "@proto/manifests_pb";
 import { useEffect, useImperativeHandle, useLayoutEffect, useRef, type Ref } from "react";
@@ -10,6 +11,8 @@ import { EXTENSIONS, locate, offsetOf } from "./codemirror";
 export interface EditorHandle {
   /** Replaces the text, in a step that can be undone. */
   replace: (text: string) => void;
+  /** Replaces the text with a newer version of it, and keeps the focus and the scroll position. */
+  update: (text: string) => void;
   /** Puts the cursor at the start of a range. */
   reveal: (range: TextRange) => void;
 }
@@ -21,10 +24,13 @@ interface EditorProps {
   onChange: (text: string) => void;
   /** Those of the current text. While undefined, the previous ones move with the text. */
   diagnostics: ManifestDiagnostic[] | undefined;
+  readOnly?: boolean;
 }
 
+const access = new Compartment();
+
 /** Fills its parent. */
-export function Editor({ ref, initialText, onChange, diagnostics }: EditorProps) {
+export function Editor({ ref, initialText, onChange, diagnostics, readOnly = false }: EditorProps) {
   const parent = useRef<HTMLDivElement>(null);
   const view = useRef<EditorView>(undefined);
   useLayoutEffect(() => {
@@ -34,7 +40,7 @@ export function Editor({ ref, initialText, onChange, diagnostics }: EditorProps)
     view.current = new EditorView({
       parent: parent.current ?? undefined,
       doc: initialText,
-      extensions: [EXTENSIONS, listener],
+      extensions: [EXTENSIONS, listener, access.of([])],
     });
     return () => view.current?.destroy();
   }, []);
@@ -42,7 +48,22 @@ export function Editor({ ref, initialText, onChange, diagnostics }: EditorProps)
     const state = view.current?.state;
     if (state && diagnostics) view.current?.dispatch(setDiagnostics(state, locate(state.doc, diagnostics)));
   }, [diagnostics]);
+  useLayoutEffect(
+    () => view.current?.dispatch({ effects: access.reconfigure(EditorState.readOnly.of(readOnly)) }),
+    [readOnly],
+  );
   useImperativeHandle(ref, () => ({
+    update(text) {
+      const old = view.current?.state.doc.toString() ?? "";
+      let [from, kept] = [0, 0];
+      const shared = Math.min(old.length, text.length);
+      while (from < shared && old[from] === text[from]) from++;
+      while (kept < shared - from && old.at(-1 - kept) === text.at(-1 - kept)) kept++;
+      view.current?.dispatch({
+        changes: { from, to: old.length - kept, insert: text.slice(from, text.length - kept) },
+        annotations: Transaction.addToHistory.of(false),
+      });
+    },
     replace(insert) {
       view.current?.dispatch({
         changes: { from: 0, to: view.current.state.doc.length, insert },

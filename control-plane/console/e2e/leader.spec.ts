@@ -11,9 +11,10 @@ test("a page is marked as stale while the server does not respond", async ({ pag
   const banner = page.getByRole("status", { name: "Connection" });
   await page.route("**/gantry.api.v1.*/*", (route) => route.abort());
   await expect(banner).toContainText("Stale since");
-  await expect(page.getByRole("list", { name: "Nodes" })).toBeVisible();
+  await expect(page.getByRole("list", { name: "Nodes" })).toContainText("Ready?");
   await page.unrouteAll();
   await expect(banner).toBeEmpty();
+  await expect(page.getByRole("list", { name: "Nodes" })).not.toContainText("Ready?");
 });
 
 test("the overview is live again after the leader is killed", async ({ page }) => {
@@ -23,6 +24,7 @@ test("the overview is live again after the leader is killed", async ({ page }) =
 
   await expect(servers.filter({ hasText: address })).toContainText("Unreachable");
   await expect(servers.filter({ hasText: "Leader" })).toHaveCount(1);
+  await expect(page.getByRole("region", { name: "Needs attention" })).toContainText(`Server ${address}`);
   await expect(page.getByRole("status", { name: "Connection" })).toBeEmpty();
 
   const service = {

@@ -3,7 +3,7 @@
 // A server that dies closes its streams, but one that hangs or is cut off does not. The session's probe detects that.
 
 import type { Freshness } from "@proto/summaries_pb";
-import { Store } from "./store";
+import { Store, useStore } from "./store";
 
 /** Since when, in milliseconds since the Unix epoch, and why the page is out of date. */
 export interface Staleness {
@@ -21,8 +21,14 @@ export const recoveries = new Store(0);
 export const visible = new Store(!document.hidden);
 document.addEventListener("visibilitychange", () => visible.set(!document.hidden));
 
-/** Whether the servers had a quorum at the latest summary. */
+/** Whether the servers have a quorum according to every open summary. */
 export const hasQuorum = new Store(true);
+
+/** Returns whether the page may show an earlier state of the cluster. */
+export function useIsStale(): boolean {
+  const isInterrupted = Boolean(useStore(staleness));
+  return !useStore(hasQuorum) || isInterrupted;
+}
 
 /** The server's clock minus the browser's, in milliseconds. */
 let clockOffsetMs = 0;
@@ -32,24 +38,30 @@ export function serverNow(): number {
   return Date.now() + clockOffsetMs;
 }
 
-/** Records what a summary reports about its server. */
-export function reportFreshness(freshness: Freshness): void {
-  clockOffsetMs = Number(freshness.nowMs) - Date.now();
-  hasQuorum.set(freshness.hasQuorum);
+const withoutQuorum = new Set<object>();
+
+/** Records what the summary `source` reports about its server, or with `undefined` that it has ended. */
+export function reportFreshness(source: object, freshness: Freshness | undefined): void {
+  if (freshness) clockOffsetMs = Number(freshness.nowMs) - Date.now();
+  if (freshness?.hasQuorum === false) withoutQuorum.add(source);
+  else withoutQuorum.delete(source);
+  hasQuorum.set(withoutQuorum.size === 0);
 }
 
 const interruptions = new Map<object, Staleness>();
 
-/** Records that `source` receives no updates. */
-export function reportInterrupted(source: object, reason: string, sinceMs = Date.now()): void {
-  interruptions.set(source, { sinceMs: interruptions.get(source)?.sinceMs ?? sinceMs, reason });
+/** Records that `source` receives no updates. Returns its interruption, which keeps the time of the first report. */
+export function reportInterrupted(source: object, reason: string, sinceMs = Date.now()): Staleness {
+  const interruption = { sinceMs: interruptions.get(source)?.sinceMs ?? sinceMs, reason };
+  interruptions.set(source, interruption);
   publish();
+  return interruption;
 }
 
 /** Records that `source` is current again, or has ended. Returns whether it was interrupted. */
 export function reportCurrent(source: object): boolean {
   const wasInterrupted = interruptions.delete(source);
-  publish();
+  if (wasInterrupted) publish();
   return wasInterrupted;
 }
 

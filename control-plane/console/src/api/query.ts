@@ -18,13 +18,13 @@ import { useCallback, useEffect, useRef, useState } from "react";
 import { call, openStream } from "./client";
 import {
   backoffMs,
-  hasQuorum,
   recoveries,
   reportCurrent,
   reportFreshness,
   reportInterrupted,
   sleep,
   visible,
+  type Staleness,
 } from "./connection";
 import { CLOSED, SILENT, toApiError, type ApiError } from "./errors";
 import { checkSession } from "./session";
@@ -80,20 +80,23 @@ export function useStream<I extends DescMessage, O extends DescMessage>(
   return useSource<MessageShape<O>>(keyOf(method, input), options, async ({ signal, emit }) => {
     if (!input) return;
     const silence = new AbortController();
-    const watch = () => setTimeout(() => silence.abort(SILENT), SILENCE_MS_MAX);
+    const giveUp = () => {
+      reportInterrupted(signal, SILENT.rawMessage, Date.now() - SILENCE_MS_MAX);
+      silence.abort(SILENT);
+    };
+    const watch = () => setTimeout(giveUp, SILENCE_MS_MAX);
     let timer = watch();
     try {
       for await (const message of await openStream(method, input, AbortSignal.any([signal, silence.signal]))) {
         clearTimeout(timer);
         timer = watch();
         const { freshness } = message as { freshness?: Freshness };
-        if (freshness) reportFreshness(freshness);
+        if (freshness) reportFreshness(silence, freshness);
         emit(message);
       }
     } finally {
       clearTimeout(timer);
-      // The next view may have no summary that would report the return of the quorum.
-      if (signal.aborted) hasQuorum.set(true);
+      reportFreshness(silence, undefined);
     }
     throw CLOSED;
   });
@@ -114,26 +117,43 @@ interface Snapshot<T> {
   data?: T;
   error?: ApiError;
   ended?: boolean;
+  /** Set if the data is out of date. A new attempt inherits it until its first response. */
+  interruption?: Staleness;
 }
+
+/** After its tab was hidden, a query may take this long to respond before its data is marked as stale. */
+const RESUME_MS = 1_000;
 
 /** Runs `source` whenever `key` changes. The other hooks are built on it. */
 export function useSource<T>(key: string | null, options: QueryOptions, source: Source<T>): Query<T> {
   const [snapshot, setSnapshot] = useState<Snapshot<T>>({ key: null });
   const [refreshes, setRefreshes] = useState(0);
   const latest = useRef(snapshot);
+  const hiddenAtMs = useRef<number>(undefined);
   const isVisible = useStore(visible);
   const recovery = useStore(recoveries);
 
   useEffect(() => {
+    if (!isVisible) hiddenAtMs.current ??= Date.now();
     if (key === null || !isVisible) return;
     const controller = new AbortController();
     const render = throttle(() => setSnapshot(latest.current), controller.signal);
     const start = latest.current.key === key ? latest.current : { key };
+    const sinceMs = start.data === undefined ? undefined : hiddenAtMs.current;
+    const late = () => sinceMs && reportInterrupted(controller.signal, "the tab was in the background", sinceMs);
+    const timer = setTimeout(late, RESUME_MS);
     void retry(source, start, controller.signal, (next) => {
+      if (!next.interruption) {
+        clearTimeout(timer);
+        hiddenAtMs.current = undefined;
+      }
       latest.current = next;
       render();
     });
-    return () => controller.abort();
+    return () => {
+      clearTimeout(timer);
+      controller.abort();
+    };
     // `key` stands for everything that `source` captures.
   }, [key, isVisible, recovery, refreshes]);
 
@@ -155,10 +175,11 @@ async function retry<T>(source: Source<T>, start: Snapshot<T>, signal: AbortSign
   const { key } = start;
   const emit = (next: T) => {
     if (signal.aborted) return;
-    if (failures > 0) reportCurrent(signal);
+    reportCurrent(signal);
     failures = 0;
     set({ key, data: (data = next) });
   };
+  if (start.interruption) reportInterrupted(signal, start.interruption.reason, start.interruption.sinceMs);
   signal.addEventListener("abort", () => reportCurrent(signal));
   while (!signal.aborted) {
     try {
@@ -171,7 +192,7 @@ async function retry<T>(source: Source<T>, start: Snapshot<T>, signal: AbortSign
       if (error.code === Code.Unauthenticated) void checkSession();
       if (!error.transient || data === undefined) set({ key, error });
       if (!error.transient) break;
-      if (data !== undefined) reportInterrupted(signal, error.message);
+      if (data !== undefined) set({ key, data, interruption: reportInterrupted(signal, error.message) });
       await sleep(backoffMs(failures++), signal);
     }
   }

@@ -2,6 +2,7 @@
 
 import { SummaryCondition, type SummaryStatus } from "@proto/summaries_pb";
 import type { ReactNode } from "react";
+import { useIsStale } from "@/api/connection";
 import { capitalize } from "@/format";
 
 /** The meaning of a colour. The class `tone-NAME` sets `--tone`, `--tone-text` and `--tone-soft`. */
@@ -31,8 +32,15 @@ export function Badge(props: { tone?: Tone; dot?: boolean; title?: string; child
   );
 }
 
-/** A status as the server reports it. */
-export function StatusBadge({ status }: { status: SummaryStatus | undefined }) {
+/** A status as the server reports it. On a stale page it has a question mark, and no colour, unless `isCurrent`. */
+export function StatusBadge({ status, isCurrent }: { status: SummaryStatus | undefined; isCurrent?: boolean }) {
+  if (useIsStale() && !isCurrent && status?.label) {
+    return (
+      <Badge dot title="The last known state">
+        {capitalize(status.label)}?
+      </Badge>
+    );
+  }
   return (
     <Badge dot tone={toneOf(status)} title={status?.reason || undefined}>
       {capitalize(status?.label || "unknown")}

@@ -1,17 +1,17 @@
 // Relative times, measured on the server's clock.
 
 import { useSyncExternalStore } from "react";
-import { serverNow } from "@/api/connection";
+import { serverNow, staleness } from "@/api/connection";
 import { Store } from "@/api/store";
 import { formatDateTime, formatDuration } from "@/format";
 
 const ticks = new Store(0);
 setInterval(() => document.hidden || ticks.set(ticks.get() + 1), 1000);
 
-/** Returns the server's time in milliseconds since the Unix epoch, and renders again every second. */
+/** Returns the server's time in milliseconds since the Unix epoch, and renders again every second. It stands still while the page is stale. */
 export function useNow(): number {
   useSyncExternalStore(ticks.subscribe, ticks.get);
-  return serverNow();
+  return serverNow() - (Date.now() - (staleness.get()?.sinceMs ?? Date.now()));
 }
 
 function relative(ms: number): string {

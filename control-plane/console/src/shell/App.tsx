@@ -3,6 +3,7 @@
 import { Compass } from "lucide-react";
 import { useEffect, useRef, useState, type ComponentType } from "react";
 import { Route, Router, Switch, useLocation } from "wouter";
+import { useIsStale } from "@/api/connection";
 import { session, UserContext } from "@/api/session";
 import { useStore } from "@/api/store";
 import { LinkButton } from "@/components/Button";
@@ -53,7 +54,7 @@ function Frame() {
         Skip to the content
       </a>
       <Sidebar />
-      <main id="main" ref={main} tabIndex={-1}>
+      <main id="main" ref={main} tabIndex={-1} data-stale={useIsStale()}>
         <Banner />
         <ErrorBoundary path={path}>
           <Views />

@@ -11,7 +11,7 @@ export function Banner() {
   const isWritable = useStore(hasQuorum);
   return (
     <div className="banners" role="status" aria-label="Connection">
-      {stale && (
+      {stale && isWritable && (
         <div className="banner tone-warn">
           <CloudOff aria-hidden />
           <span className="grow">
@@ -20,12 +20,12 @@ export function Banner() {
           <span className="spinner" />
         </div>
       )}
-      {!stale && !isWritable && (
+      {!isWritable && (
         <div className="banner tone-bad">
           <TriangleAlert aria-hidden />
           <span>
-            <strong>The servers have no quorum.</strong> This page may be stale, and changes fail until a leader is
-            elected.
+            <strong>The servers have no quorum.</strong> This page shows the last known state, and changes fail until a
+            leader is elected.
           </span>
         </div>
       )}

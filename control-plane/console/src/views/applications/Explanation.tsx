@@ -25,6 +25,9 @@ interface Subject {
 /** An explanation evaluates every node, so it is rarely repeated while the status stays the same. */
 const REFRESH_MS = 30_000;
 
+/** A changed status is explained again once it has lasted this long. */
+const SETTLE_MS = 500;
+
 /** The number of reasons that a notice lists; its dialog has all. */
 const NOTICE_REASONS_MAX = 4;
 
@@ -40,10 +43,13 @@ export function isUnsettled(status: SummaryStatus | undefined): boolean {
 
 function useExplanation({ namespace, object, status }: Subject) {
   const query = useQuery(Cluster.method.explain, { namespace, object }, { refreshMs: REFRESH_MS });
-  const [first] = useState(status?.label);
+  const situation = `${status?.label} ${status?.reason}`;
+  const [first] = useState(situation);
   useEffect(() => {
-    if (query.data || status?.label !== first) query.refresh();
-  }, [status?.label]);
+    if (!query.data && situation === first) return;
+    const timer = setTimeout(query.refresh, SETTLE_MS);
+    return () => clearTimeout(timer);
+  }, [situation]);
   return query;
 }
 

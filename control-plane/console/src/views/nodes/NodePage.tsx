@@ -1,7 +1,7 @@
 // One node: its conditions, packing, usage, replicas and volumes.
 
 import { Cluster } from "@proto/cluster_pb";
-import { Availability, type Node } from "@proto/node_pb";
+import { Availability, NodeStatus, type Node } from "@proto/node_pb";
 import { Summaries, type NodeDetail, type NodeSummary } from "@proto/summaries_pb";
 import { useParams } from "wouter";
 import { useCan } from "@/api/access";
@@ -148,7 +148,7 @@ function Machine({ node, summary }: { node: Node; summary: NodeSummary }) {
           Agent: summary.version,
           Joined: <Time ms={node.joinedAtMs} />,
           "Ingress ports": facts?.ingress.join(", "),
-          Conditions: summary.conditions.length || "None",
+          Conditions: node.status === NodeStatus.DOWN ? "Unknown" : summary.conditions.length || "None",
           ID: <span className="mono">{node.id}</span>,
           Labels: labels.length > 0 && (
             <div className="row wrap">

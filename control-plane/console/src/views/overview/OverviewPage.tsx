@@ -54,7 +54,7 @@ function Sections({ overview }: { overview: Overview }) {
       <div className="columns overview-columns">
         <div className="stack">
           {cluster && <Servers cluster={cluster} hasQuorum={overview.freshness?.hasQuorum ?? false} />}
-          {canDiagnose && <Findings />}
+          {canDiagnose && <Findings problems={overview.problems} />}
         </div>
         <Card
           title="Recent events"

@@ -1,9 +1,11 @@
-// The nodes and services that need attention, each with its cause.
+// The servers, nodes, services and routes that need attention, each with its cause.
 
 import { Kind } from "@proto/resources_pb";
 import type { Overview, Problem } from "@proto/summaries_pb";
 import { useState } from "react";
 import { Link } from "wouter";
+import { hasQuorum, staleness, useIsStale } from "@/api/connection";
+import { useStore } from "@/api/store";
 import { StatusBadge, toneOf } from "@/components/Badge";
 import { Button, LinkButton } from "@/components/Button";
 import { Card } from "@/components/Page";
@@ -35,6 +37,9 @@ export function Problems({ overview }: { overview: Overview }) {
       <LinkButton small href="/applications?show=problems">
         Applications
       </LinkButton>
+      <LinkButton small href="/routes?show=problems">
+        Routes
+      </LinkButton>
     </>
   );
   const count = more ? `${shown.length} of ${formatCount(problemsTotal)}` : plural(problemsTotal, "problem");
@@ -42,7 +47,7 @@ export function Problems({ overview }: { overview: Overview }) {
     <Card title="Needs attention" description={count} actions={more} flush>
       <ul className="list">
         {shown.map((problem) => (
-          <Item key={`${problem.namespace}/${problem.name}`} problem={problem} />
+          <Item key={`${problem.kind} ${problem.namespace}/${problem.name}`} problem={problem} />
         ))}
       </ul>
     </Card>
@@ -50,6 +55,7 @@ export function Problems({ overview }: { overview: Overview }) {
 }
 
 function Item({ problem: { kind, namespace, name, status, sinceMs, hint } }: { problem: Problem }) {
+  const isInterrupted = Boolean(useStore(staleness)) && hasQuorum.get();
   const tone = toneOf(status);
   const Icon = TONE_ICONS[tone];
   return (
@@ -57,14 +63,8 @@ function Item({ problem: { kind, namespace, name, status, sinceMs, hint } }: { p
       <Icon aria-hidden />
       <div className="grow problem">
         <div className="row wrap">
-          {kind === Kind.UNSPECIFIED ? (
-            <strong>{name}</strong>
-          ) : (
-            <Link href={kind === Kind.NODE ? paths.node(name) : paths.service(namespace, name)}>
-              <strong>{kind === Kind.NODE ? `Node ${name}` : `${namespace}/${name}`}</strong>
-            </Link>
-          )}
-          <StatusBadge status={status} />
+          <Subject kind={kind} namespace={namespace} name={name} />
+          <StatusBadge status={status} isCurrent={kind === Kind.UNSPECIFIED && !isInterrupted} />
           {sinceMs > 0 && (
             <span className="muted push">
               <Time ms={sinceMs} />
@@ -83,11 +83,26 @@ function Item({ problem: { kind, namespace, name, status, sinceMs, hint } }: { p
   );
 }
 
-function NoProblems({ overview: { nodes, services, freshness } }: { overview: Overview }) {
-  if (!freshness?.hasQuorum) {
+function Subject({ kind, namespace, name }: Pick<Problem, "kind" | "namespace" | "name">) {
+  if (kind === Kind.UNSPECIFIED) return <strong>{name}</strong>;
+  const [label, href] =
+    kind === Kind.NODE
+      ? [`Node ${name}`, paths.node(name)]
+      : kind === Kind.ROUTE
+        ? [`Route ${namespace}/${name}`, paths.routes(namespace, name)]
+        : [`${namespace}/${name}`, paths.service(namespace, name)];
+  return (
+    <Link href={href}>
+      <strong>{label}</strong>
+    </Link>
+  );
+}
+
+function NoProblems({ overview: { nodes, services } }: { overview: Overview }) {
+  if (useIsStale()) {
     return (
-      <Notice tone="bad" title="The state of nodes and services is unknown">
-        They had no problems when the servers last had a quorum.
+      <Notice tone="warn" title="The state of the cluster is unknown">
+        Nothing needed attention when this page was last updated.
       </Notice>
     );
   }
@@ -105,5 +120,5 @@ function NoProblems({ overview: { nodes, services, freshness } }: { overview: Ov
       </Notice>
     );
   }
-  return <Notice tone="ok" title="No node or service needs attention" />;
+  return <Notice tone="ok" title="Nothing needs attention" />;
 }

@@ -2,6 +2,7 @@
 
 import type { ClusterStatusReply, ServerStatus } from "@proto/cluster_pb";
 import { Server } from "lucide-react";
+import { useIsStale } from "@/api/connection";
 import { Badge, type Tone } from "@/components/Badge";
 import { Card } from "@/components/Page";
 import { plural } from "@/format";
@@ -11,14 +12,17 @@ export function Servers({ cluster, hasQuorum }: { cluster: ClusterStatusReply; h
   const voters = cluster.servers.filter(({ voter }) => voter);
   const responding = voters.filter(({ reachable }) => reachable).length;
   const isKnown = voters.length > 0 && !voters.some(({ unknown }) => unknown);
-  const tone = !hasQuorum ? "bad" : isKnown && responding < voters.length ? "warn" : "ok";
+  // The loss of the quorum is the only news on a stale page.
+  const isStale = useIsStale() && hasQuorum;
+  const tone = isStale ? "neutral" : !hasQuorum ? "bad" : isKnown && responding < voters.length ? "warn" : "ok";
   return (
     <Card
       title="Servers"
+      className={isStale ? "" : "current"}
       description={isKnown && `${responding} of ${plural(voters.length, "voter")} reachable`}
       actions={
         <Badge dot tone={tone}>
-          {hasQuorum ? "Quorum" : "No quorum"}
+          {isStale ? "Unknown" : hasQuorum ? "Quorum" : "No quorum"}
         </Badge>
       }
       flush

@@ -298,7 +298,11 @@ impl RunArgs {
         container.stdin_open = self.terminal.interactive;
         container.labels.extend(labels(&self.label)?);
         let environment = self.environment()?;
-        let values = environment.values().filter(|value| !value.is_empty()).cloned().collect();
+        let values = environment
+            .values()
+            .filter(|value| !value.is_empty())
+            .cloned()
+            .collect();
         for (name, value) in environment {
             container.environment.insert(name, Some(value));
         }

@@ -4,7 +4,7 @@ use gantry_env::Env;
 use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::object::Service;
-use gantry_model::spec::{Constraint, Mode, ServiceSpec, UpdateConfig};
+use gantry_model::spec::{Constraint, EnvValue, Mode, ServiceSpec, UpdateConfig};
 use gantry_model::{ApiError, Cause, ErrorCode, Name};
 use gantry_state::{Key, Op, State};
 
@@ -145,10 +145,14 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
     Ok(builder.finish())
 }
 
-/// Sets a variable of the first container, and of its `pre_start` containers that do not override it.
+/// Sets a variable of the first container, and of its `pre_start` containers that do not override it. A confidential variable
+/// stays confidential.
 fn set_variable(spec: &mut ServiceSpec, name: &str, value: Option<String>) {
     let first = spec.template.first().name.clone();
     let earlier = spec.template.first().spec.environment.get(name).cloned();
+    let text = earlier.as_ref().and_then(EnvValue::text);
+    let is_confidential = spec.confidential.iter().any(|known| text == Some(known.as_str()));
+    let confidential = value.iter().filter(|_| is_confidential).cloned().collect();
     for hook in &mut spec.template.init_containers {
         if hook.has_volumes_of(&first) && hook.spec.environment.get(name) == earlier.as_ref() {
             hook.spec.environment.insert(name.to_string(), value.clone());
@@ -159,6 +163,7 @@ fn set_variable(spec: &mut ServiceSpec, name: &str, value: Option<String>) {
         .spec
         .environment
         .insert(name.to_string(), value);
+    spec.mark_confidential(&confidential);
 }
 
 /// Sets the image of the first container, and of its `pre_start` containers that have the same one. It is pulled if it is missing, for

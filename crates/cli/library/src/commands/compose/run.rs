@@ -382,6 +382,7 @@ fn one_off_of(spec: &ServiceSpec, one_off: OneOff) -> ServiceSpec {
         host_network: spec.host_network,
         policy: spec.policy.clone(),
         depends_on: spec.depends_on.clone(),
+        confidential: spec.confidential.clone(),
         ..ServiceSpec::default()
     };
     job.restart.condition = RestartCondition::None;

@@ -11,7 +11,7 @@ use gantry_state::State;
 /// Returns whether a replica is unhealthy and left running. It gets the traffic of its service while no replica is ready.
 #[must_use]
 pub fn is_kept_unhealthy(state: &State, replica: &Replica) -> bool {
-    replica.observed.is_unhealthy() && runs_regardless(state, replica)
+    replica.observed.is_unhealthy() && !replica.observed.is_paused() && runs_regardless(state, replica)
 }
 
 fn runs_regardless(state: &State, replica: &Replica) -> bool {

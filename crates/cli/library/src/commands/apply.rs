@@ -65,7 +65,9 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
     let (client, application) = prepared.upload(global, Mode::Auto).await?;
     let reply = client.apply(&application, args.prune).await?;
     let namespace = application.namespace.to_string();
-    let json = json!({ "namespace": namespace, "revision": reply.revision, "changes": changes_json(&reply.changes) });
+    let json = json!({
+        "namespace": namespace, "revision": reply.revision, "release": reply.release, "changes": changes_json(&reply.changes),
+    });
     global.print(&namespace, &json, || changes_text(&namespace, &reply.changes, ""))?;
     let names: Vec<String> = application.services.keys().map(ToString::to_string).collect();
     if names.is_empty() {

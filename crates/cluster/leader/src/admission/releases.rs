@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gantry_model::object::{ConditionKind, ConditionReason, DataRecord, RELEASES_KEPT, Release, Service};
+use gantry_model::object::{
+    ConditionKind, ConditionReason, DataRecord, RELEASES_KEPT, Release, Service, ServiceStatus,
+};
 use gantry_model::spec::{Application, DataKind, ServiceSpec};
 use gantry_model::{DurationMs, Name};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
@@ -167,9 +169,12 @@ pub fn with_outcome(state: &State, release: &Release) -> Release {
 fn has_failed(state: &State, service: &Service, release: &Release) -> bool {
     let status = state.status_of(service.id);
     let status = status.filter(|status| status.observed_generation == service.generation());
+    let defect = status.and_then(ServiceStatus::defect);
     let mut conditions = status.iter().flat_map(|status| &status.conditions);
     let has_failure = conditions.any(|condition| {
-        let is_failure = condition.kind == ConditionKind::Failed || condition.reason == ConditionReason::UpdateFailed;
+        let is_failure = condition.kind == ConditionKind::Failed
+            || condition.reason == ConditionReason::UpdateFailed
+            || defect == Some(condition);
         is_failure && condition.since < release.created_at.after(FAILURE_WINDOW)
     });
     let mut replicas = state.replicas_of(service.id);

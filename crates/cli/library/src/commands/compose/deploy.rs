@@ -283,6 +283,7 @@ impl Plan {
             }
         }
         let mut tracker = Tracker::new(&client, &namespace, reply.revision, progress);
+        tracker.offers_rollback = reply.release > 1;
         let is_changed = |name: &Name| {
             let mut changes = reply
                 .changes

@@ -203,6 +203,7 @@ pub async fn wait_or_roll_back(deployment: &mut Deployment, readiness: Readiness
         wait: true,
         ..readiness
     };
+    deployment.tracker.offers_rollback = false;
     let mut outcome = readiness.wait_for(&mut deployment.tracker, &deployment.selected).await;
     let Deployment {
         client,

@@ -73,7 +73,14 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
     if names.is_empty() {
         return Ok(());
     }
-    follow::wait_for_apply(&client, &args.wait, &namespace, &names, reply.revision).await
+    follow::wait_for_apply(
+        &client,
+        &args.wait.of_release(reply.release),
+        &namespace,
+        &names,
+        reply.revision,
+    )
+    .await
 }
 
 /// Deletes the services of the manifest, or the services given as arguments.

@@ -33,6 +33,9 @@ pub struct WaitArgs {
     /// Whether to hide the progress.
     #[arg(skip)]
     quiet: bool,
+    /// Whether the report of a failure suggests to return to the previous release.
+    #[arg(skip)]
+    offers_rollback: bool,
 }
 
 impl WaitArgs {
@@ -42,12 +45,21 @@ impl WaitArgs {
             wait: !detach,
             timeout: DurationMs::secs(600),
             quiet: false,
+            offers_rollback: false,
         }
     }
 
     /// Sets whether to hide the progress. Failures are still printed.
     pub const fn quiet(self, quiet: bool) -> Self {
         Self { quiet, ..self }
+    }
+
+    /// Returns a copy for the apply that has stored a release, or 0.
+    pub const fn of_release(&self, release: u32) -> Self {
+        Self {
+            offers_rollback: release > 1,
+            ..*self
+        }
     }
 
     /// Returns a copy with `wait` set.
@@ -107,9 +119,9 @@ async fn follow(client: &Client, args: &WaitArgs, mut follower: Follower) -> Out
     follower.progress.is_quiet = args.quiet;
     match tokio::time::timeout(args.timeout.to_std(), follower.run(client)).await {
         Ok(Ok(failed)) if failed.is_empty() => Ok(()),
-        Ok(Ok(failed)) => Err(follower.incident(failed).report(client).await),
+        Ok(Ok(failed)) => Err(follower.incident(args, failed).report(client).await),
         Ok(Err(error)) => Err(error.into()),
-        Err(_) => follower.report_timeout(client, args.timeout).await,
+        Err(_) => follower.report_timeout(client, args).await,
     }
 }
 
@@ -293,11 +305,12 @@ impl Follower {
         (service.name.clone(), failed)
     }
 
-    fn incident(&self, failed: BTreeMap<Name, Failed>) -> Incident {
+    fn incident(&self, args: &WaitArgs, failed: BTreeMap<Name, Failed>) -> Incident {
         Incident {
             namespace: self.namespace.clone(),
             failed,
-            ..Incident::default()
+            timeout: None,
+            offers_rollback: args.offers_rollback,
         }
     }
 
@@ -349,7 +362,8 @@ impl Follower {
     }
 
     /// Explains each unfinished service after the timeout.
-    async fn report_timeout(&self, client: &Client, timeout: DurationMs) -> Outcome {
+    async fn report_timeout(&self, client: &Client, args: &WaitArgs) -> Outcome {
+        let timeout = args.timeout;
         let unfinished = self.unfinished(timeout)?;
         if self.goal == Goal::Converged {
             let failed = unfinished
@@ -357,7 +371,7 @@ impl Follower {
                 .map(|followed| self.failed(followed, followed.summary()));
             let incident = Incident {
                 timeout: Some(format!("did not reach its desired state within {timeout}")),
-                ..self.incident(failed.collect())
+                ..self.incident(args, failed.collect())
             };
             return Err(incident.report(client).await);
         }

@@ -146,7 +146,14 @@ async fn deploy(global: &Global, args: &DeployArgs) -> Outcome {
         return Ok(());
     }
     let wait = WaitArgs::unless_detached(args.detach.detach).quiet(args.quiet);
-    follow::wait_for_apply(&client, &wait, &args.stack, &names, reply.revision).await
+    follow::wait_for_apply(
+        &client,
+        &wait.of_release(reply.release),
+        &args.stack,
+        &names,
+        reply.revision,
+    )
+    .await
 }
 
 async fn remove(global: &Global, client: &Client, args: &RemoveArgs) -> Outcome {

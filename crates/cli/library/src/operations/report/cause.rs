@@ -141,7 +141,7 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
         Some(Exit { code, .. }) if STOP_CODES.contains(&code) && !message.is_empty() => format!("failed: {message}"),
         Some(Exit {
             code: code @ 129..=192, ..
-        }) => format!("was killed by signal {}{again}", code - 128),
+        }) => format!("exited with code {code} (signal {}){again}", code - 128),
         Some(Exit { code, .. }) => format!("exited with code {code}{again}"),
         None if matches!(observed.phase, Phase::Failed | Phase::Rejected) => format!("cannot start: {message}"),
         None => return None,
@@ -164,6 +164,8 @@ fn remedy(member: &Member, culprit: Option<&Culprit>) -> Option<String> {
             "let the program listen on 0.0.0.0 and on the container port of the service, or change that port"
                 .to_string(),
         )
+    } else if replica.is_active() && culprit.exit.is_some_and(|exit| exit.code == 0) {
+        Some("run the program in the foreground, or set `restart: on-failure` if it is meant to end".to_string())
     } else {
         let why = replica.explanation.as_ref().filter(|_| replica.node.is_none())?;
         (!why.hint.is_empty()).then(|| why.hint.clone())

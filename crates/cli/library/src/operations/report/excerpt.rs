@@ -138,22 +138,23 @@ async fn records(client: &Client, culprit: &Culprit) -> Result<Vec<LogRecord>, A
     Ok(records)
 }
 
-/// Returns the last lines before the exit. Each run of a crash loop prints the same ones, so a line appears only at its last place.
+/// Returns the last lines before the exit. Each run of a crash loop prints the same ones, and only one run is returned.
 fn last_lines(records: &[LogRecord], exit: Option<Exit>) -> Vec<String> {
     let is_early =
         |record: &&LogRecord| exit.is_none_or(|exit| record.at_ns / 1_000_000 <= exit.at.after(EXIT_SLACK).0);
     let logged = records.iter().filter(|record| !record.warning);
     let has_early = logged.clone().any(|record| is_early(&record));
-    let mut lines: Vec<String> = Vec::new();
-    for record in logged.filter(|record| is_early(record) || !has_early).rev() {
-        let line = without_colors(String::from_utf8_lossy(&record.line).trim_end());
-        let line = output::truncate(&line, LINE_LENGTH_MAX);
-        if !line.is_empty() && !lines.contains(&line) && lines.len() < LINES_MAX {
-            lines.push(line);
-        }
-    }
-    lines.reverse();
-    lines
+    let line = |record: &LogRecord| {
+        output::truncate(
+            &without_colors(String::from_utf8_lossy(&record.line).trim_end()),
+            LINE_LENGTH_MAX,
+        )
+    };
+    let lines = logged.filter(|record| is_early(record) || !has_early).map(line);
+    let mut lines: Vec<String> = lines.filter(|line| !line.is_empty()).collect();
+    let total = lines.len();
+    let period = (1..=total / 2).find(|period| lines[*period..] == lines[..total - period]);
+    lines.split_off(total - period.unwrap_or(total).min(LINES_MAX))
 }
 
 /// Removes color sequences. Other control characters are escaped when they are printed.
@@ -175,7 +176,7 @@ mod tests {
 
     #[test]
     fn excerpt_of_a_crash_loop_is_one_run_that_ends_with_the_exit() {
-        let logged = ["FATAL", "start", "\x1b[1;31mFATAL\x1b[0m", "start"];
+        let logged = ["start", "FATAL", "start", "\x1b[1;31mFATAL\x1b[0m", "start"];
         let record = |(second, line): (u64, &str)| LogRecord {
             at_ns: second * 1_000_000_000,
             line: line.as_bytes().to_vec().into(),
@@ -187,7 +188,7 @@ mod tests {
             oom_killed: false,
             at: Timestamp(at),
         };
-        assert_eq!(last_lines(&records, Some(exit(3000))), ["start", "FATAL"]);
+        assert_eq!(last_lines(&records, Some(exit(4000))), ["start", "FATAL"]);
         assert_eq!(last_lines(&records, Some(exit(1))), ["FATAL", "start"]);
     }
 }

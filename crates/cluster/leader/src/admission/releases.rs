@@ -169,6 +169,9 @@ pub fn with_outcome(state: &State, release: &Release) -> Release {
 fn has_failed(state: &State, service: &Service, release: &Release) -> bool {
     let status = state.status_of(service.id);
     let status = status.filter(|status| status.observed_generation == service.generation());
+    if service.rollout.as_deref().is_some_and(|rollout| rollout.paused_by_user) {
+        return false;
+    }
     let defect = status.and_then(ServiceStatus::defect);
     let mut conditions = status.iter().flat_map(|status| &status.conditions);
     let has_failure = conditions.any(|condition| {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use clap::Args;
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::object::Suspension;
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::object::{Service, Suspension};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::api::change::Action;
 use gantry_proto::api::{
     Change, Kind, ListReleasesReply, ListReleasesRequest, Release, ReleaseImage, RollbackProjectReply,
@@ -212,11 +212,23 @@ pub async fn wait_or_roll_back(deployment: &mut Deployment, readiness: Readiness
         ..
     } = &*deployment;
     if outcome.is_ok() {
-        let quietly = WaitArgs::unless_detached(false).quiet(true);
+        let mut quietly = WaitArgs::unless_detached(false).quiet(true);
+        let timeout = readiness.wait_timeout.filter(|seconds| *seconds > 0);
+        quietly.timeout = timeout.map_or(quietly.timeout, DurationMs::secs);
         outcome = follow::wait_for_apply(client, &quietly, namespace, &strings(selected), deployment.version).await;
     }
     // Any other error, such as a lost connection, is no evidence against the release.
     if !matches!(outcome, Err(Failure::Exit(1))) {
+        return outcome;
+    }
+    let mut stored = client.services(namespace).await?;
+    stored.retain(|service| selected.contains(&service.name));
+    let is_ended = |service: &Service| {
+        let is_removed = service.deleting && service.job.ended.is_none();
+        is_removed || service.suspension == Some(Suspension::Stopped)
+    };
+    if stored.is_empty() || stored.iter().any(is_ended) {
+        output::note("not rolling back: another command has stopped or removed services");
         return outcome;
     }
     let history = list(client, namespace).await?;

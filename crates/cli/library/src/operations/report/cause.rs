@@ -133,7 +133,7 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
             let mut containers = member.service.spec.template.all();
             let own =
                 containers.find(|container| culprit.container.as_ref().is_none_or(|name| container.name == *name));
-            let limit = own.and_then(|container| container.spec.resources.memory_limit);
+            let limit = own.and_then(|container| container.resources.memory_limit);
             let limit = limit.map(|limit| format!(" (its limit is {limit})"));
             format!("was killed for lack of memory{}", limit.unwrap_or_default())
         }

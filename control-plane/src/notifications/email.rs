@@ -15,13 +15,14 @@ use lettre::transport::smtp::extension::ClientId;
 use lettre::transport::smtp::{SMTP_PORT, SUBMISSION_PORT, SUBMISSIONS_PORT};
 use url::Url;
 
+use super::Failure;
 use super::message::Message;
 use super::receiver::{decode, mailbox, url_of};
 
 /// Timeout for connecting to one address of the server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub async fn send(dialer: Dialer, receiver: &Receiver, message: &Message<'_>) -> Result<(), String> {
+pub async fn send(dialer: Dialer, receiver: &Receiver, message: &Message<'_>) -> Result<(), Failure> {
     let email = compose(receiver, message)?;
     let url = url_of(receiver)?;
     let hello = ClientId::Domain(mailbox(&receiver.from)?.email.domain().to_string());
@@ -33,7 +34,14 @@ pub async fn send(dialer: Dialer, receiver: &Receiver, message: &Message<'_>) ->
         result.map_err(|error| format!("failed to log in: {error}"))?;
     }
     let result = connection.send(email.envelope(), &email.formatted()).await;
-    result.map_err(|error| format!("the server has not accepted the email: {error}"))?;
+    result.map_err(|error| {
+        let failure = if error.is_permanent() {
+            Failure::Refused
+        } else {
+            Failure::Other
+        };
+        failure(format!("the server has not accepted the email: {error}"))
+    })?;
     // The email is accepted, so a server that is slow to respond to QUIT must not cause a retry.
     drop(tokio::time::timeout(Duration::from_secs(1), connection.quit()).await);
     Ok(())

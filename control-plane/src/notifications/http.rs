@@ -16,6 +16,7 @@ use serde_json::json;
 use sha2::Sha256;
 use url::Position;
 
+use super::Failure;
 use super::message::Message;
 use super::receiver::{decode, url_of};
 use crate::webhook_client;
@@ -29,7 +30,7 @@ const SLACK_BYTES_MAX: usize = 1500;
 /// ntfy turns a message of more than 4,096 bytes into an attachment.
 const NTFY_BYTES_MAX: usize = 3900;
 
-pub async fn send(dialer: Dialer, receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result<(), String> {
+pub async fn send(dialer: Dialer, receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result<(), Failure> {
     let mut request = request(receiver, message, now)?.map(|body| Full::new(Bytes::from(body)));
     dialer.proxies().authorize(&mut request);
     let connector = Connector {
@@ -41,9 +42,12 @@ pub async fn send(dialer: Dialer, receiver: &Receiver, message: &Message<'_>, no
     let response = client.request(request).await;
     let response =
         response.map_err(|error| ConnectError::of(&error).map_or_else(|| with_sources(&error), ToString::to_string))?;
-    match response.status() {
-        status if status.is_success() => Ok(()),
-        status => Err(format!("the response has the status {status}")),
+    let status = response.status();
+    let reason = format!("the response has the status {status}");
+    match status.as_u16() {
+        200..=299 => Ok(()),
+        400 | 403 | 413 | 422 => Err(Failure::Refused(reason)),
+        _ => Err(Failure::Other(reason)),
     }
 }
 
@@ -68,6 +72,8 @@ fn request(receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result
             let text = format!("*{}*\n{}", message.title(), message.text(SLACK_BYTES_MAX));
             // Otherwise a container could write `<!channel>` or a disguised link.
             let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+            // Mattermost and Discord also expand `@channel` and `@everyone`.
+            let escaped = escaped.replace('@', "@\u{200B}");
             ("application/json", json!({ "text": escaped }).to_string())
         }
         MessageFormat::Ntfy => {
@@ -141,7 +147,7 @@ mod tests {
             alerts: vec![Alert::new(
                 AlertKind::JobFailed,
                 "service a/b",
-                "<!channel>",
+                "<!channel> @all",
                 "",
                 Timestamp(0),
             )],
@@ -159,6 +165,6 @@ mod tests {
         let request = request(&receiver, &message, Timestamp(0)).unwrap();
         assert_eq!(request.uri(), "https://chat:8443/hook?a=b");
         assert_eq!(request.headers()["authorization"], "Basic bWU6cHc=");
-        assert!(request.body().contains("&lt;!channel&gt;"));
+        assert!(request.body().contains("&lt;!channel&gt; @\u{200B}all"));
     }
 }

@@ -20,11 +20,38 @@ use crate::context::Context;
 /// Timeout of one attempt. Standard Webhooks recommends 15 to 30 seconds.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Sends a message once. It needs no quorum.
+/// Why an attempt has failed.
+enum Failure {
+    /// The receiver may object to the content, as a spam filter or a size limit does.
+    Refused(String),
+    Other(String),
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Self::Other(reason)
+    }
+}
+
+/// Sends a message, without a quorum if need be. A refused one is repeated without its details, which can quote a container and would
+/// otherwise block the channel.
 ///
 /// # Errors
 /// Returns why the receiver has not accepted it.
 pub async fn send(context: &Context, receiver: &Receiver, notification: &Notification) -> Result<(), String> {
+    let mut result = attempt(context, receiver, notification).await;
+    if matches!(result, Err(Failure::Refused(_))) && !notification.alerts.is_empty() {
+        let mut brief = notification.clone();
+        for alert in &mut brief.alerts {
+            alert.reason = "omitted".to_string();
+            alert.remedy = "run gantry notify ls".to_string();
+        }
+        result = attempt(context, receiver, &brief).await;
+    }
+    result.map_err(|(Failure::Refused(reason) | Failure::Other(reason))| reason)
+}
+
+async fn attempt(context: &Context, receiver: &Receiver, notification: &Notification) -> Result<(), Failure> {
     let dialer = match receiver.has_host_access {
         true => Dialer::unrestricted(),
         false => context.dialer(),
@@ -43,5 +70,5 @@ pub async fn send(context: &Context, receiver: &Receiver, notification: &Notific
         }
     };
     let result = tokio::time::timeout(SEND_TIMEOUT, Box::pin(sending)).await;
-    result.unwrap_or_else(|_| Err(format!("no response within {} s", SEND_TIMEOUT.as_secs())))
+    result.unwrap_or_else(|_| Err(format!("no response within {} s", SEND_TIMEOUT.as_secs()).into()))
 }

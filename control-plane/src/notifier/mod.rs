@@ -37,15 +37,19 @@ pub async fn run(context: Arc<Context>, diagnostics: DiagnosticsService, data_di
     let mut observing = Vec::new();
     let mut sending: BTreeMap<Uid, [AbortOnDropHandle<()>; 2]> = BTreeMap::new();
     let mut revision = context.raft.revision();
+    let file_of = |uid: Uid| data_dir.join(format!("notifications-{uid}.json"));
     loop {
         let state = context.raft.shared_state();
-        sending.retain(|uid, _| state.channels().any(|channel| channel.uid == *uid));
+        for (uid, _) in sending.extract_if(.., |uid, _| state.channels().all(|channel| channel.uid != *uid)) {
+            // The file exists only if an outage is unresolved.
+            let _ = std::fs::remove_file(file_of(uid));
+        }
         for channel in state.channels() {
             let start = |store, observations: &watch::Sender<_>| {
                 spawn(Sender::new(context.clone(), channel.uid, store).run(observations.subscribe()))
             };
             sending.entry(channel.uid).or_insert_with(|| {
-                let path = data_dir.join(format!("notifications-{}.json", channel.uid));
+                let path = file_of(channel.uid);
                 [start(Store::Replicated, &cluster), start(Store::open(path), &quorum)]
             });
         }

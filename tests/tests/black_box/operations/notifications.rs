@@ -98,6 +98,7 @@ fn failures_and_their_resolution_reach_a_webhook_and_mail_servers() {
     apply(SHOP, "false");
     until_received(&cluster, "hook firing job_failed service shop/migrate");
     until_received(&cluster, "starttls@example.com service shop/migrate: job failed");
+    until_received(&cluster, "\ntls@example.com Reason: omitted");
     until_received(&cluster, "hook firing crash_loop service bank/worker");
     until_received(
         &cluster,

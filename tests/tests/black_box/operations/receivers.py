@@ -34,6 +34,8 @@ class Mailbox:
         if not session.authenticated:
             return "530 Authentication required"
         message = email.message_from_bytes(envelope.content, policy=email.policy.default)
+        if envelope.rcpt_tos == ["tls@example.com"] and "gantry explain" in message.get_content():
+            return "554 Looks like spam"
         for line in [message["subject"], *message.get_content().splitlines()]:
             record(f"{envelope.rcpt_tos[0]} {line}")
         return "250 OK"

@@ -7,7 +7,7 @@ use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::{ContainerSpec, MountKind};
 use gantry_model::{ApiError, ErrorCode};
 
-use super::NodeService;
+use super::{NodeService, split_container};
 use crate::data_dir::Record;
 use crate::drivers::volumes::name_on_node;
 use crate::node::context::Shared;
@@ -18,18 +18,36 @@ impl NodeService {
     pub(super) fn inspect(&self, text: &str) -> Result<Container, ApiError> {
         match self.engine.inspect(text) {
             Err(error) if error.code == ErrorCode::NotFound => {
-                let record = self.shared.disk.find_record(text)?.ok_or(error)?;
-                Ok(to_container(&self.shared, &record, &self.node))
+                let (replica, container) = split_container(text);
+                let record = self.shared.disk.find_record(replica)?.ok_or(error)?;
+                Ok(to_container(
+                    &self.shared,
+                    &record,
+                    record.index_of(container)?,
+                    &self.node,
+                ))
             }
             standalone => standalone,
         }
     }
 }
 
-/// Returns the replica as if it were a standalone container on this node.
-fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
+/// Returns a container of a replica as if it were a standalone one on this node.
+fn to_container(shared: &Shared, record: &Record, index: usize, node: &str) -> Container {
     let item = &record.item;
-    let observed = record.machine.observed();
+    let (own, id) = record.container(index);
+    let mut observed = record.machine.observed().clone();
+    let mut name = item.name();
+    if id != item.id {
+        let machine = &record.machine.containers()[index];
+        observed.pid = machine.pid().and_then(std::num::NonZeroU32::new);
+        observed.started_at = machine.started_at().into();
+        observed.last_exit = machine.last_exit().into();
+        observed.health = machine.health();
+        observed.reason = machine.reason();
+        observed.restarts = machine.restarts();
+        name = format!("{name}/{}", own.name);
+    }
     let spec = &item.spec;
     let networks: Vec<NetworkMembership> = spec
         .networks
@@ -37,20 +55,15 @@ fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
         .map(|attachment| NetworkMembership::new(&attachment.network))
         .collect();
     let address = (!spec.host_network && observed.pid.is_some()).then_some(IpAddr::V4(item.address));
-    let image = record.images.get(&spec.template.init_containers.len());
+    let image = record.images.get(&index);
     let started = image.and_then(|image| image.digest).map(|digest| digest.to_string());
-    let words = [
-        &spec.template.first().spec.entrypoint,
-        &spec.template.first().spec.command,
-    ];
+    let words = [&own.spec.entrypoint, &own.spec.command];
     Container {
-        id: item.id,
-        name: item.name(),
+        id,
+        name: name.clone(),
         node: node.to_string(),
         service: Some(format!("{}/{}", item.namespace, item.service_name)),
-        image_digest: started
-            .or(spec.template.first().spec.image_digest.clone())
-            .unwrap_or_default(),
+        image_digest: started.or(own.spec.image_digest.clone()).unwrap_or_default(),
         image_pulled: false,
         command: words.into_iter().flatten().flatten().cloned().collect(),
         created_at: observed.started_at.get().unwrap_or(observed.at),
@@ -60,13 +73,13 @@ fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
             .filter_map(|membership| Some((membership.network.clone(), address?)))
             .collect(),
         ports: spec.ports.clone(),
-        state: state(observed),
+        state: state(&observed),
         written: None,
-        anonymous_volumes: shared.drivers.volumes.anonymous(item.id),
+        anonymous_volumes: shared.drivers.volumes.anonymous(id),
         spec: RunSpec {
-            name: Some(item.name()),
-            container: own_container(shared, record),
-            resources: spec.template.first().resources.clone(),
+            name: Some(name),
+            container: own_container(shared, record, index),
+            resources: own.resources.clone(),
             restart: spec.restart.clone().into_inner(),
             unless_stopped: false,
             volumes_from: Vec::new(),
@@ -84,9 +97,11 @@ fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
 }
 
 /// Returns the container spec as it runs here, with on-node volume names.
-fn own_container(shared: &Shared, record: &Record) -> ContainerSpec {
-    let first = containers(shared, &record.item).into_iter().next();
-    let mut container = first.unwrap_or_else(|| record.item.spec.template.first().spec.clone());
+fn own_container(shared: &Shared, record: &Record, index: usize) -> ContainerSpec {
+    let own = record.container(index).0;
+    let mut all = record.item.spec.template.all().zip(containers(shared, &record.item));
+    let expanded = all.find(|(container, _)| container.name == own.name);
+    let mut container = expanded.map_or_else(|| own.spec.clone(), |(_, spec)| spec);
     for mount in &mut container.mounts {
         if let MountKind::Volume { name, node_name, .. } = &mut mount.kind {
             *node_name = name_on_node(Some(&record.item.namespace), name.as_ref(), node_name.as_deref());

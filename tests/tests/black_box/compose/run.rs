@@ -318,6 +318,13 @@ fn an_editor_acts_on_the_containers_of_services_and_on_single_replicas() {
     let beside = "gantry compose run --rm side sh -c 'echo $OWN; wget -qO- 127.0.0.1'";
     assert_eq!(run(beside), "side\nserved\n");
 
+    assert_eq!(
+        run("gantry compose ps side --format {{.Name}}"),
+        "shop-side-1\nshop-side-2\n"
+    );
+    run("gantry restart shop-side-2");
+    assert_eq!(run("gantry exec shop-side-2 sh -c 'echo $OWN'"), "side\n");
+
     run("gantry pause shop-web-1");
     shop.until_prints("gantry compose ps --status paused --format {{.Name}}", "shop-web-1\n");
     assert!(

@@ -64,9 +64,12 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
     let keys = DetachKeys::parse(&args.detach_keys)?;
     let environment = assignments(&args.env_file, &args.env)?;
     let standalone = Engine::for_standalone(global, args.node.name(), &args.replica).await?;
-    let (namespace, replica) = match standalone {
-        Some(_) => global.qualified(&args.replica),
-        None => names::resolve(global, &Client::open(global).await?, &args.replica).await?,
+    let (namespace, replica, container) = match standalone {
+        Some(_) => {
+            let (namespace, name) = global.qualified(&args.replica);
+            (namespace, name, String::new())
+        }
+        None => names::container(global, &Client::open(global).await?, &args.replica).await?,
     };
     let start = ExecStart {
         replica,
@@ -78,7 +81,11 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
         user: args.user,
         working_dir: args.workdir,
         size: None,
-        container: args.container,
+        container: if args.container.is_empty() {
+            container
+        } else {
+            args.container
+        },
         privileged: args.privileged,
         detached: args.detach,
         survives_disconnect: false,

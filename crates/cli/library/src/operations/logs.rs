@@ -59,9 +59,12 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         true => None,
         false => Engine::for_standalone(global, args.node.name(), &args.object).await?,
     };
-    let (namespace, replica) = match standalone {
-        Some(_) => global.qualified(&args.object),
-        None => names::resolve(global, &Client::open(global).await?, &args.object).await?,
+    let (namespace, replica, container) = match standalone {
+        Some(_) => {
+            let (namespace, name) = global.qualified(&args.object);
+            (namespace, name, String::new())
+        }
+        None => names::container(global, &Client::open(global).await?, &args.object).await?,
     };
     let request = LogsRequest {
         replica: replica.clone(),
@@ -70,7 +73,11 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         since_ms: args.since.unwrap_or_default().0,
         namespace,
         until_ms: args.until.unwrap_or_default().0,
-        container: args.container.clone(),
+        container: if args.container.is_empty() {
+            container
+        } else {
+            args.container.clone()
+        },
         removed: args.removed,
         ..LogsRequest::default()
     };

@@ -81,6 +81,62 @@ pub async fn resolve(global: &Global, client: &Client, text: &str) -> Result<(St
     Ok(found.pop().unwrap_or((namespace, name)))
 }
 
+/// Like [`resolve`], and also returns a container. That is empty unless the text is Compose's name for a service that shares the network
+/// of another, such as `shop-proxy-1`.
+///
+/// # Errors
+/// See [`resolve`].
+pub async fn container(global: &Global, client: &Client, text: &str) -> Result<(String, String, String), ApiError> {
+    let (namespace, name) = resolve(global, client, text).await?;
+    if name == text && text.contains('-') && matches!(target(client, &namespace, &name).await, Ok(None)) {
+        let readings = compose_readings(global, client, text).await?;
+        if let [(service, container, slot)] = &readings[..]
+            && !container.is_empty()
+        {
+            return Ok((
+                service.namespace.to_string(),
+                format!("{}.{slot}", service.name),
+                container.clone(),
+            ));
+        }
+    }
+    Ok((namespace, name, String::new()))
+}
+
+/// Returns each service, further container and slot that Compose's `NAMESPACE-SERVICE-SLOT` can denote, whether or not the slot has a
+/// replica. The container is empty for the service itself.
+///
+/// # Errors
+/// Fails if no server is reachable.
+pub async fn compose_readings(
+    global: &Global,
+    client: &Client,
+    text: &str,
+) -> Result<Vec<(Service, String, String)>, ApiError> {
+    let mut found = Vec::new();
+    for (namespace, _, rest) in docker_splits(&global.namespace(), text)
+        .into_iter()
+        .filter(|split| split.1 == "-")
+    {
+        for service in visible(client.services(namespace).await)?.unwrap_or_default() {
+            let further = service.spec.template.containers.iter().skip(1);
+            let further = further.map(|container| (container.name.as_str(), container.name.as_str()));
+            for (prefix, container) in std::iter::once((service.name.as_str(), "")).chain(further) {
+                let slot = rest.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('-'));
+                let exists = |slot: &&str| {
+                    let count = service.spec.mode.slots();
+                    count.is_none_or(|count| slot.parse().is_ok_and(|index: u32| (1..=count).contains(&index)))
+                };
+                found.extend(
+                    slot.filter(exists)
+                        .map(|slot| (service.clone(), container.to_string(), slot.to_string())),
+                );
+            }
+        }
+    }
+    Ok(found)
+}
+
 /// Like [`resolve`], for a command that changes a whole service.
 ///
 /// # Errors

@@ -10,8 +10,8 @@ use gantry_env::{Env, System};
 use gantry_model::object::{
     Node, NodeCondition, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service, ServiceStatus,
 };
-use gantry_model::phase::{Desired, Health, Phase};
-use gantry_model::spec::{Mode, PortMode, PortSpec, ServiceSpec};
+use gantry_model::phase::{Desired, Exit, Health, ObservedContainer, Phase, RunState, StateReason};
+use gantry_model::spec::{Container, Mode, PortMode, PortSpec, ServiceSpec};
 use gantry_model::{ApiError, Timestamp};
 use serde_json::{Value, json};
 
@@ -110,7 +110,7 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     )?;
     let (services, statuses): (Vec<Service>, Vec<Option<ServiceStatus>>) = listed.into_iter().unzip();
     let named = Services::of(project.manifest.as_ref(), &services).named(&args.names)?;
-    let shows_others = args.names.is_empty() && args.orphans != Some(false);
+    let shows_others = args.orphans != Some(false);
     let states: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
     add_created(&mut replicas, &services);
     replicas.sort_by_cached_key(|replica| (replica.service_name.clone(), replica.slot, Reverse(replica.created_at)));
@@ -124,7 +124,8 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
         };
         let is_revision =
             |revision: &&RevisionRecord| revision.service == service.id && revision.number == replica.revision;
-        let row = Row {
+        let mut row = Row {
+            guest: None,
             spec: revisions
                 .iter()
                 .find(is_revision)
@@ -135,16 +136,30 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
             service,
             replica,
         };
-        let is_wanted = match states.is_empty() {
-            true => args.all || matches!(row.state(), "running" | "paused" | "restarting" | "unknown"),
-            false => states.contains(&row.state()),
-        };
         let is_current = is_newest && !row.is_scaled_in();
         let is_listed =
             (is_current || !replica.observed.phase.is_terminal()) && (args.all || !service.spec.is_one_off());
-        if is_wanted && is_listed && (shows_others || named.contains(row.service_name())) {
-            shown.extend(selection::is_declared(service).then_some(service.name.as_str()));
-            row.add_to(&mut table, args.no_trunc, System.now());
+        let spec = row.spec;
+        let guests = spec
+            .template
+            .containers
+            .iter()
+            .filter(|container| container.start_after.is_some());
+        for guest in std::iter::once(None).chain(guests.map(Some)) {
+            row.guest = guest;
+            let is_wanted = match states.is_empty() {
+                true => args.all || matches!(row.state(), "running" | "paused" | "restarting" | "unknown"),
+                false => states.contains(&row.state()),
+            };
+            let is_named = match args.names.is_empty() {
+                true => shows_others || named.contains(spec.one_off_of().unwrap_or(&service.name)),
+                false => args.names.iter().any(|name| name == row.service_name().as_str()),
+            };
+            if is_wanted && is_listed && is_named {
+                let name = guest.map_or(&service.name, |guest| &guest.name);
+                shown.extend(selection::is_declared(service).then_some(name.as_str()));
+                row.add_to(&mut table, args.no_trunc, System.now());
+            }
         }
     }
     let ids = table
@@ -164,6 +179,8 @@ struct Row<'a> {
     service: &'a Service,
     replica: &'a Replica,
     spec: &'a ServiceSpec,
+    /// The container of a service that shares the replica's network, instead of the first.
+    guest: Option<&'a Container>,
     status: Option<&'a ServiceStatus>,
     node: Option<&'a Node>,
     /// All nodes of the cluster.
@@ -172,7 +189,22 @@ struct Row<'a> {
 
 impl Row<'_> {
     fn service_name(&self) -> &gantry_model::Name {
-        self.spec.one_off_of().unwrap_or(&self.service.name)
+        let own = self.spec.one_off_of().unwrap_or(&self.service.name);
+        self.guest.map_or(own, |guest| &guest.name)
+    }
+
+    fn guest_status(&self) -> Option<&ObservedContainer> {
+        let name = &self.guest?.name;
+        self.replica
+            .observed
+            .containers
+            .iter()
+            .find(|container| container.name == *name)
+    }
+
+    fn last_exit(&self) -> Option<Exit> {
+        self.guest_status()
+            .map_or(*self.replica.observed.last_exit, |guest| guest.last_exit)
     }
 
     /// Returns whether the service no longer has the replica's slot. Compose removes such a container.
@@ -189,6 +221,13 @@ impl Row<'_> {
             _ if self.replica.observed.phase != Phase::Running => "created",
             ReplicaStatus::Unreachable => "unknown",
             ReplicaStatus::Stopping if self.replica.desired == Desired::Remove => "removing",
+            _ if let Some(guest) = self.guest_status() => match (guest.state, guest.last_exit) {
+                (RunState::Running, _) if guest.reason == Some(StateReason::Paused) => "paused",
+                (RunState::Running, _) => "running",
+                (RunState::Waiting, Some(_)) => "restarting",
+                (RunState::Waiting, None) => "created",
+                (RunState::Terminated, _) => "exited",
+            },
             ReplicaStatus::Restarting(_) => "restarting",
             ReplicaStatus::Paused => "paused",
             _ => "running",
@@ -196,7 +235,9 @@ impl Row<'_> {
     }
 
     fn impairment(&self) -> Option<&'static str> {
-        self.status?.impairment_of(self.replica)
+        self.status
+            .filter(|_| self.guest.is_none())?
+            .impairment_of(self.replica)
     }
 
     /// Returns whether some node publishes a port, rather than leaving it to a host program.
@@ -215,7 +256,10 @@ impl Row<'_> {
     }
 
     fn health(&self) -> &'static str {
-        match self.replica.observed.health {
+        match self
+            .guest_status()
+            .map_or(self.replica.observed.health, |guest| guest.health)
+        {
             _ if self.state() != "running" => "",
             Health::None => "",
             Health::Starting => "starting",
@@ -226,8 +270,11 @@ impl Row<'_> {
 
     fn status(&self, now: Timestamp) -> String {
         let observed = &self.replica.observed;
-        let (code, ended) = (*observed.last_exit).map_or((0, observed.at), |exit| (exit.code, exit.at));
-        let up = age::docker(now.since(observed.started_at.get().unwrap_or(observed.at)));
+        let (code, ended) = self.last_exit().map_or((0, observed.at), |exit| (exit.code, exit.at));
+        let started_at = self
+            .guest_status()
+            .map_or(observed.started_at.get(), |guest| guest.started_at);
+        let up = age::docker(now.since(started_at.unwrap_or(observed.at)));
         let ago = age::docker(now.since(ended));
         match (self.state(), self.impairment().unwrap_or_else(|| self.health())) {
             ("running", "") => format!("Up {up}"),
@@ -245,9 +292,12 @@ impl Row<'_> {
 
     fn add_to(&self, table: &mut Table, no_trunc: bool, now: Timestamp) {
         let replica = self.replica;
-        let container = &self.spec.template.first().spec;
+        let container = &self.guest.unwrap_or(self.spec.template.first()).spec;
         let node = self.node.map_or("", |node| node.name.as_str());
-        let name = container_name(replica, replica.service_name.as_str(), self.node);
+        let prefix = self.guest.map_or(&replica.service_name, |guest| &guest.name);
+        let name = container_name(replica, prefix.as_str(), self.node);
+        // The ID of the replica would denote its first container.
+        let id = self.guest.map_or_else(|| replica.id.to_string(), |_| name.clone());
         let words = container.entrypoint.iter().chain(&container.command).flatten();
         let mut command = words.map(String::as_str).collect::<Vec<_>>().join(" ");
         if !no_trunc {
@@ -258,7 +308,7 @@ impl Row<'_> {
             .service
             .ports
             .iter()
-            .filter(|port| replica.holds_resources() && self.is_published(port));
+            .filter(|port| self.guest.is_none() && replica.holds_resources() && self.is_published(port));
         let (ports, publishers): (Vec<String>, Vec<Value>) = published.map(port).unzip();
         let created = format!("{} ago", age::docker(now.since(replica.created_at)));
         let labels: BTreeMap<&String, &String> = self.spec.template.labels.iter().chain(&container.labels).collect();
@@ -266,9 +316,11 @@ impl Row<'_> {
         let status = self.status(now);
         let ports = ports.join(", ");
         let service = self.service_name().as_str();
-        let exit = (*replica.observed.last_exit).filter(|_| !matches!(self.state(), "running" | "paused"));
+        let exit = self
+            .last_exit()
+            .filter(|_| !matches!(self.state(), "running" | "paused"));
         let docker = json!({
-            "ID": replica.id.to_string(), "Name": name, "Names": name, "Image": container.image, "Command": command,
+            "ID": id, "Name": name, "Names": name, "Image": container.image, "Command": command,
             "Project": replica.namespace, "Service": service, "CreatedAt": age::precise(replica.created_at),
             "RunningFor": created, "State": self.state(), "Status": status, "Health": self.health(),
             "ExitCode": exit.map_or(0, |exit| exit.code), "Ports": ports, "Publishers": publishers,

@@ -43,7 +43,12 @@ async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, Str
         Err(ambiguous) if ambiguous.code == ErrorCode::Invalid => return Err(ambiguous),
         // The local agent would match a replica of any namespace.
         Err(missing) if missing.code == ErrorCode::NotFound => {
-            let (namespace, _) = names::resolve(global, &client, name).await?;
+            let (namespace, replica, container) = names::container(global, &client, name).await?;
+            if !container.is_empty() {
+                let replica = names::replica(global, &client, &format!("{namespace}/{replica}")).await?;
+                let (engine, qualified) = Engine::of_replica(&client, &replica).await?;
+                return Ok(Some((engine, format!("{qualified}/{container}"))));
+            }
             return if namespace.is_empty() { Ok(None) } else { Err(missing) };
         }
         Err(error) if global.namespace.is_some() => return Err(error),

@@ -22,9 +22,13 @@ use gantry_proto::api::{
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
 use crate::operations::names::{self, Target};
+use crate::operations::project::request_start;
+use crate::operations::project::tracker::Tracker;
+use crate::operations::project::view::Goal;
 use crate::operations::replica_control::{self, Replicas};
 use crate::operations::{batch, deploy};
 use crate::output;
+use crate::output::progress::Mode;
 
 /// After this time without an answer from the servers, the node's error is reported.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -149,6 +153,7 @@ async fn instead(
     let is_removal = matches!(action, Action::Remove { .. });
     let (client, found) = match tokio::time::timeout(LOOKUP_TIMEOUT, lookup(global, text, is_removal)).await {
         Ok(Ok((client, Some(found)))) => (client, found),
+        Ok(Ok((client, None))) => return without_replica(global, &client, action, text).await?.ok_or(error),
         Ok(Err(ambiguous)) if ambiguous.code == ErrorCode::Invalid && !is_removal => {
             return Err(ambiguous);
         }
@@ -167,6 +172,48 @@ async fn instead(
     })
     .await?;
     Ok(format!("{text}\n"))
+}
+
+/// Acts on what `compose ps` lists besides replicas: a service that shares the network of another, and a slot that has never been
+/// filled. Returns the text to print, or `None` if the name is neither.
+async fn without_replica(
+    global: &Global,
+    client: &Client,
+    action: &Action,
+    text: &str,
+) -> Result<Option<String>, ApiError> {
+    let readings = names::compose_readings(global, client, text).await?;
+    let [(service, container, slot)] = &readings[..] else {
+        return Ok(None);
+    };
+    let namespace = service.namespace.as_str();
+    let replica = names::replica(global, client, &format!("{namespace}/{}.{slot}", service.name))
+        .await
+        .ok();
+    match (action, replica) {
+        (Action::Start, None) => {
+            let version = request_start(client, namespace, vec![service.name.to_string()]).await?;
+            let mut tracker = Tracker::new(client, namespace, version, Mode::Quiet);
+            let started = tracker.wait(&[service.name.clone()].into(), Goal::Started).await;
+            started.map_err(|_| ApiError::conflict(text, "did not start"))?;
+        }
+        (_, None) => return Ok(None),
+        (Action::Restart(_) | Action::Kill(_) | Action::Pause | Action::Unpause, Some(replica)) => {
+            let (engine, name) = Engine::of_replica(client, &replica).await?;
+            action.call(&engine, &format!("{name}/{container}")).await?;
+        }
+        (Action::Start, Some(replica)) if replica.is_active() => {}
+        (Action::Stop(_), Some(replica)) if !replica.is_active() => {}
+        (_, Some(_)) => {
+            let own = format!("{namespace}-{}-{slot}", service.name);
+            let error = ApiError::invalid(
+                text,
+                format!("shares the network of {own}, and starts and stops with it"),
+            );
+            return Err(error.hint(format!("name {own} to act on both")));
+        }
+    }
+    Ok(Some(format!("{text}\n")))
 }
 
 /// Changes a replica, or fails with `refusal` if only its manifest can.

@@ -295,8 +295,13 @@ async fn published_ports(global: &Global, args: &PortArgs) -> Result<Vec<PortSpe
     let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     if container != args.container {
         let client = Client::open(global).await?;
-        let (namespace, service) = names::service_of(global, &client, &args.container).await?;
-        return Ok(client.service(&namespace, &service).await?.ports);
+        let (namespace, name, _) = names::container(global, &client, &args.container).await?;
+        let found = names::target(&client, &namespace, &name).await?;
+        let found = found.ok_or_else(|| ApiError::not_found(args.container.as_str(), "not found"))?;
+        return Ok(client
+            .service(found.namespace.as_str(), found.service.as_str())
+            .await?
+            .ports);
     }
     let reply = engine.inspect_container(ContainerRequest { container }).await?;
     Ok(Container::from_proto(reply)?.ports)

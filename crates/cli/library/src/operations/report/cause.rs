@@ -166,6 +166,11 @@ fn remedy(member: &Member, culprit: Option<&Culprit>) -> Option<String> {
         )
     } else if replica.is_active() && culprit.exit.is_some_and(|exit| exit.code == 0) {
         Some("run the program in the foreground, or set `restart: on-failure` if it is meant to end".to_string())
+    } else if replica.observed.phase == Phase::Completed && !member.service.spec.mode.is_job() {
+        Some(
+            "run the program in the foreground, or wait for it with `condition: service_completed_successfully`"
+                .to_string(),
+        )
     } else {
         let why = replica.explanation.as_ref().filter(|_| replica.node.is_none())?;
         (!why.hint.is_empty()).then(|| why.hint.clone())

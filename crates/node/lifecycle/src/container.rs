@@ -323,7 +323,8 @@ impl ContainerMachine {
     }
 
     /// Completes a container that need not run.
-    pub(crate) fn skip(&mut self) {
+    pub(crate) fn skip(&mut self, now: Timestamp) {
+        self.last_exit = Some(Exit { code: 0, oom_killed: false, at: now });
         self.end(Ending::Completed, "has run in another replica".to_string());
     }
 

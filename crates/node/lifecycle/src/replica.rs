@@ -262,7 +262,7 @@ impl Machine {
             Event::Initialized => {
                 let all = self.containers.iter_mut().zip(&self.policy.members);
                 all.filter(|(_, member)| member.policy.runs_once)
-                    .for_each(|(container, _)| container.skip());
+                    .for_each(|(container, _)| container.skip(now));
             }
             Event::Added(member) => {
                 self.policy.members.push(*member);

@@ -608,6 +608,7 @@ fn an_init_container_that_runs_once_is_skipped_elsewhere_and_not_repeated_by_a_r
     skipping.step(Event::Desired(Desired::Run));
     skipping.start(1);
     assert_eq!(skipping.status(), (true, ""));
+    assert!(!skipping.observed().containers[0].is_awaited());
 
     let mut fixture = Fixture::new(policy);
     fixture.start(0);

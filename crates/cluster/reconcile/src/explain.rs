@@ -143,6 +143,16 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             .extend(service.describe_pull().is_none().then_some(gate.summary));
         diagnosis.hint = gate.hint;
     }
+    for slot in &service.metadata.stopped_slots {
+        let name = format!("{}.{slot}", service.name);
+        diagnosis.reasons.push(format!("{name} was stopped by a user"));
+        if diagnosis.hint.is_empty() {
+            diagnosis.hint = format!(
+                "start it with 'gantry compose -p {} start {}'",
+                service.namespace, service.name
+            );
+        }
+    }
     if let Some(cron) = &service.spec.cron {
         diagnosis.reasons.extend(runs(cron, service));
     } else if desired::wanted(state, service).slots.is_empty() {

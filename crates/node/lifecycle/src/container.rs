@@ -324,7 +324,11 @@ impl ContainerMachine {
 
     /// Completes a container that need not run.
     pub(crate) fn skip(&mut self, now: Timestamp) {
-        self.last_exit = Some(Exit { code: 0, oom_killed: false, at: now });
+        self.last_exit = Some(Exit {
+            code: 0,
+            oom_killed: false,
+            at: now,
+        });
         self.end(Ending::Completed, "has run in another replica".to_string());
     }
 

@@ -194,7 +194,7 @@ fn changes(before: Option<&Replica>, after: &Replica, is_deleted: bool, now: Tim
         }
         add(exit.at, "die", Some(exit.code));
     }
-    if new.is_paused() != old.is_paused() && new.pid.is_some() && new.pid == old.pid {
+    if new.is_paused() != old.is_paused() && after.is_active() && new.pid.is_some() && new.pid == old.pid {
         add(new.at, if new.is_paused() { "pause" } else { "unpause" }, None);
     }
     match new.health {

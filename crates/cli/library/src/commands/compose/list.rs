@@ -217,6 +217,8 @@ impl Row<'_> {
         let is_node_down = self.node.is_some_and(|node| node.status == NodeStatus::Down);
         match self.replica.status(is_node_down) {
             ReplicaStatus::Ended(Phase::Rejected | Phase::Lost) => "dead",
+            // An init container has failed.
+            ReplicaStatus::Ended(Phase::Failed) if self.replica.observed.last_exit.is_none() => "dead",
             ReplicaStatus::Ended(_) => "exited",
             _ if self.replica.observed.phase != Phase::Running => "created",
             ReplicaStatus::Unreachable => "unknown",

@@ -124,7 +124,7 @@ impl Dirs {
             let text = fs::read_to_string(dir.join(PID_FILE)).unwrap_or_default();
             // Only one of several commands sends the signal, because a second one ends the process at once.
             if let Ok(pid @ 1..) = text.parse::<i32>()
-                && fs::remove_file(dir.join(PID_FILE)).is_ok()
+                && self.forget_process()
             {
                 // Fails only if the process has just exited.
                 let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
@@ -135,9 +135,9 @@ impl Dirs {
         Ok(dir.exists().then_some(file))
     }
 
-    /// Removes the process ID, which may be stale or absent.
-    pub fn forget_process(&self) {
-        let _ = fs::remove_file(self.context().join(PID_FILE));
+    /// Removes the process ID. Returns false if there is none, as after another command has begun to take over.
+    pub fn forget_process(&self) -> bool {
+        fs::remove_file(self.context().join(PID_FILE)).is_ok()
     }
 
     /// Copies the admin's context to the run directory, where root and the members of a group can read it.

@@ -89,12 +89,16 @@ pub async fn run(args: DevArgs) -> Outcome {
     }
     let agent = Box::pin(run_agent(&args, group.as_ref(), &shutdown));
     let outcome = server::run_with(dirs, address, &address.to_string(), &shutdown, agent).await;
-    dirs.forget_process();
+    let is_taken_over = !dirs.forget_process();
     drop(traces);
     if outcome.is_err() && gantry_agent::run_dir_owner(&dirs.run_dir) == Some(dirs.agent()) {
         output::warn("containers keep running; stop them with `gantry dev stop`");
     }
     outcome?;
+    if is_taken_over {
+        output::note("Stopped by `gantry dev stop` or `gantry dev reset`, which now stops the containers.");
+        return Ok(());
+    }
     // A new process has none of the agent's tasks and locks.
     let mut stop = std::process::Command::new(gantry_upgrade::RUNNING_BINARY);
     stop.arg0("gantry")

@@ -6,20 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::Env;
-use gantry_model::object::{DataRecord, Release, Replica, Service};
+use gantry_model::event::EventKind;
+use gantry_model::object::{DataRecord, Release, Replica, Service, Suspension};
+use gantry_model::phase::Phase;
 use gantry_model::resource::{DEFAULT_DATA_KEY, ResourceKey};
 use gantry_model::spec::{
     ContainerSpec, DataKind, DataSpec, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec,
 };
 use gantry_model::{ApiError, DataId, Name, Timestamp};
 use gantry_reconcile::{converged, is_migration};
-use gantry_state::State;
+use gantry_state::{Key, Op, State};
 
 use super::deletion::delete_service;
 use super::releases::{self, deployed};
 use super::services::{ANNOTATION_SCALED, restore_service};
 use super::{
-    Action, Change, Decision, TransactionBuilder, application_of, apply, data, external, images, validate,
+    Action, Change, Decision, TransactionBuilder, application_of, apply, data, external, images, suspend, validate,
     volume_policies,
 };
 
@@ -108,6 +110,9 @@ pub fn admit(
     data::check_mounts(&builder)?;
 
     let mut decision = apply::finish(builder)?;
+    if request.reruns_jobs {
+        suspend::start_named(state, namespace, jobs_of(state, &target).iter(), &mut decision);
+    }
     let transaction = &mut decision.transaction;
     let release = releases::changes_project(state, transaction).then(|| {
         let mut release = releases::successor(state, namespace, &request.author, transaction, restored);
@@ -173,7 +178,7 @@ fn is_job(state: &State, service: &Service) -> bool {
     (service.spec.mode.is_job() && service.spec.cron.is_none()) || is_migration(state, service)
 }
 
-/// Reports the jobs that stay as they are, and keeps the restored services from waiting for those that will not complete.
+/// Reports the jobs that keep their specs. Those that will not complete are stopped, and the restored services do not wait for them.
 fn leave_jobs(
     builder: &mut TransactionBuilder<'_>,
     target: &Release,
@@ -186,15 +191,35 @@ fn leave_jobs(
         if service.is_some_and(|service| releases::lines(released, &service.spec).is_empty()) {
             continue;
         }
-        if !service.is_some_and(|service| converged(state, service.id).done) {
+        let stuck = service.filter(|service| is_stuck(state, service));
+        if service.is_none() || stuck.is_some() {
             for spec in specs.values_mut() {
                 spec.depends_on.retain(|dependency, _| dependency != name);
             }
         }
+        if let Some(service) = stuck.filter(|service| service.suspension != Some(Suspension::Stopped)) {
+            let mut stopped = service.clone();
+            stopped.suspension = Some(Suspension::Stopped);
+            builder.require_unchanged(Key::Service(service.id));
+            builder.record(service.reference(), EventKind::Stopped, "by a rollback".to_string());
+            builder.ops.push(Op::put(stopped));
+        }
+        let outcome = if stuck.is_some() { "stopped instead of" } else { "not" };
         let number = target.number;
-        let warning = format!("is a job, so it is not restored; --rerun-jobs runs it again as in release {number}");
+        let warning =
+            format!("is a job, so it is {outcome} restored; --rerun-jobs runs it again as in release {number}");
         report_unchanged(builder, Change::new(Action::Unchanged, "service", name), warning);
     }
+}
+
+/// Returns whether a job has failed or has yet to start. It would otherwise run the undone version later, or keep retrying it.
+fn is_stuck(state: &State, service: &Service) -> bool {
+    let is_on_track = |replica: &Replica| {
+        let observed = &replica.observed;
+        let is_first_run = replica.is_active() && observed.phase == Phase::Running && observed.total_restarts() == 0;
+        replica.revision == service.revision && (observed.phase == Phase::Completed || is_first_run)
+    };
+    !converged(state, service.id).done && !state.replicas_of(service.id).any(is_on_track)
 }
 
 fn report_unchanged(builder: &mut TransactionBuilder<'_>, mut change: Change, warning: String) {

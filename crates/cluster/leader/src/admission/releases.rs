@@ -182,6 +182,7 @@ fn has_failed(state: &State, service: &Service, release: &Release) -> bool {
     });
     let mut replicas = state.replicas_of(service.id);
     has_failure
+        || (service.spec.image_pull.pending && service.pull.attempts > 0)
         || replicas.any(|replica| {
             let observed = &replica.observed;
             let is_current = replica.revision == service.revision && replica.is_active();
@@ -202,7 +203,8 @@ pub fn previous<'a>(state: &'a State, namespace: &Name) -> Option<&'a Release> {
         let earlier = state.releases(namespace).rev();
         earlier.filter(move |release| release.number < origin && !is_same(state, release, current))
     };
-    let working = candidates().find(|release| release.failed.is_empty());
+    let has_images = |release: &Release| release.specs().all(|(_, spec)| !spec.image_pull.pending);
+    let working = candidates().find(|release| release.failed.is_empty() && has_images(release));
     working.or_else(|| candidates().next())
 }
 

@@ -238,8 +238,17 @@ fn start_again(replica: &Replica) -> Op {
 
 /// Makes the apply of `application` start those of its services that are stopped.
 pub fn start_applied(state: &State, application: &Application, decision: &mut Decision) {
-    let names = application.services.keys();
-    let stored = names.filter_map(|name| state.service_named(&application.namespace, name));
+    start_named(state, &application.namespace, application.services.keys(), decision);
+}
+
+/// Makes a decision start those of the named services that are stopped.
+pub(super) fn start_named<'a>(
+    state: &State,
+    namespace: &Name,
+    names: impl Iterator<Item = &'a Name>,
+    decision: &mut Decision,
+) {
+    let stored = names.filter_map(|name| state.service_named(namespace, name));
     let stopped = with_runs(state, stored.filter(|service| has_stopped_slot(service)).collect());
     write(state, decision, stopped, EventKind::Started, resume);
 }

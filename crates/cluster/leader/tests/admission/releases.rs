@@ -4,7 +4,7 @@ use gantry_env::Env;
 use gantry_leader::admission::project_rollback::{self, ProjectRollback};
 use gantry_leader::admission::{self, DeleteScope, releases};
 use gantry_leader::tasks::pulls::Pull;
-use gantry_model::object::{ImageRecord, RELEASES_KEPT, RolloutKind, TagRecord};
+use gantry_model::object::{ImageRecord, RELEASES_KEPT, RolloutKind, Suspension, TagRecord};
 use gantry_model::spec::{
     Application, DataKind, DataMount, DataSpec, Dependency, DependencyCondition, Mode, RestartCondition, ServiceSpec,
 };
@@ -216,9 +216,11 @@ fn migration_runs_again_only_on_request() {
     let warnings = cluster.restore(&request()).expect("it is retained");
     assert_eq!(
         warnings,
-        ["is a job, so it is not restored; --rerun-jobs runs it again as in release 1"]
+        ["is a job, so it is stopped instead of restored; --rerun-jobs runs it again as in release 1"]
     );
-    assert_eq!(cluster.service("migrate"), migration);
+    let stopped = cluster.service("migrate");
+    assert_eq!((&stopped.spec, stopped.revision), (&migration.spec, migration.revision));
+    assert_eq!(stopped.suspension, Some(Suspension::Stopped), "it has yet to start");
     assert_eq!(cluster.version_of("web").as_deref(), Some("1"));
     assert!(
         cluster.service("web").spec.depends_on.is_empty(),
@@ -232,6 +234,7 @@ fn migration_runs_again_only_on_request() {
     };
     assert_eq!(cluster.restore(&again), Ok(Vec::new()));
     assert_eq!(cluster.version_of("migrate").as_deref(), Some("1"));
+    assert_eq!(cluster.service("migrate").suspension, None);
 }
 
 #[test]

@@ -88,8 +88,8 @@ fn table(releases: &[Release], current: u32, now: Timestamp) -> Table {
         // New images come first, so that they are not cut off.
         let (old, new): (Vec<_>, Vec<_>) = release.images.iter().partition(|image| earlier.contains(image));
         let mut seen = BTreeSet::new();
-        let names = new.into_iter().chain(old).map(|image| image.image.as_str());
-        let images: Vec<&str> = names.filter(|name| seen.insert(*name)).collect();
+        let names = new.into_iter().chain(old).map(|image| label(image, releases));
+        let images: Vec<String> = names.filter(|name| seen.insert(name.clone())).collect();
         let mut changes: Vec<String> = release.changes.iter().map(summarize).collect();
         if release.restores > 0 {
             changes.insert(0, format!("rollback to {}", release.restores));
@@ -106,6 +106,16 @@ fn table(releases: &[Release], current: u32, now: Timestamp) -> Table {
         earlier = &release.images;
     }
     table
+}
+
+/// Returns the name of an image, with its ID if the name has meant another image in some release.
+fn label(image: &ReleaseImage, releases: &[Release]) -> String {
+    let mut all = releases.iter().flat_map(|release| &release.images);
+    let was_rebuilt = all.any(|other| other.image == image.image && other.digest != image.digest);
+    match short_digest(&image.digest).strip_prefix("sha256:") {
+        Some(id) if was_rebuilt => format!("{} ({id})", image.image),
+        Some(_) | None => image.image.clone(),
+    }
 }
 
 fn status(release: &Release, current: u32) -> &'static str {

@@ -5,9 +5,10 @@ pub mod publish;
 pub mod transfer;
 
 use gantry_client::{Client, Engine};
+use gantry_model::object::TagRecord;
 use gantry_model::{ApiError, ImageReference};
 use gantry_proto::Convert;
-use gantry_proto::api::{ImageRequest, RemoveImageRequest};
+use gantry_proto::api::{ImageRequest, ListReleasesRequest, RemoveImageRequest};
 use serde_json::{Value, json};
 
 use crate::args::Global;
@@ -41,6 +42,32 @@ pub fn removed_lines(untagged: &[String], deleted: &[String]) -> String {
     untagged
         .chain(deleted.iter().map(|digest| format!("deleted {digest}\n")))
         .collect()
+}
+
+/// Returns the references apart from those whose image a deployed project needs for a rollback.
+pub async fn without_released(global: &Global, mut references: Vec<String>) -> Result<Vec<String>, ApiError> {
+    let client = Client::open(global).await?;
+    let (_, tags) = client.images().await?;
+    for project in client.namespaces("").await? {
+        let namespace = project.name.clone();
+        let history = client
+            .cluster()
+            .list_releases(&ListReleasesRequest { namespace })
+            .await?;
+        for release in &history.releases {
+            let is_released = |tag: &&TagRecord| release.images.iter().any(|image| image.digest == tag.digest);
+            for tag in tags.iter().filter(is_released) {
+                if let Some(position) = references.iter().position(|reference| *reference == tag.reference) {
+                    let image = familiar(&references.remove(position));
+                    output::note(&format!(
+                        "skipped image {image}: is in release {} of project {}",
+                        release.number, project.name
+                    ));
+                }
+            }
+        }
+    }
+    Ok(references)
 }
 
 /// Removes images from the cluster, skipping those in use. Returns whether any were removed.

@@ -20,7 +20,7 @@ services:
   web:
     <<: *base
     environment: { NAME: web }
-    depends_on: { db: { condition: service_started, restart: true } }
+    depends_on: [db]
     ports: ['8080:80']
     healthcheck: { test: [CMD, 'true'], interval: 200ms }
     deploy: { update_config: { monitor: 1h } }
@@ -111,12 +111,6 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     project.run("up -d --force-recreate web");
     assert_eq!(project.id("db"), db);
     assert_ne!(project.id("web").trim(), web.trim());
-    let web = project.id("web");
-    project.run("up -d --always-recreate-deps web");
-    assert!(
-        !project.id("web").contains(web.trim()),
-        "it is restarted with its dependency"
-    );
 
     project.run("up --wait --scale web=2");
     project.run("stop");
@@ -239,6 +233,8 @@ services:
   broken:
     <<: *base
     command: [httpd, -f, -h, /etc]
+    stop_grace_period: 0s
+    depends_on: { db: { condition: service_started, restart: true } }
     healthcheck: { test: [CMD, "false"], interval: 100ms, retries: 1 }
 "#;
     let project = Project::start(services);
@@ -259,6 +255,10 @@ services:
     project.in_db("until timeout 2 wget -qO- http://broken/hostname; do sleep 0.1; done");
     let listed = project.compose("ps broken").ok();
     assert!(listed.contains("Up ") && listed.contains("(unhealthy)"), "{listed}");
+    // Only its dependency is replaced on request.
+    let broken = project.id("broken");
+    project.run("up -d --always-recreate-deps broken");
+    assert_ne!(project.id("broken"), broken);
     project.run("down --rmi local");
     let images = project.cluster.gantry(&["images"]).ok();
     assert!(images.contains("busybox") && !images.contains("shop-db"), "{images}");

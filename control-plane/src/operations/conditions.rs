@@ -37,7 +37,8 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
             affected.entry(*condition).or_default().push(&node.name);
         }
     }
-    for (condition, names) in affected {
+    for (condition, mut names) in affected {
+        names.sort_unstable();
         let named = names[..names.len().min(NODES_NAMED_MAX)].join(", ");
         let nodes = match names.len() {
             1 => format!("node {named}"),

@@ -83,13 +83,14 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     }
     let status = state.status_of(service.id);
     if let Some(degraded) = status.and_then(|status| status.condition(ConditionKind::Degraded)) {
+        // The server adds the conflicts of ports, with all their nodes.
+        let finding = match degraded.reason {
+            ConditionReason::PortUnpublished => "a port is published on no node",
+            ConditionReason::PortPartlyPublished => "a port is not published everywhere",
+            _ => degraded.message.as_str(),
+        };
         if progress.ready >= progress.wanted && !progress.failed {
-            diagnosis.summary = format!(
-                "{} of {} ready, but {}",
-                progress.ready, progress.wanted, degraded.message
-            );
-        } else if degraded.reason != ConditionReason::OutOfMemory {
-            diagnosis.reasons.push(degraded.message.to_string());
+            diagnosis.summary = format!("{} of {} ready, but {finding}", progress.ready, progress.wanted);
         }
         if degraded.reason == ConditionReason::OutOfMemory {
             diagnosis.hint = "raise the memory limit".to_string();

@@ -64,8 +64,11 @@ pub async fn until(client: &Client, args: &WaitArgs, objects: &[Object], goal: G
 async fn incident(client: &Client, object: &Object, reason: &str) -> Option<Incident> {
     let services = client.services(&object.namespace).await.ok()?;
     let service = services.into_iter().find(|service| {
-        let owner = service.managing_owner();
-        owner.is_some_and(|owner| owner.name.as_str() == object.name())
+        // A service gets another name if its workload's is taken.
+        let mut owners = service.metadata.owners.iter();
+        let has_name =
+            service.name.as_str() == object.name() || owners.any(|owner| owner.name.as_str() == object.name());
+        has_name && (object.kind() == "Pod" || service.spec.mode.is_job() == (object.kind() == "Job"))
     })?;
     let failed = Failed {
         revision: service.revision,

@@ -39,17 +39,14 @@ impl Cause {
         };
         let member = project.members.get(name);
         match member.filter(|member| !member.service.deleting && member.reason() != Some(ConditionReason::Stopped)) {
-            Some(member) => cause.examine(member, failed.map(|failed| failed.revision)),
+            Some(member) => cause.examine(
+                member,
+                failed.map(|failed| failed.revision),
+                project.must_complete(name),
+            ),
             None => cause
                 .help
                 .push(format!("see `gantry events -n {}`", incident.namespace)),
-        }
-        let running = cause
-            .culprit
-            .as_ref()
-            .filter(|culprit| cause.is_vague && culprit.replica.is_active());
-        if let Some(culprit) = running.filter(|_| project.must_complete(name)) {
-            cause.text = format!("{} is still running, and has to complete", culprit.name());
         }
         if let Some(timeout) = &incident.timeout {
             cause.text = format!("{timeout}: {}", cause.text);
@@ -57,7 +54,7 @@ impl Cause {
         cause
     }
 
-    fn examine(&mut self, member: &Member, expected: Option<u32>) {
+    fn examine(&mut self, member: &Member, expected: Option<u32>, must_complete: bool) {
         let service = &member.service;
         let qualified = format!("{}/{}", service.namespace, service.name);
         let status = member.status.as_ref();
@@ -75,7 +72,12 @@ impl Cause {
             return;
         }
         let culprit = Culprit::among(&member.replicas, revision);
-        let culprit = culprit.filter(|_| !service.pull.failed);
+        // A ready replica of a service that is merely slow is not to blame.
+        let is_suspect = |culprit: &Culprit| must_complete || culprit.is_failing() || !culprit.replica.is_ready();
+        let culprit = culprit.filter(|culprit| !service.pull.failed && is_suspect(culprit));
+        let running = culprit
+            .as_ref()
+            .filter(|culprit| must_complete && culprit.has_run() && culprit.replica.is_active());
         let symptom = culprit.as_ref().and_then(|culprit| symptom(culprit, member));
         self.is_vague = symptom.is_none() && verdict.is_none();
         self.text = match (verdict, symptom) {
@@ -89,8 +91,11 @@ impl Cause {
             // A failed update has stopped its replica, which may have overwritten the exit.
             (Some(verdict), _) => verdict.message.to_string(),
             (None, Some(symptom)) => member.failed_update().unwrap_or(symptom),
-            (None, None) if self.text.is_empty() => status.map(|status| status.summary.to_string()).unwrap_or_default(),
-            (None, None) => std::mem::take(&mut self.text),
+            (None, None) => match (running, status) {
+                (Some(culprit), _) => format!("{} is still running, and has to complete", culprit.name()),
+                (None, Some(status)) if self.text.is_empty() => status.summary.to_string(),
+                (None, _) => std::mem::take(&mut self.text),
+            },
         };
         self.help.extend(remedy(member, culprit.as_ref()));
         self.culprit = culprit.filter(Culprit::has_run);

@@ -97,7 +97,9 @@ impl Incident {
                 .get(name)
                 .map_or(member.service.revision, |failed| failed.revision);
             let is_explained = cause.is_some() || causes.iter().any(|cause| cause.waiting.contains(name));
-            let is_idle = member.status.as_ref().is_some_and(ServiceStatus::is_converged) || member.service.deleting;
+            let is_done =
+                |status: &ServiceStatus| status.is_converged() || status.replicas.completed >= status.replicas.desired;
+            let is_idle = member.status.as_ref().is_some_and(is_done) || member.service.deleting;
             match member.describe_serving(expected, cause.and_then(|cause| cause.culprit.as_ref())) {
                 Some(text) => serving.push(text),
                 None if is_explained || is_idle || member.service.spec.mode.is_job() => {}

@@ -66,6 +66,9 @@ test.describe("a viewer", () => {
     await expect(writer("KeyError")).toContainText("web.1 rev 2");
     await expect(writer("serving")).toHaveText("web.1 rev 1");
     expect(await writer("KeyError").getAttribute("style")).not.toBe(await writer("serving").getAttribute("style"));
+    await page.getByRole("button", { name: "Show only its log" }).click();
+    await expect(page.getByRole("log")).not.toContainText("serving");
+    await expect(page.getByRole("log")).toContainText("KeyError");
 
     await open(page, "/applications/release/web/history?to=1");
     await expect(page.getByRole("main")).toContainText(/MODE: public.*PASSWORD: .?<hidden>/s);

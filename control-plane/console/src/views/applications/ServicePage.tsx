@@ -1,6 +1,12 @@
 // One service. A single stream feeds the header and the rollout; every tab has its own address.
 
-import { Summaries, type ServiceDetail, type ServiceSummary } from "@proto/summaries_pb";
+import {
+  Summaries,
+  SummaryCondition,
+  type ReplicaSummary,
+  type ServiceDetail,
+  type ServiceSummary,
+} from "@proto/summaries_pb";
 import { lazy } from "react";
 import { useParams } from "wouter";
 import { useCan } from "@/api/access";
@@ -74,6 +80,14 @@ function describe({ kubernetesObject, mode, images, revision, reservation }: Ser
   return [...parts, reserved && `${reserved} per replica`].filter(Boolean).join(" · ");
 }
 
+/** Returns the newest replica that has failed the rollout or is failing now, as long as the service is impaired. */
+function failedReplica({ summary, slots, rollout }: ServiceDetail) {
+  const hasFailed = ({ id, status }: ReplicaSummary) =>
+    rollout?.failed.includes(id) || status?.condition === SummaryCondition.FAILED || status?.label === "restarting";
+  const failed = slots.flatMap(({ replicas }) => replicas).filter((one) => one.startedAtMs && hasFailed(one));
+  return isProblem(summary?.status) ? failed.sort((a, b) => Number(b.createdAtMs - a.createdAtMs))[0] : undefined;
+}
+
 function Content(props: { detail: ServiceDetail; summary: ServiceSummary; tab: string; window: RowWindow }) {
   const { detail, summary, tab, window } = props;
   const { namespace, name: service } = summary;
@@ -105,7 +119,7 @@ function Content(props: { detail: ServiceDetail; summary: ServiceSummary; tab: s
       id: "logs",
       label: "Logs",
       allowed: useCan("get", "replicas/log", namespace),
-      content: <LogViewer {...{ namespace, service, containers }} />,
+      content: <LogViewer {...{ namespace, service, containers }} failed={failedReplica(detail)} />,
     },
     {
       id: "terminal",

@@ -10,7 +10,7 @@ import { useStore } from "@/api/store";
 import { Badge } from "@/components/Badge";
 import { Button } from "@/components/Button";
 import { SearchInput } from "@/components/Filters";
-import { Empty, ErrorState, Loading } from "@/components/States";
+import { Empty, ErrorState, Loading, Notice } from "@/components/States";
 import { toast } from "@/components/Toasts";
 import { ContainerSelect, Toggle, useFlag } from "@/components/Tools";
 import { formatBytes, formatCount, plural } from "@/format";
@@ -29,14 +29,16 @@ interface ViewerProps {
   replica?: string;
   /** The names of the containers, starting with the main one. */
   containers?: string[];
+  /** A replica whose log probably has the cause of a failure. */
+  failed?: ReplicaSummary;
 }
 
 /** The choices for the number of earlier lines per replica. The first is the default. */
 const TAILS = [200, 2_000, LINES_MAX] as const;
 
 /** A panel that fills the rest of a `Page`. */
-export function LogViewer({ namespace, service, replica, containers }: ViewerProps) {
-  const [chosen] = useParam("replica");
+export function LogViewer({ namespace, service, replica, containers, failed }: ViewerProps) {
+  const [chosen, choose] = useParam("replica");
   const [container] = useParam("container");
   const [tailText] = useParam("tail");
   const target = { namespace, replica: replica || chosen || service, container };
@@ -55,6 +57,17 @@ export function LogViewer({ namespace, service, replica, containers }: ViewerPro
           <DownloadButton target={target} />
         </div>
       </header>
+      {failed && !chosen && (
+        <Notice
+          tone="bad"
+          title={`${failed.name} of revision ${failed.revision} has failed`}
+          actions={
+            <Button small onClick={() => choose(failed.id)}>
+              Show only its log
+            </Button>
+          }
+        />
+      )}
       {log.error && <ErrorState error={log.error} onRetry={log.refresh} />}
       {!log.error && !log.data && <Loading rows={8} />}
       {!log.error && log.data && <Output log={log} data={log.data} showsReplica={target.replica === service} />}

@@ -6,7 +6,7 @@ use gantry_auth::Scope;
 use gantry_auth::resource::{NODES, REPLICAS, SERVICES};
 use gantry_auth::verb::WATCH;
 use gantry_model::ApiError;
-use gantry_model::object::{Node, Replica};
+use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, ComputeAmount, NodeDetail, NodeSummaries, NodeSummary, ServiceShare};
 use gantry_state::State;
@@ -101,7 +101,10 @@ fn summary(state: &State, node: &Node, namespaces: &Namespaces, shares_max: usiz
         address: node.address.clone(),
         status: Some(Status::of_node(state, node).message()),
         availability: node.availability.to_proto(),
-        conditions: node.facts.conditions.iter().map(conditions::describe).collect(),
+        conditions: match node.status {
+            NodeStatus::Ready => node.facts.conditions.iter().map(conditions::describe).collect(),
+            NodeStatus::Down => Vec::new(),
+        },
         runs_server: node.facts.runs_server,
         version: node.facts.version.clone(),
         capacity: Some(total),

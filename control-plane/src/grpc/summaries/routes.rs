@@ -1,8 +1,9 @@
 //! The rules of the HTTP ingress, with their endpoints and certificates.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
-use gantry_leader::dispatch::EndpointStatus;
+use gantry_leader::dispatch::{EndpointStatus, is_ingress_unserved};
 use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{DataKind, IngressRule, IngressTls};
@@ -76,12 +77,19 @@ pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
     let state = reader.state;
     let now = reader.env.now();
     let namespaces = reader.namespaces(&[Kind::Route.plural()], "");
+    let mut routes: Vec<Claimant<'_>> = state.claimants_with_routes().collect();
+    routes.retain(|route| namespaces.contains(route.namespace.as_str()));
+    if !routes.is_empty() && is_ingress_unserved(state) {
+        return vec![Problem {
+            name: "All routes".to_string(),
+            status: Some(unserved()),
+            hint: "run `gantry node update NODE --label-add gantry.ingress=true`".to_string(),
+            ..Problem::default()
+        }];
+    }
     let mut summarize = summarizer(state, now);
     let mut found = Vec::new();
-    for route in state.claimants_with_routes() {
-        if !namespaces.contains(route.namespace.as_str()) {
-            continue;
-        }
+    for route in routes {
         let statuses = Rule::all(route).filter_map(|row| {
             let status = match route.source {
                 Source::Service(_) => certificate(state, route, row.ingress.tls.as_ref()?, now).status,
@@ -106,12 +114,21 @@ pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
 /// Returns a function that summarizes rules, and finds the endpoints of each route only once.
 pub fn summarizer<'a>(state: &'a State, now: Timestamp) -> impl FnMut(Rule<'a>) -> RouteSummary {
     let mut endpoints = BTreeMap::new();
+    let is_unserved = LazyCell::new(move || is_ingress_unserved(state));
     move |row| {
         let of_rules = endpoints
             .entry(row.route.id)
             .or_insert_with(|| EndpointStatus::of_rules(state, row.route));
-        summary(state, row, of_rules.get(row.position), now)
+        let mut route = summary(state, row, of_rules.get(row.position), now);
+        if *is_unserved {
+            route.status = Some(unserved());
+        }
+        route
     }
+}
+
+fn unserved() -> api::SummaryStatus {
+    Status::new(Failed, "unserved", "no ready node runs the ingress").message()
 }
 
 fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now: Timestamp) -> RouteSummary {

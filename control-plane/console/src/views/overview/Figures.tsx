@@ -24,7 +24,7 @@ export function Figures({ overview }: { overview: Overview }) {
   const caption = `${formatCount(desired)} desired${completed > 0 ? `, ${formatCount(completed)} completed` : ""}`;
   return (
     <div className="stats">
-      {overview.nodes && <Conditions label="Nodes" counts={overview.nodes} />}
+      {overview.nodes && <Conditions label="Nodes" counts={overview.nodes} countsUp />}
       {overview.services && <Conditions label="Services" counts={overview.services} />}
       <Stat label="Replicas" value={formatCount(ready)} unit="ready">
         <Meter label={`${ready} ready, ${caption}`} total={desired} segments={replicas} />
@@ -51,7 +51,8 @@ export function Figures({ overview }: { overview: Overview }) {
   );
 }
 
-function Conditions({ label, counts }: { label: string; counts: ConditionCounts }) {
+/** With `countsUp`, the figure includes all that have not failed: a node with a port conflict still runs replicas. */
+function Conditions({ label, counts, countsUp }: { label: string; counts: ConditionCounts; countsUp?: boolean }) {
   const segments = CONDITIONS.map(({ key, color }) => ({
     key,
     color,
@@ -60,8 +61,9 @@ function Conditions({ label, counts }: { label: string; counts: ConditionCounts 
   }));
   const others = segments.filter(({ key, value }) => key !== "healthy" && value > 0).map(({ title }) => title);
   const caption = others.join(", ") || (counts.total > 0 ? "All healthy" : "None yet");
+  const [count, state] = countsUp ? [counts.total - counts.failed, "up"] : [counts.healthy, "healthy"];
   return (
-    <Stat label={label} value={formatCount(counts.healthy)} unit={`of ${formatCount(counts.total)} healthy`}>
+    <Stat label={label} value={formatCount(count)} unit={`of ${formatCount(counts.total)} ${state}`}>
       <Meter label={caption} total={counts.total} segments={segments} />
       <span className="caption">{caption}</span>
     </Stat>

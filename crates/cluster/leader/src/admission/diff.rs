@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::plural;
 use gantry_model::spec::{Container, Delivery, Mode, Mount, MountKind, ServiceSpec, VolumePolicy};
+use gantry_model::{DataId, plural};
 use serde_json::{Value, json};
 
 /// Maximum length of a displayed value. Longer values are truncated.
@@ -26,6 +26,12 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     // It only repeats texts of other fields.
     (from.confidential, to.confidential) = Default::default();
     let mut lines = Vec::new();
+    let earlier = take_versions(&mut from);
+    for (label, versions) in take_versions(&mut to) {
+        if earlier.get(&label).is_some_and(|earlier| *earlier != versions) {
+            lines.push(format!("{label}: new content"));
+        }
+    }
     walk(
         "",
         &take_project_mounts(&mut from),
@@ -151,6 +157,22 @@ fn volume_policy(policy: &VolumePolicy) -> Value {
     json!({"size": policy.size.map(|size| size.to_string()), "backup": policy.backup, "standby": standby})
 }
 
+/// Removes the versions of the mounted configs and secrets from the spec, and returns them by a label such as `config nginx`.
+fn take_versions(spec: &mut ServiceSpec) -> BTreeMap<String, BTreeSet<DataId>> {
+    let mut versions: BTreeMap<String, BTreeSet<DataId>> = BTreeMap::new();
+    for container in spec.containers_mut() {
+        for (kind, mounts) in [("config", &mut container.configs), ("secret", &mut container.secrets)] {
+            for mount in mounts {
+                versions
+                    .entry(format!("{kind} {}", mount.source))
+                    .or_default()
+                    .extend(mount.id.take());
+            }
+        }
+    }
+    versions
+}
+
 /// Removes the project mounts from the spec and describes them by source, so that their lines name the file.
 fn take_project_mounts(spec: &mut ServiceSpec) -> Value {
     let short = |digest: &str| -> String {
@@ -272,6 +294,21 @@ mod tests {
             (left, right.as_str()),
             (format!("{}…", "a".repeat(VALUE_LENGTH_MAX)), "b")
         );
+    }
+
+    #[test]
+    fn changed_config_is_named() {
+        let mounting = |id: u64| {
+            let mount =
+                json!({ "source": "nginx", "id": DataId(id), "target": "/nginx", "uid": 0, "gid": 0, "mode": 0 });
+            let mut spec = ServiceSpec::default();
+            spec.template.containers[0]
+                .spec
+                .configs
+                .push(serde_json::from_value(mount).expect("a mount"));
+            spec
+        };
+        assert_eq!(lines(&mounting(1), &mounting(2)), ["config nginx: new content"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use gantry_model::event::{Event, EventKind};
 use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::object::{ConditionKind, ConditionReason, Rollout, Service, ServiceStatus};
-use gantry_model::{DurationMs, Name, Timestamp};
+use gantry_model::{Name, ObjectRef, Timestamp};
 use gantry_state::State;
 
 use super::tracker::Findings;
@@ -36,9 +36,9 @@ pub fn findings(state: &State) -> Findings {
         let owner = service.owner.and_then(|id| state.service(id));
         let is_superseded = owner.is_some_and(|owner| !is_watched(owner) || owner.job.last_success > Some(since));
         if kind != AlertKind::JobFailed || !is_superseded {
-            let remedy = remedy(service.namespace.as_str(), service.name.as_str());
-            let object = owner.unwrap_or(service).object();
-            findings.alerts.push(Alert::new(kind, &object, &reason, &remedy, since));
+            findings
+                .alerts
+                .push(alert(kind, &owner.unwrap_or(service).reference(), &reason, since));
         }
     }
     findings
@@ -57,13 +57,8 @@ fn failure(state: &State, service: &Service, status: &ServiceStatus) -> Option<(
         Some((AlertKind::CrashLoop, reason, converged.since))
     };
     let Some(failed) = status.condition(ConditionKind::Failed) else {
-        // Without a progress deadline, a crash loop is no condition.
-        let has_deadline = service.spec.update.progress_deadline != DurationMs::ZERO;
-        let crashing = if has_deadline || converged.holds {
-            None
-        } else {
-            crash_loop()
-        };
+        // The condition needs a progress deadline, and waits for as long as any service of the same apply is starting.
+        let crashing = if converged.holds { None } else { crash_loop() };
         return crashing.or_else(|| {
             let rolled_back = status.condition(ConditionKind::RolledBack)?;
             let is_automatic = rolled_back.reason == ConditionReason::UpdateFailed;
@@ -113,16 +108,12 @@ pub fn alert_of(state: &State, event: &Event) -> Option<Alert> {
             .and_then(|(cron, _)| named(cron))
             .filter(|cron| cron.spec.cron.is_some()),
     };
-    let object = subject.map_or_else(|| event.object.to_string(), Service::object);
-    Some(Alert::new(
-        kind,
-        &object,
-        &reason,
-        &remedy(namespace.as_str(), name),
-        event.at,
-    ))
+    let object = subject.map_or_else(|| event.object.clone(), Service::reference);
+    Some(alert(kind, &object, &reason, event.at))
 }
 
-fn remedy(namespace: &str, name: &str) -> String {
-    format!("run `gantry explain -n {namespace} {name}` and `gantry logs -n {namespace} {name}`")
+fn alert(kind: AlertKind, service: &ObjectRef, reason: &str, since: Timestamp) -> Alert {
+    let name = service.qualified_name();
+    let remedy = format!("run `gantry explain {name}` and `gantry logs {name}`");
+    Alert::new(kind, &service.to_string(), reason, &remedy, since)
 }

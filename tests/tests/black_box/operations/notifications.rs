@@ -31,6 +31,8 @@ const WORKER: &str = r#"
 name: bank
 services:
   worker: { image: "busybox:1", command: [sh, -c, "COMMAND && exec sleep 1000"], restart: always, stop_grace_period: 0s }
+  # It is never ready, which postpones the condition of its neighbor.
+  slow: { image: "busybox:1", command: [sleep, "1000"], healthcheck: { test: [CMD, "false"], start_period: 1h }, stop_grace_period: 0s }
 "#;
 
 fn until_received(cluster: &Cluster, line: &str) -> String {

@@ -145,6 +145,7 @@ fn resolve_variables(tree: &mut Node, variables: &Variables, sources: &mut Sourc
         };
         for item in items {
             if let Some((name, value)) = item.text().and_then(|name| variables.get_key_value(name)) {
+                sources.confidential.add(item.place, value);
                 item.value = Value::string(&format!("{name}={value}"));
                 if !sources.budget.take(item.size()) {
                     return false;

@@ -6,6 +6,7 @@ use gantry_model::spec::{Application, LABEL_CONFIDENTIAL};
 use crate::common::options;
 
 const MANIFEST: &str = r#"
+include: [inner/compose.yaml]
 x-shared: &shared
   URL: db://app:${API_TOKEN}@db
 services:
@@ -55,6 +56,15 @@ fn application() -> Application {
     files
         .0
         .insert(options.base_dir.join("web.env"), b"PASSWORD=hunter2\n".to_vec());
+    for (name, text) in [
+        (
+            "inner/compose.yaml",
+            "services: {inner: {image: inner, environment: [KEY]}}",
+        ),
+        ("inner/.env", "KEY=included"),
+    ] {
+        files.0.insert(options.base_dir.join(name), text.into());
+    }
     let loaded = load(&sources, &options, &files);
     loaded
         .application
@@ -73,6 +83,7 @@ fn values_are_hidden_wherever_a_service_has_them() {
     for text in ["app:1.2", "--key", "$HOME", "fallback", "written", "front"] {
         assert!(concealed.contains(text), "{text}: {concealed}");
     }
+    assert_eq!(*application.services["inner"].confidential, ["included"]);
     assert!(application.services["plain"].confidential.is_empty());
 }
 

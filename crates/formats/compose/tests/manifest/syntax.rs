@@ -15,7 +15,14 @@ fn loaded(text: &str, files: &[(&str, &str)]) -> LoadResult {
         name: "compose.yaml".to_string(),
         text: text.to_string(),
     };
-    load(&[source], &common::options(), &MemoryFiles(files.collect()))
+    let mut result = load(&[source], &common::options(), &MemoryFiles(files.collect()));
+    // The manifests that are compared differ in where their values come from.
+    for application in result.application.as_mut_slice() {
+        for spec in application.services.values_mut() {
+            spec.confidential = Vec::new().into();
+        }
+    }
+    result
 }
 
 /// Checks that two manifests yield the same application, and that only the first has the warning.

@@ -103,7 +103,9 @@ services:
     let restart = ["service", "restart", "app", "--wait", "--timeout", TIMEOUT];
     let error = cluster.gantry(&restart).fails_with(1);
     assert!(
-        error.contains("dependency migrate failed") && !error.contains(TIMEOUT),
+        error.contains("error: service shop/migrate: ")
+            && error.contains("waiting for it: app")
+            && !error.contains(TIMEOUT),
         "{error}"
     );
 
@@ -125,7 +127,7 @@ fn wait_returns_once_the_outcome_is_certain() {
     let unschedulable =
         "deploy: {placement: {constraints: [node.labels.zone == moon]}}, x-gantry: {rollout: {progress_deadline: 2s}}";
     for (name, settings, reason) in [
-        ("exhausted", exhausted, "1 replica failed"),
+        ("exhausted", exhausted, "exhausted.1 exited with code 3"),
         (
             "unschedulable",
             unschedulable,

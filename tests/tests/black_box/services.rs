@@ -195,7 +195,7 @@ fn wait_fails_when_a_replica_exits_soon_after_its_start() {
     let manifest = cluster.manifest("brief.yaml", text);
     let output = cluster.gantry(&["apply", "-f", &manifest, "--wait", "--timeout", "60s"]);
     assert_ne!(output.code, 0, "{output:?}");
-    assert!(output.err.contains("1 replica failed"), "{output:?}");
+    assert!(output.err.contains("brief.1 exited with code 3"), "{output:?}");
     delete(cluster, &manifest);
 }
 

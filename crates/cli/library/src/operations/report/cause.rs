@@ -81,9 +81,6 @@ impl Cause {
         let symptom = culprit.as_ref().and_then(|culprit| symptom(culprit, member));
         self.is_vague = symptom.is_none() && verdict.is_none();
         self.text = match (verdict, symptom) {
-            (Some(verdict), Some(symptom)) if verdict.reason == ConditionReason::JobFailed => {
-                format!("the job failed: {symptom}")
-            }
             (Some(verdict), Some(symptom)) if verdict.reason == ConditionReason::CrashLoop => {
                 format!("is in a crash loop: {symptom}")
             }

@@ -231,7 +231,7 @@ impl Agent {
         until(&what, || self.shared.outbox.phase(ReplicaId(id)) == Some(phase)).await;
     }
 
-    /// Returns the last report of a replica.
+    /// Returns the last report of a replica, or the initial status if there is none yet.
     pub(super) fn observed(&self, id: u64) -> Observed {
         self.shared.outbox.resend_all();
         let update = self
@@ -243,7 +243,7 @@ impl Agent {
                 StatusUpdate::Observed(of, observed) if of == ReplicaId(id) => Some(observed),
                 StatusUpdate::Observed(..) | StatusUpdate::Removed(_) => None,
             });
-        update.expect("there is a report")
+        update.unwrap_or_default()
     }
 
     /// Stops the agent as a service manager would, and waits until it releases the disk.

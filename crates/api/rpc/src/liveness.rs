@@ -25,6 +25,8 @@ pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     setsockopt(stream, sockopt::KeepAlive, &true)?;
     #[cfg(target_os = "linux")]
     setsockopt(stream, sockopt::TcpKeepIdle, &seconds(TCP_KEEPALIVE_IDLE))?;
+    #[cfg(target_os = "macos")]
+    setsockopt(stream, sockopt::TcpKeepAlive, &seconds(TCP_KEEPALIVE_IDLE))?;
     setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
     #[cfg(target_os = "linux")]
     setsockopt(stream, sockopt::TcpUserTimeout, &(seconds(TCP_USER_TIMEOUT) * 1000))?;

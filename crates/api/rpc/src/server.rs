@@ -104,7 +104,11 @@ impl Shared {
     /// Accepts connections until shutdown.
     async fn accept_all(&self, listener: TcpListener) {
         // A client that finds the default backlog of 128 full only retries after a whole second.
-        if let Err(error) = listen(&listener, Backlog::MAXALLOWABLE) {
+        #[cfg(target_os = "linux")]
+        let backlog = Backlog::MAXALLOWABLE;
+        #[cfg(not(target_os = "linux"))]
+        let backlog = Backlog::MAXCONN;
+        if let Err(error) = listen(&listener, backlog) {
             tracing::debug!(%error, "failed to increase the listen backlog");
         }
         let handshakes_max = pending_handshakes_max();

@@ -493,6 +493,10 @@ fn hint(state: &State, replica: &Replica) -> String {
             .unwrap_or_default(),
         Phase::Preparing | Phase::Rejected if has_failed_init(state, replica) => logs_hint(state, replica),
         Phase::Rejected => "check the image and mounts; the replica is retried automatically".to_string(),
+        Phase::Running if replica.observed.is_paused() => {
+            let name = display_name(state, replica);
+            format!("let it continue with 'gantry unpause {}/{name}'", replica.namespace)
+        }
         Phase::Running | Phase::Failed if oom => "raise the memory limit".to_string(),
         Phase::Failed => logs_hint(state, replica),
         Phase::Running if !replica.observed.ready => logs_hint(state, replica),

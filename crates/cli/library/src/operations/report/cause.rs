@@ -71,6 +71,18 @@ impl Cause {
             self.help = vec!["stop that program, or publish another port".to_string(), explain];
             return;
         }
+        if let Some(paused) = member
+            .replicas
+            .iter()
+            .find(|replica| replica.is_active() && replica.observed.is_paused())
+        {
+            self.text = format!("{} is paused", paused.name());
+            self.help.push(format!(
+                "let it continue with `gantry compose -p {} unpause {}`",
+                service.namespace, service.name
+            ));
+            return;
+        }
         let culprit = Culprit::among(&member.replicas, revision);
         // A ready replica of a service that is merely slow is not to blame.
         let is_suspect = |culprit: &Culprit| must_complete || culprit.is_failing() || !culprit.replica.is_ready();

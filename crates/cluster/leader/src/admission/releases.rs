@@ -6,17 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use gantry_model::explain::WaitReason;
 use gantry_model::object::{
-    ConditionKind, ConditionReason, DataRecord, RELEASES_KEPT, Release, Service, ServiceStatus,
+    ConditionKind, ConditionReason, DataRecord, RELEASES_KEPT, Release, Replica, Service, ServiceStatus,
 };
+use gantry_model::phase::{Phase, StateReason};
 use gantry_model::spec::{Application, DataKind, ServiceSpec};
-use gantry_model::{DurationMs, Name};
+use gantry_model::{DurationMs, Name, Timestamp};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
 
 use super::{Action, Change, Decision, TransactionBuilder, data, diff, unchanged};
 
 /// How long after a release the failure of one of its services counts against it. It exceeds the default progress deadline.
 const FAILURE_WINDOW: DurationMs = DurationMs::secs(15 * 60);
+
+/// A release that is superseded sooner than this after its replicas were created has had no chance to become healthy.
+const START_PERIOD: DurationMs = DurationMs::secs(5);
 
 /// Adds a release to the apply of `application`, and returns its number. An apply that leaves the project as it is gets none.
 pub fn record_apply(state: &State, application: &Application, author: &str, decision: &mut Decision) -> Option<u32> {
@@ -96,7 +101,9 @@ pub(super) fn store(state: &State, transaction: &mut Transaction, release: Relea
     let stored: Vec<&Release> = state.releases(&release.namespace).collect();
     if let Some(current) = stored.last() {
         transaction.require.push(unchanged(state, key(current)));
-        transaction.ops.extend(outcome_write(state, current));
+        transaction
+            .ops
+            .extend(outcome_write(state, current, release.created_at));
     }
     if stored.len() >= RELEASES_KEPT {
         // Neither idle pulls nor a series of failures may evict the last release that has worked.
@@ -121,7 +128,7 @@ fn key(release: &Release) -> Key {
 pub(super) fn keep_outcome(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
     let state = builder.state;
     if let Some(current) = state.releases(namespace).next_back()
-        && let Some(write) = outcome_write(state, current)
+        && let Some(write) = outcome_write(state, current, builder.now)
     {
         builder.require_unchanged(key(current));
         builder.ops.push(write);
@@ -134,14 +141,19 @@ pub(super) fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name)
     builder.ops.extend(releases.map(|release| Op::Delete(key(release))));
 }
 
-fn outcome_write(state: &State, current: &Release) -> Option<Op> {
-    let concluded = with_outcome(state, current);
+/// Returns the write that completes a release which ends at `now`. What has not become healthy until then has failed.
+fn outcome_write(state: &State, current: &Release, now: Timestamp) -> Option<Op> {
+    let concluded = conclude(state, current, Some(now));
     (concluded.failed != current.failed || concluded.jobs != current.jobs).then(|| Op::put(concluded.outline()))
 }
 
 /// Returns a release with the failures and completions that its services show, if it is the current one. The others have theirs.
 #[must_use]
 pub fn with_outcome(state: &State, release: &Release) -> Release {
+    conclude(state, release, None)
+}
+
+fn conclude(state: &State, release: &Release, ended_at: Option<Timestamp>) -> Release {
     let mut concluded = release.clone();
     let mut newest = state.releases(&release.namespace).rev();
     if newest.next().is_none_or(|current| current.number != release.number) {
@@ -154,7 +166,8 @@ pub fn with_outcome(state: &State, release: &Release) -> Release {
         };
         let earlier = predecessor.and_then(|earlier| earlier.spec(name));
         let is_unchanged = earlier.is_some_and(|earlier| !earlier.replaces_replicas(spec));
-        if !is_unchanged && has_failed(state, service, release) {
+        let ends_unproven = || ended_at.is_some_and(|now| is_unproven(state, service, now));
+        if !is_unchanged && (has_failed(state, service, release) || ends_unproven()) {
             concluded.failed.insert(name.clone());
         }
         let was_job = is_unchanged && predecessor.is_some_and(|earlier| earlier.jobs.contains(name));
@@ -188,6 +201,29 @@ fn has_failed(state: &State, service: &Service, release: &Release) -> bool {
             let is_current = replica.revision == service.revision && replica.is_active();
             is_current && observed.is_unhealthy() && observed.ready_since.is_none()
         })
+}
+
+/// Returns whether the replicas of a service's revision have had time to start, and none has served on its ports.
+fn is_unproven(state: &State, service: &Service, now: Timestamp) -> bool {
+    if service.spec.mode.is_job() || gantry_reconcile::is_migration(state, service) {
+        return false;
+    }
+    let replicas = || {
+        state
+            .replicas_of(service.id)
+            .filter(|replica| replica.revision == service.revision)
+    };
+    let has_worked = |replica: &Replica| {
+        let observed = &replica.observed;
+        let has_served = observed.ready_since.is_some() && observed.reason != Some(StateReason::WrongPort);
+        has_served || observed.phase == Phase::Completed
+    };
+    let is_late = |replica: &Replica| {
+        let reason = replica.explanation.as_ref().and_then(|why| why.reason.as_ref());
+        let was_free = replica.node.is_some() || reason == Some(&WaitReason::Unschedulable);
+        replica.is_active() && was_free && now.since(replica.created_at) >= START_PERIOD
+    };
+    replicas().any(is_late) && !replicas().any(has_worked)
 }
 
 /// Returns the release that a rollback restores by default: the newest earlier one that differs, preferably one that has not failed.
@@ -245,7 +281,7 @@ fn is_same(state: &State, from: &Release, to: &Release) -> bool {
     differences(state, Some(from), to).next().is_none()
 }
 
-/// Iterates over the configs, secrets and services in which two releases differ. The details of a service can have any value of its spec.
+/// Iterates over the configs, secrets and services in which two releases differ.
 pub fn differences<'a>(
     state: &'a State,
     from: Option<&'a Release>,
@@ -270,7 +306,8 @@ pub fn differences<'a>(
     data_differences(state, from, to).into_iter().chain(services)
 }
 
-/// Returns the differences between two specs, apart from restarts and the versions of their configs and secrets.
+/// Returns the differences between two specs, apart from restarts and the versions of their configs and secrets. Confidential values are
+/// hidden.
 pub(super) fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     let comparable = |spec: &ServiceSpec| {
         let mut spec = spec.clone();
@@ -280,7 +317,10 @@ pub(super) fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     };
     match from == to {
         true => Vec::new(),
-        false => diff::lines(&comparable(from), &comparable(to)),
+        false => {
+            let [from, to] = [from, to].map(comparable);
+            diff::concealed(&from, &to, &diff::lines(&from, &to))
+        }
     }
 }
 

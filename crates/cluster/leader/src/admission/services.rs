@@ -350,12 +350,17 @@ impl<'a> Update<'a> {
             service.metadata.restart_revision = Some(service.revision);
         }
         retain_exposure(builder.state, existing, &mut service);
+        let public = diff::concealed(&existing.spec, &service.spec, &self.details);
         if self.action == Action::Update {
-            let public = diff::concealed(&existing.spec, &service.spec, &self.details);
             builder.record(service.reference(), EventKind::Updated, public.join(", "));
         }
         builder.changes.push(Change {
-            details: self.details,
+            // The caller has not sent these values, and the output of a rollback often ends up in a CI log.
+            details: if self.cause == UpdateCause::Rollback {
+                public
+            } else {
+                self.details
+            },
             rollout: self.rollout,
             ..Change::new(self.action, "service", &existing.name)
         });

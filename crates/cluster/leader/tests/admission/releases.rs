@@ -344,3 +344,20 @@ fn failed_releases_are_skipped_and_do_not_evict_the_last_working_one() {
     cluster.restore(&request()).expect("release 1 is retained");
     assert_eq!(cluster.version_of("web").as_deref(), Some("1"));
 }
+
+#[test]
+fn release_that_is_replaced_before_it_becomes_ready_is_skipped() {
+    let mut cluster = Cluster::new();
+    cluster.release(&application(&[("web", versioned("1"))]));
+    cluster.release(&application(&[("web", versioned("2"))]));
+    let replica = json!({
+        "id": gantry_model::ReplicaId(1), "service": cluster.service("web").id, "namespace": "shop", "service_name": "web",
+        "slot": { "index": 1 }, "revision": 2, "created_at": 1,
+        "explanation": gantry_model::explain::Explanation::new(gantry_model::explain::WaitReason::Unschedulable, "no node".to_string(), ""),
+    });
+    let replica = Object::Replica(from_value(replica).expect("a valid replica"));
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(replica)]));
+    cluster.release(&application(&[("web", versioned("3"))]));
+    cluster.restore(&request()).expect("release 1 is retained");
+    assert_eq!(cluster.version_of("web").as_deref(), Some("1"));
+}

@@ -5,6 +5,7 @@ services:
   migrate:
     image: busybox:1
     stop_grace_period: 0s
+    restart: on-failure
     command: [sh, -c, 'test "${V:-1}" = 1 || { echo "ERROR: deadlock detected"; exit 1; }']
   web:
     image: busybox:1

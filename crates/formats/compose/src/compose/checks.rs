@@ -88,8 +88,8 @@ fn check_ipv6_ports(services: &[ParsedService], sink: &Sink) {
     }
 }
 
-/// A service whose completion is awaited by another is meant to exit, so it defaults to restarting on failure only.
-/// Otherwise it would never complete.
+/// A service whose completion is awaited by another is meant to exit, so it is never restarted after a success. As in Compose, a
+/// failure is not restarted by default either: a migration that has failed halfway must not run again unasked.
 fn one_off_services(services: &mut [ParsedService], sink: &Sink) {
     let mut awaited: BTreeMap<Name, Site> = BTreeMap::new();
     for service in services.iter() {
@@ -104,7 +104,7 @@ fn one_off_services(services: &mut [ParsedService], sink: &Sink) {
             continue;
         };
         if !service.has_restart {
-            service.spec.restart.condition = RestartCondition::OnFailure;
+            service.spec.restart.condition = RestartCondition::None;
         } else if service.spec.restart.condition == RestartCondition::Any {
             let message = format!(
                 "service '{}' is restarted only on failure, or it would never complete",

@@ -17,6 +17,7 @@ use crate::failure::Outcome;
 use crate::operations::endpoints::problems;
 use crate::operations::names;
 use crate::operations::report::excerpt::{self, Culprit};
+use crate::operations::report::with_context;
 use crate::output::style;
 
 // Arguments of `gantry explain`.
@@ -118,7 +119,11 @@ fn text(reply: &ExplainReply, logs: &str, colored: bool) -> String {
     }
     text.push_str(logs);
     if !reply.hint.is_empty() {
-        text.push_str(&format!("{} {}\n", style::help("help:", colored), reply.hint));
+        text.push_str(&format!(
+            "{} {}\n",
+            style::help("help:", colored),
+            with_context(&reply.hint)
+        ));
     }
     text
 }

@@ -306,9 +306,11 @@ impl Row<'_> {
             command = output::truncate(&command, COMMAND_LENGTH_MAX);
         }
         let command = format!("{command:?}");
-        let published = self
-            .service
-            .ports
+        // During a rollout, a replica of an earlier revision keeps the ports of that revision.
+        let mut retained = self.service.rollout.iter().flat_map(|rollout| &rollout.retained);
+        let published = retained
+            .find(|exposure| exposure.revision == replica.revision)
+            .map_or(&self.service.ports, |exposure| &exposure.ports)
             .iter()
             .filter(|port| self.guest.is_none() && replica.holds_resources() && self.is_published(port));
         let (ports, publishers): (Vec<String>, Vec<Value>) = published.map(port).unzip();

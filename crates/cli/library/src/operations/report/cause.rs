@@ -171,7 +171,12 @@ fn remedy(member: &Member, culprit: Option<&Culprit>) -> Option<String> {
     }
     let culprit = culprit?;
     let replica = &culprit.replica;
-    if replica.observed.oom_killed_at().is_some() {
+    if replica.observed.is_paused() {
+        Some(format!(
+            "resume it with `gantry compose -p {} unpause {}`",
+            replica.namespace, replica.service_name
+        ))
+    } else if replica.observed.oom_killed_at().is_some() {
         Some("raise the memory limit, or let the program use less".to_string())
     } else if replica.observed.reason == Some(StateReason::WrongPort) {
         Some(

@@ -8,6 +8,8 @@ pub mod excerpt;
 mod project;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::OnceLock;
 
 use futures::future::join_all;
 use gantry_client::Client;
@@ -24,6 +26,32 @@ use crate::output::{self, style};
 /// Maximum number of causes that a report describes, and of services that it lists in a line.
 const CAUSES_MAX: usize = 5;
 const NAMES_MAX: usize = 10;
+
+/// The option that selects the cluster of this process, if the environment does not.
+static CONTEXT_OPTION: OnceLock<String> = OnceLock::new();
+
+/// Makes the commands in reports select the same context as this one.
+pub fn set_context(context: &Path) {
+    if std::env::var_os("GANTRY_CONTEXT").is_some_and(|inherited| inherited == context.as_os_str()) {
+        return;
+    }
+    // A name has no directory part.
+    let is_directory = context.components().count() > 1;
+    let absolute = std::path::absolute(context).ok().filter(|_| is_directory);
+    let _ = CONTEXT_OPTION.set(format!(
+        "--context {}",
+        absolute.as_deref().unwrap_or(context).display()
+    ));
+}
+
+/// Adds the context of this process to the commands that a text quotes.
+pub fn with_context(text: &str) -> String {
+    let Some(option) = CONTEXT_OPTION.get() else {
+        return text.to_string();
+    };
+    let add = |text: String, quote: char| text.replace(&format!("{quote}gantry "), &format!("{quote}gantry {option} "));
+    ['`', '\''].into_iter().fold(text.to_string(), add)
+}
 
 /// A service that has not reached the goal of a command.
 #[derive(Debug, Clone)]
@@ -190,7 +218,7 @@ impl Report {
         let help = described.iter().flat_map(|cause| &cause.help);
         for line in help.chain(self.offers_rollback.then_some(&rollback)) {
             if printed.insert(line) {
-                text.push_str(&format!("{} {line}\n", style::help("help:", colored)));
+                text.push_str(&format!("{} {}\n", style::help("help:", colored), with_context(line)));
             }
         }
         text

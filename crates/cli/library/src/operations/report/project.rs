@@ -46,10 +46,15 @@ impl Member {
     }
 
     fn is_waiting(&self) -> bool {
-        matches!(
-            self.reason(),
-            Some(ConditionReason::WaitingForDependency | ConditionReason::DependencyFailed)
-        )
+        // The status may be older than the replicas.
+        let is_placed = |replica: &Replica| {
+            replica.revision == self.service.revision && replica.is_active() && replica.node.is_some()
+        };
+        !self.replicas.iter().any(is_placed)
+            && matches!(
+                self.reason(),
+                Some(ConditionReason::WaitingForDependency | ConditionReason::DependencyFailed)
+            )
     }
 
     fn meets(&self, condition: DependencyCondition) -> bool {

@@ -25,6 +25,9 @@ pub const AGENT_RUN_DIR: &str = "/run/gantry";
 /// The directory in [`AGENT_RUN_DIR`] with the context of a running `gantry dev`. Its group may read it, but not write to it.
 pub const SHARED_CONTEXT: &str = "context";
 
+/// Exists while the default data directory holds a cluster of `gantry dev`, running or not.
+const DEV_CONTEXT_DIR: &str = "/var/lib/gantry/dev-context";
+
 /// A bearer token, which is used instead of the context's identity.
 const TOKEN_VARIABLE: &str = "GANTRY_ACCESS_TOKEN";
 
@@ -241,7 +244,11 @@ fn missing(dir: &Path) -> ApiError {
             "use sudo, or join the group that it has printed, by default with `sudo usermod -aG gantry $USER`, and log in again",
         );
     }
-    ApiError::not_found(format!("context {}", dir.display()), "no cluster identity found").hint(
+    let error = ApiError::not_found(format!("context {}", dir.display()), "no cluster identity found");
+    if dir == default_read_dir() && Path::new(DEV_CONTEXT_DIR).exists() {
+        return error.hint("the cluster of `gantry dev` is stopped; start it again with `sudo gantry dev`");
+    }
+    error.hint(
         "run a cluster on this machine with `sudo gantry dev`, create one with `gantry cluster init --ssh USER@HOST`, \
          join one with `gantry cluster join --token-file FILE HOST:PORT`, or select another context with --context",
     )

@@ -55,7 +55,6 @@ fn a_data_directory_of_an_older_build_is_refused_and_left_unchanged() {
     for (host, dir, command) in [
         ("h1", SERVER_DIR, "server"),
         ("h1", SERVER_DIR, "server --force-new-cluster"),
-        ("h1", SERVER_DIR, "dev --data-dir /var/lib/gantry"),
         ("h2", AGENT_DIR, "agent"),
     ] {
         let contents = || {

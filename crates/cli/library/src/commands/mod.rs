@@ -236,9 +236,7 @@ async fn with_default_namespace(global: &Global, command: &Command) -> Result<Gl
 
 /// Runs a client command.
 pub async fn run(global: &Global, command: Command) -> Outcome {
-    if let Some(context) = &global.context {
-        crate::operations::report::set_context(context);
-    }
+    crate::operations::report::set_context(global);
     let global = &with_default_namespace(global, &command).await?;
     match command {
         Command::Doctor(args) => doctor::run(global, &args).await,

@@ -317,7 +317,11 @@ impl Row<'_> {
         let created = format!("{} ago", age::docker(now.since(replica.created_at)));
         let labels: BTreeMap<&String, &String> = self.spec.template.labels.iter().chain(&container.labels).collect();
         let labels: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let status = self.status(now);
+        let mut status = self.status(now);
+        // During a rollout, a slot has two rows of the same name.
+        if replica.revision != self.service.revision && replica.holds_resources() {
+            status.push_str(&format!(", revision {}", replica.revision));
+        }
         let ports = ports.join(", ");
         let service = self.service_name().as_str();
         let exit = self

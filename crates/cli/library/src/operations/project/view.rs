@@ -19,6 +19,9 @@ use crate::operations::report::meets;
 /// How long a container without a check or a port must run to count as ready. Compose polls at this interval.
 const UNCHECKED_SETTLE_TIME: DurationMs = DurationMs(500);
 
+/// Number of failed pulls after which a command gives up. Compose tries once, and the cluster keeps trying.
+const PULL_ATTEMPTS_MAX: u32 = 3;
+
 /// What a command waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
@@ -40,6 +43,8 @@ pub struct Seen {
     status: Option<ServiceStatus>,
     /// The newest revision seen. A rollback to another one is a failure.
     pub expected: u32,
+    /// The failed pulls that preceded the command.
+    earlier_pulls: u32,
     pub is_deleted: bool,
 }
 
@@ -58,6 +63,9 @@ impl View {
         let earlier = earlier.filter(|seen| seen.service.id == service.id);
         let seen = Seen {
             expected: earlier.map_or(0, |seen| seen.expected).max(service.revision),
+            earlier_pulls: earlier
+                .map_or(u32::MAX, |seen| seen.earlier_pulls)
+                .min(service.pull.attempts),
             status: status.filter(|status| status.observed_generation == service.generation()),
             service,
             is_deleted,
@@ -158,6 +166,13 @@ impl View {
         }
         if let Some(failure) = failure {
             return Progress::Failed(failure.message.to_string());
+        }
+        let pulls = service.pull.attempts;
+        if let Some(image) = service
+            .next_pull()
+            .filter(|_| pulls >= PULL_ATTEMPTS_MAX && pulls > seen.earlier_pulls)
+        {
+            return Progress::Failed(format!("failed to pull image {image}: {}", service.pull.error));
         }
         if service.deleting && service.job.ended.is_none() {
             return Progress::Failed("is being deleted".to_string());

@@ -83,6 +83,15 @@ impl Cause {
             ));
             return;
         }
+        if let Some(image) = service
+            .next_pull()
+            .filter(|_| service.pull.attempts > 0 && !service.pull.failed)
+        {
+            self.text = format!("failed to pull image {image}: {}", service.pull.error);
+            let retry = "check the image name and the connection to its registry; the cluster keeps trying";
+            self.help = vec![retry.to_string(), explain];
+            return;
+        }
         let culprit = Culprit::among(&member.replicas, revision);
         // A ready replica of a service that is merely slow is not to blame.
         let is_suspect = |culprit: &Culprit| must_complete || culprit.is_failing() || !culprit.replica.is_ready();

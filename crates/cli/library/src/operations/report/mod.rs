@@ -8,7 +8,7 @@ pub mod excerpt;
 mod project;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use futures::future::join_all;
@@ -20,6 +20,7 @@ use gantry_proto::api::ExplainRequest;
 use self::cause::Cause;
 use self::project::Project;
 pub use self::project::meets;
+use crate::args::Global;
 use crate::failure::Failure;
 use crate::output::{self, style};
 
@@ -27,26 +28,35 @@ use crate::output::{self, style};
 const CAUSES_MAX: usize = 5;
 const NAMES_MAX: usize = 10;
 
-/// The option that selects the cluster of this process, if the environment does not.
-static CONTEXT_OPTION: OnceLock<String> = OnceLock::new();
+/// The options that select the cluster of this process, as far as the environment does not.
+static CLUSTER_OPTIONS: OnceLock<String> = OnceLock::new();
 
-/// Makes the commands in reports select the same context as this one.
-pub fn set_context(context: &Path) {
-    if std::env::var_os("GANTRY_CONTEXT").is_some_and(|inherited| inherited == context.as_os_str()) {
-        return;
+/// Makes the commands in reports select the same cluster as this one.
+pub fn set_context(global: &Global) {
+    let mut options = Vec::new();
+    let inherited = std::env::var_os("GANTRY_CONTEXT").map(PathBuf::from);
+    if let Some(context) = global.context.as_deref().filter(|_| global.context != inherited) {
+        // A name has no directory part.
+        let absolute = std::path::absolute(context)
+            .ok()
+            .filter(|_| context.components().count() > 1);
+        options.push(format!(
+            "--context {}",
+            absolute.as_deref().unwrap_or(context).display()
+        ));
     }
-    // A name has no directory part.
-    let is_directory = context.components().count() > 1;
-    let absolute = std::path::absolute(context).ok().filter(|_| is_directory);
-    let _ = CONTEXT_OPTION.set(format!(
-        "--context {}",
-        absolute.as_deref().unwrap_or(context).display()
-    ));
+    let servers = global.server.join(",");
+    if servers != std::env::var("GANTRY_SERVER").unwrap_or_default() {
+        options.push(format!("--server {servers}"));
+    }
+    if !options.is_empty() {
+        CLUSTER_OPTIONS.get_or_init(|| options.join(" "));
+    }
 }
 
 /// Adds the context of this process to the commands that a text quotes.
 pub fn with_context(text: &str) -> String {
-    let Some(option) = CONTEXT_OPTION.get() else {
+    let Some(option) = CLUSTER_OPTIONS.get() else {
         return text.to_string();
     };
     let add = |text: String, quote: char| text.replace(&format!("{quote}gantry "), &format!("{quote}gantry {option} "));
@@ -164,7 +174,8 @@ impl Incident {
                 .text
                 .push_str(&format!("; {}: {}", shared.replicas, shared.reason));
         }
-        if !explained.hint.is_empty() && cause.culprit.is_none() {
+        let has_remedy = cause.help.len() > 1;
+        if !explained.hint.is_empty() && cause.culprit.is_none() && !has_remedy {
             cause.help.insert(0, explained.hint);
         }
     }

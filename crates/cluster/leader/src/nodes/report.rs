@@ -27,6 +27,9 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, report: Report) -> Opt
     let replica = state.replica(id).filter(|replica| replica.node == Some(node))?;
     match report {
         Report::Observed(mut observed) => {
+            if let Some(revision) = state.revision_of(replica.service, replica.revision) {
+                super::confidential::conceal(&revision.spec, &mut observed);
+            }
             if observed.message.len() > MESSAGE_BYTES_MAX {
                 observed.message = truncate(&observed.message, MESSAGE_BYTES_MAX).into();
             }

@@ -18,6 +18,8 @@ pub(super) struct Sampler {
     created_at: Timestamp,
     /// The last reading of each container of the running replicas.
     readings: BTreeMap<ReplicaId, CpuTime>,
+    /// The processes that the OOM killer had killed by then, in the containers where it had.
+    oom_kills: BTreeMap<ReplicaId, u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +35,7 @@ impl Sampler {
             shared,
             containers,
             readings: BTreeMap::new(),
+            oom_kills: BTreeMap::new(),
         }
     }
 
@@ -65,6 +68,17 @@ impl Sampler {
                     total_us: stats.cpu.total_us,
                 };
                 self.readings.insert(container, reading);
+                let kills = stats.memory.oom_kills;
+                // An exit reports its own kill.
+                if kills > 0
+                    && self.oom_kills.insert(container, kills) != Some(kills)
+                    && (previous.is_some() || is_new)
+                    && observed.pid.is_some()
+                    && observed.oom_killed_at().is_none()
+                {
+                    let message = format!("a process was killed for lack of memory ({kills} so far): raise the memory limit");
+                    self.shared.outbox.warn(key.id, message);
+                }
                 let (cpu_millis, memory_bytes) = total.get_or_insert_default();
                 // The CPU time of a container that an earlier agent started accrued over an unknown period.
                 if previous.is_some() || is_new {
@@ -75,6 +89,8 @@ impl Sampler {
             let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
             rows.extend(total.map(|(cpu, memory)| (key.clone(), [narrow(cpu), narrow(memory >> 10), 1])));
         }
+        let readings = &self.readings;
+        self.oom_kills.retain(|container, _| readings.contains_key(container));
         (self, rows)
     }
 }

@@ -82,6 +82,18 @@ pub(super) async fn kill(service: &NodeService, request: &KillContainerRequest) 
     }
 }
 
+/// Describes a container. As in Docker, it counts as OOM killed if any of its processes was, even while it runs.
+pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<Container, ApiError> {
+    let mut container = service.inspect(name)?;
+    if container.service.is_some() && container.state.pid.is_some() {
+        let containers = service.containers.clone();
+        let id = container.id;
+        let stats = crate::host::blocking(move || containers.supervised(id)?.stats().ok()).await;
+        container.state.oom_killed |= stats.is_some_and(|stats| stats.memory.oom_kills > 0);
+    }
+    Ok(container)
+}
+
 /// Freezes or thaws a container.
 pub(super) async fn pause(service: &NodeService, container: &str, is_paused: bool) -> Result<Container, ApiError> {
     match replicas::is_qualified(container) {

@@ -190,7 +190,7 @@ impl Engine for NodeService {
         &self,
         request: Request<ContainerRequest>,
     ) -> Result<Response<StandaloneContainer>, Status> {
-        respond_with(self.inspect(&authorized(request)?.container))
+        respond_with(containers::inspect(self, &authorized(request)?.container).await)
     }
 
     async fn prune_containers(

@@ -76,7 +76,8 @@ impl Sampler {
                     && observed.pid.is_some()
                     && observed.oom_killed_at().is_none()
                 {
-                    let message = format!("a process was killed for lack of memory ({kills} so far): raise the memory limit");
+                    let message =
+                        format!("a process was killed for lack of memory ({kills} so far): raise the memory limit");
                     self.shared.outbox.warn(key.id, message);
                 }
                 let (cpu_millis, memory_bytes) = total.get_or_insert_default();

@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use gantry_auth::{resource, verb};
-use gantry_client::{Client, Query};
+use gantry_client::{Client, Engine, Query};
 use gantry_env::{Env, System};
 use gantry_model::object::{
     Node, NodeCondition, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service, ServiceStatus,
 };
 use gantry_model::phase::{Desired, Exit, Health, ObservedContainer, Phase, RunState, StateReason};
-use gantry_model::spec::{Container, Mode, PortMode, PortSpec, ServiceSpec};
+use gantry_model::spec::{Container, ContainerSpec, Mode, PortMode, PortSpec, ServiceSpec};
 use gantry_model::{ApiError, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::api::ImageRequest;
 use serde_json::{Value, json};
 
 use super::options::ProjectOptions;
@@ -33,6 +35,9 @@ const STATES: [&str; 7] = [
     "created",
     "exited",
 ];
+
+/// How long `ps` waits for a node to describe an image.
+const IMAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Length of a truncated command, as in Docker.
 const COMMAND_LENGTH_MAX: usize = 20;
@@ -115,6 +120,10 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     add_created(&mut replicas, &services);
     replicas.sort_by_cached_key(|replica| (replica.service_name.clone(), replica.slot, Reverse(replica.created_at)));
     let mut table = Table::new(&["NAME", "IMAGE", "COMMAND", "SERVICE", "CREATED", "STATUS", "PORTS"]).wide(&["NODE"]);
+    let images = match args.quiet || args.services {
+        true => BTreeMap::new(),
+        false => image_configs(&client, &replicas, &revisions).await,
+    };
     let mut slots = BTreeSet::new();
     let mut shown = BTreeSet::<&str>::new();
     for replica in &replicas {
@@ -126,6 +135,7 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
             |revision: &&RevisionRecord| revision.service == service.id && revision.number == replica.revision;
         let mut row = Row {
             guest: None,
+            images: &images,
             spec: revisions
                 .iter()
                 .find(is_revision)
@@ -174,6 +184,53 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     Ok(())
 }
 
+/// Returns the configurations, by digest, of the images that supply a command. Only nodes have them, so this is best effort.
+async fn image_configs(client: &Client, replicas: &[Replica], revisions: &[RevisionRecord]) -> BTreeMap<String, Value> {
+    let mut holders = BTreeMap::new();
+    for replica in replicas
+        .iter()
+        .filter(|replica| replica.observed.phase == Phase::Running)
+    {
+        let is_own = |record: &&RevisionRecord| record.service == replica.service && record.number == replica.revision;
+        let containers = revisions
+            .iter()
+            .filter(is_own)
+            .flat_map(|record| &record.spec.template.containers);
+        let inheriting =
+            containers.filter(|container| container.spec.entrypoint.is_none() && container.spec.command.is_none());
+        holders.extend(inheriting.filter_map(|container| container.spec.image_digest.clone().zip(replica.node)));
+    }
+    if holders.is_empty()
+        || !client
+            .is_allowed(verb::CREATE, resource::NODES_PROXY)
+            .await
+            .unwrap_or(false)
+    {
+        return BTreeMap::new();
+    }
+    let calls = holders.into_iter().map(|(digest, node)| async move {
+        let engine = Engine::relayed(client).await.ok()?.on(node);
+        let reply = engine.inspect_image(ImageRequest { image: digest.clone() });
+        let reply = tokio::time::timeout(IMAGE_TIMEOUT, reply).await.ok()?.ok()?;
+        let details = Value::from_proto(reply.details).ok()?;
+        Some((digest, details["Config"].clone()))
+    });
+    futures::future::join_all(calls).await.into_iter().flatten().collect()
+}
+
+/// Returns the command of a container, or else that in the configuration of its image.
+fn command_line(container: &ContainerSpec, config: &Value) -> String {
+    let own = container.entrypoint.iter().chain(&container.command).flatten();
+    let mut words: Vec<&str> = own.map(String::as_str).collect();
+    if container.entrypoint.is_none() && container.command.is_none() {
+        let lists = ["Entrypoint", "Cmd"]
+            .into_iter()
+            .filter_map(|key| config[key].as_array());
+        words.extend(lists.flatten().filter_map(Value::as_str));
+    }
+    words.join(" ")
+}
+
 /// A replica, as Compose describes a container.
 struct Row<'a> {
     service: &'a Service,
@@ -181,6 +238,8 @@ struct Row<'a> {
     spec: &'a ServiceSpec,
     /// The container of a service that shares the replica's network, instead of the first.
     guest: Option<&'a Container>,
+    /// See [`image_configs`].
+    images: &'a BTreeMap<String, Value>,
     status: Option<&'a ServiceStatus>,
     node: Option<&'a Node>,
     /// All nodes of the cluster.
@@ -300,8 +359,11 @@ impl Row<'_> {
         let name = container_name(replica, prefix.as_str(), self.node);
         // The ID of the replica would denote its first container.
         let id = self.guest.map_or_else(|| replica.id.to_string(), |_| name.clone());
-        let words = container.entrypoint.iter().chain(&container.command).flatten();
-        let mut command = words.map(String::as_str).collect::<Vec<_>>().join(" ");
+        let config = container
+            .image_digest
+            .as_ref()
+            .and_then(|digest| self.images.get(digest));
+        let mut command = command_line(container, config.unwrap_or(&Value::Null));
         if !no_trunc {
             command = output::truncate(&command, COMMAND_LENGTH_MAX);
         }
@@ -393,4 +455,19 @@ pub async fn ls(global: &Global, args: &LsArgs) -> Outcome {
         format => output::list_with_header(format, &table)?,
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_without_a_command_shows_that_of_its_image() {
+        let config = json!({ "Entrypoint": ["/entry"], "Cmd": ["serve", "-v"] });
+        let mut container = ContainerSpec::default();
+        assert_eq!(command_line(&container, &config), "/entry serve -v");
+        assert_eq!(command_line(&container, &Value::Null), "");
+        container.command = Some(vec!["work".to_string()]);
+        assert_eq!(command_line(&container, &config), "work");
+    }
 }

@@ -11,6 +11,9 @@ use gantry_state::State;
 
 use super::tracker::Findings;
 
+/// Failed attempts after which a pull is reported, although it is still retried. With their backoff they take at least 15 seconds.
+const PULL_ATTEMPTS_MAX: u32 = 5;
+
 /// Returns the problems of all services. It visits the replicas only of services that have not converged.
 pub fn findings(state: &State) -> Findings {
     let mut findings = Findings {
@@ -57,6 +60,9 @@ fn failure(state: &State, service: &Service, status: &ServiceStatus) -> Option<(
         Some((AlertKind::CrashLoop, reason, converged.since))
     };
     let Some(failed) = status.condition(ConditionKind::Failed) else {
+        if let Some(reason) = service.describe_pull().filter(|_| service.pull.attempts >= PULL_ATTEMPTS_MAX) {
+            return Some((AlertKind::RolloutFailed, reason, converged.since));
+        }
         // The condition needs a progress deadline, and waits for as long as any service of the same apply is starting.
         let crashing = if converged.holds { None } else { crash_loop() };
         return crashing.or_else(|| {
@@ -116,4 +122,34 @@ fn alert(kind: AlertKind, service: &ObjectRef, reason: &str, since: Timestamp) -
     let name = service.qualified_name();
     let remedy = format!("run `gantry explain {name}` and `gantry logs {name}`");
     Alert::new(kind, &service.to_string(), reason, &remedy, since)
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::ServiceId;
+    use gantry_model::object::{PendingImage, ReplicaCounts};
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn pull_that_keeps_failing_is_a_failed_rollout() {
+        let name = |text: &str| Name::new(text).expect("a name");
+        let mut service = Service::new(ServiceId(1), name("shop"), name("web"), Default::default(), Timestamp(1));
+        service.pull.images.push(PendingImage {
+            image: "web:1".to_string(),
+            refresh: false,
+            digest: None,
+        });
+        let status: ServiceStatus = from_value(json!({
+            "service": service.id, "observed_generation": 1, "observed_revision": 1, "summary": "", "replicas": ReplicaCounts::default(),
+            "conditions": [{ "kind": "converged", "holds": false, "reason": "pulling_image", "since": 1 }],
+        }))
+        .expect("a status");
+        for (attempts, expected) in [(PULL_ATTEMPTS_MAX - 1, None), (PULL_ATTEMPTS_MAX, Some(AlertKind::RolloutFailed))] {
+            service.pull.attempts = attempts;
+            let found = failure(&State::default(), &service, &status);
+            assert_eq!(found.map(|(kind, _, _)| kind), expected);
+        }
+    }
 }

@@ -60,7 +60,10 @@ fn failure(state: &State, service: &Service, status: &ServiceStatus) -> Option<(
         Some((AlertKind::CrashLoop, reason, converged.since))
     };
     let Some(failed) = status.condition(ConditionKind::Failed) else {
-        if let Some(reason) = service.describe_pull().filter(|_| service.pull.attempts >= PULL_ATTEMPTS_MAX) {
+        if let Some(reason) = service
+            .describe_pull()
+            .filter(|_| service.pull.attempts >= PULL_ATTEMPTS_MAX)
+        {
             return Some((AlertKind::RolloutFailed, reason, converged.since));
         }
         // The condition needs a progress deadline, and waits for as long as any service of the same apply is starting.
@@ -135,7 +138,13 @@ mod tests {
     #[test]
     fn pull_that_keeps_failing_is_a_failed_rollout() {
         let name = |text: &str| Name::new(text).expect("a name");
-        let mut service = Service::new(ServiceId(1), name("shop"), name("web"), Default::default(), Timestamp(1));
+        let mut service = Service::new(
+            ServiceId(1),
+            name("shop"),
+            name("web"),
+            Default::default(),
+            Timestamp(1),
+        );
         service.pull.images.push(PendingImage {
             image: "web:1".to_string(),
             refresh: false,
@@ -146,7 +155,10 @@ mod tests {
             "conditions": [{ "kind": "converged", "holds": false, "reason": "pulling_image", "since": 1 }],
         }))
         .expect("a status");
-        for (attempts, expected) in [(PULL_ATTEMPTS_MAX - 1, None), (PULL_ATTEMPTS_MAX, Some(AlertKind::RolloutFailed))] {
+        for (attempts, expected) in [
+            (PULL_ATTEMPTS_MAX - 1, None),
+            (PULL_ATTEMPTS_MAX, Some(AlertKind::RolloutFailed)),
+        ] {
             service.pull.attempts = attempts;
             let found = failure(&State::default(), &service, &status);
             assert_eq!(found.map(|(kind, _, _)| kind), expected);

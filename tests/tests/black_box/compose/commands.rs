@@ -280,17 +280,21 @@ configs: { settings: { content: VERSION } }
 
 #[test]
 fn failed_release_is_rolled_back_without_running_its_migration_again() {
-    let project = Project::start(&RELEASED.replace("VERSION", "good"));
+    let with_orphan = RELEASED.replace("services:", "services:\n  old: { <<: *base, volumes: [/anonymous] }");
+    let project = Project::start(&with_orphan.replace("VERSION", "good"));
     project.run("up --wait");
+    let orphan = project.id("old");
     project.write(&RELEASED.replace("VERSION", "bad"));
-    let failed = project.compose("up --rollback-on-failure");
+    let failed = project.compose("up --remove-orphans --rollback-on-failure");
     assert_eq!(failed.code, 1, "{}", failed.err);
     assert!(
         failed.err.contains("rolled shop back to release 1, as release 3"),
         "{}",
         failed.err
     );
-    assert_eq!(project.running(), "shop-db-1 shop-web-1");
+    project.write(&with_orphan.replace("VERSION", "good"));
+    assert_eq!(project.running(), "shop-db-1 shop-old-1 shop-web-1");
+    assert_eq!(project.id("old"), orphan);
     assert_eq!(project.in_db("cat /data/runs /settings"), "good\nbad\ngood");
 
     let history = project.compose("history --format {{.Release}}:{{.Status}}").ok();

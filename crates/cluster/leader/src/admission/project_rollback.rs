@@ -11,13 +11,14 @@ use gantry_model::object::{DataRecord, Release, Replica, Service, Suspension};
 use gantry_model::phase::Phase;
 use gantry_model::resource::{DEFAULT_DATA_KEY, ResourceKey};
 use gantry_model::spec::{
-    ContainerSpec, DataKind, DataSpec, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec,
+    Application, ContainerSpec, DataKind, DataSpec, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec,
 };
 use gantry_model::{ApiError, DataId, Name, Timestamp};
 use gantry_reconcile::{converged, is_migration};
 use gantry_state::{Key, Op, State};
 
 use super::deletion::delete_service;
+use super::empty_volumes::{self, Visibility};
 use super::releases::{self, deployed};
 use super::services::{ANNOTATION_SCALED, restore_service};
 use super::{
@@ -94,8 +95,8 @@ pub fn admit(
         .ingress
         .release(replaced.chain(added.iter().copied()).map(|service| service.id));
     let restored: BTreeSet<Name> = specs.keys().cloned().collect();
-    for (name, spec) in specs {
-        restore_service(&mut builder, namespace, &name, spec)?;
+    for (name, spec) in &specs {
+        restore_service(&mut builder, namespace, name, spec.clone())?;
     }
     for service in &added {
         remove(&mut builder, service, target.number);
@@ -110,6 +111,11 @@ pub fn admit(
     data::check_mounts(&builder)?;
 
     let mut decision = apply::finish(builder)?;
+    let application = Application {
+        services: specs,
+        ..application_of(state, namespace, namespace, &ServiceSpec::default())
+    };
+    empty_volumes::warn(state, &application, Visibility::Namespace, &mut decision);
     if request.reruns_jobs {
         suspend::start_named(state, namespace, jobs_of(state, &target).iter(), &mut decision);
     }

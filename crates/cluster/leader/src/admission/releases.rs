@@ -167,7 +167,8 @@ fn conclude(state: &State, release: &Release, ended_at: Option<Timestamp>) -> Re
         let earlier = predecessor.and_then(|earlier| earlier.spec(name));
         let is_unchanged = earlier.is_some_and(|earlier| !earlier.replaces_replicas(spec));
         let ends_unproven = || ended_at.is_some_and(|now| is_unproven(state, service, now));
-        if !is_unchanged && (has_failed(state, service, release) || ends_unproven()) {
+        let is_retried = predecessor.is_some_and(|earlier| earlier.failed.contains(name)) && release.restores.is_none();
+        if (!is_unchanged || is_retried) && (has_failed(state, service, release) || ends_unproven()) {
             concluded.failed.insert(name.clone());
         }
         let was_job = is_unchanged && predecessor.is_some_and(|earlier| earlier.jobs.contains(name));

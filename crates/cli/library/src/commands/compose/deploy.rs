@@ -85,6 +85,8 @@ pub struct Plan {
     orphans: Names,
     /// Whether the apply removes them, which lets a renamed service keep its ports.
     prune: bool,
+    /// Whether they outlast the apply if they can, so that a rollback finds them with their data.
+    pub defers_orphans: bool,
 }
 
 /// A project after the write of `up`.
@@ -198,6 +200,7 @@ impl Plan {
                 .map(|service| service.name.clone())
                 .collect(),
             prune: !orphans.is_empty(),
+            defers_orphans: false,
             prepared,
             selected,
             kept,
@@ -266,13 +269,25 @@ impl Plan {
         if !self.kept.is_empty() && !args.no_start {
             request_start(&client, &namespace, strings(self.kept.keys())).await?;
         }
-        let request = ApplyRequest {
+        let mut request = ApplyRequest {
             application: Some(application.to_proto()),
             prune: self.prune,
             no_start: args.no_start,
             stop_timeout_seconds: args.timeout.seconds,
             ..ApplyRequest::default()
         };
+        if self.prune && self.defers_orphans {
+            let beside_orphans = ApplyRequest {
+                prune: false,
+                dry_run: true,
+                ..request.clone()
+            };
+            // A renamed service needs the ports of its orphan, and a removal that is the only change is a release of its own.
+            request.prune = !client
+                .apply_request(beside_orphans)
+                .await
+                .is_ok_and(|reply| reply.release > 0);
+        }
         if !self.renewed.is_empty() {
             remove_replaced(&client, &namespace, &request, self.renewed, progress).await?;
         }

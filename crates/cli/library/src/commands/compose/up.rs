@@ -36,7 +36,7 @@ pub struct UpArgs {
     #[command(flatten)]
     readiness: ReadinessArgs,
     /// Restore the previous release if a service fails or does not become healthy (implies --wait)
-    #[arg(long, conflicts_with = "no_start")]
+    #[arg(long, conflicts_with_all = ["no_start", "renew_anon_volumes"])]
     rollback_on_failure: bool,
     #[command(flatten)]
     attachment: AttachArgs,
@@ -105,7 +105,8 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     let files = options.files_for(&args.deploy.services);
     let manifest = manifest::read(global, &files)?;
     let roles = Roles::new(&manifest, args)?;
-    let plan = Plan::new(global, manifest, &args.deploy).await?;
+    let mut plan = Plan::new(global, manifest, &args.deploy).await?;
+    plan.defers_orphans = args.rollback_on_failure;
     if let Some(name) = roles.code_from.as_ref().filter(|name| !plan.selected.contains(*name)) {
         let reason = format!("service {name} is not among those that are started");
         return Err(ApiError::invalid("--exit-code-from", reason)

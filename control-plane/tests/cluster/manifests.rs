@@ -247,7 +247,7 @@ services:
     deploy: {labels: {token: '${PASSWORD}'}}
     configs: [settings]
 configs:
-  settings: {content: 'password ${PASSWORD}'}
+  settings: {content: 'password ${PASSWORD}', labels: {token: '${PASSWORD}'}}
 ";
 
 /// Returns what a client can read of the service `web`, through both APIs.

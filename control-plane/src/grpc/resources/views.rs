@@ -9,6 +9,7 @@ use gantry_leader::admission::networks;
 use gantry_model::ApiError;
 use gantry_model::object::{Node, Replica, RevisionRecord, Service};
 use gantry_model::resource::{Kind, Resource};
+use gantry_model::spec::{HIDDEN, LABEL_CONFIDENTIAL};
 use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
 use gantry_raft::{Replicated, ResourceHistory, Topic};
@@ -198,9 +199,13 @@ impl View {
 
     /// Returns a stored resource with this version.
     pub fn stored(&self, resource: &Resource, version: u64) -> api::Resource {
-        let Some(concealed) = resource.concealed() else {
+        let Some(mut concealed) = resource.concealed() else {
             return api::Resource::new(resource, version);
         };
+        let labels = concealed.metadata.labels.iter_mut();
+        for (_, value) in labels.filter(|(key, _)| *key != LABEL_CONFIDENTIAL) {
+            HIDDEN.clone_into(value);
+        }
         let key = resource.key();
         match may_reveal(self.call.as_deref(), &self.state, CONFIGS, (&key.namespace, &key.name)) {
             true => api::Resource::new(resource, version),

@@ -7,9 +7,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use gantry_auth::verb::{CREATE, GET};
 use gantry_auth::{Attributes, Authorizer, Scope};
+use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::resource::{DataObject, FIELD_SETTINGS, Kind, Resource, Spec};
-use gantry_model::spec::{DataKind, HIDDEN};
+use gantry_model::spec::{DataKind, HIDDEN, LABEL_CONFIDENTIAL};
 use gantry_model::{ApiError, Bytes64};
 use gantry_state::{Object as Record, Op, State, Transaction};
 use serde_json::{Map, Value, json};
@@ -35,7 +36,11 @@ impl Handler for ConfigMaps {
         let mut object = document::render(state, resource, entry)?;
         // All readers share the object.
         let stored = document::source(state, entry)?;
-        show_data(stored.concealed().as_ref().unwrap_or(stored), &mut object.value);
+        let concealed = stored.concealed();
+        if concealed.is_some() {
+            object.value.set("metadata.labels", json!({LABEL_CONFIDENTIAL: "true"}));
+        }
+        show_data(concealed.as_ref().unwrap_or(stored), &mut object.value);
         Some(object)
     }
 
@@ -50,13 +55,17 @@ impl Handler for ConfigMaps {
         let text = rest.remove_at("data").unwrap_or_default().string_map("");
         data.extend(text.into_iter().map(|(key, text)| (key, Bytes64(text.into_bytes()))));
         let stored = document::stored(write.state(), resource, &ObjectKey::of(new));
-        if let Some((_, old)) = stored
-            .filter(|stored| stored.concealed().is_some())
-            .and_then(Resource::data)
-        {
+        if let Some(stored) = stored.filter(|stored| stored.concealed().is_some()) {
+            // The client has read neither the values nor the other labels.
             for (key, value) in data.iter_mut().filter(|(_, value)| value.0 == HIDDEN.as_bytes()) {
-                *value = old.data.get(key).unwrap_or(&*value).clone();
+                if let Some(old) = stored.data().and_then(|(_, old)| old.data.get(key)) {
+                    value.clone_from(old);
+                }
             }
+            let mut labels = stored.metadata.labels.clone();
+            labels.remove(LABEL_CONFIDENTIAL);
+            labels.extend(new.string_map("metadata.labels"));
+            rest.set_or_omit("metadata.labels", from_string_map(&labels));
         }
         let object = DataObject {
             data: Arc::new(data),
@@ -67,9 +76,10 @@ impl Handler for ConfigMaps {
     }
 }
 
-/// Gives a ConfigMap the values of a confidential config.
+/// Gives a ConfigMap the values and labels of a confidential config.
 pub(crate) fn reveal(stored: &Resource, object: &mut Value) {
     if stored.concealed().is_some() {
+        object.set("metadata.labels", from_string_map(&stored.metadata.labels));
         show_data(stored, object);
     }
 }

@@ -26,15 +26,15 @@ pub(super) fn mark_services(root: &Node, services: &mut BTreeMap<Name, ServiceSp
     }
 }
 
-/// Labels the configs whose content is a variable, or has one in it.
+/// Labels the configs whose content is a variable, or that have one in their content or labels.
 pub(super) fn mark_configs(root: &Node, configs: &mut BTreeMap<Name, DataSpec>, context: &Context<'_>) {
     for (name, config) in configs {
         let Some(entry) = root.get("configs").and_then(|all| all.get(name.as_str())) else {
             continue;
         };
         let mut texts = BTreeSet::new();
-        if let Some(content) = entry.get("content") {
-            context.confidential.collect(content, &mut texts);
+        for node in ["content", "labels"].into_iter().filter_map(|key| entry.get(key)) {
+            context.confidential.collect(node, &mut texts);
         }
         if entry.get("environment").is_some() || !texts.is_empty() {
             config.labels.insert(LABEL_CONFIDENTIAL.to_string(), "true".to_string());

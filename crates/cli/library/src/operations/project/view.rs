@@ -286,8 +286,8 @@ impl View {
     /// Returns whether every slot, or one of a job, has an accepted replica of the current revision, and the others are stopping.
     fn fills(&self, seen: &Seen, accepts: impl Fn(&Replica) -> bool) -> bool {
         let service = &seen.service;
-        let per_node = seen.status.as_ref().map(|status| status.replicas.desired);
-        let Some(count) = service.spec.mode.slots().or(per_node.filter(|count| *count > 0)) else {
+        let desired = seen.status.as_ref().map(|status| status.replicas.desired);
+        let Some(count) = service.spec.mode.slots().or(desired.filter(|count| *count > 0)) else {
             return false;
         };
         let is_current = |replica: &Replica| {
@@ -303,7 +303,8 @@ impl View {
         let needed = if service.spec.mode.is_job() {
             count.min(1)
         } else {
-            count
+            // The status leaves out the slots that a user has stopped.
+            count.min(desired.unwrap_or(count))
         };
         service.suspension.is_none()
             && service.next_pull().is_none()

@@ -295,6 +295,7 @@ fn failed_release_is_rolled_back_without_running_its_migration_again() {
     project.write(&with_orphan.replace("VERSION", "good"));
     assert_eq!(project.running(), "shop-db-1 shop-old-1 shop-web-1");
     assert_eq!(project.id("old"), orphan);
+    assert!(project.run("start").contains("skipped service shop/migrate"));
     assert_eq!(project.in_db("cat /data/runs /settings"), "good\nbad\ngood");
 
     let history = project.compose("history --format {{.Release}}:{{.Status}}").ok();

@@ -203,17 +203,28 @@ fn leave_jobs(
                 spec.depends_on.retain(|dependency, _| dependency != name);
             }
         }
-        if let Some(service) = stuck.filter(|service| service.suspension != Some(Suspension::Stopped)) {
-            let mut stopped = service.clone();
-            stopped.suspension = Some(Suspension::Stopped);
-            builder.require_unchanged(Key::Service(service.id));
-            builder.record(service.reference(), EventKind::Stopped, "by a rollback".to_string());
-            builder.ops.push(Op::put(stopped));
+        if let Some(service) = service {
+            let mut undone = service.clone();
+            undone
+                .metadata
+                .annotations
+                .insert(suspend::ANNOTATION_UNDONE.to_string(), "true".to_string());
+            if stuck.is_some() && service.suspension != Some(Suspension::Stopped) {
+                undone.suspension = Some(Suspension::Stopped);
+                builder.record(service.reference(), EventKind::Stopped, "by a rollback".to_string());
+            }
+            if undone != *service {
+                builder.require_unchanged(Key::Service(service.id));
+                builder.ops.push(Op::put(undone));
+            }
         }
-        let outcome = if stuck.is_some() { "stopped instead of" } else { "not" };
-        let number = target.number;
-        let warning =
-            format!("is a job, so it is {outcome} restored; --rerun-jobs runs it again as in release {number}");
+        let is_running = service.is_some_and(|service| state.replicas_of(service.id).any(Replica::holds_resources));
+        let outcome = match (stuck, is_running) {
+            (Some(_), _) => "is a job, so it is stopped instead of restored",
+            (None, true) => "is a job that is still running the undone version, and is left to finish",
+            (None, false) => "is a job, so it is not restored",
+        };
+        let warning = format!("{outcome}; --rerun-jobs runs it again as in release {}", target.number);
         report_unchanged(builder, Change::new(Action::Unchanged, "service", name), warning);
     }
 }

@@ -16,6 +16,13 @@ use super::services::update_service;
 use super::update_cause::UpdateCause;
 use super::{Action, Change, Decision, TransactionBuilder, service_positions, unchanged, workload};
 
+/// The annotation of a job that a rollback has left with the spec of an undone release. It starts only if it is named or applied.
+pub(super) const ANNOTATION_UNDONE: &str = "gantry.undone";
+
+fn is_undone(service: &Service) -> bool {
+    service.metadata.annotations.contains_key(ANNOTATION_UNDONE)
+}
+
 /// Admits the stop of services, and of the unfinished runs of those that are cron jobs.
 ///
 /// # Errors
@@ -59,7 +66,9 @@ pub fn all(state: &State, namespace: &Name) -> Vec<Name> {
     let declared = state
         .services_in(namespace)
         .filter(|service| !service.deleting && service.owner.is_none() && !service.spec.is_one_off());
-    let repeatable = declared.filter(|service| workload::reject_new_pods(service).is_ok());
+    let runs = |service: &Service| state.replicas_of(service.id).any(Replica::holds_resources);
+    let repeatable =
+        declared.filter(|service| workload::reject_new_pods(service).is_ok() && (!is_undone(service) || runs(service)));
     repeatable.map(|service| service.name.clone()).collect()
 }
 
@@ -70,7 +79,7 @@ pub fn add_dependencies(state: &State, namespace: &Name, names: &mut Vec<Name>) 
     let mut pending: Vec<&Service> = names.iter().filter_map(find).collect();
     while let Some(service) = pending.pop() {
         for dependency in service.spec.depends_on.keys().filter_map(find) {
-            if seen.insert(dependency.name.clone()) {
+            if !is_undone(dependency) && seen.insert(dependency.name.clone()) {
                 names.push(dependency.name.clone());
                 pending.push(dependency);
             }
@@ -249,7 +258,12 @@ pub(super) fn start_named<'a>(
     decision: &mut Decision,
 ) {
     let stored = names.filter_map(|name| state.service_named(namespace, name));
-    let stopped = with_runs(state, stored.filter(|service| has_stopped_slot(service)).collect());
+    let stopped = with_runs(
+        state,
+        stored
+            .filter(|service| has_stopped_slot(service) || is_undone(service))
+            .collect(),
+    );
     write(state, decision, stopped, EventKind::Started, resume);
 }
 
@@ -300,6 +314,9 @@ fn has_stopped_slot(service: &Service) -> bool {
 fn resume(service: &mut Service, now: Timestamp) {
     if is_stopped(service) {
         service.suspension = (!service.spec.depends_on.is_empty()).then_some(Suspension::Starting);
+    }
+    if is_undone(service) {
+        service.metadata.annotations.remove(ANNOTATION_UNDONE);
     }
     if !service.metadata.stopped_slots.is_empty() {
         service.metadata.stopped_slots.clear();

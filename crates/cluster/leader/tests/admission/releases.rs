@@ -221,6 +221,7 @@ fn migration_runs_again_only_on_request() {
     let stopped = cluster.service("migrate");
     assert_eq!((&stopped.spec, stopped.revision), (&migration.spec, migration.revision));
     assert_eq!(stopped.suspension, Some(Suspension::Stopped), "it has yet to start");
+    assert_eq!(admission::suspend::all(&cluster.state, &name("shop")), [name("web")]);
     assert_eq!(cluster.version_of("web").as_deref(), Some("1"));
     assert!(
         cluster.service("web").spec.depends_on.is_empty(),
@@ -235,6 +236,7 @@ fn migration_runs_again_only_on_request() {
     assert_eq!(cluster.restore(&again), Ok(Vec::new()));
     assert_eq!(cluster.version_of("migrate").as_deref(), Some("1"));
     assert_eq!(cluster.service("migrate").suspension, None);
+    assert_eq!(admission::suspend::all(&cluster.state, &name("shop")).len(), 2);
 }
 
 #[test]

@@ -17,6 +17,9 @@ use crate::operations::project::view::Goal;
 use crate::operations::project::{StopTimeout, request_start, restart_services, stop_services};
 use crate::output;
 
+/// The annotation of a job that a rollback has left with the spec of an undone release.
+const ANNOTATION_UNDONE: &str = "gantry.undone";
+
 // Options that wait for readiness.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct ReadinessArgs {
@@ -106,9 +109,19 @@ impl Target {
         self.deployed.iter().any(|service| service.name == *name)
     }
 
-    /// Returns the deployed ones among `names`, of which there must be one.
-    fn existing(&self, mut names: Vec<Name>) -> Result<Vec<Name>, ApiError> {
+    /// Returns the deployed ones among `names`, of which there must be one. The job of an undone release must also be in `named`.
+    fn existing(&self, mut names: Vec<Name>, named: &[String]) -> Result<Vec<Name>, ApiError> {
         names.retain(|name| self.is_deployed(name));
+        for service in &self.deployed {
+            let is_undone = service.metadata.annotations.contains_key(ANNOTATION_UNDONE);
+            if is_undone && names.contains(&service.name) && !named.contains(&service.name.to_string()) {
+                output::note(&format!(
+                    "skipped {}: is a job of a release that was rolled back",
+                    service.object()
+                ));
+                names.retain(|name| *name != service.name);
+            }
+        }
         if names.is_empty() {
             let object = format!("project {}", self.project.namespace);
             let error = ApiError::not_found(object, "none of the selected services exists in the cluster");
@@ -123,7 +136,10 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
     let target = Target::open(global, options, &args.services).await?;
     let services = target.services();
     let namespace = &target.project.namespace;
-    let names = target.existing(services.with_dependencies(&services.named(&args.services)?))?;
+    let names = target.existing(
+        services.with_dependencies(&services.named(&args.services)?),
+        &args.services,
+    )?;
     if options.dry_run {
         return preview("start", namespace, &strings(&names));
     }
@@ -160,7 +176,7 @@ pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartAr
     let selected = services.with_dependants(services.named_to_stop(&args.services)?, |how| {
         how.restart && !args.no_deps
     });
-    let names = target.existing(selected.into_iter().collect())?;
+    let names = target.existing(selected.into_iter().collect(), &args.services)?;
     if options.dry_run {
         return preview("restart", namespace, &strings(&names));
     }

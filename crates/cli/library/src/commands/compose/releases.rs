@@ -6,6 +6,8 @@ use clap::Args;
 use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::object::{Service, Suspension};
+use gantry_model::phase::Phase;
+use gantry_model::spec::DependencyCondition;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::api::change::Action;
 use gantry_proto::api::{
@@ -20,7 +22,7 @@ use super::lifecycle::ReadinessArgs;
 use super::options::ProjectOptions;
 use super::project::Project;
 use crate::args::Global;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{self, Failure, Outcome};
 use crate::operations::changes::{changes_json, changes_text, kind_name, sign};
 use crate::operations::follow::{self, WaitArgs};
 use crate::operations::images::short_digest;
@@ -227,6 +229,9 @@ pub async fn wait_or_roll_back(deployment: &mut Deployment, readiness: Readiness
         quietly.timeout = timeout.map_or(quietly.timeout, DurationMs::secs);
         outcome = follow::wait_for_apply(client, &quietly, namespace, &strings(selected), deployment.version).await;
     }
+    if outcome.is_ok() && deployment.release > 0 {
+        outcome = require_running(client, namespace, selected).await;
+    }
     // Any other error, such as a lost connection, is no evidence against the release.
     if !matches!(outcome, Err(Failure::Exit(1))) {
         return outcome;
@@ -274,6 +279,37 @@ pub async fn wait_or_roll_back(deployment: &mut Deployment, readiness: Readiness
         }
     }
     finish(client, namespace, &reply, readiness, progress).await?;
+    outcome
+}
+
+/// Fails if a service that ran until it was replaced has now exited successfully, and no other waits for that.
+async fn require_running(client: &Client, namespace: &str, selected: &Names) -> Outcome {
+    let services = client.services(namespace).await?;
+    let replicas = client.replicas(namespace, "").await?;
+    let mut outcome = Ok(());
+    for service in services
+        .iter()
+        .filter(|service| selected.contains(&service.name) && !service.spec.mode.is_job())
+    {
+        let mut dependencies = services
+            .iter()
+            .filter_map(|other| other.spec.depends_on.get(&service.name));
+        let is_awaited = dependencies.any(|how| how.condition == DependencyCondition::CompletedSuccessfully);
+        let own = replicas.iter().filter(|replica| replica.service == service.id);
+        let (current, earlier): (Vec<_>, Vec<_>) = own.partition(|replica| replica.revision == service.revision);
+        let predecessor = earlier.into_iter().max_by_key(|replica| replica.created_at);
+        let was_running = predecessor.is_some_and(|replica| replica.observed.phase == Phase::Stopped);
+        let has_exited =
+            !current.is_empty() && current.iter().all(|replica| replica.observed.phase == Phase::Completed);
+        if was_running && has_exited && !is_awaited {
+            let error = ApiError::conflict(
+                service.object(),
+                "has exited with code 0, and its previous version kept running",
+            );
+            failure::print(&error.hint(format!("see `gantry logs {namespace}/{}`", service.name)));
+            outcome = Err(Failure::REPORTED);
+        }
+    }
     outcome
 }
 

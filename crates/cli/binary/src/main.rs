@@ -129,7 +129,11 @@ fn report_usage(error: &clap::Error) -> u8 {
 /// must be closed.
 fn exit_fast(code: u8) -> ! {
     output::flush();
-    gantry_sys::process::exit_now(i32::from(code))
+    #[cfg(target_os = "linux")]
+    let exit = gantry_sys::process::exit_now;
+    #[cfg(not(target_os = "linux"))]
+    let exit = std::process::exit;
+    exit(i32::from(code))
 }
 
 async fn run(global: &Global, command: Command) -> Outcome {

@@ -44,6 +44,11 @@ impl Kind {
     /// Returns the kind of a file with this `st_mode` and `st_rdev`, or `None` for a socket, which tar cannot represent.
     #[must_use]
     pub fn of_file(mode: u32, device: u64) -> Option<Self> {
+        // The standard library has widened both fields.
+        #[cfg(target_os = "macos")]
+        let mode = u16::try_from(mode).ok()?;
+        #[cfg(target_os = "macos")]
+        let device = device as i32;
         let major = rustix::fs::major(device);
         let minor = rustix::fs::minor(device);
         match FileType::from_raw_mode(mode) {

@@ -54,6 +54,8 @@ pub struct AgentConfig {
     pub reserve_cpu: MilliCpu,
     /// Memory that replicas may not reserve.
     pub reserve_memory: ByteSize,
+    /// The most replicas that the node runs; `None` for as many as a subnet of the cluster's default size holds.
+    pub max_replicas: Option<u32>,
     /// When replicas are evicted under node pressure.
     pub eviction: EvictionConfig,
     /// HTTP ingress listeners, opened once a service has an ingress rule.
@@ -122,6 +124,7 @@ impl Default for AgentConfig {
             default_pids_limit: gantry_model::limits::PIDS_DEFAULT,
             reserve_cpu: MilliCpu::ZERO,
             reserve_memory: RESERVE_MEMORY_DEFAULT,
+            max_replicas: None,
             eviction: EvictionConfig::default(),
             ingress: gantry_ingress::Config::default(),
             versions: VersionRange::CURRENT,

@@ -232,6 +232,15 @@ impl Cluster {
 
     /// Starts the agent on a host from a different binary.
     pub fn start_agent_from(&self, host: &str, binary: &str) {
+        self.spawn_agent(host, binary, &[]);
+    }
+
+    /// Starts or restarts the agent on a host with additional options.
+    pub fn start_agent_with(&self, host: &str, options: &[&str]) {
+        self.spawn_agent(host, &self.binary.borrow(), options);
+    }
+
+    fn spawn_agent(&self, host: &str, binary: &str, options: &[&str]) {
         let address = format!("{}:7601", Lab::address(host));
         let token = self.token_file(&self.token("agent"));
         let parent = format!("gantry-{}-{host}", self.lab.name());
@@ -250,7 +259,7 @@ impl Cluster {
             "--cgroup-parent",
             &parent,
         ];
-        let process = self.lab.spawn(host, "agent.log", &command);
+        let process = self.lab.spawn(host, "agent.log", &[&command[..], options].concat());
         self.processes.borrow_mut().insert(format!("agent {host}"), process);
     }
 

@@ -160,6 +160,12 @@ impl Network for ServiceNetwork {
 
     async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, ApiError> {
         self.wait_for_names(replica, address).await?;
+        // The replica was placed at the moment in which the node got a larger subnet.
+        let subnet = self.served.borrow().plan.as_ref().map(|plan| plan.gateway.subnet);
+        if let Some(subnet) = subnet.filter(|subnet| !subnet.contains(address)) {
+            let reason = format!("address {address} is outside the node's subnet {subnet}");
+            return Err(ApiError::conflict("node network", reason).hint("restart the service to replace this replica"));
+        }
         Ok(self.datapath.attach(replica, address).await?)
     }
 

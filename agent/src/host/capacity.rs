@@ -41,6 +41,7 @@ pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
         cluster_versions: config.versions,
         cpu: MilliCpu::cores(cores.get() as u64).saturating_sub(config.reserve_cpu),
         memory: memory.saturating_sub(config.reserve_memory),
+        max_replicas: config.max_replicas,
         generic: generic(config),
         labels: config.labels.clone(),
         runs_server: config.runs_server,

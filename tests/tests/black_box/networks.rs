@@ -141,6 +141,22 @@ fn published_port_preserves_the_client_address() {
     assert_connected_with_client_addresses(&start(SHAPE));
 }
 
+#[test]
+fn empty_node_gets_a_larger_subnet_for_more_replicas() {
+    let cluster = start(SHAPE);
+    until("the tunnel to the other node exists", || {
+        let output = cluster.lab.exec("h3", &["ip", "link", "show", "gantry0t"]);
+        (!output.out.is_empty()).then_some(()).ok_or(format!("{output:?}"))
+    });
+    cluster.process("agent", "h3").kill();
+    cluster.start_agent_with("h3", &["--max-replicas", "1000"]);
+    until("the other node routes the larger subnet", || {
+        let routes = cluster.lab.exec("h2", &["ip", "route", "show", "10.128.8.0/21"]).out;
+        (!routes.is_empty()).then_some(()).ok_or(routes)
+    });
+    assert_connected_with_client_addresses(&cluster);
+}
+
 /// All hosts are separated by a router that has no routes to replica addresses.
 #[test]
 fn nodes_work_across_subnets() {
@@ -359,7 +375,7 @@ fn address_exhaustion_is_explained() {
     apply(&cluster, "crowd", crowd, "{}");
     until("the reason and a hint are reported", || {
         let output = cluster.gantry(&["explain", "web"]).out;
-        let is_explained = output.contains("no free address") && output.contains("larger subnets");
+        let is_explained = output.contains("no free address") && output.contains("--max-replicas");
         is_explained.then_some(()).ok_or(output)
     });
 }

@@ -18,13 +18,6 @@ const FIRST_INDEX: u64 = 2;
 /// Addresses per page: one bit each.
 const PAGE_BITS: u32 = u64::BITS;
 
-/// Returns the number of addresses available to replicas. The last addresses are reserved for standalone containers and
-/// broadcast.
-pub(crate) fn usable(subnet: Ipv4Net) -> u64 {
-    let others = subnet.standalone_range().map_or(1, Ipv4Net::size);
-    subnet.size().saturating_sub(FIRST_INDEX + others)
-}
-
 /// The addresses allocated on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AddressAllocator {
@@ -110,7 +103,7 @@ impl AddressAllocator {
 
     /// Finds a free address, preferring an unreferenced address to that of a terminated replica.
     pub(crate) fn find_free(&self, subnet: Ipv4Net, replica: ReplicaId) -> Option<Ipv4Addr> {
-        let count = usable(subnet);
+        let count = subnet.replica_addresses();
         if count == 0 {
             return None;
         }
@@ -164,7 +157,7 @@ mod tests {
     fn allocates_each_address_once() {
         for subnet in ["10.0.0.0/29", "10.0.3.0/24", "10.0.4.0/22", "10.0.0.64/26"].map(net) {
             let mut allocator = AddressAllocator::default();
-            for replica in 0..usable(subnet) {
+            for replica in 0..subnet.replica_addresses() {
                 let address = allocator.find_free(subnet, ReplicaId(replica)).expect("one is free");
                 let edges = [subnet.address(0), subnet.address(1), subnet.address(subnet.size() - 1)];
                 assert!(subnet.contains(address) && !edges.contains(&Some(address)), "{address}");

@@ -456,7 +456,7 @@ fn filter_hint(filter: Filter) -> &'static str {
         Filter::Spread => "free up resources in the domains with fewer replicas, or raise max_skew",
         Filter::HostPort => "publish another port, publish it in ingress mode, or add a node",
         Filter::MaxReplicasPerNode => "raise max_replicas_per_node, or add a node",
-        Filter::Address => "add a node, or give nodes larger subnets",
+        Filter::Address => "add a node, or drain one and raise its `gantry agent --max-replicas`",
         _ => "",
     }
 }

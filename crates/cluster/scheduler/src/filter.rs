@@ -8,7 +8,6 @@ use gantry_model::spec::{ServiceAffinityRule, TaintEffect};
 use gantry_model::{ByteSize, MilliCpu};
 
 use crate::NodeIx;
-use crate::address;
 use crate::affinity_term::TermKind;
 use crate::constraint::{StaticFilterFailure, missing_device, static_failure};
 use crate::context::SchedulingContext;
@@ -196,7 +195,7 @@ impl SchedulingContext<'_> {
             return Some(FilterFailure::MaxPerNode { here });
         }
         (used.addresses_free() == 0).then(|| FilterFailure::Address {
-            usable: used.node.as_ref().map_or(0, |node| address::usable(node.subnet)),
+            usable: used.node.as_ref().map_or(0, |node| node.replica_capacity()),
         })
     }
 

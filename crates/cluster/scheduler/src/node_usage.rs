@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use gantry_model::object::Node;
 use gantry_model::{ByteSize, MilliCpu, NodeId, SmallMap};
 
-use crate::address::{self, AddressAllocator};
+use crate::address::AddressAllocator;
 use crate::allocation::Allocation;
 use crate::reservation::{HostPort, Reservation};
 
@@ -138,9 +138,9 @@ impl NodeUsage {
             && !needed.ports.iter().any(taken)
     }
 
-    /// Addresses of its subnet that no replica holds.
+    /// Addresses that further replicas may get, within the node's limit.
     pub(crate) fn addresses_free(&self) -> u64 {
-        let usable = self.node.as_ref().map_or(0, |node| address::usable(node.subnet));
+        let usable = self.node.as_ref().map_or(0, |node| node.replica_capacity());
         usable.saturating_sub(self.addresses.held())
     }
 

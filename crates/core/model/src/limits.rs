@@ -12,6 +12,8 @@ pub const DECLARATIONS_MAX: usize = 10_000;
 pub const REPLICAS_MAX: u32 = 100_000;
 /// Replicas of all services of one application, with autoscaled services at their maximum.
 pub const APPLICATION_REPLICAS_MAX: u64 = 250_000;
+/// The highest `--max-replicas` of a node. Its subnet is then a /19, and takes the place of 32 nodes in a pool.
+pub const NODE_REPLICAS_MAX: u32 = 5_000;
 /// Desired replicas in the cluster: twice the largest benchmark.
 pub const CLUSTER_REPLICAS_MAX: u64 = 2_000_000;
 

@@ -139,6 +139,14 @@ impl Ipv4Net {
         (part.size() >= STANDALONE_SIZE_MIN).then_some(part)
     }
 
+    /// Returns how many addresses of a node's subnet are for replicas: all but the first, the gateway's, and those at the end, which are
+    /// reserved for standalone containers and broadcast.
+    #[must_use]
+    pub fn replica_addresses(self) -> u64 {
+        let at_end = self.standalone_range().map_or(1, Self::size);
+        self.size().saturating_sub(2 + at_end)
+    }
+
     /// Returns subnet number `index` of length `prefix`, or `None` if out of range.
     #[must_use]
     pub fn subnet(self, prefix: u8, index: u64) -> Option<Self> {

@@ -14,6 +14,9 @@ pub const POOLS_MAX: usize = 8;
 /// Maximum number of routed networks that a node reports.
 pub const ROUTED_NETWORKS_MAX: usize = 256;
 
+/// Subnets of nodes may differ in size only if none has a longer prefix. Packet rules look addresses up in blocks of this size.
+pub const SUBNET_BLOCK_PREFIX: u8 = 24;
+
 /// Prefix length of the part of a service pool that is used first. It is large enough for concurrent allocations to rarely collide.
 const VIRTUAL_IP_BLOCK_PREFIX: u8 = 16;
 

@@ -41,6 +41,8 @@ pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
     pub(crate) mtu: u32,
+    /// The MAC address, if the link has one.
+    pub(crate) mac: Option<[u8; 6]>,
     /// Interface index of the peer, in any namespace. The link's own index if the kernel reports no peer.
     pub(crate) peer: u32,
     /// Whether this is a TUN device.
@@ -268,6 +270,7 @@ impl From<&LinkMessage> for Link {
             index: message.header.index,
             name: String::new(),
             mtu: 0,
+            mac: None,
             peer: message.header.index,
             is_tun: false,
             has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
@@ -277,6 +280,7 @@ impl From<&LinkMessage> for Link {
             match attribute {
                 LinkAttribute::IfName(name) => link.name.clone_from(name),
                 LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+                LinkAttribute::Address(mac) => link.mac = mac.as_slice().try_into().ok(),
                 LinkAttribute::Link(peer) => link.peer = *peer,
                 LinkAttribute::LinkInfo(info) => link.is_tun = info.contains(&LinkInfo::Kind(InfoKind::Tun)),
                 _ => {}

@@ -287,9 +287,12 @@ impl Tunnels {
         let force = transports.iter().any(is_lost);
         let encrypted = self.encrypted.ensure(links, plan, *mtu, force).await?;
         let name = &self.links.vxlan;
-        if links.find(name).await?.is_none() {
+        // Peers derive the MAC address from the gateway, which changes if the node gets a larger subnet.
+        let mac = mac_of(plan.gateway.address);
+        if links.find(name).await?.is_none_or(|link| link.mac != Some(mac)) {
+            links.delete(name).await?;
             let message = LinkVxlan::new(name, VXLAN_VNI).port(VXLAN_PORT).learning(false);
-            let message = message.address(mac_of(plan.gateway.address).to_vec()).build();
+            let message = message.address(mac.to_vec()).build();
             links.add(message, name).await?;
             sysctl::set_if_present(&format!("ipv6/conf/{name}/disable_ipv6"), "1")?;
         }

@@ -10,7 +10,7 @@ use gantry_model::pools;
 
 use crate::NodeNetwork;
 
-/// The first address of each node's subnet. All subnets have the same prefix length.
+/// The first address of each [block](NodeNetwork::block_of) of the nodes' subnets.
 pub(crate) const SUBNETS: &str = "subnets";
 
 impl NodeNetwork {
@@ -27,14 +27,25 @@ impl NodeNetwork {
         self.peers.values().map(|peer| peer.subnet).chain([self.subnet])
     }
 
+    /// Returns the block that contains an address. Blocks have one size, and each subnet consists of whole blocks.
+    pub(crate) fn block_of(&self, address: Ipv4Addr) -> Ipv4Net {
+        Ipv4Net::new(address, self.subnet.prefix().max(pools::SUBNET_BLOCK_PREFIX))
+    }
+
+    /// Iterates over the blocks of a subnet.
+    pub(crate) fn blocks(&self, subnet: Ipv4Net) -> impl Iterator<Item = Ipv4Net> + use<> {
+        let prefix = self.block_of(subnet.base()).prefix();
+        (0..=u64::MAX).map_while(move |index| subnet.subnet(prefix, index))
+    }
+
     /// Returns what follows an address field, such as `ip daddr`, to match the addresses of replicas.
     pub(crate) fn in_subnets(&self) -> String {
-        format!("& {} == @{SUBNETS}", self.subnet.netmask())
+        format!("& {} == @{SUBNETS}", self.block_of(self.gateway).netmask())
     }
 
     /// Returns the negation of [`Self::in_subnets`].
     pub(crate) fn outside_subnets(&self) -> String {
-        format!("& {} != @{SUBNETS}", self.subnet.netmask())
+        format!("& {} != @{SUBNETS}", self.block_of(self.gateway).netmask())
     }
 }
 

@@ -170,8 +170,9 @@ pub(crate) fn internal_networks(network: &NodeNetwork) -> BTreeSet<&str> {
 
 impl<'a, T: Table> Isolation<'a, T> {
     fn add_nodes(&mut self) {
-        for subnet in self.network.subnets() {
-            self.table.element(SUBNETS, Key::Address(subnet.base()), None);
+        let network = self.network;
+        for block in network.subnets().flat_map(|subnet| network.blocks(subnet)) {
+            self.table.element(SUBNETS, Key::Address(block.base()), None);
         }
         for peer in self.network.peers.values() {
             let underlay = match peer.address {

@@ -62,7 +62,7 @@ pub(crate) struct Rules {
     vip_ranges: Vec<Ipv4Net>,
     /// The subnet of the local replicas.
     subnet: Ipv4Net,
-    /// The subnets of the nodes in this node's zone. All have the same prefix length.
+    /// The subnets of the nodes in this node's zone.
     zone: BTreeSet<Ipv4Net>,
     /// The service that has claimed each port so far.
     owners: BTreeMap<Key, String>,
@@ -316,7 +316,10 @@ impl Rules {
             (!prefer_local.is_empty()).then_some(prefer_local)
         };
         let is_here = |address| self.subnet.contains(address);
-        let is_in_zone = |address| self.zone.contains(&Ipv4Net::new(address, self.subnet.prefix()));
+        let is_in_zone = |address: Ipv4Addr| {
+            let preceding = self.zone.range(..=Ipv4Net::new(address, 32)).next_back();
+            preceding.is_some_and(|subnet| subnet.contains(address))
+        };
         let here = service.balance.near.then(|| among(&is_here)).flatten();
         let prefer_local = here.or_else(|| service.balance.near_zone.then(|| among(&is_in_zone)).flatten());
         prefer_local.unwrap_or(to)

@@ -18,7 +18,7 @@
 //!
 //! **Invariant:** a connection keeps the path that it started on, even if the tunnel's status changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_model::net::Ipv4Net;
@@ -72,13 +72,9 @@ impl Plan {
     #[must_use]
     pub fn tunnel_ends(&self) -> BTreeSet<TunnelEnd> {
         let ends = self.routes.iter().filter_map(|(subnet, node)| {
-            // The rules derive a gateway from the prefix length of this node's subnet.
-            let gateway = subnet
-                .address(1)
-                .filter(|_| subnet.prefix() == self.gateway.subnet.prefix())?;
             Some(TunnelEnd {
                 subnet: *subnet,
-                gateway,
+                gateway: subnet.address(1)?,
                 node: *node,
             })
         });
@@ -121,7 +117,20 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
         replies,
         clear,
     } = MarkRules::new(plan, link);
-    let node_mask = u32::from(plan.gateway.subnet.netmask());
+    // A rule derives the gateway from the destination, so each size of subnet needs its own.
+    let own = plan.gateway.subnet;
+    let mut reached = BTreeMap::from([(own.netmask(), ("reached".to_string(), Vec::new()))]);
+    for subnet in reachable {
+        let empty = || (format!("reached_{}", subnet.prefix()), Vec::new());
+        reached.entry(subnet.netmask()).or_insert_with(empty).1.push(*subnet);
+    }
+    // Applies only to the first packet of a connection.
+    let mark_first = reached.iter().map(|(mask, (set, _))| {
+        format!(
+            "ct status & (dnat | confirmed) == dnat ip daddr @{set} ip saddr != @subnets ip saddr != @nodes ct mark set @nh,128,32 & {:#010x} | 0x1",
+            mask.to_bits()
+        )
+    });
     let chains = [
         (
             "zones",
@@ -159,16 +168,7 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
         (
             "there",
             "filter hook prerouting priority -90",
-            [
-                vec![
-                    // Applies only to the first packet of a connection.
-                    format!(
-                        "ct status & (dnat | confirmed) == dnat ip daddr @reached ip saddr != @subnets ip saddr != @nodes ct mark set @nh,128,32 & {node_mask:#010x} | 0x1"
-                    ),
-                ],
-                requests,
-            ]
-            .concat(),
+            mark_first.chain(requests).collect(),
         ),
         (
             "wrap",
@@ -187,15 +187,13 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
     // With WireGuard, the VXLAN endpoints are the gateway addresses.
     let gateways = plan.tunnel_ends().into_iter().map(|end| IpAddr::V4(end.gateway));
     let nodes = nodes.chain(gateways).map(|address| address.to_string());
-    for (name, flags, elements) in [
-        (
-            "reached",
-            " flags interval;",
-            join(reachable.iter().map(Ipv4Net::to_string)),
-        ),
+    let reached = reached
+        .values()
+        .map(|(set, subnets)| (set.as_str(), " flags interval;", pools::list(subnets)));
+    for (name, flags, elements) in reached.chain([
         ("subnets", " flags interval;", pools::list(&plan.subnets())),
         ("nodes", "", join(nodes)),
-    ] {
+    ]) {
         text.push_str(&format!("add set ip {table} {name} {{ type ipv4_addr;{flags} }}\n"));
         if !elements.is_empty() {
             text.push_str(&format!("add element ip {table} {name} {{ {elements} }}\n"));

@@ -8,7 +8,7 @@ use gantry_agent::{AGENT_PORT, AgentConfig, EvictionConfig, IngressConfig, Join}
 use gantry_cli_library::{Outcome, address};
 use gantry_client::AGENT_RUN_DIR;
 use gantry_control_plane::SERVER_PORT;
-use gantry_model::limits::{PIDS_DEFAULT, PIDS_UNLIMITED};
+use gantry_model::limits::{NODE_REPLICAS_MAX, PIDS_DEFAULT, PIDS_UNLIMITED};
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{GenericResource, UserNamespace};
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu};
@@ -78,6 +78,9 @@ pub struct NodeArgs {
     /// Memory reserved for the system and unavailable to replica reservations
     #[arg(long, value_name = "BYTES", default_value = "64m")]
     reserve_memory: ByteSize,
+    /// Maximum number of replicas, for which the node's subnet is sized [default: 238, or what the cluster's --node-prefix allows]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(NODE_REPLICAS_MAX)))]
+    max_replicas: Option<u32>,
     /// Report memory, disk and PID pressure, but evict no replicas because of it
     #[arg(long)]
     no_eviction: bool,
@@ -157,6 +160,7 @@ impl NodeArgs {
             default_pids_limit: self.default_pids_limit,
             reserve_cpu: self.reserve_cpu,
             reserve_memory: self.reserve_memory,
+            max_replicas: self.max_replicas,
             eviction: EvictionConfig {
                 is_enabled: !self.no_eviction,
                 disk_delay: self.disk_eviction_delay,

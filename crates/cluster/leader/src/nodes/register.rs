@@ -2,11 +2,14 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use gantry_model::event::EventKind;
+use gantry_model::limits::NODE_REPLICAS_MAX;
 use gantry_model::net::Ipv4Net;
-use gantry_model::object::{Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeStatus};
+use gantry_model::object::{
+    Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeStatus, Replica,
+};
 use gantry_model::{ApiError, NodeId, ObjectRef, Timestamp, pools};
 use gantry_state::{Claimant, Key, NewEvent, Op, Precondition, State, Transaction};
 
@@ -23,6 +26,7 @@ struct Registration<'a> {
     transaction: Transaction,
     /// The cluster record with its subnet counter updated, if this batch has allocated a subnet.
     counted: Option<ClusterRecord>,
+    /// The subnets that this batch has allocated.
     joined: BTreeMap<NodeId, Ipv4Net>,
     /// The routed networks of the nodes in `joined`.
     joined_routes: BTreeSet<Ipv4Net>,
@@ -122,7 +126,14 @@ impl<'a> Registration<'a> {
             check_address(&cluster.config, node_info)?;
         }
         let mut node = rejoined(known, node_info, self.transaction.at);
+        let enlarged = self.enlarge_subnet(&mut node, node_info);
         let mut warnings = declared::validate(self.state, &mut node, self.transaction.at);
+        if let Err(error) = enlarged {
+            warnings.push(format!(
+                "--max-replicas is not in effect: {}: {}",
+                error.reason, error.hint
+            ));
+        }
         static_addresses::grant(self.state, &mut node, &mut self.transaction);
         self.transaction.ops.extend(compare_report(self.state, &mut node));
         if node_info.name != known.name {
@@ -154,26 +165,8 @@ impl<'a> Registration<'a> {
     fn join(&mut self, node_info: &NodeInfo) -> Result<(), ApiError> {
         let cluster = self.counted.as_ref().map_or_else(|| cluster(self.state), Ok)?;
         check_address(&cluster.config, node_info)?;
-        let stored = self.state.nodes().flat_map(|node| &node.facts.routed_networks);
-        let routed = stored
-            .chain(&self.joined_routes)
-            .chain(&node_info.facts.routed_networks);
-        let ranges = pools::allocatable(&cluster.config.replica_pools, routed, cluster.config.node_prefix);
-        let subnet = free_subnet(cluster, &ranges, self.state, &self.joined).ok_or_else(|| {
-            let reason = format!(
-                "no /{} is left in {} outside the networks that nodes route",
-                cluster.config.node_prefix,
-                pools::list(&cluster.config.replica_pools)
-            );
-            ApiError::exhausted(format!("node {}", node_info.name), reason).hint(
-                "add a pool with `gantry cluster update --add-replica-pool CIDR`, or remove unused nodes with `gantry node rm`",
-            )
-        })?;
-        let mut counted = cluster.clone();
-        counted.subnets_allocated += 1;
-        self.counted = Some(counted);
-        self.joined.insert(node_info.id, subnet);
-        self.joined_routes.extend(&node_info.facts.routed_networks);
+        let prefix = subnet_prefix(&cluster.config, node_info)?;
+        let subnet = self.allocate_subnet(node_info, prefix)?;
         let at = self.transaction.at;
         let absent = Precondition::Absent(Key::Node(node_info.id));
         self.transaction.require.push(absent);
@@ -202,6 +195,59 @@ impl<'a> Registration<'a> {
         self.transaction.ops.extend(compare_report(self.state, &mut node));
         self.transaction.ops.push(Op::put(node));
         Ok(())
+    }
+
+    /// Gives a returning node a larger subnet if its agent asks for more replicas than the subnet holds. Addresses never change, so the node
+    /// must be empty.
+    fn enlarge_subnet(&mut self, node: &mut Node, node_info: &NodeInfo) -> Result<(), ApiError> {
+        let addresses = node.subnet.replica_addresses();
+        if node_info
+            .facts
+            .max_replicas
+            .is_none_or(|count| u64::from(count) <= addresses)
+        {
+            return Ok(());
+        }
+        let prefix = subnet_prefix(&cluster(self.state)?.config, node_info)?;
+        if prefix >= node.subnet.prefix() {
+            return Ok(());
+        }
+        let mut replicas = self.state.replicas_on(node.id);
+        if replicas.any(Replica::holds_resources) || !node_info.facts.attached.is_empty() {
+            let reason = format!("its subnet {} holds {addresses} replicas, and is in use", node.subnet);
+            return Err(ApiError::conflict(format!("node {}", node.name), reason).hint(
+                "drain the node or stop its replicas and its containers on cluster networks, then restart its agent",
+            ));
+        }
+        node.subnet = self.allocate_subnet(node_info, prefix)?;
+        Ok(())
+    }
+
+    fn allocate_subnet(&mut self, node_info: &NodeInfo, prefix: u8) -> Result<Ipv4Net, ApiError> {
+        let cluster = self.counted.as_ref().map_or_else(|| cluster(self.state), Ok)?;
+        let stored = self.state.nodes().flat_map(|node| &node.facts.routed_networks);
+        let routed = stored
+            .chain(&self.joined_routes)
+            .chain(&node_info.facts.routed_networks);
+        let ranges = pools::allocatable(&cluster.config.replica_pools, routed, prefix);
+        // The counter is in subnets of the default size.
+        let weight = 1_u64 << cluster.config.node_prefix.saturating_sub(prefix);
+        let start = cluster.subnets_allocated.div_ceil(weight);
+        let subnet = free_subnet(pools::subnets(&ranges, prefix, start), self.state, &self.joined).ok_or_else(|| {
+            let reason = format!(
+                "no /{prefix} is left in {} outside the networks that nodes route",
+                pools::list(&cluster.config.replica_pools)
+            );
+            ApiError::exhausted(format!("node {}", node_info.name), reason).hint(
+                "add a pool with `gantry cluster update --add-replica-pool CIDR`, or remove unused nodes with `gantry node rm`",
+            )
+        })?;
+        let mut counted = cluster.clone();
+        counted.subnets_allocated = (start + 1) * weight;
+        self.counted = Some(counted);
+        self.joined.insert(node_info.id, subnet);
+        self.joined_routes.extend(&node_info.facts.routed_networks);
+        Ok(subnet)
     }
 
     fn exclude_from_ingress(&mut self, node: &mut Node) {
@@ -253,20 +299,47 @@ fn rejoined(known: &Node, node_info: &NodeInfo, now: Timestamp) -> Node {
     }
 }
 
-/// Returns the next never-used subnet of the ranges, or else a freed one. Routes to a removed node linger for a while.
+/// Returns the prefix length of the smallest subnet that holds the node's replicas, and is no smaller than the default.
+fn subnet_prefix(config: &ClusterConfig, node_info: &NodeInfo) -> Result<u8, ApiError> {
+    let count = node_info.facts.max_replicas.unwrap_or(0).min(NODE_REPLICAS_MAX);
+    let holds_all = |prefix: &u8| Ipv4Net::new(Ipv4Addr::UNSPECIFIED, *prefix).replica_addresses() >= u64::from(count);
+    let prefix = (1..=config.node_prefix)
+        .rev()
+        .find(holds_all)
+        .unwrap_or(config.node_prefix);
+    if prefix < config.node_prefix && config.node_prefix > pools::SUBNET_BLOCK_PREFIX {
+        let reason = format!(
+            "{count} replicas do not fit into a /{}, and a cluster with subnets smaller than a /{} has no others",
+            config.node_prefix,
+            pools::SUBNET_BLOCK_PREFIX
+        );
+        let error = ApiError::invalid(format!("node {}", node_info.name), reason);
+        return Err(error.hint("start the agent with a lower --max-replicas"));
+    }
+    Ok(prefix)
+}
+
+/// Returns the first free candidate. They start with the never-used subnets, because routes to a removed node linger for a while.
 fn free_subnet(
-    cluster: &ClusterRecord,
-    ranges: &[Ipv4Net],
+    mut candidates: impl Iterator<Item = Ipv4Net>,
     state: &State,
     joined: &BTreeMap<NodeId, Ipv4Net>,
 ) -> Option<Ipv4Net> {
-    let mut candidates = pools::subnets(ranges, cluster.config.node_prefix, cluster.subnets_allocated);
     let taken = || state.nodes().map(|node| node.subnet).chain(joined.values().copied());
     // The next subnet is usually free, and scanning the nodes is cheaper than collecting their subnets.
-    let next = candidates.next().filter(|next| taken().all(|subnet| subnet != *next));
+    let next = candidates
+        .next()
+        .filter(|next| taken().all(|subnet| !subnet.overlaps(*next)));
     next.or_else(|| {
         let taken: BTreeSet<Ipv4Net> = taken().collect();
-        candidates.find(|subnet| !taken.contains(subnet))
+        // Subnets are disjoint, so only the neighbors of a candidate can overlap it.
+        candidates.find(|candidate| {
+            let neighbors = [taken.range(..*candidate).next_back(), taken.range(*candidate..).next()];
+            !neighbors
+                .into_iter()
+                .flatten()
+                .any(|subnet| subnet.overlaps(*candidate))
+        })
     })
 }
 
@@ -494,6 +567,38 @@ mod tests {
             &Transaction::new(Timestamp(2), vec![Op::put(Object::from(record))]),
         );
         assert_eq!(registered(&mut state, &node_info(3, "c")).subnet, added);
+    }
+
+    #[test]
+    fn subnets_are_sized_for_the_maximum_of_replicas() {
+        let mut state = state();
+        let with_maximum = |id, name, count| {
+            let mut node_info = node_info(id, name);
+            node_info.facts.max_replicas = Some(count);
+            node_info
+        };
+        let small = registered(&mut state, &with_maximum(1, "a", 50));
+        assert_eq!(
+            (small.subnet.to_string().as_str(), small.replica_capacity()),
+            ("10.128.0.0/24", 50)
+        );
+        let refused = register(&state, Timestamp(2), &with_maximum(2, "b", 1000)).expect_err("the pool is too small");
+        assert!(refused.reason.starts_with("no /21 is left"), "{refused}");
+
+        let mut busy = with_maximum(1, "a", 239);
+        let container = serde_json::json!({ "name": "box", "network": "other", "address": "10.128.0.250" });
+        busy.facts.attached = vec![serde_json::from_value(container).expect("a container")];
+        assert_eq!(registered(&mut state, &busy).replica_capacity(), 238);
+        let large = registered(&mut state, &with_maximum(1, "a", 239));
+        assert_eq!(
+            (large.subnet.to_string().as_str(), large.replica_capacity()),
+            ("10.128.2.0/23", 239)
+        );
+        assert_eq!(registered(&mut state, &node_info(1, "a")).subnet, large.subnet);
+
+        let others = [node_info(2, "b"), node_info(3, "c")].map(|other| registered(&mut state, &other).subnet);
+        assert_eq!(pools::list(&others), "10.128.0.0/24, 10.128.1.0/24");
+        assert!(register(&state, Timestamp(2), &node_info(4, "d")).is_err());
     }
 
     #[test]

@@ -323,6 +323,7 @@ pub fn objects() -> Vec<Object> {
     facts.reclaimed_copies = record(json!(["deleted.0000000000004.shop_logs"]));
     facts.unverified_copies = record(json!(["shop_data"]));
     facts.is_outdated = true;
+    facts.max_replicas = Some(200);
     facts.volume_backups = record(json!({ "shop_data": AT }));
     facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
     facts.volume_moves = record(json!([

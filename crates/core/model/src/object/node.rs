@@ -69,6 +69,9 @@ pub struct NodeFacts {
     pub cpu: MilliCpu,
     /// Memory that replicas may reserve.
     pub memory: ByteSize,
+    /// The most replicas that the node runs, for which its subnet is sized; `None` for as many as a subnet of the default size holds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_replicas: Option<u32>,
     /// Generic resources.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub generic: Vec<GenericResource>,
@@ -192,6 +195,13 @@ impl fmt::Display for NodeStatus {
 }
 
 impl Node {
+    /// Returns the most replicas that the node can hold at a time.
+    #[must_use]
+    pub fn replica_capacity(&self) -> u64 {
+        let limit = self.facts.max_replicas.map_or(u64::MAX, u64::from);
+        self.subnet.replica_addresses().min(limit)
+    }
+
     /// Returns the node's `zone` label, used for traffic locality.
     #[must_use]
     pub fn zone(&self) -> Option<&String> {

@@ -501,6 +501,19 @@ fn tunnels_cover_all_nodes_but_mark_only_reachable_ones() {
         assert!(rules.contains(line), "{line}\nis not in\n{rules}");
     }
     assert!(!render_tunnels(&plan, "t", &links, &BTreeSet::new()).contains("add element ip t reached"));
+
+    let large = "10.128.8.0/22".parse().expect("a network");
+    let address = "10.77.0.5".parse().expect("an address");
+    network.peers.insert(NodeId(5), Peer::new(large, address));
+    let plan = network.plan();
+    let rules = render_tunnels(&plan, "t", &links, &BTreeSet::from([large])) + &render_nft(&plan, "t");
+    for line in [
+        "add element ip t reached_22 { 10.128.8.0/22 }\n",
+        "@reached_22 ip saddr != @subnets ip saddr != @nodes ct mark set @nh,128,32 & 0xfffffc00 | 0x1\n",
+        "10.128.4.0, 10.128.8.0, 10.128.9.0, 10.128.10.0, 10.128.11.0 }",
+    ] {
+        assert!(rules.contains(line), "{line}\nis not in\n{rules}");
+    }
 }
 
 /// Returns the target address of each of the 256 buckets.

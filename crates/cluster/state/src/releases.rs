@@ -2,14 +2,15 @@
 //!
 //! Out of scope: when a release is stored or deleted, and rollbacks (`leader`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use gantry_model::object::{DataRecord, Release};
+use gantry_model::object::{DataRecord, LeftVolumes, Release, Service};
 use gantry_model::resource::DataEntries;
-use gantry_model::spec::DataKind;
-use gantry_model::{DataId, Name};
+use gantry_model::spec::{DataKind, anonymous_service_prefix};
+use gantry_model::{DataId, Name, NodeId};
 
-use crate::{Key, State};
+use crate::{Change, Key, Object, State};
 
 impl State {
     /// The retained releases of a project, oldest first.
@@ -40,11 +41,38 @@ impl State {
         release.services.retain(|_, spec| spec.is_some());
         if let Some(stored) = stored {
             release.data.clone_from(&stored.data);
+            release.left_volumes.clone_from(&stored.left_volumes);
             return;
         }
         let versions: BTreeSet<DataId> = release.specs().flat_map(|(_, spec)| spec.data_versions()).collect();
         let records = versions.into_iter().filter_map(|id| self.data(id));
         release.data = records.map(without_secret).collect();
+    }
+
+    /// Notes in the releases of a deleted service where its anonymous volumes are. To be called before their records are deleted.
+    pub(crate) fn keep_left_volumes(&mut self, service: &Service, changes: &mut Vec<Change>) {
+        let prefix = anonymous_service_prefix(service.id);
+        let kept = self
+            .volumes(&prefix)
+            .filter(|record| record.deleted_at.is_none() && record.lost.is_none() && record.used);
+        let nodes: BTreeMap<String, NodeId> = kept.map(|record| (record.key.clone(), record.node)).collect();
+        if nodes.is_empty() || service.spec.behavior.outside_project {
+            return;
+        }
+        let left = Arc::new(LeftVolumes {
+            service: service.id,
+            nodes,
+        });
+        let releases = self.releases(&service.namespace);
+        let releases: Vec<Release> = releases
+            .filter(|release| release.services.contains_key(&service.name))
+            .cloned()
+            .collect();
+        for mut release in releases {
+            release.left_volumes.insert(service.name.clone(), Arc::clone(&left));
+            let object = Object::from(release);
+            self.store(object.key(), Arc::new(object), changes);
+        }
     }
 }
 

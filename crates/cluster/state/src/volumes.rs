@@ -387,6 +387,7 @@ impl State {
             self.keep_recoverable(record, at, changes);
         }
         if let Object::Service(service) = deleted {
+            self.keep_left_volumes(service, changes);
             let prefix = anonymous_service_prefix(service.id);
             let released = self.volumes(&prefix).filter(|volume| volume.deleted_at.is_none());
             for key in released.map(|volume| volume.key.clone()).collect::<Vec<_>>() {

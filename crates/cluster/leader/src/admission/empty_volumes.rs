@@ -214,7 +214,12 @@ impl<'a> Applied<'a> {
                 && record().is_none_or(|record| record.deleted_at.is_none())
         };
         let copies: Vec<Located<'_>> = self.state.nodes().flat_map(Located::on).filter(is_stranded).collect();
-        let Some(latest) = copies.iter().max_by_key(|located| located.copy.at) else {
+        // A rollback gives the service its former ID.
+        let written = self.written.get(self.name);
+        let own = written.map(|service| anonymous_service_prefix(service.id));
+        let is_restored = own.is_some_and(|prefix| copies.iter().any(|located| located.name.starts_with(&prefix)));
+        let latest = copies.iter().max_by_key(|located| located.copy.at);
+        let Some(latest) = latest.filter(|_| !is_restored) else {
             return Vec::new();
         };
         let service = latest.name.split('.').nth(1);

@@ -34,6 +34,7 @@ mod external;
 pub mod frontends;
 pub(crate) mod images;
 pub mod in_place;
+mod left_volumes;
 pub mod leftovers;
 mod lifecycle;
 mod network_policies;

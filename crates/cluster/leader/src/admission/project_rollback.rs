@@ -2,8 +2,10 @@
 //!
 //! **Invariant:** unless the request asks for it, no job or migration starts and no secret changes.
 //! **Invariant:** no volume is deleted, and each keeps its size limit, backups and standby copy.
+//! **Invariant:** a service that is created again starts on the anonymous volumes that it has left, or with a warning.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use gantry_env::Env;
 use gantry_model::event::EventKind;
@@ -96,7 +98,8 @@ pub fn admit(
         .release(replaced.chain(added.iter().copied()).map(|service| service.id));
     let restored: BTreeSet<Name> = specs.keys().cloned().collect();
     for (name, spec) in &specs {
-        restore_service(&mut builder, namespace, name, spec.clone())?;
+        let left = target.left_volumes.get(name).map(Arc::as_ref);
+        restore_service(&mut builder, (namespace, name), spec.clone(), left)?;
     }
     for service in &added {
         remove(&mut builder, service, target.number);

@@ -86,6 +86,7 @@ pub(super) fn successor(
         data: Vec::new(),
         failed: BTreeSet::new(),
         jobs: BTreeSet::new(),
+        left_volumes: BTreeMap::new(),
     }
 }
 

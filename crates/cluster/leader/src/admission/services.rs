@@ -6,18 +6,18 @@ use gantry_env::FreshIds;
 use gantry_model::event::EventKind;
 use gantry_model::limits::REPLICAS_MAX;
 use gantry_model::object::{
-    ConditionKind, ConditionReason, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind,
+    ConditionKind, ConditionReason, LeftVolumes, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind,
     RolloutState, Service, ServiceStatus,
 };
 use gantry_model::phase::Desired;
 use gantry_model::resource::OwnerReference;
 use gantry_model::spec::{Mode, ServiceSpec};
-use gantry_model::{ApiError, BoxedOrDefault, ErrorCode, Name, ObjectRef, QualifiedName, plural};
+use gantry_model::{ApiError, BoxedOrDefault, ErrorCode, Name, ObjectRef, QualifiedName, ServiceId, plural};
 use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, limit_ranges, retain_exposure, retry};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
-use super::{Action, Change, TransactionBuilder, diff, images, validate, workload};
+use super::{Action, Change, TransactionBuilder, diff, images, left_volumes, validate, workload};
 
 /// The annotation of a service whose replica count was set by scaling, not by its manifest.
 pub(super) const ANNOTATION_SCALED: &str = "gantry.scaled";
@@ -72,11 +72,12 @@ pub(super) fn put_workload(
 }
 
 /// Creates or updates a service with the spec of a release. Nothing is pulled, and nothing that has completed runs again unless it changes.
+/// A service that is created gets the volumes that it has `left`.
 pub(super) fn restore_service(
     builder: &mut TransactionBuilder<'_>,
-    namespace: &Name,
-    name: &Name,
+    (namespace, name): (&Name, &Name),
     spec: ServiceSpec,
+    left: Option<&LeftVolumes>,
 ) -> Result<(), ApiError> {
     let state = builder.state;
     let revived = state
@@ -92,7 +93,8 @@ pub(super) fn restore_service(
             .init_containers
             .iter()
             .any(|container| container.runs_once);
-        create_pinned(builder, (namespace, name), spec, Vec::new(), None)?;
+        let id = left.map_or_else(|| builder.env.service_id(), |left| left.service);
+        create_pinned(builder, (namespace, name, id), spec.clone(), Vec::new(), None)?;
         // A rollback skips the init containers that run once.
         if let Some(service) = builder.ops.last_mut().and_then(Op::service_mut).filter(|_| has_hooks) {
             service.rollout = Some(Box::new(Rollout::new(
@@ -101,6 +103,13 @@ pub(super) fn restore_service(
                 RolloutKind::Rollback,
                 service.updated_at,
             )));
+        }
+        if let Some(left) = left {
+            let user = QualifiedName {
+                namespace: namespace.clone(),
+                name: name.clone(),
+            };
+            left_volumes::restore(builder, &user, &spec, left);
         }
         return Ok(());
     };
@@ -164,12 +173,13 @@ fn create_service(
     let object = format!("service {namespace}/{name}");
     let now = builder.env.now();
     let pulls = images::pin(builder.state, &mut spec, None, (namespace, object.as_str(), now))?;
-    create_pinned(builder, (namespace, name), spec, pulls, owner)
+    let id = builder.env.service_id();
+    create_pinned(builder, (namespace, name, id), spec, pulls, owner)
 }
 
 fn create_pinned(
     builder: &mut TransactionBuilder<'_>,
-    (namespace, name): (&Name, &Name),
+    (namespace, name, id): (&Name, &Name, ServiceId),
     spec: ServiceSpec,
     pulls: Vec<PendingImage>,
     owner: Option<&OwnerReference>,
@@ -178,7 +188,6 @@ fn create_pinned(
     let now = builder.now;
     validate::service(&object, &spec)?;
     validate::grow(builder, &object, None, spec.mode)?;
-    let id = builder.env.service_id();
     let ports = builder.network.ports(&object, id, &spec.ports)?;
     let networks = builder.network.attach(&object, name, &spec, None)?;
     builder.ingress.claim(&object, id, &spec.ingress)?;

@@ -4,14 +4,17 @@ use gantry_env::Env;
 use gantry_leader::admission::project_rollback::{self, ProjectRollback};
 use gantry_leader::admission::{self, DeleteScope, releases};
 use gantry_leader::tasks::pulls::Pull;
-use gantry_model::object::{ImageRecord, RELEASES_KEPT, RolloutKind, Suspension, TagRecord};
+use gantry_model::object::{ImageRecord, NodeFacts, RELEASES_KEPT, RolloutKind, Slot, Suspension, TagRecord};
 use gantry_model::spec::{
-    Application, DataKind, DataMount, DataSpec, Dependency, DependencyCondition, Mode, RestartCondition, ServiceSpec,
+    Application, DataKind, DataMount, DataSpec, Dependency, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec,
+    anonymous_prefix, anonymous_volume,
 };
-use gantry_model::{ApiError, Bytes64, ErrorCode, NodeId, Timestamp};
+use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
+use gantry_model::{ApiError, Bytes64, ErrorCode, NodeId, Timestamp, Uid};
 use gantry_state::{Key, Object, Op, Transaction};
 use serde_json::{from_value, json};
 
+use super::objects::with_volumes;
 use super::{Cluster, IMAGE, application, name, spec, token_user};
 
 fn digest(digit: &str) -> String {
@@ -164,6 +167,48 @@ fn rollback_restores_changed_added_and_removed_services_with_their_exact_images(
     let third = cluster.state.release(&name("shop"), 3).expect("it is stored");
     assert_eq!((third.restores, third.author.as_str()), (Some(1), "bob"));
     assert!(third.services.keys().eq(&[name("old"), name("web")]));
+}
+
+#[test]
+fn removed_service_returns_to_the_anonymous_volumes_that_still_exist() {
+    let mut db = with_volumes(&["data"]);
+    db.mode = Mode::Replicated { replicas: 2 };
+    if let MountKind::Volume { name, node_name, .. } = &mut db.template.first_mut().spec.mounts[0].kind {
+        *name = None;
+        *node_name = None;
+    }
+    let mut cluster = Cluster::new();
+    cluster.release(&application(&[("db", db)]));
+    let db = cluster.service("db");
+    let [kept, pruned] = [1, 2].map(|slot| anonymous_prefix(db.id, Slot::Index(slot)));
+    let copy = VolumeCopy {
+        volume: anonymous_volume(&kept, "", "/data"),
+        kind: CopyKind::Current,
+        lineage: Lineage::new(Uid(1)),
+        at: Timestamp(1),
+        user: "shop/db".to_string(),
+    };
+    cluster.add_node(NodeFacts {
+        copies: [(copy.volume.clone(), copy)].into(),
+        ..NodeFacts::default()
+    });
+    let state = &cluster.state;
+    let claims = [1, 2].map(|slot| state.volume_claims(&db, &db.spec, Slot::Index(slot)));
+    let records = claims.into_iter().flatten();
+    let records = records.map(|claim| claim.into_record(NodeId(1), state.data_user(&db)));
+    let ops = records.map(|record| Op::put(Object::Volume(Box::new(record)))).collect();
+    cluster.commit(&Transaction::new(Timestamp(1), ops));
+    cluster.release(&application(&[("web", spec())]));
+    cluster.finish_deletions();
+    assert_eq!(cluster.state.volume_node(&kept), None);
+
+    assert_eq!(
+        cluster.restore(&request()).expect("it is retained"),
+        ["starts without the data of its anonymous volumes: they were deleted from node alpha"]
+    );
+    assert_eq!(cluster.service("db").id, db.id);
+    let nodes = [kept, pruned].map(|key| cluster.state.volume_node(&key));
+    assert_eq!(nodes, [Some(NodeId(1)), None]);
 }
 
 #[test]

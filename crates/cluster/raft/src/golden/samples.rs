@@ -413,6 +413,7 @@ pub fn objects() -> Vec<Object> {
         Object::Release(Box::new(record(json!({
             "namespace": "shop", "number": 3, "author": "ada", "created_at": AT, "restores": 1, "services": { "web": null },
             "failed": ["web"], "jobs": ["web"],
+            "left_volumes": { "web": { "service": SERVICE, "nodes": { "anon.1.1.": NODE } } },
         })))),
         Object::from(image()),
         Object::Tag(TagRecord {

@@ -42,7 +42,7 @@ pub use node::{
 pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
-pub use release::{RELEASES_KEPT, Release};
+pub use release::{LeftVolumes, RELEASES_KEPT, Release};
 pub use replica::{Relocation, Replica, ReplicaExtra};
 pub use replica_metadata::{ReplicaCondition, ReplicaMetadata};
 pub use replica_status::ReplicaStatus;

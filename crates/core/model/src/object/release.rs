@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::DataRecord;
 use crate::spec::ServiceSpec;
-use crate::{Name, Timestamp};
+use crate::{Name, NodeId, ServiceId, Timestamp};
 
 /// Number of releases that a project keeps.
 pub const RELEASES_KEPT: usize = 10;
@@ -38,6 +38,19 @@ pub struct Release {
     /// The services that are known to run to completion, even if their specs do not show that.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub jobs: BTreeSet<Name>,
+    /// What those of its services have left that were deleted since. Set by the state.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub left_volumes: BTreeMap<Name, Arc<LeftVolumes>>,
+}
+
+/// The anonymous volumes and modified shipped files of a deleted service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LeftVolumes {
+    /// The ID that the service had, which is part of their names.
+    pub service: ServiceId,
+    /// Their nodes, by the keys that their [records](super::VolumeRecord) had.
+    pub nodes: BTreeMap<String, NodeId>,
 }
 
 impl Release {
@@ -59,6 +72,7 @@ impl Release {
         Self {
             services: self.services.keys().map(|name| (name.clone(), None)).collect(),
             data: Vec::new(),
+            left_volumes: BTreeMap::new(),
             ..self.clone()
         }
     }

@@ -69,7 +69,7 @@ impl Mount {
 }
 
 /// The common prefix of the anonymous volumes of a slot: `anon.SERVICE.SLOT.`. A service that is deleted and created again has a new
-/// id and so new volumes, as after `docker compose down`.
+/// id and so new volumes, as after `docker compose down`, unless a rollback creates it.
 #[must_use]
 pub fn anonymous_prefix(service: ServiceId, slot: Slot) -> String {
     format!("{}{slot}.", anonymous_service_prefix(service))

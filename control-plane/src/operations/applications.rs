@@ -1,12 +1,13 @@
 //! The admission of applications, which `Apply`, `Plan` and the writes of single services share.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use gantry_leader::admission::empty_volumes::{self, Visibility};
 use gantry_leader::admission::{self, Decision};
 use gantry_model::spec::{Application, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::{Convert, api};
 use gantry_state::State;
 use prost::Message;
@@ -14,6 +15,7 @@ use prost::Message;
 use super::messages;
 use crate::context::{Context, Cost};
 use crate::current_call::Call;
+use crate::lookup;
 use crate::registry::resolve_cluster_reference;
 
 /// Number of retries, and their interval, when an external volume is unknown. Nodes report new volumes immediately.
@@ -32,7 +34,7 @@ const SMALL_NAMESPACE_SERVICES: usize = 256;
 /// Serves `Cluster.Apply`.
 pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api::ApplyReply, ApiError> {
     let bytes = request.encoded_len();
-    let application = if bytes > LARGE_BYTES {
+    let mut application = if bytes > LARGE_BYTES {
         let message = request.application;
         context
             .isolation
@@ -41,6 +43,9 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
     } else {
         decode(context, request.application)?
     };
+    let orphans = request.deferred_orphans.iter().map(|name| lookup::name(name, "service"));
+    let orphans = orphans.collect::<Result<BTreeSet<Name>, ApiError>>()?;
+    application.unselected.extend(orphans.iter().cloned());
     let cost = estimate_cost(context, &application, bytes, request.prune);
     let author = Call::current()
         .map(|call| call.principal.name.clone())
@@ -65,7 +70,7 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
             admission::suspend::set_stop_timeout(state, &mut decision, &application.namespace, &[], timeout);
             // `gantry service create` adds a service that no manifest has.
             if !request.create_only {
-                release = admission::releases::record_apply(state, &application, &author, &mut decision);
+                release = admission::releases::record_apply(state, &application, &orphans, &author, &mut decision);
             }
             Ok::<Decision, ApiError>(decision)
         };

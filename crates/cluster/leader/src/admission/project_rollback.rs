@@ -96,7 +96,8 @@ pub fn admit(
     builder
         .ingress
         .release(replaced.chain(added.iter().copied()).map(|service| service.id));
-    let restored: BTreeSet<Name> = specs.keys().cloned().collect();
+    let left_jobs = jobs.iter().filter(|name| deployed(state, namespace, name).is_some());
+    let restored: BTreeSet<Name> = specs.keys().chain(left_jobs).cloned().collect();
     for (name, spec) in &specs {
         let left = target.left_volumes.get(name).map(Arc::as_ref);
         restore_service(&mut builder, (namespace, name), spec.clone(), left)?;
@@ -123,7 +124,10 @@ pub fn admit(
         suspend::start_named(state, namespace, jobs_of(state, &target).iter(), &mut decision);
     }
     let transaction = &mut decision.transaction;
-    let release = releases::changes_project(state, transaction).then(|| {
+    // An orphan whose deletion was deferred returns to the project without a change.
+    let current = state.releases(namespace).next_back();
+    let adds_orphans = current.is_some_and(|current| restored.iter().any(|name| !current.services.contains_key(name)));
+    let release = (adds_orphans || releases::changes_project(state, transaction)).then(|| {
         let mut release = releases::successor(state, namespace, &request.author, transaction, restored);
         release.restores = Some(target.number);
         release.jobs = jobs;

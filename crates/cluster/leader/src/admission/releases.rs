@@ -24,7 +24,14 @@ const FAILURE_WINDOW: DurationMs = DurationMs::secs(15 * 60);
 const START_PERIOD: DurationMs = DurationMs::secs(5);
 
 /// Adds a release to the apply of `application`, and returns its number. An apply that leaves the project as it is gets none.
-pub fn record_apply(state: &State, application: &Application, author: &str, decision: &mut Decision) -> Option<u32> {
+/// The release omits `orphans`, which are to be deleted once it has proven to work.
+pub fn record_apply(
+    state: &State,
+    application: &Application,
+    orphans: &BTreeSet<Name>,
+    author: &str,
+    decision: &mut Decision,
+) -> Option<u32> {
     let namespace = &application.namespace;
     let transaction = &mut decision.transaction;
     let current = state.releases(namespace).next_back();
@@ -36,10 +43,13 @@ pub fn record_apply(state: &State, application: &Application, author: &str, deci
         let both = released.zip(state.service_named(namespace, name));
         both.is_some_and(|(released, service)| released.template == service.spec.template)
     };
-    if !changes_project(state, transaction) && applied.iter().all(is_released) {
+    let is_dropped = |name: &Name| orphans.contains(name) && !application.services.contains_key(name);
+    let drops_orphans = current.is_some_and(|release| release.services.keys().any(is_dropped));
+    if !changes_project(state, transaction) && !drops_orphans && applied.iter().all(is_released) {
         return None;
     }
-    let release = successor(state, namespace, author, transaction, applied);
+    let mut release = successor(state, namespace, author, transaction, applied);
+    release.services.retain(|name, _| !is_dropped(name));
     Some(store(state, transaction, release))
 }
 

@@ -1,5 +1,7 @@
 //! The releases of a project, and its rollback.
 
+use std::collections::BTreeSet;
+
 use gantry_env::Env;
 use gantry_leader::admission::project_rollback::{self, ProjectRollback};
 use gantry_leader::admission::{self, DeleteScope, releases};
@@ -42,7 +44,7 @@ fn request() -> ProjectRollback {
 impl Cluster {
     fn release(&mut self, application: &Application) -> Option<u32> {
         let mut decision = admission::apply(&self.state, &self.env, application, true).expect("it is valid");
-        let number = releases::record_apply(&self.state, application, "ada", &mut decision);
+        let number = releases::record_apply(&self.state, application, &BTreeSet::new(), "ada", &mut decision);
         self.commit(&decision.transaction);
         number
     }
@@ -407,4 +409,21 @@ fn release_that_is_replaced_before_it_becomes_ready_is_skipped() {
     cluster.release(&application(&[("web", versioned("3"))]));
     cluster.restore(&request()).expect("release 1 is retained");
     assert_eq!(cluster.version_of("web").as_deref(), Some("1"));
+}
+
+#[test]
+fn deferred_orphan_is_in_no_release_until_a_rollback_returns_to_it() {
+    let mut cluster = Cluster::new();
+    cluster.release(&application(&[("web", spec()), ("old", spec())]));
+    let orphan = cluster.service("old");
+    let without = application(&[("web", spec())]);
+    let mut decision = admission::apply(&cluster.state, &cluster.env, &without, false).expect("it is valid");
+    releases::record_apply(&cluster.state, &without, &[name("old")].into(), "ada", &mut decision);
+    cluster.commit(&decision.transaction);
+    assert_eq!(cluster.restore(&request()), Ok(Vec::new()));
+
+    let releases = cluster.state.releases(&name("shop"));
+    let sizes: Vec<usize> = releases.map(|release| release.services.len()).collect();
+    assert_eq!(sizes, [2, 1, 2]);
+    assert_eq!(cluster.service("old"), orphan);
 }

@@ -7,7 +7,7 @@ use clap::builder::FalseyValueParser;
 use gantry_client::{Client, Query};
 use gantry_model::object::{Service, ServiceStatus};
 use gantry_model::spec::{self, Application};
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::Convert;
 use gantry_proto::api::change::Action;
 use gantry_proto::api::{ApplyRequest, DeleteServicesRequest, Kind, PlanRequest, ScaleServiceRequest};
@@ -85,7 +85,7 @@ pub struct Plan {
     orphans: Names,
     /// Whether the apply removes them, which lets a renamed service keep its ports.
     prune: bool,
-    /// Whether they outlast the apply if they can, so that a rollback finds them with their data.
+    /// Whether they outlast the apply if they can, so that they still run if it is rolled back.
     pub defers_orphans: bool,
 }
 
@@ -277,16 +277,7 @@ impl Plan {
             ..ApplyRequest::default()
         };
         if self.prune && self.defers_orphans {
-            let beside_orphans = ApplyRequest {
-                prune: false,
-                dry_run: true,
-                ..request.clone()
-            };
-            // A renamed service needs the ports of its orphan, and a removal that is the only change is a release of its own.
-            request.prune = !client
-                .apply_request(beside_orphans)
-                .await
-                .is_ok_and(|reply| reply.release > 0);
+            request.deferred_orphans = deferrable(&client, &request, &self.orphans).await?;
         }
         if !self.renewed.is_empty() {
             remove_replaced(&client, &namespace, &request, self.renewed, progress).await?;
@@ -331,6 +322,33 @@ impl Deployment {
         let mut tracker = Tracker::new(&self.client, &self.namespace, reply.revision, progress);
         tracker.wait(&self.orphans, Goal::Removed).await
     }
+}
+
+/// Returns the orphans beside which `request` can be applied. A renamed service needs the ports and routes of its orphan.
+async fn deferrable(client: &Client, request: &ApplyRequest, orphans: &Names) -> Result<Vec<String>, ApiError> {
+    let is_admitted = async |deferred_orphans: Vec<String>| {
+        let dry_run = ApplyRequest {
+            deferred_orphans,
+            dry_run: true,
+            ..request.clone()
+        };
+        match client.apply_request(dry_run).await {
+            Err(error) if error.code == ErrorCode::Unavailable => Err(error),
+            reply => Ok(reply.is_ok()),
+        }
+    };
+    let all = strings(orphans);
+    if is_admitted(all.clone()).await? {
+        return Ok(all);
+    }
+    let mut deferred = Vec::new();
+    for orphan in all {
+        deferred.push(orphan);
+        if !is_admitted(deferred.clone()).await? {
+            deferred.pop();
+        }
+    }
+    Ok(deferred)
 }
 
 /// Has the apply also replace the replicas of those of `restartable` that depend, with `restart: true`, on a service that it replaces.

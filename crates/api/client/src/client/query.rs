@@ -24,7 +24,7 @@ macro_rules! listed {
 
             fn decode(resource: api::Resource) -> Result<Self, ApiError> {
                 let Some(Spec::$kind(message)) = resource.spec else {
-                    return Err(ApiError::internal("response", "has a resource of another kind"));
+                    return Err(other_kind());
                 };
                 Ok(Self::from_proto(message)?)
             }
@@ -32,7 +32,27 @@ macro_rules! listed {
     )*};
 }
 
-listed!(Service => Service, Replica => Replica, RevisionRecord => Revision, Node => Node);
+listed!(Replica => Replica, RevisionRecord => Revision, Node => Node);
+
+/// The API sends the annotations of a service in the metadata of the resource.
+impl Listed for Service {
+    const KIND: api::Kind = api::Kind::Service;
+
+    fn decode(resource: api::Resource) -> Result<Self, ApiError> {
+        let Some(Spec::Service(message)) = resource.spec else {
+            return Err(other_kind());
+        };
+        let mut service = Self::from_proto(message)?;
+        if let Some(metadata) = resource.metadata.filter(|metadata| !metadata.annotations.is_empty()) {
+            service.metadata.annotations = metadata.annotations;
+        }
+        Ok(service)
+    }
+}
+
+fn other_kind() -> ApiError {
+    ApiError::internal("response", "has a resource of another kind")
+}
 
 /// A service and its status, which is absent until the leader has first processed the service.
 impl Listed for (Service, Option<ServiceStatus>) {

@@ -8,7 +8,7 @@ use gantry_model::{ApiError, Name};
 use gantry_state::State;
 
 use super::deletion::delete_service;
-use super::services::{ANNOTATION_SCALED, put_service, put_workload};
+use super::services::{put_service, put_workload};
 use super::{Action, Change, Decision, TransactionBuilder, data, external, validate, volume_policies, volumes};
 
 /// Admits `application`. Services of its namespace that its manifest does not define are retained, or deleted with `prune`.
@@ -110,7 +110,7 @@ fn write_services(
             && matches!(spec.mode, Mode::Replicated { .. })
             && spec.autoscale.is_none()
             && let Some(existing) = state.service_named(namespace, name)
-            && existing.metadata.annotations.contains_key(ANNOTATION_SCALED)
+            && existing.is_scaled()
         {
             spec.mode = existing.spec.mode;
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use gantry_env::Env;
 use gantry_model::event::EventKind;
-use gantry_model::object::{DataRecord, Release, Replica, Service, Suspension};
+use gantry_model::object::{ANNOTATION_UNDONE, DataRecord, Release, Replica, Service, Suspension};
 use gantry_model::phase::Phase;
 use gantry_model::resource::{DEFAULT_DATA_KEY, ResourceKey};
 use gantry_model::spec::{
@@ -22,7 +22,7 @@ use gantry_state::{Key, Op, State};
 use super::deletion::delete_service;
 use super::empty_volumes::{self, Visibility};
 use super::releases::{self, deployed};
-use super::services::{ANNOTATION_SCALED, restore_service};
+use super::services::restore_service;
 use super::{
     Action, Change, Decision, TransactionBuilder, application_of, apply, data, external, images, suspend, validate,
     volume_policies,
@@ -215,7 +215,7 @@ fn leave_jobs(
             undone
                 .metadata
                 .annotations
-                .insert(suspend::ANNOTATION_UNDONE.to_string(), "true".to_string());
+                .insert(ANNOTATION_UNDONE.to_string(), "true".to_string());
             if stuck.is_some() && service.suspension != Some(Suspension::Stopped) {
                 undone.suspension = Some(Suspension::Stopped);
                 builder.record(service.reference(), EventKind::Stopped, "by a rollback".to_string());
@@ -266,7 +266,7 @@ fn restored_spec(
     if let Some(service) = service {
         spec.restart_generation = service.spec.restart_generation;
         let is_scaled = match (&spec.autoscale, &service.spec.autoscale) {
-            (None, None) => service.metadata.annotations.contains_key(ANNOTATION_SCALED),
+            (None, None) => service.is_scaled(),
             (own, current) => own.is_some() && current.is_some(),
         };
         if is_scaled && matches!(spec.mode, Mode::Replicated { .. }) {

@@ -6,7 +6,7 @@ use gantry_env::FreshIds;
 use gantry_model::event::EventKind;
 use gantry_model::limits::REPLICAS_MAX;
 use gantry_model::object::{
-    ConditionKind, ConditionReason, LeftVolumes, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind,
+    ANNOTATION_SCALED, ConditionKind, ConditionReason, LeftVolumes, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind,
     RolloutState, Service, ServiceStatus,
 };
 use gantry_model::phase::Desired;
@@ -18,9 +18,6 @@ use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
 use super::{Action, Change, TransactionBuilder, diff, images, left_volumes, validate, workload};
-
-/// The annotation of a service whose replica count was set by scaling, not by its manifest.
-pub(super) const ANNOTATION_SCALED: &str = "gantry.scaled";
 
 /// Creates or updates a service of a manifest.
 pub(super) fn put_service(

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::limits::DURATION_MAX;
-use gantry_model::object::{ConditionKind, Replica, ReplicaMetadata, Service, Slot, Suspension};
+use gantry_model::object::{ANNOTATION_UNDONE, ConditionKind, Replica, ReplicaMetadata, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, DurationMs, Name, ServiceId, Timestamp};
@@ -15,13 +15,6 @@ use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 use super::services::update_service;
 use super::update_cause::UpdateCause;
 use super::{Action, Change, Decision, TransactionBuilder, service_positions, unchanged, workload};
-
-/// The annotation of a job that a rollback has left with the spec of an undone release. It starts only if it is named or applied.
-pub(super) const ANNOTATION_UNDONE: &str = "gantry.undone";
-
-fn is_undone(service: &Service) -> bool {
-    service.metadata.annotations.contains_key(ANNOTATION_UNDONE)
-}
 
 /// Admits the stop of services, and of the unfinished runs of those that are cron jobs.
 ///
@@ -68,7 +61,7 @@ pub fn all(state: &State, namespace: &Name) -> Vec<Name> {
         .filter(|service| !service.deleting && service.owner.is_none() && !service.spec.is_one_off());
     let runs = |service: &Service| state.replicas_of(service.id).any(Replica::holds_resources);
     let repeatable =
-        declared.filter(|service| workload::reject_new_pods(service).is_ok() && (!is_undone(service) || runs(service)));
+        declared.filter(|service| workload::reject_new_pods(service).is_ok() && (!service.is_undone() || runs(service)));
     repeatable.map(|service| service.name.clone()).collect()
 }
 
@@ -79,7 +72,7 @@ pub fn add_dependencies(state: &State, namespace: &Name, names: &mut Vec<Name>) 
     let mut pending: Vec<&Service> = names.iter().filter_map(find).collect();
     while let Some(service) = pending.pop() {
         for dependency in service.spec.depends_on.keys().filter_map(find) {
-            if !is_undone(dependency) && seen.insert(dependency.name.clone()) {
+            if !dependency.is_undone() && seen.insert(dependency.name.clone()) {
                 names.push(dependency.name.clone());
                 pending.push(dependency);
             }
@@ -261,7 +254,7 @@ pub(super) fn start_named<'a>(
     let stopped = with_runs(
         state,
         stored
-            .filter(|service| has_stopped_slot(service) || is_undone(service))
+            .filter(|service| has_stopped_slot(service) || service.is_undone())
             .collect(),
     );
     write(state, decision, stopped, EventKind::Started, resume);
@@ -315,7 +308,7 @@ fn resume(service: &mut Service, now: Timestamp) {
     if is_stopped(service) {
         service.suspension = (!service.spec.depends_on.is_empty()).then_some(Suspension::Starting);
     }
-    if is_undone(service) {
+    if service.is_undone() {
         service.metadata.annotations.remove(ANNOTATION_UNDONE);
     }
     if !service.metadata.stopped_slots.is_empty() {

@@ -13,6 +13,12 @@ use crate::{BoxedOrDefault, Name, ObjectRef, ServiceId, SmallMap, Text, Timestam
 /// Default number of revisions to keep, as for a Kubernetes Deployment (`revisionHistoryLimit` 10).
 pub const HISTORY_REVISIONS: usize = 10;
 
+/// The annotation of a service whose replica count was set by scaling, not by its manifest.
+pub const ANNOTATION_SCALED: &str = "gantry.scaled";
+
+/// The annotation of a job that a rollback has left with the spec of an undone release. It starts only if it is named or applied.
+pub const ANNOTATION_UNDONE: &str = "gantry.undone";
+
 /// The annotation with the highest slot whose anonymous volumes an update has passed on to a new replica.
 const ANNOTATION_INHERITED_SLOTS: &str = "gantry.inherited-slots";
 
@@ -117,6 +123,18 @@ impl Service {
     #[must_use]
     pub fn reference(&self) -> ObjectRef {
         ObjectRef::service(&self.namespace, &self.name)
+    }
+
+    /// Returns whether it has the [`ANNOTATION_SCALED`].
+    #[must_use]
+    pub fn is_scaled(&self) -> bool {
+        self.metadata.annotations.contains_key(ANNOTATION_SCALED)
+    }
+
+    /// Returns whether it has the [`ANNOTATION_UNDONE`].
+    #[must_use]
+    pub fn is_undone(&self) -> bool {
+        self.metadata.annotations.contains_key(ANNOTATION_UNDONE)
     }
 
     /// Returns whether a cron job has started this service.

@@ -28,9 +28,6 @@ use crate::output;
 use crate::output::progress::Mode;
 use crate::values;
 
-/// The annotation of a service whose replica count was set by scaling, not by its manifest.
-const ANNOTATION_SCALED: &str = "gantry.scaled";
-
 // The options of `up` that decide what is applied.
 #[derive(Debug, Clone, Default, Args)]
 pub struct DeployArgs {
@@ -427,8 +424,7 @@ fn changed_count(application: &Application, service: &Service) -> Option<u32> {
     };
     let wanted = count(application.services.get(&service.name)?)?;
     let current = count(&service.spec)?;
-    let is_scaled = service.metadata.annotations.contains_key(ANNOTATION_SCALED);
-    let is_kept = is_scaled && application.keep_replicas.contains(&service.name);
+    let is_kept = service.is_scaled() && application.keep_replicas.contains(&service.name);
     (wanted != current && !is_kept).then_some(wanted)
 }
 

@@ -17,9 +17,6 @@ use crate::operations::project::view::Goal;
 use crate::operations::project::{StopTimeout, request_start, restart_services, stop_services};
 use crate::output;
 
-/// The annotation of a job that a rollback has left with the spec of an undone release.
-const ANNOTATION_UNDONE: &str = "gantry.undone";
-
 // Options that wait for readiness.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct ReadinessArgs {
@@ -113,8 +110,7 @@ impl Target {
     fn existing(&self, mut names: Vec<Name>, named: &[String]) -> Result<Vec<Name>, ApiError> {
         names.retain(|name| self.is_deployed(name));
         for service in &self.deployed {
-            let is_undone = service.metadata.annotations.contains_key(ANNOTATION_UNDONE);
-            if is_undone && names.contains(&service.name) && !named.contains(&service.name.to_string()) {
+            if service.is_undone() && names.contains(&service.name) && !named.contains(&service.name.to_string()) {
                 output::note(&format!(
                     "skipped {}: is a job of a release that was rolled back",
                     service.object()

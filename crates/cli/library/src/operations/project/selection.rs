@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_client::{Client, Listed, Query};
+use gantry_client::Client;
 use gantry_model::object::Service;
 use gantry_model::spec::{Application, Dependency, ServiceSpec};
 use gantry_model::{ApiError, Name};
-use gantry_proto::api;
 
 use crate::operations::manifest::Manifest;
 
@@ -123,23 +122,9 @@ impl<'a> Services<'a> {
 /// # Errors
 /// Fails if no server responds.
 pub async fn deployed(client: &Client, namespace: &str) -> Result<Vec<Service>, ApiError> {
-    let listed: Vec<Annotated> = client.list(&Query::namespace(namespace)).await?;
-    let services = listed.into_iter().map(|annotated| annotated.0);
-    Ok(services.filter(is_declared).collect())
-}
-
-/// A service with its annotations, which the API sends in the metadata of the resource.
-struct Annotated(Service);
-
-impl Listed for Annotated {
-    const KIND: api::Kind = api::Kind::Service;
-
-    fn decode(mut resource: api::Resource) -> Result<Self, ApiError> {
-        let metadata = resource.metadata.take().unwrap_or_default();
-        let mut service = Service::decode(resource)?;
-        service.metadata.annotations = metadata.annotations;
-        Ok(Self(service))
-    }
+    let mut services = client.services(namespace).await?;
+    services.retain(is_declared);
+    Ok(services)
 }
 
 /// Returns the services among `stored` that a manifest can define.

@@ -2,7 +2,8 @@
 //!
 //! **Invariant:** the first replica of a service, and the first replica of each later revision, is placed only when the conditions hold
 //! for the current revisions of its dependencies.
-//! **Invariant:** a revision that has started is never blocked again, so a failing dependency delays no replacement and no rollback.
+//! **Invariant:** a revision that has started is never blocked again, so a failing dependency delays no replacement.
+//! **Invariant:** a rollback waits only for jobs, and a job that it runs again for what is restored with it.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use gantry_model::{Name, ServiceId};
 use gantry_state::State;
 
 use crate::blocker::blocked;
-use crate::{desired, predecessor, retry, strategy};
+use crate::{desired, predecessor, retry, strategy, undone};
 
 /// Restarts without ever becoming healthy after which a dependency counts as failed; Docker's default for health check retries.
 const RESTARTS_UNHEALTHY_MAX: u32 = 3;
@@ -26,7 +27,7 @@ pub fn dependants(state: &State, service: ServiceId) -> Vec<ServiceId> {
         return Vec::new();
     };
     let waiting = state.dependents_of(&service.namespace, &service.name);
-    let stop_later = is_stopped(service).then(|| dependencies(state, service));
+    let stop_later = (is_stopped(service) || service.is_undone()).then(|| dependencies(state, service));
     let waiting = waiting.chain(stop_later.into_iter().flatten());
     let waiting = waiting.chain(predecessor::successors(state, service));
     waiting.map(|other| other.id).chain(owner(state, service)).collect()
@@ -110,13 +111,18 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     {
         return Some(gate);
     }
+    let rollout = service.rollout.as_deref();
+    if let Some(rollback) = rollout.filter(|rollout| rollout.kind == RolloutKind::Rollback)
+        && has_run(state, service.id)
+    {
+        return rollback_gate(state, service, rollback);
+    }
     if service.spec.depends_on.is_empty() {
         return None;
     }
     let is_update = has_run(state, service.id);
     let is_placed = |replica: &Replica| replica.revision == service.revision && replica.node.is_some();
-    let is_rollback = service.rollout.as_deref().map(|rollout| rollout.kind) == Some(RolloutKind::Rollback);
-    if is_update && (is_rollback || state.replicas_of(service.id).any(is_placed)) {
+    if is_update && state.replicas_of(service.id).any(is_placed) {
         return None;
     }
     let check = Check {
@@ -125,7 +131,40 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
         is_update,
         is_resumed: false,
     };
-    explain_unmet(&check)
+    explain_unmet(&check, |_, _| true)
+}
+
+/// Returns what a requested rollback waits for before its first replica, if anything.
+fn rollback_gate(state: &State, service: &Service, rollback: &Rollout) -> Option<Explanation> {
+    // The rollout of a job ends before its replicas start.
+    let is_open = rollback.message.is_empty() && (rollback.is_running() || service.spec.mode.is_job());
+    let has_begun = |replica: &Replica| {
+        let is_recent = replica.is_active() || replica.created_at >= rollback.started_at;
+        replica.revision == service.revision && replica.node.is_some() && is_recent
+    };
+    if !is_open || state.replicas_of(service.id).any(has_begun) {
+        return None;
+    }
+    let is_job = service.spec.mode.is_job() || is_migration(state, service);
+    // The rollback of a project writes its services with one time.
+    let is_restored_together = |other: &Service| {
+        let rollout = other.rollout.as_deref();
+        rollout.map_or(other.created_at == rollback.started_at, |rollout| {
+            rollout.kind == RolloutKind::Rollback && rollout.started_at == rollback.started_at
+        })
+    };
+    let is_awaited = |name: &Name, dependency: &Dependency| {
+        let other = state.service_named(&service.namespace, name);
+        (is_job || dependency.condition == DependencyCondition::CompletedSuccessfully)
+            && other.is_some_and(is_restored_together)
+    };
+    let check = Check {
+        state,
+        service,
+        is_update: true,
+        is_resumed: false,
+    };
+    undone::gate(state, service).or_else(|| explain_unmet(&check, is_awaited))
 }
 
 /// Returns what keeps a service that was stopped from starting again, if anything.
@@ -136,11 +175,12 @@ pub(crate) fn start_gate(state: &State, service: &Service) -> Option<Explanation
         is_update: true,
         is_resumed: true,
     };
-    gate(state, service).or_else(|| explain_unmet(&check))
+    gate(state, service).or_else(|| explain_unmet(&check, |_, _| true))
 }
 
-fn explain_unmet(check: &Check<'_>) -> Option<Explanation> {
+fn explain_unmet(check: &Check<'_>, is_awaited: impl Fn(&Name, &Dependency) -> bool) -> Option<Explanation> {
     let dependencies = check.service.spec.depends_on.iter();
+    let dependencies = dependencies.filter(|&(name, on)| is_awaited(name, on));
     let unmet: Vec<Unmet> = dependencies.filter_map(|(name, on)| check.unmet(name, on)).collect();
     let worst = unmet
         .iter()
@@ -304,7 +344,8 @@ impl Check<'_> {
         let own = self.service.rollout.as_deref().filter(|_| self.is_update);
         let applied_at = own.map_or(self.service.updated_at, |own| own.started_at);
         // The rollback of a project writes its services with one time.
-        let is_restored_together = rollout.message.is_empty() && rollout.started_at == self.service.updated_at;
+        let is_restored_together =
+            rollout.message.is_empty() && [applied_at, self.service.updated_at].contains(&rollout.started_at);
         if rollout.kind == RolloutKind::Rollback && rollout.started_at >= applied_at && !is_restored_together {
             return Some(format!("it was rolled back to revision {}", rollout.to));
         }

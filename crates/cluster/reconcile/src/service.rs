@@ -46,6 +46,9 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         return builder.finish_plan();
     }
     adoption::sync_metadata(&mut builder);
+    if suspend::stop_undone(&mut builder) {
+        return builder.finish_plan();
+    }
     let wanted = wanted(view.state, service);
     if let Some(suspension) = service.suspension {
         suspend::advance(&mut builder, suspension);

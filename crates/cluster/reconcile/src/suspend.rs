@@ -4,10 +4,11 @@
 //! **Invariant:** no replica of a suspended service is created or placed, and its rollout does not advance.
 
 use gantry_model::DurationMs;
+use gantry_model::event::EventKind;
 use gantry_model::object::Suspension;
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::depends;
+use crate::{depends, undone};
 use crate::plan::DesiredSlots;
 
 /// Interval between checks of a dependant that must stop first, in case it is started again or its node goes down.
@@ -35,6 +36,18 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, suspension: Suspension) {
         }
         Suspension::Starting => {}
     }
+}
+
+/// Stops a job of an undone release instead of repeating its failed attempt. Returns whether it has.
+pub(crate) fn stop_undone(builder: &mut PlanBuilder<'_>) -> bool {
+    let view = builder.view;
+    let is_due = builder.service.suspension.is_none() && undone::has_failed(view.state, builder.service);
+    if is_due {
+        builder.edit_service().suspension = Some(Suspension::Stopped);
+        builder.record(EventKind::Stopped, "it has failed, and its release was rolled back");
+        builder.requeue_at(view.now);
+    }
+    is_due
 }
 
 /// Stops the replicas of the slots that a user has stopped. A slot that was scaled in starts afresh if it returns.

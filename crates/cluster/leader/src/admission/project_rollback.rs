@@ -16,7 +16,7 @@ use gantry_model::spec::{
     Application, ContainerSpec, DataKind, DataSpec, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec,
 };
 use gantry_model::{ApiError, DataId, Name, Timestamp};
-use gantry_reconcile::{converged, is_migration};
+use gantry_reconcile::{converged, is_executing, is_migration};
 use gantry_state::{Key, Op, State};
 
 use super::deletion::delete_service;
@@ -81,6 +81,7 @@ pub fn admit(
 
     let mut jobs = jobs_of(state, &target);
     if request.reruns_jobs {
+        require_idle(state, &target, &jobs)?;
         jobs.clear();
     }
     let mut specs = BTreeMap::new();
@@ -191,6 +192,21 @@ fn is_job(state: &State, service: &Service) -> bool {
     (service.spec.mode.is_job() && service.spec.cron.is_none()) || is_migration(state, service)
 }
 
+/// Fails if running these jobs again would interrupt one of them.
+fn require_idle(state: &State, target: &Release, jobs: &BTreeSet<Name>) -> Result<(), ApiError> {
+    let namespace = &target.namespace;
+    for (name, released) in target.specs().filter(|(name, _)| jobs.contains(*name)) {
+        let running = deployed(state, namespace, name).filter(|service| is_executing(state, service));
+        if let Some(service) = running.filter(|service| !releases::lines(released, &service.spec).is_empty()) {
+            let error = ApiError::conflict(service.object(), "is still running, and would be interrupted");
+            return Err(error.hint(format!(
+                "wait for it with `gantry compose -p {namespace} wait {name}`, or omit --rerun-jobs"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Reports the jobs that keep their specs. Those that will not complete are stopped, and the restored services do not wait for them.
 fn leave_jobs(
     builder: &mut TransactionBuilder<'_>,
@@ -211,39 +227,47 @@ fn leave_jobs(
             }
         }
         if let Some(service) = service {
-            let mut undone = service.clone();
-            undone
-                .metadata
-                .annotations
-                .insert(ANNOTATION_UNDONE.to_string(), "true".to_string());
-            if stuck.is_some() && service.suspension != Some(Suspension::Stopped) {
-                undone.suspension = Some(Suspension::Stopped);
-                builder.record(service.reference(), EventKind::Stopped, "by a rollback".to_string());
-            }
-            if undone != *service {
-                builder.require_unchanged(Key::Service(service.id));
-                builder.ops.push(Op::put(undone));
-            }
+            mark_undone(builder, service);
         }
-        let is_running = service.is_some_and(|service| state.replicas_of(service.id).any(Replica::holds_resources));
+        let is_running = service.is_some_and(|service| is_executing(state, service));
         let outcome = match (stuck, is_running) {
-            (Some(_), _) => "is a job, so it is stopped instead of restored",
-            (None, true) => "is a job that is still running the undone version, and is left to finish",
-            (None, false) => "is a job, so it is not restored",
+            (Some(_), _) => "is a job, so it is stopped instead of restored".to_string(),
+            (None, true) => left_running(&target.namespace, name),
+            (None, false) => "is a job, so it is not restored".to_string(),
         };
         let warning = format!("{outcome}; --rerun-jobs runs it again as in release {}", target.number);
         report_unchanged(builder, Change::new(Action::Unchanged, "service", name), warning);
     }
 }
 
+fn left_running(namespace: &Name, name: &Name) -> String {
+    format!(
+        "is a job that is still running the undone version, and is left to finish (`gantry compose -p {namespace} wait {name}` waits for that)"
+    )
+}
+
+/// Keeps a job from running the undone version again. The reconciler stops one that fails later.
+fn mark_undone(builder: &mut TransactionBuilder<'_>, service: &Service) {
+    let mut undone = service.clone();
+    let annotations = &mut undone.metadata.annotations;
+    annotations.insert(ANNOTATION_UNDONE.to_string(), "true".to_string());
+    if is_stuck(builder.state, service) && service.suspension != Some(Suspension::Stopped) {
+        undone.suspension = Some(Suspension::Stopped);
+        builder.record(service.reference(), EventKind::Stopped, "by a rollback".to_string());
+    }
+    if undone != *service {
+        builder.require_unchanged(Key::Service(service.id));
+        builder.ops.push(Op::put(undone));
+    }
+}
+
 /// Returns whether a job has failed or has yet to start. It would otherwise run the undone version later, or keep retrying it.
 fn is_stuck(state: &State, service: &Service) -> bool {
-    let is_on_track = |replica: &Replica| {
-        let observed = &replica.observed;
-        let is_first_run = replica.is_active() && observed.phase == Phase::Running && observed.total_restarts() == 0;
-        replica.revision == service.revision && (observed.phase == Phase::Completed || is_first_run)
-    };
-    !converged(state, service.id).done && !state.replicas_of(service.id).any(is_on_track)
+    let has_completed =
+        |replica: &Replica| replica.revision == service.revision && replica.observed.phase == Phase::Completed;
+    !converged(state, service.id).done
+        && !is_executing(state, service)
+        && !state.replicas_of(service.id).any(has_completed)
 }
 
 fn report_unchanged(builder: &mut TransactionBuilder<'_>, mut change: Change, warning: String) {
@@ -449,14 +473,18 @@ fn added_since<'a>(state: &'a State, target: &Release) -> Vec<&'a Service> {
 /// Deletes a service, unless that would interrupt a job.
 fn remove(builder: &mut TransactionBuilder<'_>, service: &Service, release: u32) {
     let state = builder.state;
-    if is_job(state, service) && state.replicas_of(service.id).any(Replica::holds_resources) {
-        let warning = format!("is not in release {release}, but it is a running job, so it is left to finish");
-        report_unchanged(
-            builder,
-            Change::new(Action::Unchanged, "service", &service.name),
-            warning,
-        );
+    let is_running_job = |service: &Service| (is_job(state, service) || service.is_undone()) && is_executing(state, service);
+    let mut dependants = state.dependents_of(&service.namespace, &service.name);
+    let warning = if is_running_job(service) {
+        mark_undone(builder, service);
+        left_running(&service.namespace, &service.name)
+    } else if let Some(job) = dependants.find(|other| is_running_job(other)) {
+        format!("is kept, because the running job {} uses it", job.name)
     } else {
         delete_service(builder, service.clone(), Some(&format!("not in release {release}")));
-    }
+        return;
+    };
+    let warning = format!("{warning}; a later rollback to release {release} removes it");
+    let change = Change::new(Action::Unchanged, "service", &service.name);
+    report_unchanged(builder, change, warning);
 }

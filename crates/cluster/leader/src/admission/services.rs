@@ -9,7 +9,7 @@ use gantry_model::object::{
     ANNOTATION_SCALED, ConditionKind, ConditionReason, LeftVolumes, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind,
     RolloutState, Service, ServiceStatus,
 };
-use gantry_model::phase::Desired;
+use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::OwnerReference;
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::{ApiError, BoxedOrDefault, ErrorCode, Name, ObjectRef, QualifiedName, ServiceId, plural};
@@ -121,9 +121,13 @@ pub(super) fn restore_service(
         update.skip(builder);
         return Ok(());
     }
-    // Replicas that have outlasted a failed rollout can stay.
+    // Replicas that have outlasted a failed rollout can stay. An earlier completion would count for the job that runs again.
+    let has_completed = |revision: u32| {
+        let mut replicas = state.replicas_of(existing.id);
+        replicas.any(|replica| replica.revision == revision && replica.observed.phase == Phase::Completed)
+    };
     let reused = workload::equivalent_revision(state, existing, &update.spec);
-    update.store(builder, reused)
+    update.store(builder, reused.filter(|revision| !has_completed(*revision)))
 }
 
 /// Cancels a deletion that has not stopped any replica yet, as while it waits for the update of a former dependant.

@@ -1,6 +1,6 @@
 //! Start order.
 
-use gantry_model::object::NodeStatus;
+use gantry_model::object::{ANNOTATION_UNDONE, NodeStatus, RolloutKind, Suspension};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Dependency, DependencyCondition, FailureAction, Mode, ServiceSpec};
 use gantry_model::{Name, ServiceId};
@@ -194,6 +194,38 @@ fn a_rollback_does_not_wait_for_dependencies() {
     world.roll_back(web);
     world.rounds(30);
     assert_eq!(revisions(&world, web), [1], "{:#?}", world.describe());
+}
+
+#[test]
+fn a_rollback_waits_for_the_job_that_runs_again_with_it() {
+    for (is_broken, expected) in [(false, 1), (true, 2)] {
+        let (mut world, job, web) = upgrading(&plain(JOB), DependencyCondition::CompletedSuccessfully);
+        world.rounds(60);
+        world.apply_spec("other", plain(JOB));
+        world.edit_service(job, |service| {
+            service.rollout.as_deref_mut().expect("it is updated").kind = RolloutKind::Rollback;
+        });
+        world.broken.extend(is_broken.then_some((job, 3)));
+        world.roll_back(web);
+        world.rounds(60);
+        assert_eq!(revisions(&world, web), [expected], "{:#?}", world.describe());
+    }
+}
+
+#[test]
+fn an_undone_job_may_finish_but_is_not_retried() {
+    for (is_broken, expected) in [(false, None), (true, Some(Suspension::Stopped))] {
+        let (mut world, _) = World::with_nodes(1);
+        let job = world.apply_spec("migrate", plain(JOB));
+        world.broken.extend(is_broken.then_some((job, 1)));
+        world.edit_service(job, |service| {
+            let annotations = &mut service.metadata.annotations;
+            annotations.insert(ANNOTATION_UNDONE.to_string(), "true".to_string());
+        });
+        world.rounds(60);
+        assert_eq!(world.state.service(job).expect("it exists").suspension, expected);
+        assert_eq!(world.state.replicas_of(job).count(), 1, "{:#?}", world.describe());
+    }
 }
 
 #[test]

@@ -43,7 +43,10 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
     } else {
         decode(context, request.application)?
     };
-    let orphans = request.deferred_orphans.iter().map(|name| lookup::name(name, "service"));
+    let orphans = request
+        .deferred_orphans
+        .iter()
+        .map(|name| lookup::name(name, "service"));
     let orphans = orphans.collect::<Result<BTreeSet<Name>, ApiError>>()?;
     application.unselected.extend(orphans.iter().cloned());
     let cost = estimate_cost(context, &application, bytes, request.prune);

@@ -8,8 +8,8 @@ use gantry_model::event::EventKind;
 use gantry_model::object::Suspension;
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::{depends, undone};
 use crate::plan::DesiredSlots;
+use crate::{depends, undone};
 
 /// Interval between checks of a dependant that must stop first, in case it is started again or its node goes down.
 const DEPENDANT_POLL: DurationMs = DurationMs::secs(1);

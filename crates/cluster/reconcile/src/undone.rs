@@ -25,7 +25,9 @@ pub(crate) fn has_failed(state: &State, service: &Service) -> bool {
         return false;
     }
     let latest = state.replicas_of(service.id).max_by_key(|replica| replica.created_at);
-    latest.is_some_and(|replica| matches!(replica.observed.phase, Phase::Failed | Phase::Rejected) || is_restarting(replica))
+    latest.is_some_and(|replica| {
+        matches!(replica.observed.phase, Phase::Failed | Phase::Rejected) || is_restarting(replica)
+    })
 }
 
 /// Explains that the rollback of a service would interrupt an undone job. A service that does not serve is of no use to the job.

@@ -13,7 +13,12 @@ use gantry_state::{Key, Object, Op, VolumeClaim};
 use super::TransactionBuilder;
 
 /// Binds the volumes that still exist to their nodes, and reports that in the latest change, which has created the service.
-pub(super) fn restore(builder: &mut TransactionBuilder<'_>, user: &QualifiedName, spec: &ServiceSpec, left: &LeftVolumes) {
+pub(super) fn restore(
+    builder: &mut TransactionBuilder<'_>,
+    user: &QualifiedName,
+    spec: &ServiceSpec,
+    left: &LeftVolumes,
+) {
     let state = builder.state;
     let mut found = BTreeSet::new();
     let mut missing = BTreeSet::new();
@@ -31,12 +36,17 @@ pub(super) fn restore(builder: &mut TransactionBuilder<'_>, user: &QualifiedName
             None => missing.extend(["their node was removed".to_string()]),
         }
     }
-    let Some(change) = builder.changes.last_mut() else { return };
+    let Some(change) = builder.changes.last_mut() else {
+        return;
+    };
     if !found.is_empty() {
         let nodes = Vec::from_iter(found).join(", ");
-        change.details.push(format!("anonymous volumes: as it has left them on {nodes}"));
+        change
+            .details
+            .push(format!("anonymous volumes: as it has left them on {nodes}"));
     }
-    let describe = |reason: String| Warning::from(format!("starts without the data of its anonymous volumes: {reason}"));
+    let describe =
+        |reason: String| Warning::from(format!("starts without the data of its anonymous volumes: {reason}"));
     change.warnings.extend(missing.into_iter().map(describe));
 }
 

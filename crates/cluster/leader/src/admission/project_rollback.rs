@@ -473,7 +473,8 @@ fn added_since<'a>(state: &'a State, target: &Release) -> Vec<&'a Service> {
 /// Deletes a service, unless that would interrupt a job.
 fn remove(builder: &mut TransactionBuilder<'_>, service: &Service, release: u32) {
     let state = builder.state;
-    let is_running_job = |service: &Service| (is_job(state, service) || service.is_undone()) && is_executing(state, service);
+    let is_running_job =
+        |service: &Service| (is_job(state, service) || service.is_undone()) && is_executing(state, service);
     let mut dependants = state.dependents_of(&service.namespace, &service.name);
     let warning = if is_running_job(service) {
         mark_undone(builder, service);

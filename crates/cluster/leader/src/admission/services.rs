@@ -6,8 +6,8 @@ use gantry_env::FreshIds;
 use gantry_model::event::EventKind;
 use gantry_model::limits::REPLICAS_MAX;
 use gantry_model::object::{
-    ANNOTATION_SCALED, ConditionKind, ConditionReason, LeftVolumes, PendingImage, PullStatus, Replica, RevisionRecord, Rollout, RolloutKind,
-    RolloutState, Service, ServiceStatus,
+    ANNOTATION_SCALED, ConditionKind, ConditionReason, LeftVolumes, PendingImage, PullStatus, Replica, RevisionRecord,
+    Rollout, RolloutKind, RolloutState, Service, ServiceStatus,
 };
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::OwnerReference;

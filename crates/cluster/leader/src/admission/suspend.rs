@@ -60,8 +60,8 @@ pub fn all(state: &State, namespace: &Name) -> Vec<Name> {
         .services_in(namespace)
         .filter(|service| !service.deleting && service.owner.is_none() && !service.spec.is_one_off());
     let runs = |service: &Service| state.replicas_of(service.id).any(Replica::holds_resources);
-    let repeatable =
-        declared.filter(|service| workload::reject_new_pods(service).is_ok() && (!service.is_undone() || runs(service)));
+    let repeatable = declared
+        .filter(|service| workload::reject_new_pods(service).is_ok() && (!service.is_undone() || runs(service)));
     repeatable.map(|service| service.name.clone()).collect()
 }
 

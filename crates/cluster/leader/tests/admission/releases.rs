@@ -8,8 +8,8 @@ use gantry_leader::admission::{self, DeleteScope, releases};
 use gantry_leader::tasks::pulls::Pull;
 use gantry_model::object::{ImageRecord, NodeFacts, RELEASES_KEPT, RolloutKind, Slot, Suspension, TagRecord};
 use gantry_model::spec::{
-    Application, DataKind, DataMount, DataSpec, Dependency, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec,
-    anonymous_prefix, anonymous_volume,
+    Application, DataKind, DataMount, DataSpec, Dependency, DependencyCondition, Mode, MountKind, RestartCondition,
+    ServiceSpec, anonymous_prefix, anonymous_volume,
 };
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_model::{ApiError, Bytes64, ErrorCode, NodeId, Timestamp, Uid};
@@ -198,7 +198,9 @@ fn removed_service_returns_to_the_anonymous_volumes_that_still_exist() {
     let claims = [1, 2].map(|slot| state.volume_claims(&db, &db.spec, Slot::Index(slot)));
     let records = claims.into_iter().flatten();
     let records = records.map(|claim| claim.into_record(NodeId(1), state.data_user(&db)));
-    let ops = records.map(|record| Op::put(Object::Volume(Box::new(record)))).collect();
+    let ops = records
+        .map(|record| Op::put(Object::Volume(Box::new(record))))
+        .collect();
     cluster.commit(&Transaction::new(Timestamp(1), ops));
     cluster.release(&application(&[("web", spec())]));
     cluster.finish_deletions();

@@ -47,7 +47,10 @@ pub use replica::{Relocation, Replica, ReplicaExtra};
 pub use replica_metadata::{ReplicaCondition, ReplicaMetadata};
 pub use replica_status::ReplicaStatus;
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};
-pub use service::{ANNOTATION_SCALED, ANNOTATION_UNDONE, HISTORY_REVISIONS, JobEndReason, JobOutcome, JobStatus, RevisionRecord, Service, Suspension};
+pub use service::{
+    ANNOTATION_SCALED, ANNOTATION_UNDONE, HISTORY_REVISIONS, JobEndReason, JobOutcome, JobStatus, RevisionRecord,
+    Service, Suspension,
+};
 pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};
 pub use template_changes::{EphemeralContainer, PulledImage, TemplateChanges};

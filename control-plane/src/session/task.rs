@@ -41,8 +41,9 @@ const DEBOUNCE_US_PER_SESSION: u64 = 400;
 /// Upper bound of the debounce delay, regardless of the number of sessions.
 const DEBOUNCE_MAX: DurationMs = DurationMs(1_000);
 
-/// Time per node over which agents spread their deferred work after a failover: a handshake and the statuses of all replicas.
-const SPREAD_MS_PER_NODE: u64 = 3;
+/// Time per node over which agents spread their deferred work after a failover: a handshake with a follower, and the statuses of all
+/// replicas for the leader. Each then takes about half of a core.
+const SPREAD_US_PER_NODE: u64 = 600;
 
 /// Up to this many nodes, nothing needs to be deferred.
 const SPREAD_NODES_MIN: usize = 100;
@@ -339,7 +340,7 @@ impl SessionTask {
             leader: leader.unwrap_or_default(),
             is_relayed: self.origin.is_relayed,
             relays,
-            spread_ms: nodes as u64 * SPREAD_MS_PER_NODE,
+            spread_ms: nodes as u64 * SPREAD_US_PER_NODE / 1000,
             is_recovered: recovery::is_recent(&self.context.raft.shared_state(), self.context.env.now()),
         })
     }

@@ -65,6 +65,7 @@ enum Wake {
     Heartbeat,
     Started,
     Resend,
+    Standby,
     Flush,
 }
 
@@ -76,6 +77,7 @@ struct SessionStream<'a> {
     resend_at: Option<Instant>,
     served: Option<Counted>,
     standby: Option<Counted>,
+    resent: Option<Counted>,
 }
 
 impl Agent {
@@ -158,12 +160,16 @@ impl Agent {
             resend_at: Some(deadline_in(link.resend_delay().to_std())),
             served: None,
             standby: None,
+            resent: None,
             link,
         };
         session.beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if self.node.has_pending_statuses() && session.flush_at.is_none() {
                 session.flush_at = Some(deadline_in(COALESCE));
+            }
+            if session.resent.is_none() && session.resend_at.is_none() && !self.node.has_pending_statuses() {
+                session.resent = Some(Counted::new(&self.metrics, |metrics| &metrics.resent));
             }
             let wake = select(&mut session, self.node.next_start()).await;
             if let Err(loss) = self.apply(&mut session, wake) {
@@ -176,15 +182,16 @@ impl Agent {
         match wake {
             Wake::Heartbeat => {
                 add(&self.metrics.heartbeats, 1);
-                if session.standby.is_none() && !session.link.welcome().is_relayed && session.link.standby().is_some() {
-                    session.standby = Some(Counted::new(&self.metrics, |metrics| &metrics.standbys));
-                }
                 let sent_ms = micros() / 1000;
                 session.link.heartbeat(Heartbeat { sent_ms, renew: false })
             }
             Wake::Resend => {
                 session.resend_at = None;
                 self.node.resend_all();
+                Ok(())
+            }
+            Wake::Standby => {
+                session.standby = Some(Counted::new(&self.metrics, |metrics| &metrics.standbys));
                 Ok(())
             }
             Wake::Started => {
@@ -235,12 +242,15 @@ impl Agent {
 
 async fn select(session: &mut SessionStream<'_>, next_start: Option<u64>) -> Wake {
     let start_at = next_start.map(|at| deadline_in(Duration::from_micros(at.saturating_sub(micros()))));
+    let awaits_standby = session.standby.is_none() && !session.link.welcome().is_relayed;
+    let standby = session.link.standby_connected();
     tokio::select! {
         biased;
         _ = session.beat.tick() => Wake::Heartbeat,
         () = sleep_until(session.resend_at) => Wake::Resend,
         () = sleep_until(session.flush_at) => Wake::Flush,
         () = sleep_until(start_at) => Wake::Started,
+        () = standby, if awaits_standby => Wake::Standby,
         received = session.link.receive() => Wake::Received(received.map(Box::new)),
     }
 }

@@ -62,6 +62,8 @@ metrics! {
     relayed,
     /// Direct sessions whose agent has a standby connection.
     standbys,
+    /// Open sessions that have resent all statuses.
+    resent,
     /// Total sessions opened.
     opened,
     /// Sessions that ended for any reason other than `vanish`.

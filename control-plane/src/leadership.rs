@@ -150,7 +150,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     let handle = Arc::new(handle);
     task::spawn(fan_out_changes(context.clone(), handle.clone()));
     handle.spawn(publish_servers(context.clone(), handle.clone()));
-    handle.spawn(collect_watches(context.clone()));
+    handle.spawn(collect_watches(context.clone(), handle.clone()));
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
     let own_context = context.clone();

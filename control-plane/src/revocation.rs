@@ -28,6 +28,9 @@ const LEAVING_POLL: Duration = Duration::from_millis(100);
 /// How often a follower checks with the other servers whether it was removed. Also the timeout of that request.
 const REMOVAL_POLL: Duration = Duration::from_secs(1);
 
+/// Checks that a follower skips in a row while a leader sends to it. That leader may itself have been replaced by a recovery.
+const SKIPPED_POLLS_MAX: u32 = 4;
+
 /// Loads the current revocations before it returns, and returns the task that follows later ones until `stop`.
 pub fn follow(context: Arc<Context>, stop: CancellationToken) -> impl Future<Output = ()> {
     let (state, mut feed) = context.raft.watch_from();
@@ -93,8 +96,15 @@ async fn revoke_removed_servers(context: &Context, mut leaving: watch::Receiver<
 
 /// Completes when this server has been removed from the cluster, and returns the error to exit with.
 pub async fn removed(context: &Context) -> ApiError {
+    let mut skipped = 0;
     loop {
+        let appends = context.raft.appends_received();
         tokio::time::sleep(REMOVAL_POLL).await;
+        if context.raft.appends_received() != appends && skipped < SKIPPED_POLLS_MAX {
+            skipped += 1;
+            continue;
+        }
+        skipped = 0;
         let is_leader = context.raft.leadership().borrow().is_leader;
         if !is_leader && is_removed(context).await {
             return status::revoked(Role::Server, &context.server.to_string());

@@ -7,12 +7,14 @@ use gantry_env::Backoff;
 use gantry_kube_translate::{Check, GARBAGE_COLLECTOR, Verdict};
 use gantry_leader::admission::Decision;
 use gantry_leader::tasks::garbage;
+use gantry_model::Uid;
 use gantry_state::{Key, State};
 
 use super::checks::Checks;
 use crate::context::Context;
+use crate::watch_engine::until_newer;
 
-/// Interval between checks for missing owners. A check reads one index entry unless there are any.
+/// Minimum interval between checks for missing owners. A check reads one index entry unless there are any.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Delays after failed commits. A rejected transaction is a log entry too.
@@ -31,6 +33,9 @@ pub async fn collect_garbage(context: Arc<Context>) {
     };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+        if let Some(revision) = idle_revision(context.raft.shared_state()) {
+            until_newer(&context, revision).await;
+        }
         checks.update();
         loop {
             let (found, next) = collect(&context.raft.state(), &cursor);
@@ -48,4 +53,10 @@ pub async fn collect_garbage(context: Arc<Context>) {
             retry.reset();
         }
     }
+}
+
+/// Returns the revision of a state in which no owner is missing.
+fn idle_revision(state: Arc<State>) -> Option<u64> {
+    let is_idle = state.dependents_of_missing((Uid(0), Key::Cluster)).next().is_none();
+    is_idle.then_some(state.revision())
 }

@@ -141,7 +141,7 @@ impl Context {
     /// Returns the configured timing, or the defaults before the cluster is initialized.
     #[must_use]
     pub fn timing(&self) -> Timing {
-        Timing::of(&self.raft.state())
+        Timing::of(&self.raft.shared_state())
     }
 
     /// Returns the cluster record.

@@ -7,6 +7,7 @@ use arc_swap::ArcSwap;
 use gantry_leader::watchers::{Watch, Watchers};
 use gantry_model::ServerId;
 use gantry_proto::internal::{EndpointWatch, EndpointWatches};
+use tokio::sync::Notify;
 
 /// The watches that a drain waits for.
 #[derive(Default)]
@@ -14,6 +15,7 @@ pub struct Watches {
     /// Those of all servers. The leader collects them, and the others keep its table in case they succeed it.
     pub cluster: ArcSwap<Watchers>,
     open: Mutex<Vec<Weak<OpenWatch>>>,
+    opened: Notify,
 }
 
 /// A watch on this server. It counts until it is dropped.
@@ -33,7 +35,21 @@ impl Watches {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|other| other.strong_count() > 0);
         open.push(Arc::downgrade(&watch));
+        self.opened.notify_waiters();
         watch
+    }
+
+    /// Completes when a watch is open on this server.
+    pub async fn until_open(&self) {
+        let opened = self.opened.notified();
+        if !self.has_open() {
+            opened.await;
+        }
+    }
+
+    fn has_open(&self) -> bool {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.iter().any(|watch| watch.strong_count() > 0)
     }
 
     /// Returns the watches on this server, whose ID is `server`: the slowest for each client and namespace.

@@ -18,8 +18,9 @@ use gantry_state::{NewEvent, State, Transaction};
 use crate::context::Context;
 use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
 use crate::retries::Retries;
+use crate::watch_engine::until_newer;
 
-/// Interval between checks for deleted volumes. A check reads one index entry unless there are any.
+/// Minimum interval between checks for deleted volumes. A check reads one index entry unless there are any.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval between searches for expendable copies, each of which reads the copies of all nodes.
@@ -42,10 +43,10 @@ pub async fn remove_volumes(context: Arc<Context>) {
 
 /// Never returns.
 async fn delete_volumes(context: &Context) {
+    let mut idle_at = None;
     let mut retries = Retries::new();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let needed = due_deletions(&context.raft.state());
+        let needed = next_needed(context, &mut idle_at, due_deletions).await;
         let due = retries.due(needed, record_key, context.env.as_ref());
         let results = futures::stream::iter(by_node(due))
             .map(|(_, records)| advance_all(context, records))
@@ -59,10 +60,10 @@ async fn delete_volumes(context: &Context) {
 
 /// Never returns.
 async fn rename_volumes(context: &Context) {
+    let mut idle_at = None;
     let mut retries = Retries::new();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let needed = due_renames(&context.raft.state());
+        let needed = next_needed(context, &mut idle_at, due_renames).await;
         let due = retries.due(needed, record_key, context.env.as_ref());
         for record in due {
             if let Err(error) = advance_rename(context, &record).await {
@@ -71,6 +72,22 @@ async fn rename_volumes(context: &Context) {
             }
         }
     }
+}
+
+/// Waits for the next check and returns its result. `idle_at` is the revision of the last check if that found nothing.
+async fn next_needed(
+    context: &Context,
+    idle_at: &mut Option<u64>,
+    find: fn(&State) -> Vec<VolumeRecord>,
+) -> Vec<VolumeRecord> {
+    tokio::time::sleep(POLL_INTERVAL).await;
+    if let Some(revision) = *idle_at {
+        until_newer(context, revision).await;
+    }
+    let state = context.raft.shared_state();
+    let needed = find(&state);
+    *idle_at = needed.is_empty().then_some(state.revision());
+    needed
 }
 
 fn record_key(record: &VolumeRecord) -> String {

@@ -4,13 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use gantry_leader::watchers::Watch;
 use gantry_model::ServerId;
+use gantry_proto::internal::AwaitWatchRequest;
 use gantry_proto::internal::raft_client::RaftClient;
 use gantry_rpc::Remote;
+use tonic::transport::Channel;
 
 use crate::context::{Context, Watches};
+use crate::leader_state::TermHandle;
 
 /// Interval between rounds. A watched drain takes up to this much longer, and a watch that is younger may be missed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -19,20 +24,47 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps [`Watches::cluster`] up to date on all servers until the term ends.
-pub async fn collect_watches(context: Arc<Context>) {
+/// The rounds pause while no server has or remembers a watch.
+pub async fn collect_watches(context: Arc<Context>, term: Arc<TermHandle>) {
+    let mut servers = term.servers.subscribe();
+    let is_empty = || context.watches.cluster.load().watches().next().is_none();
     loop {
-        collect(&context).await;
+        let was_empty = is_empty();
+        let is_complete = collect(&context).await;
         tokio::time::sleep(POLL_INTERVAL).await;
+        if was_empty && is_complete && is_empty() {
+            tokio::select! {
+                () = until_watched(&context) => {}
+                Ok(()) = servers.changed() => {}
+            }
+        }
     }
 }
 
-async fn collect(context: &Context) {
+/// Completes when any server may have a watch.
+async fn until_watched(context: &Context) {
+    let mut calls = FuturesUnordered::new();
+    for server in context.raft.members().servers {
+        if server.id != context.server {
+            let mut client = client(context, server.id, &server.address);
+            calls.push(async move { drop(client.await_watch(AwaitWatchRequest {}).await) });
+        }
+    }
+    tokio::select! {
+        () = context.watches.until_open() => {}
+        Some(()) = calls.next() => {}
+    }
+}
+
+/// Runs one round, and returns whether every server has responded.
+async fn collect(context: &Context) -> bool {
     let servers = context.raft.members().servers;
     let mut requests = Vec::new();
     for server in servers.iter().filter(|server| server.id != context.server) {
         requests.push(exchange(context, server.id, &server.address));
     }
     let replies = join_all(requests).await;
+    let is_complete = replies.iter().all(Option::is_some);
     let mut responded = BTreeSet::from([context.server]);
     let mut open = context.watches.local(context.server);
     for (server, watches) in replies.into_iter().flatten() {
@@ -42,13 +74,18 @@ async fn collect(context: &Context) {
     let cluster = &context.watches.cluster;
     let updated = cluster.load().updated(&responded, &open, context.env.monotonic());
     cluster.store(Arc::new(updated));
+    is_complete
 }
 
 /// Returns a server with its open watches, or `None` if it does not respond.
 async fn exchange(context: &Context, server: ServerId, address: &str) -> Option<(ServerId, Vec<Watch>)> {
-    let address = context.peer_addresses.resolve(server, address);
-    let mut client = RaftClient::new(context.channels.channel(&address, Remote::Server(server)));
+    let mut client = client(context, server, address);
     let known = Watches::encode(context.watches.cluster.load().watches().cloned());
     let reply = tokio::time::timeout(TIMEOUT, client.exchange_watches(known)).await;
     Some((server, Watches::decode(reply.ok()?.ok()?.into_inner())))
+}
+
+fn client(context: &Context, server: ServerId, address: &str) -> RaftClient<Channel> {
+    let address = context.peer_addresses.resolve(server, address);
+    RaftClient::new(context.channels.channel(&address, Remote::Server(server)))
 }

@@ -2,15 +2,16 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use gantry_leader::watchers::Watchers;
 use gantry_model::ServerId;
 use gantry_model::object::Role;
 use gantry_proto::internal::raft_server::Raft;
 use gantry_proto::internal::{
-    AnnounceReply, AnnounceRequest, AppendReply, AppendRequest, ChangeMembersRequest, EndpointWatches, ForwardedReply,
-    InstallSnapshotReply, ProposeRequest, RaftServerAddress, ReadIndexRequest, SnapshotFrame, TransferLeaderReply,
-    TransferLeaderRequest, VoteReply, VoteRequest,
+    AnnounceReply, AnnounceRequest, AppendReply, AppendRequest, AwaitWatchReply, AwaitWatchRequest,
+    ChangeMembersRequest, EndpointWatches, ForwardedReply, InstallSnapshotReply, ProposeRequest, RaftServerAddress,
+    ReadIndexRequest, SnapshotFrame, TransferLeaderReply, TransferLeaderRequest, VoteReply, VoteRequest,
 };
 use gantry_proto::{Convert, DecodeError};
 use gantry_raft::HandleError;
@@ -23,9 +24,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{consensus, forwarding};
 use crate::context::{Build, Context, Watches};
+use crate::watch_engine::Follower;
 
 /// Number of snapshot chunks buffered ahead of the disk writer.
 const CHUNKS_AHEAD: usize = 4;
+
+/// How long `AwaitWatch` waits. It must not outlast the grace period of a closing connection.
+const AWAIT_WATCH_MAX: Duration = Duration::from_secs(10);
 
 /// The receiving side of Raft.
 #[derive(Clone)]
@@ -198,6 +203,17 @@ impl Raft for RaftService {
             context.watches.cluster.store(Arc::new(inherited));
         }
         Ok(Response::new(Watches::encode(context.watches.local(context.server))))
+    }
+
+    async fn await_watch(&self, _: Request<AwaitWatchRequest>) -> Result<Response<AwaitWatchReply>, Status> {
+        // Without topics, it reports only that this server stops.
+        let mut follower = Follower::new(&self.context, &[]);
+        tokio::select! {
+            () = self.context.watches.until_open() => {}
+            () = tokio::time::sleep(AWAIT_WATCH_MAX) => {}
+            Err(status) = follower.changed() => return Err(status),
+        }
+        Ok(Response::new(AwaitWatchReply {}))
     }
 
     async fn install_snapshot(

@@ -88,11 +88,11 @@ impl HeartbeatSource {
     }
 
     /// Renews the lease for a heartbeat sent at `sent_ms`. Only successful renewals may be reported to the node, which
-    /// relies on them.
-    fn renew(&self, sent_ms: u64, state: &State, leases: &mut Leases, deadline: DurationMs) -> bool {
-        let is_renewed = Timing::of(state) == self.timing
+    /// relies on them. `timing` is that of `state`.
+    fn renew(&self, sent_ms: u64, (state, timing): (&State, Timing), leases: &mut Leases, now: DurationMs) -> bool {
+        let is_renewed = timing == self.timing
             && state.is_ready(self.node)
-            && leases.extend_by(self.node, self.session, deadline);
+            && leases.extend_by(self.node, self.session, now + timing.lease);
         if is_renewed {
             self.renewed_ms.store(sent_ms, Ordering::Relaxed);
         }
@@ -100,7 +100,9 @@ impl HeartbeatSource {
     }
 
     fn set_active(&self, is_active: bool) {
-        if self.is_active.swap(is_active, Ordering::Relaxed) != is_active {
+        // Only the receiving task writes it.
+        if self.is_active() != is_active {
+            self.is_active.store(is_active, Ordering::Relaxed);
             self.changed.notify_one();
         }
     }
@@ -208,7 +210,13 @@ pub async fn listen(
         datagrams: [[0; DATAGRAM_BYTES + 1]; BATCH_SIZE],
         lengths: [0; BATCH_SIZE],
     };
+    let mut term_started = context.term_started.subscribe();
     loop {
+        // Only a leader has sessions. Until then the kernel drops what exceeds the socket's buffer.
+        let is_leader = context.term.load().is_some();
+        if !is_leader && stop.run_until_cancelled(term_started.changed()).await.is_none() {
+            return;
+        }
         let heartbeat = context.timing().heartbeat;
         let wait = DurationMs((heartbeat.0 / POLLS_PER_HEARTBEAT).clamp(1, POLL_INTERVAL_MS_MAX));
         let wait = tokio::time::sleep(wait.to_std());
@@ -226,9 +234,9 @@ pub async fn listen(
 
 /// Processes the queued datagrams.
 fn receive_pending(context: &Context, heartbeats: &UdpHeartbeats, socket: &UdpSocket, batch: &mut RecvBatch) {
-    let state = context.raft.state();
+    let state = context.raft.shared_state();
     let now = context.env.monotonic();
-    let deadline = now + Timing::of(&state).lease;
+    let timing = Timing::of(&state);
     let term = context.term.load_full();
     let sources = heartbeats.sources();
     let mut leases = term.as_ref().map(|term| term.leases());
@@ -242,7 +250,7 @@ fn receive_pending(context: &Context, heartbeats: &UdpHeartbeats, socket: &UdpSo
             };
             source.received_at.store(now.0, Ordering::Relaxed);
             // If the renewal fails, the agent falls back to the session stream and receives the error there.
-            source.set_active(source.renew(sent_ms, &state, leases, deadline));
+            source.set_active(source.renew(sent_ms, (state.as_ref(), timing), leases, now));
         }
         if read < BATCH_SIZE {
             return;
@@ -291,7 +299,12 @@ mod tests {
         assert_eq!(of(&newer), None, "replayed");
         assert_eq!(of(&key.sign(offer.number, 10)), None, "out of order");
         assert_eq!(of(&key.sign(other.number, 30)), None, "signed by another session");
-        let is_renewed = source.renew(20, &State::default(), &mut Leases::default(), DurationMs(1));
+        let is_renewed = source.renew(
+            20,
+            (&State::default(), source.timing),
+            &mut Leases::default(),
+            DurationMs(1),
+        );
         assert_eq!((is_renewed, source.renewed_ms()), (false, 0), "node is not ready");
         heartbeats.unregister(&source);
         assert_eq!(of(&key.sign(offer.number, 40)), None, "session is closed");

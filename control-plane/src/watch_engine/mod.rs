@@ -10,6 +10,6 @@ mod follower;
 mod history;
 mod outbox;
 
-pub use follower::{Follower, Wake, next_update, ticks};
+pub use follower::{Follower, Wake, next_update, ticks, until_newer};
 pub use history::{offload, rewind, unchanged_until};
 pub use outbox::{Outbox, ResponseStream};

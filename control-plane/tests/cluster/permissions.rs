@@ -131,7 +131,7 @@ fn members(table: &mut Table) {
     );
     table.service = "gantry.internal.v1.Raft";
     table.add_empty(
-        "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce ExchangeWatches",
+        "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce ExchangeWatches AwaitWatch",
         NONE,
     );
     table.service = "gantry.internal.v1.Recovery";

@@ -10,7 +10,7 @@ mod read;
 mod serve;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -239,6 +239,12 @@ impl Replicated {
     #[must_use]
     pub fn members(&self) -> Members {
         self.inner.current_members()
+    }
+
+    /// Returns the number of appends, including heartbeats, that leaders have sent to this process.
+    #[must_use]
+    pub fn appends_received(&self) -> u64 {
+        self.inner.appends_received.load(Ordering::Relaxed)
     }
 
     /// Returns this server's disk activity counters.

@@ -243,6 +243,11 @@ fn editor_deploys_operates_and_deletes_an_application() {
     assert_eq!(alice.json("service ls -n team"), json!([]));
     let events = alice.run("events").ok();
     assert_eq!(events.matches("service team/web  deleted").count(), 1, "{events}");
+
+    let _ = alice.run("compose -p team rollback 1").ok();
+    assert_eq!(alice.run("exec -n team api -- cat /built").ok(), "built\n");
+    let history = alice.json("compose -p team history");
+    assert_eq!(column(&history, "author"), ["alice", "alice"]);
 }
 
 #[test]
@@ -253,11 +258,13 @@ fn viewer_reads_but_cannot_write_and_other_namespaces_see_nothing() {
     assert_eq!(column(&viewer.json("ps"), "id"), [replica.as_str()]);
     let _ = viewer.run("logs -n team web").ok();
     let _ = viewer.run("node ls").ok();
+    assert_eq!(viewer.json("compose -p team history")[0]["number"], 1);
     assert_eq!(viewer.json("namespace ls")[0]["services"], 1);
     assert_denied(viewer.apply("team", "hostname: changed"));
     for line in [
         "service scale team/web=2",
         "service restart team/web",
+        "compose -p team rollback 1",
         "exec -n team web -- true",
         "delete -f /srv/team/compose.yaml",
         "user add eve --role view -n team",
@@ -278,6 +285,7 @@ fn viewer_reads_but_cannot_write_and_other_namespaces_see_nothing() {
     let namespaces = parse(admin(&cluster, "namespace ls -o json"));
     assert_eq!(column(&namespaces, "name"), ["limited", "other", "team"]);
     assert!(!outsider.run("events").ok().contains("team/"));
+    assert_denied(outsider.run("compose -p team history"));
     for line in ["ps -n team", "logs -n team web", "events -n team", "audit -n team"] {
         assert_denied(outsider.run(line));
     }

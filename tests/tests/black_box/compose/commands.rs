@@ -38,16 +38,20 @@ services:
     depends_on: { migrate: { condition: service_completed_successfully } }
 ";
 
-struct Project {
-    cluster: Cluster,
-    file: String,
+pub(super) struct Project {
+    pub cluster: Cluster,
+    pub file: String,
 }
 
 impl Project {
-    fn start(services: &str) -> Self {
+    pub fn start(services: &str) -> Self {
+        Self::start_on(1, 1, services)
+    }
+
+    pub fn start_on(servers: usize, agents: usize, services: &str) -> Self {
         let cluster = Cluster::start(ClusterSpec {
-            servers: 1,
-            agents: 1,
+            servers,
+            agents,
             lease_s: 20,
         });
         cluster.import_busybox(&["busybox:v1"]);
@@ -55,11 +59,11 @@ impl Project {
         Self { cluster, file }
     }
 
-    fn write(&self, services: &str) {
+    pub fn write(&self, services: &str) {
         std::fs::write(&self.file, format!("{BASE}{services}")).expect("the file can be written");
     }
 
-    fn compose(&self, line: &str) -> CommandOutput {
+    pub fn compose(&self, line: &str) -> CommandOutput {
         let words: Vec<&str> = ["compose", "-f", self.file.as_str()]
             .into_iter()
             .chain(line.split(' '))
@@ -68,21 +72,21 @@ impl Project {
     }
 
     /// Runs a command that must succeed, and returns its standard error.
-    fn run(&self, line: &str) -> String {
+    pub fn run(&self, line: &str) -> String {
         let output = self.compose(line);
         assert_eq!(output.code, 0, "{line}:\n{}{}", output.out, output.err);
         output.err
     }
 
-    fn running(&self) -> String {
+    pub fn running(&self) -> String {
         self.compose("ps --format {{.Name}}").ok().trim().replace('\n', " ")
     }
 
-    fn id(&self, service: &str) -> String {
+    pub fn id(&self, service: &str) -> String {
         self.compose(&format!("ps -q {service}")).ok()
     }
 
-    fn in_db(&self, script: &str) -> String {
+    pub fn in_db(&self, script: &str) -> String {
         self.cluster.gantry(&["exec", "shop/db", "sh", "-c", script]).ok()
     }
 }
@@ -112,6 +116,9 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     assert_eq!(project.id("db"), db);
     assert_ne!(project.id("web").trim(), web.trim());
 
+    let _ = project.cluster.gantry(&["service", "scale", "shop/web=3"]).ok();
+    project.run("up -d --no-recreate");
+    assert_eq!(project.running(), "shop-db-1 shop-web-1 shop-web-2 shop-web-3");
     project.run("up --wait --scale web=2");
     project.run("stop");
     assert!(project.cluster.all_containers().is_empty());
@@ -262,44 +269,4 @@ services:
     project.run("down --rmi local");
     let images = project.cluster.gantry(&["images"]).ok();
     assert!(images.contains("busybox") && !images.contains("shop-db"), "{images}");
-}
-
-/// `web` crashes in the version `bad`.
-const RELEASED: &str = r#"
-services:
-  migrate: { <<: *base, command: [sh, -c, 'echo VERSION >> /data/runs'], volumes: ['data:/data'] }
-  db: { <<: *base, volumes: ['data:/data'], configs: [settings] }
-  web:
-    <<: *base
-    command: [sh, -c, 'test VERSION != bad || exit 3; trap "exit 0" TERM; touch /tmp/up; sleep 1000 & wait']
-    healthcheck: { test: [CMD, test, -e, /tmp/up], interval: 200ms, start_period: 1h, start_interval: 200ms }
-    depends_on: { migrate: { condition: service_completed_successfully }, db: { condition: service_started } }
-volumes: { data: {} }
-configs: { settings: { content: VERSION } }
-"#;
-
-#[test]
-fn failed_release_is_rolled_back_without_running_its_migration_again() {
-    let with_orphan = RELEASED.replace("services:", "services:\n  old: { <<: *base, volumes: [/anonymous] }");
-    let project = Project::start(&with_orphan.replace("VERSION", "good"));
-    project.run("up --wait");
-    let orphan = project.id("old");
-    project.write(&RELEASED.replace("VERSION", "bad"));
-    let failed = project.compose("up --remove-orphans --rollback-on-failure");
-    assert_eq!(failed.code, 1, "{}", failed.err);
-    assert!(
-        failed.err.contains("rolled shop back to release 1, as release 3"),
-        "{}",
-        failed.err
-    );
-    project.write(&with_orphan.replace("VERSION", "good"));
-    assert_eq!(project.running(), "shop-db-1 shop-old-1 shop-web-1");
-    assert_eq!(project.id("old"), orphan);
-    assert!(project.run("start").contains("skipped service shop/migrate"));
-    assert_eq!(project.in_db("cat /data/runs /settings"), "good\nbad\ngood");
-
-    let history = project.compose("history --format {{.Release}}:{{.Status}}").ok();
-    assert_eq!(history, "1:superseded\n2:failed\n3:current\n");
-    let refused = project.compose("rollback");
-    assert!(refused.err.contains("has no earlier release"), "{}", refused.err);
 }

@@ -6,6 +6,7 @@ mod consequences;
 mod examples;
 mod features;
 mod names;
+mod releases;
 mod run;
 mod sequences;
 mod swarm;

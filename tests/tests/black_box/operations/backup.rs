@@ -148,6 +148,11 @@ fn a_backup_is_restored_at_a_new_address_under_nodes_that_are_ahead() {
     until_starts(&cluster, "late", 2);
     assert_eq!(cluster.all_containers().len(), 4, "no replica runs twice");
     assert_eq!(web_containers(&cluster), web);
+    let history = "gantry compose -p shop rollback >/dev/null; gantry compose -p shop history --format '{{.Release}}:{{.Author}}'";
+    let history = shell(&cluster, "h4", history).expect("the first release is in the backup");
+    assert_eq!(history, "1:admin:initial-admin\n2:admin:restored-admin\n3:admin:restored-admin\n");
+    shell(&cluster, "h4", "gantry compose -p shop rollback 2").expect("the second one is restored");
+    until_starts(&cluster, "late", 3);
 
     cluster.start_server("h1");
     until_exited(cluster.process("server", "h1"));

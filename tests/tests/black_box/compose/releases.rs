@@ -63,7 +63,11 @@ fn remove_database(project: &Project) {
 fn until_printed(project: &Project, line: &str, text: &str) {
     until(&format!("`{line}` prints '{text}'"), || {
         let output = project.cluster.gantry(&Vec::from_iter(line.split(' ')));
-        output.out.contains(text).then_some(()).ok_or_else(|| format!("{output:?}"))
+        output
+            .out
+            .contains(text)
+            .then_some(())
+            .ok_or_else(|| format!("{output:?}"))
     });
 }
 
@@ -119,7 +123,9 @@ volumes: { data: {} }
 ";
 
 fn spawn(project: &Project, line: &str) -> Child {
-    let words = ["compose", "-f", project.file.as_str()].into_iter().chain(line.split(' '));
+    let words = ["compose", "-f", project.file.as_str()]
+        .into_iter()
+        .chain(line.split(' '));
     let mut command = project.cluster.command("h1", &Vec::from_iter(words));
     let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     child.expect("gantry can be run")
@@ -173,7 +179,9 @@ fn service_that_exits_at_once_is_rolled_back_and_only_a_conflicting_orphan_goes_
     project.in_db("echo kept > /anonymous/file");
     let other = project.id("other");
     project.write(&listening(renamed));
-    let error = project.compose("up --remove-orphans --rollback-on-failure").fails_with(1);
+    let error = project
+        .compose("up --remove-orphans --rollback-on-failure")
+        .fails_with(1);
     assert!(error.contains("has exited with code 0"), "{error}");
     project.write(&listening(&first));
     assert_eq!(project.running(), "shop-db-1 shop-other-1 shop-worker-1");

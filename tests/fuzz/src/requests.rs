@@ -43,7 +43,7 @@ static ZONE: LazyLock<Zone> = LazyLock::new(|| {
         own_servers: None,
     };
     Zone {
-        clients: [(CLIENT, client)].into(),
+        clients: std::iter::once((CLIENT, client)).collect(),
         pools: vec!["10.128.0.0/10".parse().expect("a valid network")],
         ..Zone::default()
     }

@@ -408,6 +408,9 @@ impl NodeDatapath {
     /// have a second link.
     async fn reconfigure_replicas(&self, before: &Plan, plan: &Plan) -> Result<(), NetworkError> {
         let has_other_pools = before.replica_pools != plan.replica_pools || before.service_pools != plan.service_pools;
+        if !has_other_pools && plan.replicas_ipv6.is_subset(&before.replicas_ipv6) {
+            return Ok(());
+        }
         for (replica, address) in &plan.replicas {
             let ipv6 = plan.replicas_ipv6.contains(replica);
             let is_outdated = has_other_pools || (ipv6 && !before.replicas_ipv6.contains(replica));

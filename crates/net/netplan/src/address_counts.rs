@@ -31,7 +31,7 @@ impl AddressRefCounts {
         for address in changed_addresses(old, new) {
             let was_claimed = before.contains(&address);
             let is_claimed = after.contains(&address);
-            if self.0.get(&address).copied().unwrap_or_default() != u32::from(was_claimed) {
+            if self.get(address) != u32::from(was_claimed) {
                 return None;
             }
             if is_claimed {
@@ -42,10 +42,15 @@ impl AddressRefCounts {
         }
         Some(())
     }
+
+    /// Returns the number of services that claim an address.
+    pub(crate) fn get(&self, address: Ipv4Addr) -> u32 {
+        self.0.get(&address).copied().unwrap_or_default()
+    }
 }
 
 /// Returns the addresses that a service claims.
-fn claimed_addresses(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
+pub(crate) fn claimed_addresses(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
     let endpoints = service.endpoints.iter().map(|endpoint| endpoint.address);
     endpoints.chain(service.members.values().flatten().copied()).collect()
 }

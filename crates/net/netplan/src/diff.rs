@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_model::net::Ipv4Net;
 
+use crate::isolation::ISOLATION_CHAIN;
 use crate::policy::{PEER_SET, POLICY_CHAIN};
+use crate::table::MEMBERS_SET;
 use crate::traffic::TRAFFIC_PREFIX;
 use crate::{Command, MatchKey, Plan, Rule, SetKind, StaleFlows};
 
@@ -38,7 +40,7 @@ impl Change {
         *self == Self::default()
     }
 
-    /// Returns the transactions to commit in order. New chains of policies and load balancers are committed before
+    /// Returns the transactions to commit in order. New chains of networks, policies and load balancers are committed before
     /// the elements that jump to them.
     ///
     /// A packet sees the rules as of its arrival, but map elements as of the lookup. With a single transaction, a new
@@ -67,20 +69,21 @@ pub struct Transaction {
     pub ipv6: Vec<Command>,
 }
 
-/// Splits commands into new chains and sets of network and traffic policies, and the rest. A new table is not split, because its
+/// Splits commands into new chains and sets of networks and of network and traffic policies, and the rest. A new table is not split, because its
 /// policies need the rest.
 fn split_new_policies(commands: &[Command]) -> (Vec<Command>, Vec<Command>) {
+    const PREFIXES: [&str; 5] = [ISOLATION_CHAIN, MEMBERS_SET, POLICY_CHAIN, PEER_SET, TRAFFIC_PREFIX];
     let mut new_names: BTreeSet<&str> = BTreeSet::new();
     for command in commands {
         match command {
             Command::AddChain(_, Some(_)) => return (Vec::new(), commands.to_vec()),
-            Command::AddChain(name, None) if name.starts_with(POLICY_CHAIN) => new_names.insert(name),
-            Command::AddSet(name, _) if name.starts_with(PEER_SET) => new_names.insert(name),
-            Command::AddChain(name, None) | Command::AddSet(name, _) if name.starts_with(TRAFFIC_PREFIX) => {
-                new_names.insert(name)
+            Command::AddChain(name, None) | Command::AddSet(name, _)
+                if PREFIXES.iter().any(|prefix| name.starts_with(prefix)) =>
+            {
+                new_names.insert(name);
             }
-            _ => continue,
-        };
+            _ => {}
+        }
     }
     commands.iter().cloned().partition(|command| match command {
         Command::AddChain(name, _)

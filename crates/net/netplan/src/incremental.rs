@@ -2,7 +2,7 @@
 //!
 //! If only the endpoints of a few services and a few local replicas changed, the affected part is planned in isolation,
 //! before and after the change. The difference is applied to a copy of the previous plan, which shares all other data
-//! with it.
+//! with it. A part has only the replicas that decide its result, so its cost does not grow with the number of local replicas.
 //!
 //! **Invariant:** the result equals that of [`NodeNetwork::plan`]. Anything that a service's part may share with
 //! another service is checked, and triggers a full replan.
@@ -18,10 +18,12 @@ use gantry_model::{ReplicaId, ServiceId};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use crate::address_counts::AddressRefCounts;
-use crate::policy::SHARED_CHAIN;
-use crate::ruleset::differing;
-use crate::{LocalReplica, NodeNetwork, Plan, Ruleset, Zone};
+use crate::address_counts::{AddressRefCounts, claimed_addresses};
+use crate::ipv6::of_ipv6;
+use crate::network::{all_members, members};
+use crate::policy::{PEER_SET, POLICY_CHAIN};
+use crate::ruleset::{Difference, differing};
+use crate::{Key, LocalReplica, NodeNetwork, Plan, Ruleset, Zone};
 
 /// Above this many changed services, a full replan is no more expensive.
 const SERVICES_MAX: usize = 32;
@@ -46,39 +48,93 @@ impl NodeNetwork {
         let mut plan = plan.clone();
         // Apply service changes first, then replica changes. Each step yields the plan of the intermediate state.
         for (old, new) in updated_services(&before.services, &self.services)? {
-            plan.address_ref_counts.update(old, new)?;
-            if plan.policy_peers.contains(&new.id) {
-                return None;
-            }
-            let networks = networks(new).collect();
-            let part = |service: &Arc<FrontendAssignment>| before.part(&networks, [Arc::clone(service)]).plan();
-            apply_diff(&mut plan, part(old), part(new))?;
+            before.update_service(&mut plan, old, new)?;
         }
-        let differing = differing_replicas(&before.replicas, &self.replicas)?;
-        let networks: BTreeSet<&str> = differing
-            .iter()
-            .flat_map(|replica| &replica.networks)
-            .map(String::as_str)
-            .collect();
-        if !differing.is_empty() {
-            let here: Vec<_> = self
-                .services
-                .values()
-                .filter(|service| is_on(service, &networks))
-                .cloned()
-                .collect();
-            // A policy may refer to any replica.
-            let is_policed = |(name, attached): (&String, &ServiceNetwork)| {
-                networks.contains(name.as_str()) && attached.policy.is_some()
-            };
-            if here.iter().any(|service| service.networks.iter().any(is_policed)) {
-                return None;
-            }
-            let part = |network: &Self| network.part(&networks, here.iter().cloned()).plan();
+        let changes = differing(&before.replicas, &self.replicas);
+        if changes.len() > REPLICAS_MAX {
+            return None;
+        }
+        if !changes.is_empty() {
+            let (services, replicas) = self.context_of(&changes)?;
+            let part = |network: &Self| network.part(&replicas, services.iter().copied()).plan();
             apply_diff(&mut plan, part(before), part(self))?;
             (plan.replicas, plan.replicas_ipv6) = self.addresses();
         }
         Some(plan)
+    }
+
+    /// Applies a change of a service's addresses to the plan.
+    fn update_service(&self, plan: &mut Plan, old: &Arc<FrontendAssignment>, new: &Arc<FrontendAssignment>) -> Option<()> {
+        plan.address_ref_counts.update(old, new)?;
+        update_peer_sets(plan, old, new)?;
+        // A local replica stays in the sets of its networks by itself, and one replica makes such a set exist.
+        let mut addresses = claimed_addresses(old);
+        addresses.extend(claimed_addresses(new));
+        let mut unrepresented: BTreeSet<&str> = networks(old).chain(networks(new)).collect();
+        let mut replicas = BTreeSet::new();
+        for (id, replica) in &self.replicas {
+            let count = unrepresented.len();
+            unrepresented.retain(|network| !replica.networks.contains(*network));
+            if unrepresented.len() < count || addresses.contains(&replica.address) {
+                replicas.insert(*id);
+            }
+        }
+        let part = |service: &Arc<FrontendAssignment>| self.part(&replicas, [service]).plan();
+        apply_diff(plan, part(old), part(new))
+    }
+
+    /// Returns the services and the replicas that decide the effect of changes to replicas. `self` is the network after the changes.
+    fn context_of(
+        &self,
+        changes: &[Difference<'_, ReplicaId, LocalReplica>],
+    ) -> Option<(Vec<&Arc<FrontendAssignment>>, BTreeSet<ReplicaId>)> {
+        let changed_ids: BTreeSet<ReplicaId> = changes.iter().map(|(id, ..)| **id).collect();
+        let changed: Vec<&LocalReplica> = changes.iter().flat_map(|(_, old, new)| [*old, *new]).flatten().collect();
+        let addresses: BTreeSet<Ipv4Addr> = changed.iter().map(|replica| replica.address).collect();
+        let names = changed.iter().flat_map(|replica| &replica.networks);
+        let names: BTreeSet<&str> = names.map(String::as_str).collect();
+        let unchanged = || self.replicas.iter().filter(|(id, _)| !changed_ids.contains(*id));
+        if unchanged().any(|(_, replica)| addresses.contains(&replica.address)) {
+            return None;
+        }
+        let services = self.services.values().filter(|service| is_on(service, &names));
+        let twin_of = |replica: &&LocalReplica| unchanged().find(|(_, other)| self.is_twin(replica, other));
+        let twins: Option<Vec<ReplicaId>> = changed.iter().map(|replica| Some(*twin_of(replica)?.0)).collect();
+        let mut replicas = changed_ids.clone();
+        if let Some(twins) = twins {
+            // The twins keep every chain and set in existence, so only the elements for the addresses change.
+            replicas.extend(twins);
+            let mut internal = BTreeSet::new();
+            let mut decisive = Vec::new();
+            for service in services {
+                let count = internal.len();
+                let declared = service.networks.iter().filter(|(_, attached)| attached.internal);
+                internal.extend(declared.map(|(name, attached)| (name, attached.ipv6)));
+                let lists_address = |name: &&str| members(service, name).any(|address| addresses.contains(&address));
+                if internal.len() > count || names.iter().any(lists_address) {
+                    decisive.push(service);
+                }
+            }
+            return Some((decisive, replicas));
+        }
+        // A new chain may refer to any service.
+        let is_policed = |(name, attached): (&String, &ServiceNetwork)| {
+            names.contains(name.as_str()) && attached.policy.is_some()
+        };
+        let services: Vec<&Arc<FrontendAssignment>> = services.collect();
+        if services.iter().any(|service| service.networks.iter().any(is_policed)) {
+            return None;
+        }
+        let is_neighbor = |replica: &LocalReplica| replica.networks.iter().any(|name| names.contains(name.as_str()));
+        replicas.extend(unchanged().filter(|(_, replica)| is_neighbor(replica)).map(|(id, _)| *id));
+        Some((services, replicas))
+    }
+
+    /// Returns whether `other` uses the chains of `replica`, and no further service affects how `replica` resolves names.
+    fn is_twin(&self, replica: &LocalReplica, other: &LocalReplica) -> bool {
+        (&replica.networks, replica.ipv6) == (&other.networks, other.ipv6)
+            && self.transitional.get(&replica.address) == self.transitional.get(&other.address)
+            && replica.dns.is_empty()
     }
 
     /// Returns whether everything except services and replicas is equal.
@@ -113,19 +169,18 @@ impl NodeNetwork {
             && *host == other.host
     }
 
-    /// Returns a network with only these services, plus everything that affects their targets and the membership of
-    /// these networks.
-    fn part(&self, networks: &BTreeSet<&str>, services: impl IntoIterator<Item = Arc<FrontendAssignment>>) -> Self {
-        let services: OrdMap<ServiceId, Arc<FrontendAssignment>> =
-            services.into_iter().map(|service| (service.id, service)).collect();
+    /// Returns a network with only these replicas and services, and the peers that affect them.
+    fn part<'a>(
+        &self,
+        replicas: &BTreeSet<ReplicaId>,
+        services: impl IntoIterator<Item = &'a Arc<FrontendAssignment>>,
+    ) -> Self {
+        let services = services.into_iter().map(|service| (service.id, Arc::clone(service)));
+        let services: OrdMap<ServiceId, Arc<FrontendAssignment>> = services.collect();
         let by_zone = services.values().any(|service| service.balance.near_zone);
         let peers = self.peers.iter();
         let peers = peers.filter(|(_, peer)| !peer.attached.is_empty() || by_zone && peer.zone == self.zone);
-        let replicas = self.replicas.iter();
-        let replicas = replicas.filter(|(_, replica)| {
-            let mut on = replica.networks.iter();
-            replica.networks.is_empty() || on.any(|network| networks.contains(network.as_str()))
-        });
+        let replicas = replicas.iter().filter_map(|id| self.replicas.get_key_value(id));
         Self {
             peers: peers.map(|(id, peer)| (*id, peer.clone())).collect(),
             replicas: replicas.map(|(id, replica)| (*id, replica.clone())).collect(),
@@ -157,15 +212,36 @@ fn is_on(service: &FrontendAssignment, among: &BTreeSet<&str>) -> bool {
     networks(service).any(|network| among.contains(network))
 }
 
-/// Returns the old and new versions of added, removed and changed replicas, or `None` if there are too many.
-fn differing_replicas<'a>(
-    old: &'a BTreeMap<ReplicaId, LocalReplica>,
-    new: &'a BTreeMap<ReplicaId, LocalReplica>,
-) -> Option<Vec<&'a LocalReplica>> {
-    let removed = old.iter().filter(|(id, replica)| new.get(id) != Some(*replica));
-    let added = new.iter().filter(|(id, replica)| old.get(id) != Some(*replica));
-    let differing: Vec<&LocalReplica> = removed.chain(added).map(|(_, replica)| replica).collect();
-    (differing.len() <= REPLICAS_MAX).then_some(differing)
+/// Applies a change of a service's addresses to the sets of the policies that name it. A part knows neither those policies nor the other
+/// members of the sets. Returns `None` if a set may appear or disappear, which changes rules.
+fn update_peer_sets(plan: &mut Plan, old: &FrontendAssignment, new: &FrontendAssignment) -> Option<()> {
+    let families = [(&mut plan.ruleset, false), (&mut plan.ruleset_ipv6, true)];
+    for ((ruleset, is_ipv6), peers) in families.into_iter().zip(plan.policy_peers.iter()) {
+        let Some(sets) = peers.get(&new.id) else { continue };
+        let addresses = |service: &FrontendAssignment| match is_ipv6 {
+            true => of_ipv6(service).map(|part| all_members(&part)).unwrap_or_default(),
+            false => all_members(service),
+        };
+        let before = addresses(old);
+        let after = addresses(new);
+        if before.is_empty() != after.is_empty() {
+            return None;
+        }
+        let claimed = claimed_addresses(new);
+        for address in before.symmetric_difference(&after) {
+            if plan.address_ref_counts.get(*address) != u32::from(claimed.contains(address)) {
+                return None;
+            }
+            for name in sets {
+                let elements = &mut Arc::make_mut(ruleset.sets.get_mut(name)?).elements;
+                match after.contains(address) {
+                    true => elements.insert(Key::Address(*address), None),
+                    false => elements.remove(&Key::Address(*address)),
+                };
+            }
+        }
+    }
+    Some(())
 }
 
 /// Returns the services whose endpoints changed. Returns `None` if there are too many, or a service was added, removed
@@ -227,8 +303,8 @@ fn apply_diff(plan: &mut Plan, old: Plan, new: Plan) -> Option<()> {
 fn apply_ruleset_diff(whole: &mut Ruleset, old: &Ruleset, new: &Ruleset) -> Option<()> {
     whole.lb_table.change(&old.lb_table, &new.lb_table)?;
     for (name, before, after) in differing(&old.chains, &new.chains) {
-        // A part does not know who else uses a shared chain, or all of its peers.
-        if whole.chains.get(name) != before || name.starts_with(SHARED_CHAIN) {
+        // A part does not know who else uses the chains of a policy, or all of its peers.
+        if whole.chains.get(name) != before || name.starts_with(POLICY_CHAIN) {
             return None;
         }
         match after {
@@ -237,6 +313,10 @@ fn apply_ruleset_diff(whole: &mut Ruleset, old: &Ruleset, new: &Ruleset) -> Opti
         };
     }
     for (name, before, after) in differing(&old.sets, &new.sets) {
+        if name.starts_with(PEER_SET) && before.is_some() && after.is_some() {
+            // `update_peer_sets` has applied this.
+            continue;
+        }
         let (before, after) = match (before, after) {
             (Some(before), Some(after)) => (&before.elements, &after.elements),
             (before, after) => {
@@ -251,13 +331,12 @@ fn apply_ruleset_diff(whole: &mut Ruleset, old: &Ruleset, new: &Ruleset) -> Opti
             }
         };
         let elements = &mut Arc::make_mut(whole.sets.get_mut(name)?).elements;
-        for (key, chain) in before.iter().filter(|(key, chain)| after.get(*key) != Some(*chain)) {
-            if elements.remove(key).as_ref() != Some(chain) {
-                return None;
-            }
-        }
-        for (key, chain) in after.iter().filter(|(key, chain)| before.get(*key) != Some(*chain)) {
-            if elements.insert(*key, chain.clone()).is_some() {
+        for (key, old, new) in differing(before, after) {
+            let replaced = match new {
+                Some(chain) => elements.insert(*key, chain.clone()),
+                None => elements.remove(key),
+            };
+            if replaced.as_ref() != old {
                 return None;
             }
         }
@@ -266,19 +345,13 @@ fn apply_ruleset_diff(whole: &mut Ruleset, old: &Ruleset, new: &Ruleset) -> Opti
 }
 
 fn apply_zone_diff(whole: &mut Zone, old: &Zone, new: &Zone) -> Option<()> {
-    let clients: BTreeSet<Ipv4Addr> = old.clients.keys().chain(new.clients.keys()).copied().collect();
-    for address in clients {
-        let before = old.clients.get(&address);
-        let after = new.clients.get(&address);
-        if before == after {
-            continue;
-        }
-        if whole.clients.get(&address) != before {
+    for (address, before, after) in differing(&old.clients, &new.clients) {
+        if whole.clients.get(address) != before {
             return None;
         }
         match after {
-            Some(client) => whole.clients.insert(address, client.clone()),
-            None => whole.clients.remove(&address),
+            Some(client) => whole.clients.insert(*address, client.clone()),
+            None => whole.clients.remove(address),
         };
     }
     for item in old.names.diff(&new.names) {
@@ -492,6 +565,47 @@ mod tests {
         changed_node.gateway = Ipv4Addr::new(10, 128, 1, 9);
         assert_eq!(changed_node.plan_incremental(&before, &plan), None, "the node changed");
         assert_eq!(changed_node.plan_after(&before, &plan), changed_node.plan());
+    }
+
+    #[test]
+    fn one_more_replica_changes_only_elements_also_under_policies() {
+        let peer = gantry_model::spec::PolicyPeer::parse("s1", &"shop".parse().expect("a name"));
+        let rules = vec![gantry_model::spec::PolicyRule {
+            from: vec![peer.expect("a peer")],
+            ports: Vec::new(),
+        }];
+        let with_replicas = |hosts: &[u8]| {
+            let mut web = service(1, hosts);
+            let attached = web.networks.get_mut("shop_default").expect("service is attached");
+            attached.policy = Some(rules.clone());
+            web.policies = vec![gantry_model::assignment::ReplicaPolicy {
+                ingress: vec![rules.clone()],
+                ..Default::default()
+            }];
+            let mut network = network(&[web, service(2, &[9])]);
+            network.subnet = "10.128.2.0/24".parse().expect("a network");
+            for host in hosts {
+                let replica = LocalReplica {
+                    dns: Vec::new(),
+                    links: Default::default(),
+                    address: Ipv4Addr::new(10, 128, 2, *host),
+                    namespace: "shop".parse().expect("a name"),
+                    networks: ["shop_default".to_string()].into(),
+                    ipv6: true,
+                };
+                network.replicas.insert(ReplicaId(u64::from(*host)), replica);
+            }
+            network
+        };
+        let [two, three] = [with_replicas(&[2, 3]), with_replicas(&[2, 3, 4])];
+        for (before, after) in [(&two, &three), (&three, &two)] {
+            let plan = before.plan();
+            assert_eq!(after.plan_incremental(before, &plan), Some(after.plan()));
+            let commands = crate::diff(&plan, &after.plan()).commands;
+            let text = crate::render_commands(&commands, "t");
+            assert!(text.lines().all(|line| line.contains(" element ")), "{text}");
+            assert!(text.contains(PEER_SET), "{text}");
+        }
     }
 
     #[test]

@@ -58,7 +58,8 @@ impl NodeNetwork {
     /// Returns the IPv6-enabled part of the network, or `None` if there is none.
     pub(crate) fn with_ipv6(&self) -> Option<Self> {
         let mut part = self.clone();
-        part.replicas.retain(|_, replica| replica.ipv6);
+        let replicas = self.replicas.iter().filter(|(_, replica)| replica.ipv6);
+        part.replicas = replicas.map(|(id, replica)| (*id, replica.clone())).collect();
         part.host.api_server = None;
         part.services = self
             .services
@@ -82,7 +83,8 @@ impl NodeNetwork {
     }
 }
 
-fn of_ipv6(service: &FrontendAssignment) -> Option<FrontendAssignment> {
+/// Returns the part of a service that is on networks with IPv6, if any.
+pub(crate) fn of_ipv6(service: &FrontendAssignment) -> Option<FrontendAssignment> {
     if !service.networks.values().any(|network| network.ipv6) {
         return None;
     }

@@ -5,6 +5,8 @@
 //! (`ingress`), each against the networks of its local replica. The destination node then checks the
 //! [policies](crate::policy) of its replica (`policed`). Packets of accepted connections pass.
 //!
+//! Replicas on the same networks share their chains, so one more of them adds only elements, without running `nft`.
+//!
 //! The source node rejects, so that the client fails fast. The destination node drops, because an unknown source may be
 //! a replica that it is about to learn of, and the client will retransmit.
 //!
@@ -20,14 +22,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use gantry_model::ServiceId;
 use gantry_model::spec::PolicyRule;
 
 use crate::addresses::{SUBNETS, any_of, arrived_by_tunnel};
 use crate::network::{LocalReplica, members, workloads};
-use crate::policy::{DIRECT, Policies, Side};
+use crate::policy::{DIRECT, PeerSets, Policies, Side, fingerprint};
 use crate::table::{ADDRESSES, CONFINED, FIXED, FROM, INGRESS_NODES, LIMITED, NODES, POLICED, TO, Table, members_set};
 use crate::{Key, NodeNetwork, SetKind, probes};
+
+/// The start of the names of the chains that check the connections of local replicas.
+pub(crate) const ISOLATION_CHAIN: &str = "isolate_";
 
 /// Maps 0.0.0.0 to the drop chain while the table is active. This is a verdict map because its elements disappear as
 /// soon as the table is deleted, whereas a set keeps its elements until it is freed.
@@ -58,6 +62,8 @@ struct Isolation<'a, T> {
     /// The properties of each network, as declared by its attached services.
     facts: BTreeMap<&'a str, NetworkProperties<'a>>,
     policies: Policies<'a>,
+    /// The egress and ingress chain of the replicas with these networks, and with or without confinement.
+    chains: BTreeMap<(&'a BTreeSet<String>, bool), [String; 2]>,
 }
 
 #[derive(Default)]
@@ -67,11 +73,12 @@ struct NetworkProperties<'a> {
 }
 
 /// Adds the isolation rules to the table. Returns the services on whose addresses the rules of policies depend.
-pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) -> BTreeSet<ServiceId> {
+pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) -> PeerSets {
     let mut isolation = Isolation {
         network,
         facts: facts(network),
         policies: Policies::new(network),
+        chains: BTreeMap::new(),
         table,
     };
     for (map, chain) in [(DROPPING, "vanish"), (REFUSING, "refuse")] {
@@ -220,35 +227,49 @@ impl<'a, T: Table> Isolation<'a, T> {
         }
     }
 
-    fn add_replica(&mut self, replica: &LocalReplica) {
-        let host = u32::from(replica.address);
-        let from = format!("from_{host:08x}");
-        let to = format!("to_{host:08x}");
+    fn add_replica(&mut self, replica: &'a LocalReplica) {
         let is_internal = |name: &String| self.facts.get(name.as_str()).is_some_and(|facts| facts.internal);
         let is_confined = self.network.own_networks(replica).all(is_internal);
+        let key = Key::Address(replica.address);
+        if is_confined {
+            self.table.element(CONFINED, key, None);
+        }
+        let [from, to] = match self.chains.get(&(&replica.networks, is_confined)).cloned() {
+            Some(chains) => chains,
+            None => self.add_chains(&replica.networks, is_confined),
+        };
+        self.table.element(FROM, key, Some(from));
+        self.table.element(TO, key, Some(to));
+    }
+
+    /// Adds the egress and the ingress chain for replicas on these networks, and returns their names.
+    fn add_chains(&mut self, networks: &'a BTreeSet<String>, is_confined: bool) -> [String; 2] {
         let mut egress = Vec::new();
         if !is_confined {
             egress.push(format!("{} return", published(self.network)));
         }
-        egress.extend(self.network_rules(replica, Side::Destination));
+        egress.extend(self.network_rules(networks, Side::Destination));
         egress.push(format!("ip daddr {} goto forbid", self.network.in_subnets()));
         if is_confined {
             egress.push("goto forbid".to_string());
-            self.table.element(CONFINED, Key::Address(replica.address), None);
         }
-        let mut ingress = self.network_rules(replica, Side::Source);
+        let mut ingress = self.network_rules(networks, Side::Source);
         ingress.push("goto ignore".to_string());
-        self.table.chain(from.clone(), egress);
-        self.table.chain(to.clone(), ingress);
-        self.table.element(FROM, Key::Address(replica.address), Some(from));
-        self.table.element(TO, Key::Address(replica.address), Some(to));
+        let identity: Vec<String> = std::iter::once(is_confined.to_string()).chain(networks.iter().cloned()).collect();
+        let hash = fingerprint(&identity);
+        let names = ["from", "to"].map(|direction| format!("{ISOLATION_CHAIN}{direction}_{hash}"));
+        for (name, rules) in names.iter().zip([egress, ingress]) {
+            self.table.chain(name.clone(), rules);
+        }
+        self.chains.insert((networks, is_confined), names.clone());
+        names
     }
 
-    /// Returns rules that accept members of the replica's networks, subject to each network's policy.
-    fn network_rules(&mut self, replica: &LocalReplica, other: Side) -> Vec<String> {
+    /// Returns rules that accept members of the networks, subject to each network's policy.
+    fn network_rules(&mut self, networks: &BTreeSet<String>, other: Side) -> Vec<String> {
         let field = other.field();
         let mut rules = Vec::new();
-        for name in &replica.networks {
+        for name in networks {
             let member = format!("ip {field} @{}", members_set(name));
             let policy = self.facts.get(name.as_str()).and_then(|facts| facts.policy.clone());
             match policy {

@@ -46,7 +46,7 @@ pub struct NodeNetwork {
     /// Services this node can route to.
     pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// Local replicas and attached standalone containers.
-    pub replicas: BTreeMap<ReplicaId, LocalReplica>,
+    pub replicas: OrdMap<ReplicaId, LocalReplica>,
     /// The networks that a local replica, given by its address, is on only while a rollout changes those of its service.
     pub transitional: BTreeMap<Ipv4Addr, BTreeSet<String>>,
     /// The host-mode ports that lead to a local replica whether or not it is ready, with its address.
@@ -128,7 +128,7 @@ impl NodeNetwork {
             zone: node.labels.get(LABEL_ZONE).cloned(),
             peers: OrdMap::new(),
             services: OrdMap::new(),
-            replicas: BTreeMap::new(),
+            replicas: OrdMap::new(),
             transitional: BTreeMap::new(),
             held_ports: BTreeMap::new(),
             attached: BTreeSet::new(),
@@ -159,6 +159,15 @@ impl NodeNetwork {
                 .extend(ports.map(|port| ((replica.service, port.clone()), replica.address)));
         }
         self.replicas.insert(replica.id, local);
+    }
+
+    /// Removes a replica that [`add_replica`](Self::add_replica) has added, if any. The other replicas of its service must be added
+    /// again, because one of them may take over its host-mode ports.
+    pub fn remove_replica(&mut self, id: ReplicaId) {
+        if let Some(replica) = self.replicas.remove(&id) {
+            self.transitional.remove(&replica.address);
+            self.held_ports.retain(|_, holder| *holder != replica.address);
+        }
     }
 
     /// Returns the networks of the replica's own revision. Only those give it external access.

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
-use gantry_model::{Encryption, KeyEpoch, ReplicaId, ServiceId, TunnelKey};
+use gantry_model::{Encryption, KeyEpoch, ReplicaId, TunnelKey};
 
 use crate::address_counts::AddressRefCounts;
 use crate::host::INGRESS_PORTS;
+use crate::policy::PeerSets;
 use crate::rules::Rules;
 use crate::table::Family;
 use crate::{HostListener, Key, NodeNetwork, Ruleset, SetKind, Warning, Zone};
@@ -55,8 +56,8 @@ pub struct Plan {
     pub warnings: Vec<Warning>,
     /// Address reference counts for incremental planning.
     pub(crate) address_ref_counts: AddressRefCounts,
-    /// The services on whose addresses the rules of policies depend, also for incremental planning.
-    pub(crate) policy_peers: Arc<BTreeSet<ServiceId>>,
+    /// The peers of the policies in `ruleset` and in `ruleset_ipv6`, also for incremental planning.
+    pub(crate) policy_peers: Arc<[PeerSets; 2]>,
 }
 
 /// The gateway of the local replicas.
@@ -74,6 +75,10 @@ impl NodeNetwork {
     pub fn plan(&self) -> Plan {
         let (routes, mut warnings) = self.routes();
         let rules = Rules::build(self, Family::Ipv4);
+        let rules_ipv6 = self.with_ipv6().map(|part| Rules::build(&part, Family::Ipv6));
+        let (ruleset_ipv6, peers_ipv6) = rules_ipv6
+            .map(|rules| (rules.ruleset, rules.policy_peers))
+            .unwrap_or_default();
         let (replicas, replicas_ipv6) = self.addresses();
         warnings.extend(rules.warnings);
         Plan {
@@ -97,17 +102,14 @@ impl NodeNetwork {
             routes,
             replicas,
             ruleset: rules.ruleset,
-            ruleset_ipv6: self
-                .with_ipv6()
-                .map(|part| Rules::build(&part, Family::Ipv6).ruleset)
-                .unwrap_or_default(),
+            ruleset_ipv6,
             replicas_ipv6,
             zone: Zone::build(self),
             loopback_ports: rules.loopback_ports,
             host_listeners: self.host.listeners.clone(),
             warnings,
             address_ref_counts: AddressRefCounts::of(self.services.values()),
-            policy_peers: Arc::new(rules.policy_peers),
+            policy_peers: Arc::new([rules.policy_peers, peers_ipv6]),
         }
     }
 

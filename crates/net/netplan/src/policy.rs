@@ -24,7 +24,7 @@ use crate::{Key, NodeNetwork, host};
 /// The start of the names of all chains of this module.
 pub(crate) const POLICY_CHAIN: &str = "policy_";
 /// The start of the names of the chains that services share.
-pub(crate) const SHARED_CHAIN: &str = "policy_shared_";
+const SHARED_CHAIN: &str = "policy_shared_";
 /// The start of the names of the sets with the addresses of a rule's peers.
 pub(crate) const PEER_SET: &str = "peers_";
 
@@ -51,6 +51,9 @@ impl Side {
     }
 }
 
+/// The services on whose addresses the rules of policies depend, each with the sets that hold those addresses.
+pub(crate) type PeerSets = BTreeMap<ServiceId, BTreeSet<String>>;
+
 /// Builds the chains and sets of policies.
 pub(crate) struct Policies<'a> {
     network: &'a NodeNetwork,
@@ -60,8 +63,7 @@ pub(crate) struct Policies<'a> {
     lists: BTreeMap<(&'a [PolicyRule], Side), String>,
     /// The set of each list of peers that has been resolved; `None` if they have no address.
     sets: BTreeMap<Vec<&'a PolicyPeer>, Option<String>>,
-    /// The services on whose addresses the rules depend.
-    pub(crate) peers: BTreeSet<ServiceId>,
+    pub(crate) peers: PeerSets,
 }
 
 impl<'a> Policies<'a> {
@@ -77,7 +79,7 @@ impl<'a> Policies<'a> {
             named,
             lists: BTreeMap::new(),
             sets: BTreeMap::new(),
-            peers: BTreeSet::new(),
+            peers: PeerSets::new(),
         }
     }
 
@@ -251,12 +253,13 @@ impl<'a> Policies<'a> {
                 PolicyPeer::Net(_) => {}
             }
         }
-        self.peers.extend(services.iter().map(|service| service.id));
+        let names: Vec<String> = peers.iter().map(ToString::to_string).collect();
+        let name = format!("{PEER_SET}{}", fingerprint(&names));
+        for service in &services {
+            self.peers.entry(service.id).or_default().insert(name.clone());
+        }
         let addresses: Vec<Ipv4Addr> = services.into_iter().flat_map(all_members).collect();
-        let set = (!addresses.is_empty()).then(|| {
-            let names: Vec<String> = peers.iter().map(ToString::to_string).collect();
-            format!("{PEER_SET}{}", fingerprint(&names))
-        });
+        let set = (!addresses.is_empty()).then_some(name);
         if let Some(set) = &set {
             table.set(set, ADDRESSES);
             for address in addresses {

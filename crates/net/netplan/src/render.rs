@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 
 use crate::addresses::SUBNETS;
 use crate::policy::PEER_SET;
-use crate::table::{INGRESS_NODES, NODES};
+use crate::table::{INGRESS_NODES, MEMBERS_SET, NODES};
 use crate::{Command, Key, LbAlgorithm, LbChain, Plan, Rule, Ruleset, SetKind, ipv6, link_local};
 
 /// Renders the whole table, replacing any existing table of that name.
@@ -164,7 +164,7 @@ pub fn render_allow_lists(plan: &Plan, table: &str) -> String {
 /// Returns whether a set is an allow list, so that adding addresses only accepts more traffic.
 fn is_allow_list(name: &str) -> bool {
     [SUBNETS, NODES, INGRESS_NODES, link_local::CLIENTS].contains(&name)
-        || ["net_", PEER_SET].iter().any(|kind| name.starts_with(kind))
+        || [MEMBERS_SET, PEER_SET].iter().any(|kind| name.starts_with(kind))
 }
 
 /// Renders the commands that add the clients in `listing` to the plan's sets, so that they outlive a replacement of the table.

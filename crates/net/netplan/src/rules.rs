@@ -18,12 +18,14 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::pools;
 use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
-use gantry_model::{NodeId, ServiceId};
+use gantry_model::NodeId;
+use imbl::OrdMap;
 
 use crate::addresses::{any_of, unmarked};
 use crate::host::{self, HAS_SOCKET};
 use crate::isolation::{self, BASE_SETS};
 use crate::network::members;
+use crate::policy::PeerSets;
 use crate::table::{CONFINED, FIXED, Family, LIMITED, NODES, POLICED, Table};
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
 use crate::{link_local, probes, traffic};
@@ -55,8 +57,7 @@ pub(crate) struct Rules {
     pub(crate) warnings: Vec<Warning>,
     /// Virtual IPs outside `vip_ranges`.
     pub(crate) fixed: BTreeSet<Ipv4Addr>,
-    /// The services on whose addresses the rules of policies depend.
-    pub(crate) policy_peers: BTreeSet<ServiceId>,
+    pub(crate) policy_peers: PeerSets,
     family: Family,
     node: NodeId,
     vip_ranges: Vec<Ipv4Net>,
@@ -79,7 +80,7 @@ impl Rules {
             loopback_ports: false,
             warnings: Vec::new(),
             fixed: BTreeSet::new(),
-            policy_peers: BTreeSet::new(),
+            policy_peers: PeerSets::new(),
             family,
             node: network.node,
             vip_ranges: network.vip_ranges(),
@@ -371,7 +372,7 @@ impl Rules {
 impl Table for Rules {
     fn set(&mut self, name: &str, kind: SetKind) {
         if !self.ruleset.sets.contains_key(name) {
-            let elements = BTreeMap::new();
+            let elements = OrdMap::new();
             let set = Arc::new(Set { kind, elements });
             self.ruleset.sets.insert(name.to_string(), set);
         }
@@ -403,7 +404,7 @@ fn addresses(service: &FrontendAssignment) -> Vec<Ipv4Addr> {
     addresses.into_iter().collect()
 }
 
-fn empty_sets() -> BTreeMap<String, Arc<Set>> {
+fn empty_sets() -> OrdMap<String, Arc<Set>> {
     let declared = [
         (MatchKey::Address.map(), SetKind::Verdicts("ipv4_addr")),
         (MatchKey::Port.map(), SetKind::Verdicts("inet_proto . inet_service")),
@@ -425,14 +426,14 @@ fn empty_sets() -> BTreeMap<String, Arc<Set>> {
     ];
     let targets = MatchKey::ALL.map(|by| (by.targets(), SetKind::Targets(by)));
     let set = |(name, kind): (&str, SetKind)| {
-        let elements = BTreeMap::new();
+        let elements = OrdMap::new();
         (name.to_string(), Arc::new(Set { kind, elements }))
     };
     declared.into_iter().chain(targets).chain(BASE_SETS).map(set).collect()
 }
 
 /// Returns the chains that depend only on the pools.
-fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Chain>> {
+fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chain>> {
     let subnet = network.subnet;
     let gateway = network.gateway;
     let inside = network.in_subnets();
@@ -604,5 +605,5 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
         let (name, chain) = chain(name, None, &rules);
         chains.insert(name, chain);
     }
-    chains
+    chains.into_iter().collect()
 }

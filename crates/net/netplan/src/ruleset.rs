@@ -9,9 +9,10 @@
 //! **Invariant:** data shared by two rulesets is stored once and compared by pointer, so a diff costs only as much as
 //! the change.
 
-use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 
 use crate::Key;
 use crate::balance::{LbChain, LbTable, MatchKey, Target};
@@ -20,9 +21,9 @@ use crate::balance::{LbChain, LbTable, MatchKey, Target};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ruleset {
     /// Sets and maps by name, without the load-balancer elements.
-    pub sets: BTreeMap<String, Arc<Set>>,
+    pub sets: OrdMap<String, Arc<Set>>,
     /// Chains by name, without the load-balancer chains.
-    pub chains: BTreeMap<String, Arc<Chain>>,
+    pub chains: OrdMap<String, Arc<Chain>>,
     /// The load-balancer entries.
     pub lb_table: LbTable,
 }
@@ -33,7 +34,7 @@ pub struct Set {
     /// The type of the set.
     pub kind: SetKind,
     /// The elements. In maps, the value names the chain to go to.
-    pub elements: BTreeMap<Key, Option<String>>,
+    pub elements: OrdMap<Key, Option<String>>,
 }
 
 /// The type of a set.
@@ -129,8 +130,8 @@ impl Ruleset {
             }
             let before = elements(*before);
             let after = elements(*after);
-            let removed = before.iter().filter(|(key, value)| after.get(*key) != Some(*value));
-            push_some(&mut commands, removed.map(|(key, _)| *key), |keys| {
+            let changed = differing(&before, &after).into_iter();
+            push_some(&mut commands, changed.filter_map(|(key, old, _)| old.map(|_| *key)), |keys| {
                 Command::DeleteElements(name.to_string(), keys)
             });
         }
@@ -156,10 +157,10 @@ impl Ruleset {
         for (name, before, after) in &sets {
             let before = elements(*before);
             let after = elements(*after);
-            let added = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
+            let changed = differing(&before, &after).into_iter();
             push_some(
                 &mut commands,
-                added.map(|(key, value)| (*key, value.clone())),
+                changed.filter_map(|(key, _, new)| Some((*key, new?.clone()))),
                 |added| Command::AddElements(name.to_string(), added),
             );
         }
@@ -197,38 +198,22 @@ fn push_some<T>(
 }
 
 /// Returns the elements of an optional set.
-fn elements(set: Option<&Arc<Set>>) -> &BTreeMap<Key, Option<String>> {
-    static EMPTY: BTreeMap<Key, Option<String>> = BTreeMap::new();
-    set.map_or(&EMPTY, |set| &set.elements)
+fn elements(set: Option<&Arc<Set>>) -> OrdMap<Key, Option<String>> {
+    set.map(|set| set.elements.clone()).unwrap_or_default()
 }
 
-/// A name with its old and new value.
-type Difference<'a, K, V> = (&'a K, Option<&'a Arc<V>>, Option<&'a Arc<V>>);
+/// A key with its old and new value.
+pub(crate) type Difference<'a, K, V> = (&'a K, Option<&'a V>, Option<&'a V>);
 
-/// Returns the differences between two maps in key order, in a single pass.
-pub(crate) fn differing<'a, K: Ord, V: Eq>(
-    old: &'a BTreeMap<K, Arc<V>>,
-    new: &'a BTreeMap<K, Arc<V>>,
-) -> Vec<Difference<'a, K, V>> {
-    let mut before = old.iter().peekable();
-    let mut after = new.iter().peekable();
-    let mut found = Vec::new();
-    loop {
-        let order = match (before.peek(), after.peek()) {
-            (None, None) => return found,
-            (Some(_), None) => Ordering::Less,
-            (None, Some(_)) => Ordering::Greater,
-            (Some((old, _)), Some((new, _))) => old.cmp(new),
-        };
-        let old = if order.is_le() { before.next() } else { None };
-        let new = if order.is_ge() { after.next() } else { None };
-        let name = old.or(new).map(|(name, _)| name);
-        let old = old.map(|(_, value)| value);
-        let new = new.map(|(_, value)| value);
-        if let Some(name) = name
-            && old != new
-        {
-            found.push((name, old, new));
-        }
-    }
+/// Returns the differences between two maps in key order, without visiting the parts that they share.
+pub(crate) fn differing<'a, K: Ord, V: PartialEq>(old: &'a OrdMap<K, V>, new: &'a OrdMap<K, V>) -> Vec<Difference<'a, K, V>> {
+    let items = old.diff(new).map(|item| match item {
+        DiffItem::Add(key, new) => (key, None, Some(new)),
+        DiffItem::Remove(key, old) => (key, Some(old), None),
+        DiffItem::Update {
+            old: (key, old),
+            new: (_, new),
+        } => (key, Some(old), Some(new)),
+    });
+    items.collect()
 }

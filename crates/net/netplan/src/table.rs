@@ -35,7 +35,10 @@ pub(crate) trait Table {
     fn chain(&mut self, name: String, rules: Vec<String>);
 }
 
+/// The start of the names of the sets with a network's addresses.
+pub(crate) const MEMBERS_SET: &str = "net_";
+
 /// Returns the name of the address set of a network.
 pub(crate) fn members_set(network: &str) -> String {
-    format!("net_{network}")
+    format!("{MEMBERS_SET}{network}")
 }

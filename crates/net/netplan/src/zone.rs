@@ -36,7 +36,7 @@ pub use delta::ZoneDelta;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Zone {
     /// Replicas of this node by address.
-    pub clients: BTreeMap<Ipv4Addr, Client>,
+    pub clients: OrdMap<Ipv4Addr, Client>,
     /// The entries of each name, by network and name.
     pub names: OrdMap<(String, String), Vec<ZoneEntry>>,
     /// The hostnames of replicas, by name, network and service.

@@ -200,7 +200,7 @@ fn network(items: &[Assignment]) -> NodeNetwork {
 type Replicas = BTreeMap<u8, BTreeSet<u8>>;
 
 fn arb_replicas() -> impl Strategy<Value = Replicas> {
-    btree_map(1u8..5, btree_set(0u8..3, 0..3), 0..4)
+    btree_map(1u8..8, btree_set(0u8..3, 0..3), 0..7)
 }
 
 fn with_replicas(items: &[Assignment], replicas: &Replicas) -> NodeNetwork {
@@ -401,7 +401,7 @@ proptest! {
             for command in &transaction.ipv4 {
                 if let Command::AddRules(chain, rules) = command
                     && (matches!(rules[..], [Rule::LoadBalance(_)])
-                        || (chain.starts_with("policy_") || chain.starts_with("traffic_")) && !before.ruleset.chains.contains_key(chain))
+                        || ["isolate_", "policy_", "traffic_"].iter().any(|prefix| chain.starts_with(prefix)) && !before.ruleset.chains.contains_key(chain))
                 {
                     prop_assert!(!led_to.contains(chain), "{chain} is created in the same transaction as its references");
                 }
@@ -444,6 +444,14 @@ proptest! {
             plan = after.plan_after(&before, &plan);
             prop_assert_eq!(&plan, &after.plan());
             before = after;
+        }
+        if let Some(template) = before.replicas.values().next().cloned() {
+            let mut after = before.clone();
+            let address = Ipv4Addr::new(10, 128, 1, 20);
+            after.replicas.insert(ReplicaId(19), LocalReplica { address, ..template });
+            let grown = after.plan_after(&before, &plan);
+            prop_assert_eq!(&grown, &after.plan());
+            prop_assert_eq!(&before.plan_after(&after, &grown), &plan);
         }
         let after = network(&other);
         prop_assert_eq!(after.plan_after(&before, &plan), after.plan());

@@ -456,7 +456,8 @@ impl Node {
             networks: networks.iter().map(ToString::to_string).collect(),
         };
         // An address belongs to one replica at a time.
-        self.network.replicas.retain(|_, other| other.address != address);
+        let others = self.network.replicas.clone().into_iter();
+        self.network.replicas = others.filter(|(_, other)| other.address != address).collect();
         self.network.replicas.insert(id, local);
         self.apply();
     }

@@ -74,10 +74,9 @@ impl Zone {
             .map(|(key, entries)| (key, entries.map(|entries| encoder.entries(&entries))))
             .collect();
         let owners = encoder.owners(&self.owners, owners);
-        let clients = changes(&self.clients, clients, PartialEq::eq).into_iter();
         ZoneDelta {
             services: encoder.services,
-            clients: clients.map(|(address, client)| (address, client.cloned())).collect(),
+            clients: ord_changes(&self.clients, clients),
             names,
             hostnames: ord_changes(&self.hostnames, hostnames),
             owners,

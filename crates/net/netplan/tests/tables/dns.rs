@@ -106,9 +106,7 @@ fn external_names_require_a_non_internal_network() {
             .contains_key(&Key::Address(client));
         assert_eq!(confined, !allows_external, "{networks:?}");
         for (server, is_queried) in [("192.0.2.53", allows_external), ("127.0.0.1", true)] {
-            for replica in network.replicas.values_mut() {
-                replica.dns = vec![server.parse().expect("valid address")];
-            }
+            network.replicas[&gantry_model::ReplicaId(50)].dns = vec![server.parse().expect("valid address")];
             assert_eq!(
                 network.plan().zone.allows_external(client),
                 is_queried,
@@ -229,9 +227,8 @@ fn link_alias_resolves_only_for_its_client() {
     let (mut network, client) = with_client(network(), "shop", &["front"]);
     network.add_service(service(7, "shop", "db", &["front"]));
     assert_eq!(network.plan().zone.lookup(client, "database"), None);
-    for replica in network.replicas.values_mut() {
-        replica.links.insert(name("Database"), name("db"));
-    }
+    let replica = &mut network.replicas[&gantry_model::ReplicaId(50)];
+    replica.links.insert(name("Database"), name("db"));
     let found = network.plan().zone.lookup(client, "database");
     assert_eq!(found, Some(vec![Ipv4Addr::new(10, 192, 0, 7)]));
 }

@@ -28,7 +28,8 @@ use crate::encrypted::TunnelStatus;
 use crate::endpoint::{self, Endpoint, HostEntries};
 use crate::firewall::{Anchor, Firewall, FirewallReport, Requirements, poll_legacy};
 use crate::inventory::Inventory;
-use crate::links::{Link, Links, SERVICE_PROTOCOL};
+use crate::link_events::LinkFilter;
+use crate::links::{Links, SERVICE_PROTOCOL};
 use crate::netfilter::Netfilter;
 use crate::nft_comparison::is_modified;
 use crate::node::{self, Names};
@@ -112,7 +113,8 @@ impl NodeDatapath {
         let names = Names::new(config, "gv")?;
         let tables = vec![names.table.clone(), flows::table(&names.table), names.tunnel_table()];
         let netfilter = Arc::new(Netfilter::default());
-        let watch = DriftWatcher::start(tables, SERVICE_PROTOCOL.into(), Arc::clone(&netfilter), poll_legacy)?;
+        let filter = LinkFilter::new(&names, SERVICE_PROTOCOL.into());
+        let watch = DriftWatcher::start(tables, filter, Arc::clone(&netfilter), poll_legacy)?;
         Ok(Self {
             links: Links::open(&Handle::current())?,
             applied: Mutex::new(None),
@@ -324,12 +326,9 @@ impl NodeDatapath {
                 continue;
             };
             let ipv6 = plan.replicas_ipv6.contains(&replica);
-            let link = self.links.find(&self.names.replica_link(replica)).await?;
-            let is_connected = |link: &Link| {
-                entries.connects(link, *address)
-                    && (!ipv6 || ipv6_routes.get(&mapped_ipv6(*address)) == Some(&link.index))
-            };
-            if !link.as_ref().is_some_and(is_connected) && namespace::exists(&self.names.namespace(replica)) {
+            let link = entries.link_to(&self.names.replica_link(replica), *address);
+            let is_connected = link.is_some() && (!ipv6 || ipv6_routes.get(&mapped_ipv6(*address)) == link.as_ref());
+            if !is_connected && namespace::exists(&self.names.namespace(replica)) {
                 self.attach_at(&link_settings, replica, (*address, ipv6)).await?;
                 restored.push(format!("link of replica {replica}"));
             }

@@ -51,11 +51,13 @@ impl HostEntries {
         })
     }
 
-    /// Returns whether the host end of a veth pair is up and leads to the address.
-    pub(crate) fn connects(&self, link: &Link, address: Ipv4Addr) -> bool {
+    /// Returns the index of the host end of a veth pair, if it leads to the address. A link that is down has no route.
+    pub(crate) fn link_to(&self, name: &str, address: Ipv4Addr) -> Option<u32> {
+        // A netlink request would return all attributes and counters of the link.
+        let link = nix::net::if_::if_nametoindex(name).ok()?;
         let route = self.routes.get(&Ipv4Net::new(address, 32));
-        let is_routed = matches!(route, Some(Target::Link(index, _)) if *index == link.index);
-        link.is_up() && is_routed && self.neighbors.contains(&(link.index, address))
+        let is_routed = matches!(route, Some(Target::Link(index, _)) if *index == link);
+        (is_routed && self.neighbors.contains(&(link, address))).then_some(link)
     }
 }
 

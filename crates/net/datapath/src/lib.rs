@@ -25,6 +25,7 @@ mod flows;
 mod host_ports;
 mod inventory;
 mod ipv6;
+mod link_events;
 mod links;
 mod local;
 mod mtu;

@@ -38,7 +38,7 @@ pub(crate) struct Names {
     pub(crate) tunnel_daemon_args: Option<Vec<String>>,
     pub(crate) key_dir: Option<PathBuf>,
     /// Two-letter prefix of replica link names.
-    prefix: &'static str,
+    pub(crate) prefix: &'static str,
 }
 
 impl Names {

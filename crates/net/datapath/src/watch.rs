@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use crate::NetworkError;
+use crate::link_events::LinkFilter;
 use crate::netfilter::Netfilter;
 use crate::netlink::{attribute, encode, messages};
 use crate::node::is_foreign;
@@ -37,13 +38,6 @@ const GROUP_IPV4_SYSCTL: u32 = 24;
 const GROUP_NFTABLES: u32 = 7;
 /// `nfgenmsg`
 const NETFILTER_HEADER_LENGTH: usize = 4;
-const ADDRESS_NEW: u16 = 20;
-const ROUTE_NEW: u16 = 24;
-const ROUTE_DELETED: u16 = 25;
-/// The first byte of `rtmsg` and `ifaddrmsg`: `AF_INET6`.
-const IPV6: u8 = 10;
-/// Position of the protocol in `rtmsg`.
-const ROUTE_PROTOCOL: usize = 5;
 const SUBSYSTEM_NFTABLES: u16 = 10;
 /// Message types for tables, chains and rules. Those for sets follow.
 const RULE_MESSAGES: std::ops::RangeInclusive<u16> = SUBSYSTEM_NFTABLES << 8..=SUBSYSTEM_NFTABLES << 8 | 8;
@@ -176,11 +170,11 @@ impl Generations {
 }
 
 impl DriftWatcher {
-    /// Watches the calling thread's namespace for changes to `tables` and to routes with `protocol`. `poll_firewall` reports the
+    /// Watches the calling thread's namespace for changes to `tables` and to what `filter` selects. `poll_firewall` reports the
     /// changes for which the kernel sends no events.
     pub(crate) fn start<F: Future<Output = ()> + Send + 'static>(
         tables: Vec<String>,
-        protocol: u8,
+        filter: LinkFilter,
         netfilter: Arc<Netfilter>,
         poll_firewall: impl FnOnce(Box<dyn Fn() + Send + Sync>) -> F,
     ) -> Result<Self, NetworkError> {
@@ -203,7 +197,7 @@ impl DriftWatcher {
         let tasks = [
             tokio::spawn(poll_firewall(Box::new(move || legacy_seen.raise(DriftKind::Firewall)))),
             tokio::spawn(watch_rules(rules, tables, Arc::clone(&tracked), Arc::clone(&seen))),
-            tokio::spawn(watch_links(links, protocol, Arc::clone(&seen))),
+            tokio::spawn(watch_links(links, filter, Arc::clone(&seen))),
         ];
         Ok(Self {
             seen,
@@ -403,11 +397,11 @@ async fn watch_rules(mut socket: TokioSocket, tables: Vec<String>, own: Arc<OwnC
     }
 }
 
-async fn watch_links(mut socket: TokioSocket, protocol: u8, seen: Arc<PendingChecks>) {
+async fn watch_links(mut socket: TokioSocket, filter: LinkFilter, seen: Arc<PendingChecks>) {
     loop {
         match receive(&mut socket).await {
             Ok(Some(bytes)) => {
-                if messages(&bytes).any(|(kind, body)| concerns_links(kind, body, protocol)) {
+                if messages(&bytes).any(|(kind, body)| filter.needs_check(kind, body)) {
                     seen.raise(DriftKind::Links);
                 }
             }
@@ -417,18 +411,6 @@ async fn watch_links(mut socket: TokioSocket, protocol: u8, seen: Arc<PendingChe
                 return;
             }
         }
-    }
-}
-
-/// Returns whether an event is relevant. Foreign routes are ignored, and link and address events are rare enough to
-/// always count. For IPv6 only deletions count, because links get routes and addresses automatically.
-fn concerns_links(kind: u16, body: &[u8], protocol: u8) -> bool {
-    let is_ipv6 = body.first() == Some(&IPV6);
-    match kind {
-        ROUTE_NEW | ADDRESS_NEW if is_ipv6 => false,
-        ROUTE_DELETED if is_ipv6 => body.get(ROUTE_PROTOCOL) == Some(&u8::from(crate::ipv6::PROTOCOL)),
-        ROUTE_NEW | ROUTE_DELETED => body.get(ROUTE_PROTOCOL) == Some(&protocol),
-        _ => true,
     }
 }
 
@@ -519,20 +501,5 @@ mod tests {
         assert_eq!(generations.verified, Some(7));
         generations.record_own(9);
         assert_eq!(generations.verified, Some(7), "generation 8 is foreign");
-    }
-
-    #[test]
-    fn foreign_routes_are_ignored() {
-        let route = [2, 24, 0, 0, 254, 103, 0, 1];
-        assert!(concerns_links(ROUTE_DELETED, &route, 103));
-        assert!(!concerns_links(ROUTE_DELETED, &route, 104));
-        assert!(concerns_links(16, &[], 103));
-        let ipv6 = |protocol| [IPV6, 128, 0, 0, 254, protocol, 0, 1];
-        assert!(concerns_links(ROUTE_DELETED, &ipv6(106), 103));
-        assert!(!concerns_links(ROUTE_DELETED, &ipv6(2), 103));
-        assert!(
-            !concerns_links(ROUTE_NEW, &ipv6(106), 103),
-            "the datapath added this route itself"
-        );
     }
 }

@@ -30,6 +30,7 @@ use crate::conntrack::{self, RemovedEndpoints};
 use crate::endpoint::{self, Endpoint, HostEntries};
 use crate::firewall::{Firewall, Requirements, poll_legacy};
 use crate::inventory::Inventory;
+use crate::link_events::LinkFilter;
 use crate::links::{LOCAL_PROTOCOL, Links};
 use crate::netfilter::Netfilter;
 use crate::node::{self, Names};
@@ -121,16 +122,17 @@ impl LocalNetwork {
             run_dir: config.run_dir,
             ..Config::default()
         };
+        let names = Names::new(names, "gl")?;
         let netfilter = Arc::new(Netfilter::default());
         Ok(Self {
             watch: DriftWatcher::start(
                 vec![names.table.clone()],
-                LOCAL_PROTOCOL.into(),
+                LinkFilter::new(&names, LOCAL_PROTOCOL.into()),
                 Arc::clone(&netfilter),
                 poll_legacy,
             )?,
             firewall: Firewall::new(&names.table),
-            names: Names::new(names, "gl")?,
+            names,
             configured: config.pool,
             links: Links::with_protocol(&Handle::current(), LOCAL_PROTOCOL)?,
             link_settings: RwLock::new(None),
@@ -226,8 +228,7 @@ impl LocalNetwork {
             let Some(address) = self.state().addresses.get(container) else {
                 continue;
             };
-            let link = self.links.find(&self.names.replica_link(container)).await?;
-            let is_connected = link.is_some_and(|link| entries.connects(&link, address));
+            let is_connected = entries.link_to(&self.names.replica_link(container), address).is_some();
             if !is_connected && namespace::exists(&self.names.namespace(container)) {
                 self.attach_at(link_settings, container, address).await?;
                 restored.push(format!("link of container {container}"));

@@ -80,15 +80,7 @@ impl Endpoints {
     pub(super) async fn is_intact(&self, links: &Links, names: &[String; 2]) -> Result<bool, NetworkError> {
         let addresses = ProbeAddresses::of(self.gateway.subnet);
         let entries = HostEntries::read(links).await?;
-        for (name, address) in names.iter().zip([addresses.client, addresses.server]) {
-            if !links
-                .find(name)
-                .await?
-                .is_some_and(|link| entries.connects(&link, address))
-            {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let mut pairs = names.iter().zip([addresses.client, addresses.server]);
+        Ok(pairs.all(|(name, address)| entries.link_to(name, address).is_some()))
     }
 }

@@ -234,7 +234,8 @@ fn used_data(shared: &Shared) -> Result<Vec<(LocalKind, String)>, ApiError> {
     let mut used = Vec::new();
     for record in shared.disk.records()? {
         let item = &record.item;
-        if item.desired == Desired::Run && view.running.iter().any(|(id, _)| *id == item.id) {
+        let latest = view.replicas.get(&item.id);
+        if item.desired == Desired::Run && latest.is_some_and(|latest| latest.desired == Desired::Run) {
             let named = item.spec.local_volumes(&item.namespace);
             used.extend(named.map(|name| (LocalKind::Named, item.spec.slot_volume(&name, item.slot))));
             used.push((LocalKind::Anonymous, anonymous_prefix(item.service, item.slot)));

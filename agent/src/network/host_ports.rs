@@ -173,9 +173,8 @@ impl HostPorts {
         let has_pod = shared
             .cluster_view
             .load()
-            .running
-            .iter()
-            .any(|(_, spec)| spec.behavior.pod_network_member);
+            .running()
+            .any(|replica| replica.spec.behavior.pod_network_member);
         if !has_pod
             && !network
                 .replicas
@@ -239,7 +238,7 @@ impl Claim {
 
 /// Returns the ports in host mode of this node's replicas, so that a conflict is reported before they are ready.
 fn local_ports(view: &ClusterView) -> BTreeSet<(Protocol, u16)> {
-    let ports = view.running.iter().flat_map(|(_, spec)| spec.ports.iter());
+    let ports = view.running().flat_map(|replica| replica.spec.ports.iter());
     let local = ports.filter(|port| port.mode == PortMode::Host);
     local
         .filter_map(|port| Some((port.protocol, port.published?)))

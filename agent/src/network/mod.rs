@@ -1,6 +1,7 @@
 //! The tasks that keep the node's network in line with its assignments and watch its health.
 
 pub(crate) mod applier;
+pub(crate) mod builder;
 pub(crate) mod dialer;
 pub(crate) mod host_ports;
 pub(crate) mod probes;

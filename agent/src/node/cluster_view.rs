@@ -6,9 +6,9 @@ use std::sync::Arc;
 use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment};
 use gantry_model::object::DataRecord;
 use gantry_model::phase::Desired;
-use gantry_model::spec::ServiceSpec;
 use gantry_model::{DataId, Name, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 
 use gantry_lifecycle::AssignmentSet;
 
@@ -19,48 +19,51 @@ pub struct ClusterView {
     pub node: Option<NodeAssignment>,
     /// Configs and secrets.
     pub data: Arc<BTreeMap<DataId, DataRecord>>,
-    /// The latest assignments of the pods.
-    pub pods: BTreeMap<ReplicaId, Arc<PodAssignment>>,
+    /// All assigned replicas, including those that are stopping.
+    pub replicas: OrdMap<ReplicaId, Arc<ReplicaAssignment>>,
     /// Services that this node can route to.
     pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// The other nodes.
     pub peers: OrdMap<NodeId, Arc<PeerAssignment>>,
-    /// All assigned replicas, including those that are stopping.
-    pub assigned: Vec<(ReplicaKey, Arc<ServiceSpec>)>,
-    /// The replicas that the leader wants to run.
-    pub running: Vec<(ReplicaId, Arc<ServiceSpec>)>,
-    /// Whether any replica on this node requires the lease.
-    pub is_leased: bool,
 }
 
 impl ClusterView {
     /// Extracts the view from an assignment set.
     #[must_use]
     pub fn of(set: &AssignmentSet) -> Self {
-        let running = set.replicas().filter(|replica| replica.desired == Desired::Run);
         Self {
             node: set.node().cloned(),
             data: Arc::clone(set.data()),
-            pods: set
-                .replicas()
-                .filter_map(|replica| Some((replica.id, replica.pod.clone()?)))
-                .collect(),
+            replicas: set.replicas_by_id().clone(),
             services: set.services().clone(),
             peers: set.peers().clone(),
-            assigned: set
-                .replicas()
-                .map(|replica| (ReplicaKey::of(replica), replica.changed_spec()))
-                .collect(),
-            running: running.map(|replica| (replica.id, replica.changed_spec())).collect(),
-            is_leased: set.replicas().any(|replica| replica.spec.is_leased()),
         }
+    }
+
+    /// Returns the latest assignment of a pod.
+    #[must_use]
+    pub fn pod(&self, id: ReplicaId) -> Option<&Arc<PodAssignment>> {
+        self.replicas.get(&id)?.pod.as_ref()
+    }
+
+    /// Iterates over the replicas that the leader wants to run.
+    pub fn running(&self) -> impl Iterator<Item = &ReplicaAssignment> {
+        let replicas = self.replicas.values().map(Arc::as_ref);
+        replicas.filter(|replica| replica.desired == Desired::Run)
+    }
+
+    /// Returns whether any replica on this node requires the lease.
+    #[must_use]
+    pub fn is_leased(&self) -> bool {
+        self.replicas.values().any(|replica| replica.spec.is_leased())
     }
 
     /// Returns whether something that a pod of `before` can refer to may have changed.
     #[must_use]
     pub fn changes_pods_of(&self, before: &Self) -> bool {
-        let differs = |(id, old): (&ReplicaId, &Arc<PodAssignment>)| self.pods.get(id).is_some_and(|new| new != old);
-        !Arc::ptr_eq(&self.data, &before.data) || before.pods.iter().any(differs)
+        let mut changes = before.replicas.diff(&self.replicas);
+        !Arc::ptr_eq(&self.data, &before.data)
+            || changes.any(|item| matches!(item, DiffItem::Update { old, new } if old.1.pod != new.1.pod))
     }
 
     /// Returns the other nodes in the order of IDs, starting after `node` and wrapping around.

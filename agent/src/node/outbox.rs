@@ -138,6 +138,14 @@ impl StatusOutbox {
         self.lock().observed.get(&replica).map(|observed| observed.phase)
     }
 
+    /// Returns the replicas whose last reported phase is terminal.
+    #[must_use]
+    pub fn terminated(&self) -> BTreeSet<ReplicaId> {
+        let inner = self.lock();
+        let ended = inner.observed.iter().filter(|(_, observed)| observed.phase.is_terminal());
+        ended.map(|(id, _)| *id).collect()
+    }
+
     /// Marks everything as unsent, because the leader of a new session may have missed any of it.
     pub fn resend_all(&self) {
         let mut inner = self.lock();

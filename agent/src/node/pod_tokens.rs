@@ -84,7 +84,7 @@ impl PodTokens {
         clock: &Clock,
         outbox: &StatusOutbox,
     ) -> Option<Timestamp> {
-        let assigned = view.load().pods.get(&item.id).cloned();
+        let assigned = view.load().pod(item.id).cloned();
         let assigned = assigned.or_else(|| item.pod.clone()).unwrap_or_default();
         let mut tokens = Tokens::clone(&self.of(item.id));
         let mut is_changed = false;

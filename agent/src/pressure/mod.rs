@@ -173,10 +173,9 @@ impl Monitor {
     fn replicas(&self, is_selected: impl Fn(&ServiceSpec) -> bool) -> Vec<(ReplicaId, Arc<ServiceSpec>)> {
         let view = self.shared.cluster_view.load();
         let mut replicas: Vec<_> = view
-            .running
-            .iter()
+            .running()
+            .map(|replica| (replica.id, replica.changed_spec()))
             .filter(|(_, spec)| is_selected(spec))
-            .cloned()
             .collect();
         replicas.retain(|(id, _)| self.is_running(*id) && !self.shared.evictions.borrow().contains_key(id));
         replicas

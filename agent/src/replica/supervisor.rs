@@ -14,14 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::assignment::{Assignment, PeerAssignment, ReplicaAssignment};
+use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::container::AttachedContainer;
-use gantry_model::phase::{Desired, Phase};
-use gantry_model::{ApiError, DurationMs, NodeId, ReplicaId, Timestamp};
-use gantry_netplan::{NodeNetwork, Peer};
+use gantry_model::phase::Desired;
+use gantry_model::{ApiError, DurationMs, ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
-use imbl::OrdMap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::data_dir::Record;
 use crate::limits::{SAVED_ENDPOINTS_DELAY, SET_SAVE_INTERVAL, SET_SAVE_SHARE};
 use crate::network::applier::{DesiredNetwork, SetNumber};
+use crate::network::builder::NetworkBuilder;
 use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
 use crate::node::report::NodeDynamicInfo;
@@ -87,8 +86,7 @@ pub(crate) struct Supervisor {
     channels: Channels,
     shutdown: CancellationToken,
     set: AssignmentSet,
-    /// The peers that the network was last built from, and their converted form.
-    peers: (OrdMap<NodeId, Arc<PeerAssignment>>, OrdMap<NodeId, Peer>),
+    network: NetworkBuilder,
     epoch: u64,
     /// Whether the session's cluster was recovered recently.
     is_recovered: bool,
@@ -164,7 +162,7 @@ impl Supervisor {
             channels,
             shutdown,
             set,
-            peers: Default::default(),
+            network: NetworkBuilder::default(),
             epoch: 0,
             is_recovered: false,
             orphans: BTreeSet::new(),
@@ -452,10 +450,8 @@ impl Supervisor {
         }
     }
 
-    /// Publishes the desired network. Terminated replicas are omitted because their addresses may have been reassigned.
+    /// Publishes the desired network.
     fn publish_network(&mut self) {
-        let outbox = &self.shared.outbox;
-        let ended = |id| outbox.phase(id).is_some_and(Phase::is_terminal);
         let set = SetNumber {
             epoch: self.epoch,
             number: self.set.number(),
@@ -465,17 +461,8 @@ impl Supervisor {
             self.attached.clone_from(&dynamic_info.attached);
             dynamic_info.attached_dns.clone()
         };
-        if !self.peers.0.ptr_eq(self.set.peers()) {
-            let peers = self.set.peers().iter();
-            let known = peers.map(|(id, peer)| (*id, Peer::from(&**peer)));
-            self.peers = (self.set.peers().clone(), known.collect());
-        }
-        let network = self.set.node().map(|node| {
-            let mut network = NodeNetwork::new(node);
-            network.services = self.set.services().clone();
-            network.peers = self.peers.1.clone();
-            let replicas = self.set.replicas().filter(|replica| !ended(replica.id));
-            replicas.for_each(|replica| network.add_replica(replica));
+        let network = self.network.build(&self.set, self.shared.outbox.terminated());
+        let network = network.zip(self.set.node()).map(|(mut network, node)| {
             for ((id, _), attached) in &self.attached {
                 let mut attached = attached.clone();
                 attached.static_address = attached
@@ -484,10 +471,9 @@ impl Supervisor {
                 network.add_attached(*id, &attached);
             }
             for (id, servers) in attached_dns {
-                network
-                    .replicas
-                    .entry(id)
-                    .and_modify(|container| container.dns = servers);
+                if let Some(container) = network.replicas.get_mut(&id) {
+                    container.dns = servers;
+                }
             }
             Arc::new(network)
         });

@@ -139,7 +139,7 @@ impl<'a> SessionStream<'a> {
             Wake::Heartbeat => {
                 self.heartbeat_at = now.after(self.link.heartbeat_interval());
                 let sent_ms = since_boot_ms();
-                let renew = self.shared.cluster_view.load().is_leased;
+                let renew = self.shared.cluster_view.load().is_leased();
                 self.link.heartbeat(internal::Heartbeat { sent_ms, renew })?;
             }
             Wake::Announced => self.link.request_probe(),

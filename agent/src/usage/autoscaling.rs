@@ -58,10 +58,11 @@ pub(super) async fn measure(shared: Arc<Shared>, containers: Containers) {
 fn measured_containers(shared: &Shared) -> Vec<ReplicaId> {
     let view = shared.cluster_view.load();
     let mut containers = Vec::new();
-    for (replica, spec) in &view.running {
-        if spec.needs_replica_metrics() && shared.outbox.observed(*replica).is_some_and(|observed| observed.ready) {
+    for replica in view.running() {
+        let spec = replica.changed_spec();
+        if spec.needs_replica_metrics() && shared.outbox.observed(replica.id).is_some_and(|observed| observed.ready) {
             let names = spec.template.long_running().map(|container| &container.name);
-            containers.extend(names.map(|name| spec.template.container_id(*replica, name)));
+            containers.extend(names.map(|name| spec.template.container_id(replica.id, name)));
         }
     }
     containers

@@ -41,7 +41,7 @@ impl Sampler {
 
     /// Returns whether there is nothing to read.
     pub(super) fn is_idle(&self) -> bool {
-        self.shared.cluster_view.load().assigned.is_empty()
+        self.shared.cluster_view.load().replicas.is_empty()
     }
 
     /// Returns the usage of each replica that has a container. Blocks.
@@ -49,7 +49,9 @@ impl Sampler {
         let view = self.shared.cluster_view.load_full();
         let before = std::mem::take(&mut self.readings);
         let mut rows = Vec::new();
-        for (key, spec) in &view.assigned {
+        for replica in view.replicas.values() {
+            let key = ReplicaKey::of(replica);
+            let spec = replica.changed_spec();
             let observed = self.shared.outbox.observed(key.id);
             let Some(observed) = observed.filter(|own| own.phase <= Phase::Running) else {
                 continue;
@@ -88,7 +90,7 @@ impl Sampler {
                 *memory_bytes += stats.memory.working_set.0;
             }
             let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
-            rows.extend(total.map(|(cpu, memory)| (key.clone(), [narrow(cpu), narrow(memory >> 10), 1])));
+            rows.extend(total.map(|(cpu, memory)| (key, [narrow(cpu), narrow(memory >> 10), 1])));
         }
         let readings = &self.readings;
         self.oom_kills.retain(|container, _| readings.contains_key(container));

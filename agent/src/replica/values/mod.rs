@@ -245,7 +245,7 @@ impl<'a> Values<'a> {
     }
 
     fn assigned(&self) -> Option<&PodAssignment> {
-        let latest = self.view.pods.get(&self.item.id);
+        let latest = self.view.pod(self.item.id);
         latest.or(self.item.pod.as_ref()).map(|assigned| &**assigned)
     }
 

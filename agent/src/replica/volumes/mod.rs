@@ -249,7 +249,7 @@ pub(super) async fn follow_changes(
             Ok(()) = changes.changed() => {}
             () = shared.clock.sleep_until(renew_at) => {}
         }
-        let latest = shared.cluster_view.load().pods.get(&item.id).cloned();
+        let latest = shared.cluster_view.load().pod(item.id).cloned();
         if let Some(pod) = latest.filter(|pod| !pod.ephemeral_volumes.is_empty()) {
             item.pod = Some(pod);
             item.spec = item.changed_spec();

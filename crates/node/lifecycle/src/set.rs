@@ -21,7 +21,7 @@ pub struct AssignmentSet {
     /// Sequence number within the session; 0 if no set was received in this session.
     number: u64,
     node: Option<NodeAssignment>,
-    replicas: BTreeMap<ReplicaId, ReplicaAssignment>,
+    replicas: OrdMap<ReplicaId, Arc<ReplicaAssignment>>,
     services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     peers: OrdMap<NodeId, Arc<PeerAssignment>>,
     data: Arc<BTreeMap<DataId, DataRecord>>,
@@ -131,8 +131,10 @@ impl AssignmentSet {
             complete,
             ..Delta::default()
         };
-        let is_replaced = |key: &AssignmentKey| complete && !update.kept.contains(key);
-        let mut gone: Vec<AssignmentKey> = self.keys().filter(is_replaced).collect();
+        let mut gone: Vec<AssignmentKey> = match complete {
+            true => self.keys().filter(|key| !update.kept.contains(key)).collect(),
+            false => Vec::new(),
+        };
         gone.retain(|key| self.remove(key));
         let mut hashes = update.hashes.into_iter();
         for item in update.put {
@@ -171,7 +173,7 @@ impl AssignmentSet {
     fn insert(&mut self, item: Assignment) {
         match item {
             Assignment::Node(node) => self.node = Some(node),
-            Assignment::Replica(replica) => drop(self.replicas.insert(replica.id, replica)),
+            Assignment::Replica(replica) => drop(self.replicas.insert(replica.id, Arc::new(replica))),
             Assignment::Frontend(service) => drop(self.services.insert(service.id, service)),
             Assignment::Peer(peer) => drop(self.peers.insert(peer.id, Arc::new(peer))),
             Assignment::Data(record) => drop(Arc::make_mut(&mut self.data).insert(record.id, record)),
@@ -213,7 +215,7 @@ impl AssignmentSet {
     #[must_use]
     pub fn items(&self) -> Vec<Assignment> {
         let node = self.node.iter().cloned().map(Assignment::Node);
-        let replicas = self.replicas.values().cloned().map(Assignment::Replica);
+        let replicas = self.replicas().cloned().map(Assignment::Replica);
         let services = self.services.values().cloned().map(Assignment::Frontend);
         let peers = self
             .peers
@@ -232,12 +234,18 @@ impl AssignmentSet {
     /// Returns a replica by ID.
     #[must_use]
     pub fn replica(&self, id: ReplicaId) -> Option<&ReplicaAssignment> {
-        self.replicas.get(&id)
+        self.replicas.get(&id).map(Arc::as_ref)
     }
 
     /// Returns all replicas of the node.
-    pub fn replicas(&self) -> impl Iterator<Item = &ReplicaAssignment> + Clone {
-        self.replicas.values()
+    pub fn replicas(&self) -> impl Iterator<Item = &ReplicaAssignment> {
+        self.replicas.values().map(Arc::as_ref)
+    }
+
+    /// Returns all replicas of the node, as a map that is cheap to clone and to compare.
+    #[must_use]
+    pub const fn replicas_by_id(&self) -> &OrdMap<ReplicaId, Arc<ReplicaAssignment>> {
+        &self.replicas
     }
 
     /// Returns the configs and secrets.

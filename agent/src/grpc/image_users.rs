@@ -39,7 +39,9 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
     // The record of a replica names a new image only once that has been fetched.
     let view = shared.cluster_view.load_full();
     let assigned = view.running().filter(|item| item.spec.behavior.updates_images_in_place);
-    let assigned: Vec<_> = assigned.map(gantry_model::assignment::ReplicaAssignment::changed_spec).collect();
+    let assigned: Vec<_> = assigned
+        .map(gantry_model::assignment::ReplicaAssignment::changed_spec)
+        .collect();
     let specs = active.map(|record| &record.item.spec).chain(&assigned);
     let containers = specs.flat_map(|spec| spec.containers());
     let containers: Vec<_> = containers.collect();

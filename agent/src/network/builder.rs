@@ -38,7 +38,11 @@ impl NetworkBuilder {
         let outdated = self.outdated_services(&network, set, &terminated);
         network.services = set.services().clone();
         if !outdated.is_empty() {
-            for replica in self.replicas.values().filter(|replica| outdated.contains(&replica.service)) {
+            for replica in self
+                .replicas
+                .values()
+                .filter(|replica| outdated.contains(&replica.service))
+            {
                 network.remove_replica(replica.id);
             }
             for replica in set.replicas().filter(|replica| outdated.contains(&replica.service)) {
@@ -71,6 +75,9 @@ impl NetworkBuilder {
         });
         let ended = self.terminated.symmetric_difference(terminated);
         let with_other_phases = ended.filter_map(|id| Some(set.replica(*id)?.service));
-        with_other_replicas.chain(with_other_networks).chain(with_other_phases).collect()
+        with_other_replicas
+            .chain(with_other_networks)
+            .chain(with_other_phases)
+            .collect()
     }
 }

@@ -142,7 +142,10 @@ impl StatusOutbox {
     #[must_use]
     pub fn terminated(&self) -> BTreeSet<ReplicaId> {
         let inner = self.lock();
-        let ended = inner.observed.iter().filter(|(_, observed)| observed.phase.is_terminal());
+        let ended = inner
+            .observed
+            .iter()
+            .filter(|(_, observed)| observed.phase.is_terminal());
         ended.map(|(id, _)| *id).collect()
     }
 

@@ -60,7 +60,12 @@ fn measured_containers(shared: &Shared) -> Vec<ReplicaId> {
     let mut containers = Vec::new();
     for replica in view.running() {
         let spec = replica.changed_spec();
-        if spec.needs_replica_metrics() && shared.outbox.observed(replica.id).is_some_and(|observed| observed.ready) {
+        if spec.needs_replica_metrics()
+            && shared
+                .outbox
+                .observed(replica.id)
+                .is_some_and(|observed| observed.ready)
+        {
             let names = spec.template.long_running().map(|container| &container.name);
             containers.extend(names.map(|name| spec.template.container_id(replica.id, name)));
         }

@@ -61,16 +61,16 @@ impl Sampler {
             for container in spec.template.container_ids(key.id) {
                 let previous = before.get(&container).copied();
                 let handle = self.containers.supervised(container);
-                let Some(stats) = handle.and_then(|handle| handle.stats().ok()) else {
+                let Some(usage) = handle.and_then(|handle| handle.usage().ok()) else {
                     self.readings.extend(previous.map(|reading| (container, reading)));
                     continue;
                 };
                 let reading = CpuTime {
                     at: self.shared.clock.now(),
-                    total_us: stats.cpu.total_us,
+                    total_us: usage.cpu_us,
                 };
                 self.readings.insert(container, reading);
-                let kills = stats.memory.oom_kills;
+                let kills = usage.oom_kills;
                 // An exit reports its own kill.
                 if kills > 0
                     && self.oom_kills.insert(container, kills) != Some(kills)
@@ -87,7 +87,7 @@ impl Sampler {
                 if previous.is_some() || is_new {
                     *cpu_millis += reading.millis_since(previous);
                 }
-                *memory_bytes += stats.memory.working_set.0;
+                *memory_bytes += usage.working_set.0;
             }
             let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
             rows.extend(total.map(|(cpu, memory)| (key, [narrow(cpu), narrow(memory >> 10), 1])));

@@ -64,7 +64,12 @@ impl NodeNetwork {
     }
 
     /// Applies a change of a service's addresses to the plan.
-    fn update_service(&self, plan: &mut Plan, old: &Arc<FrontendAssignment>, new: &Arc<FrontendAssignment>) -> Option<()> {
+    fn update_service(
+        &self,
+        plan: &mut Plan,
+        old: &Arc<FrontendAssignment>,
+        new: &Arc<FrontendAssignment>,
+    ) -> Option<()> {
         plan.address_ref_counts.update(old, new)?;
         update_peer_sets(plan, old, new)?;
         // A local replica stays in the sets of its networks by itself, and one replica makes such a set exist.
@@ -89,7 +94,11 @@ impl NodeNetwork {
         changes: &[Difference<'_, ReplicaId, LocalReplica>],
     ) -> Option<(Vec<&Arc<FrontendAssignment>>, BTreeSet<ReplicaId>)> {
         let changed_ids: BTreeSet<ReplicaId> = changes.iter().map(|(id, ..)| **id).collect();
-        let changed: Vec<&LocalReplica> = changes.iter().flat_map(|(_, old, new)| [*old, *new]).flatten().collect();
+        let changed: Vec<&LocalReplica> = changes
+            .iter()
+            .flat_map(|(_, old, new)| [*old, *new])
+            .flatten()
+            .collect();
         let addresses: BTreeSet<Ipv4Addr> = changed.iter().map(|replica| replica.address).collect();
         let names = changed.iter().flat_map(|replica| &replica.networks);
         let names: BTreeSet<&str> = names.map(String::as_str).collect();
@@ -118,15 +127,18 @@ impl NodeNetwork {
             return Some((decisive, replicas));
         }
         // A new chain may refer to any service.
-        let is_policed = |(name, attached): (&String, &ServiceNetwork)| {
-            names.contains(name.as_str()) && attached.policy.is_some()
-        };
+        let is_policed =
+            |(name, attached): (&String, &ServiceNetwork)| names.contains(name.as_str()) && attached.policy.is_some();
         let services: Vec<&Arc<FrontendAssignment>> = services.collect();
         if services.iter().any(|service| service.networks.iter().any(is_policed)) {
             return None;
         }
         let is_neighbor = |replica: &LocalReplica| replica.networks.iter().any(|name| names.contains(name.as_str()));
-        replicas.extend(unchanged().filter(|(_, replica)| is_neighbor(replica)).map(|(id, _)| *id));
+        replicas.extend(
+            unchanged()
+                .filter(|(_, replica)| is_neighbor(replica))
+                .map(|(id, _)| *id),
+        );
         Some((services, replicas))
     }
 

@@ -255,7 +255,9 @@ impl<'a, T: Table> Isolation<'a, T> {
         }
         let mut ingress = self.network_rules(networks, Side::Source);
         ingress.push("goto ignore".to_string());
-        let identity: Vec<String> = std::iter::once(is_confined.to_string()).chain(networks.iter().cloned()).collect();
+        let identity: Vec<String> = std::iter::once(is_confined.to_string())
+            .chain(networks.iter().cloned())
+            .collect();
         let hash = fingerprint(&identity);
         let names = ["from", "to"].map(|direction| format!("{ISOLATION_CHAIN}{direction}_{hash}"));
         for (name, rules) in names.iter().zip([egress, ingress]) {

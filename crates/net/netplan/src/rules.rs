@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use gantry_model::NodeId;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::cluster_network::{API_ADDRESS, DNS_ADDRESS};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::pools;
 use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
-use gantry_model::NodeId;
 use imbl::OrdMap;
 
 use crate::addresses::{any_of, unmarked};

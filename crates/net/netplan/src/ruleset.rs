@@ -131,9 +131,11 @@ impl Ruleset {
             let before = elements(*before);
             let after = elements(*after);
             let changed = differing(&before, &after).into_iter();
-            push_some(&mut commands, changed.filter_map(|(key, old, _)| old.map(|_| *key)), |keys| {
-                Command::DeleteElements(name.to_string(), keys)
-            });
+            push_some(
+                &mut commands,
+                changed.filter_map(|(key, old, _)| old.map(|_| *key)),
+                |keys| Command::DeleteElements(name.to_string(), keys),
+            );
         }
         for (match_key, keys) in lb_table.keys_removed {
             push_some(&mut commands, keys, |keys| {
@@ -206,7 +208,10 @@ fn elements(set: Option<&Arc<Set>>) -> OrdMap<Key, Option<String>> {
 pub(crate) type Difference<'a, K, V> = (&'a K, Option<&'a V>, Option<&'a V>);
 
 /// Returns the differences between two maps in key order, without visiting the parts that they share.
-pub(crate) fn differing<'a, K: Ord, V: PartialEq>(old: &'a OrdMap<K, V>, new: &'a OrdMap<K, V>) -> Vec<Difference<'a, K, V>> {
+pub(crate) fn differing<'a, K: Ord, V: PartialEq>(
+    old: &'a OrdMap<K, V>,
+    new: &'a OrdMap<K, V>,
+) -> Vec<Difference<'a, K, V>> {
     let items = old.diff(new).map(|item| match item {
         DiffItem::Add(key, new) => (key, None, Some(new)),
         DiffItem::Remove(key, old) => (key, Some(old), None),

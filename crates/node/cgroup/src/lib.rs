@@ -51,4 +51,4 @@ pub use oom::{OomSource, OomWatch};
 pub use pids::PidsStats;
 pub use pressure::{Pressure, Stall};
 pub use rdma::RdmaLimit;
-pub use stats::Stats;
+pub use stats::{Stats, Usage};

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use gantry_model::ByteSize;
+
+use crate::error::{read_keyed, read_number};
 use crate::path::CgroupPath;
 use crate::{
-    CgroupError, Controller, CpuStats, Device, Group, HugePageStats, IoDeviceStats, MemoryStats, PidsStats, Pressure,
-    cpu, hugetlb, io, memory, pids, pressure,
+    CgroupError, Controller, CpuStats, Device, Group, HugePageStats, IoDeviceStats, MemoryStats, OomSource, PidsStats,
+    Pressure, cpu, hugetlb, io, memory, pids, pressure,
 };
 
 /// The resource usage of a cgroup.
@@ -29,7 +32,40 @@ pub struct Stats {
     pub io_pressure: Option<Pressure>,
 }
 
+/// The part of [`Stats`] that is sampled for every container. It takes four files instead of about twenty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Usage {
+    /// The total CPU time in microseconds.
+    pub cpu_us: u64,
+    /// The memory in use, without the inactive page cache.
+    pub working_set: ByteSize,
+    /// The number of processes that the OOM killer has killed.
+    pub oom_kills: u64,
+}
+
 impl Group {
+    /// Returns the current CPU and memory usage.
+    ///
+    /// # Errors
+    /// Fails if the cgroup does not exist.
+    pub fn usage(&self) -> Result<Usage, CgroupError> {
+        let cpu_us = match self.dir(Controller::CpuAccount)? {
+            CgroupPath::V2(group) => read_keyed(&group.join("cpu.stat"), "usage_usec")?,
+            CgroupPath::V1(group) => read_number(&group.join("cpuacct.usage"))? / 1000,
+        };
+        let memory = self.dir(Controller::Memory)?;
+        let (used, inactive) = match memory {
+            CgroupPath::V2(_) => ("memory.current", "inactive_file"),
+            CgroupPath::V1(_) => ("memory.usage_in_bytes", "total_inactive_file"),
+        };
+        let inactive = read_keyed(&memory.path().join("memory.stat"), inactive)?;
+        Ok(Usage {
+            cpu_us,
+            working_set: ByteSize(read_number(&memory.path().join(used))?.saturating_sub(inactive)),
+            oom_kills: OomSource::of(&memory).count()?,
+        })
+    }
+
     /// Returns the current resource usage.
     ///
     /// # Errors

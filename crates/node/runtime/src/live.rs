@@ -58,6 +58,14 @@ impl Handle {
         Ok(self.group.stats()?)
     }
 
+    /// Returns the container's CPU and memory usage, which is cheaper than [`Self::stats`].
+    ///
+    /// # Errors
+    /// Fails if the cgroup cannot be read.
+    pub fn usage(&self) -> Result<gantry_cgroup::Usage, HandleError> {
+        Ok(self.group.usage()?)
+    }
+
     /// Returns the container's PIDs, including execs, in the caller's PID namespace and in no particular order.
     ///
     /// # Errors

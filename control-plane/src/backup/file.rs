@@ -4,7 +4,7 @@
 //! magic (8) | cluster version (4, little endian) | zstd of MessagePack | SHA-256 of the above (32)
 //! ```
 
-use std::io::{self, BufWriter};
+use std::io;
 
 use gantry_model::version::{ClusterVersion, VersionRange};
 use gantry_model::{ApiError, ServerId, Timestamp};
@@ -17,9 +17,6 @@ const CHECKSUM_BYTES: usize = 32;
 
 /// The fastest regular level, because a backup runs beside the server's other work.
 const COMPRESSION_LEVEL: i32 = 1;
-
-/// Bytes compressed at once; the encoder writes a few at a time.
-const BUFFER_BYTES: usize = 256 * 1024;
 
 /// The replicated state at one revision.
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,9 +37,9 @@ impl Backup {
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
         let version = self.state.cluster_version().unwrap_or(ClusterVersion::LATEST);
         let prefix = [MAGIC.as_slice(), version.0.to_le_bytes().as_slice()].concat();
-        let mut writer = BufWriter::with_capacity(BUFFER_BYTES, zstd::Encoder::new(prefix, COMPRESSION_LEVEL)?);
-        rmp_serde::encode::write_named(&mut writer, self).map_err(io::Error::other)?;
-        let mut file = writer.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?;
+        let mut writer = zstd::Encoder::new(prefix, COMPRESSION_LEVEL)?;
+        gantry_raft::encode_into(&mut writer, self)?;
+        let mut file = writer.finish()?;
         file.extend(Sha256::digest(&file));
         Ok(file)
     }
@@ -63,7 +60,7 @@ impl Backup {
         versions.check_stored(object, ClusterVersion(u32::from_le_bytes(*version)))?;
         let content =
             zstd::decode_all(compressed).map_err(|error| invalid(&format!("failed to decompress: {error}")))?;
-        rmp_serde::from_slice(&content).map_err(|error| invalid(&format!("failed to decode: {error}")))
+        gantry_raft::decode(&content).map_err(|error| invalid(&format!("failed to decode: {error}")))
     }
 }
 

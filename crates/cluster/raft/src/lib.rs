@@ -46,6 +46,7 @@ mod transport;
 mod types;
 pub mod wire;
 
+pub use codec::{decode, encode_into};
 pub use dir::{check_version, lock_file};
 pub use error::{ChangeError, HandleError, OpenError, ProposeError, ReadError};
 pub use feed::{ChangeFeed, FEED_UPDATES_MAX, FeedError, Update};

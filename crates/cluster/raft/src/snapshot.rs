@@ -8,7 +8,7 @@
 //! newest remains.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -244,19 +244,15 @@ impl SnapshotFile {
 fn write(file: Writer, meta: &SnapshotMeta, state: &State) -> io::Result<()> {
     let header = crate::codec::encode(&Header { meta: meta.clone() })?;
     let length = u32::try_from(header.len()).map_err(io::Error::other)?;
-    // The encoder writes a few bytes at a time.
-    let mut writer = BufWriter::with_capacity(
-        BUFFER_BYTES,
-        Hashing {
-            inner: file,
-            hasher: Sha256::new(),
-        },
-    );
+    let mut writer = Hashing {
+        inner: file,
+        hasher: Sha256::new(),
+    };
     writer.write_all(MAGIC)?;
     writer.write_all(&length.to_le_bytes())?;
     writer.write_all(&header)?;
-    rmp_serde::encode::write_named(&mut writer, state).map_err(io::Error::other)?;
-    let Hashing { mut inner, hasher } = writer.into_inner().map_err(io::IntoInnerError::into_error)?;
+    crate::codec::encode_into(&mut writer, state)?;
+    let Hashing { mut inner, hasher } = writer;
     inner.write_all(&hasher.finalize())?;
     inner.finish()
 }

@@ -4,18 +4,35 @@
 //! RocksDB checksums its own blocks; this checksum also covers
 //! corruption in memory on the way there, and binds a value to its key.
 //!
-//! Each type of reader or writer compiles the serde code of the whole model again, so decode only from slices.
+//! Each type of reader or writer compiles the serde code of the whole model again, so use only those of this module.
 
-use std::io;
+mod decoder;
+
+use std::io::{self, BufWriter, Write};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use self::decoder::Decoder;
+
 /// Size of the checksum that precedes a stored value.
 const CHECKSUM_BYTES: usize = 4;
 
+/// Bytes that a stream gets at once; the encoder writes a few at a time.
+const STREAM_BUFFER_BYTES: usize = 256 * 1024;
+
 pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     append(Vec::new(), value)
+}
+
+/// Writes a value in the encoding of the log and of snapshots.
+///
+/// # Errors
+/// Fails if the writer does.
+pub fn encode_into<T: Serialize>(writer: &mut dyn Write, value: &T) -> io::Result<()> {
+    let mut buffered = BufWriter::with_capacity(STREAM_BUFFER_BYTES, writer);
+    rmp_serde::encode::write_named(&mut buffered, value).map_err(io::Error::other)?;
+    buffered.into_inner().map(drop).map_err(io::IntoInnerError::into_error)
 }
 
 fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> io::Result<Vec<u8>> {
@@ -23,8 +40,12 @@ fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Decodes a value from the encoding of the log and of snapshots.
+///
+/// # Errors
+/// Fails if the bytes are malformed, or have a field or a variant that the type lacks.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    rmp_serde::from_slice(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    T::deserialize(&mut Decoder::new(bytes)).map_err(|error| error.0)
 }
 
 pub fn encode_checksummed<T: Serialize>(key: &[u8], value: &T) -> io::Result<Vec<u8>> {

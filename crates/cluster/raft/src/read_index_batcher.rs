@@ -30,12 +30,18 @@ impl<T> Default for ReadIndexBatcher<T> {
 }
 
 impl<T: Clone> ReadIndexBatcher<T> {
-    /// Joins the next round. Returns a receiver for its result, and whether the caller must start running rounds.
-    pub fn join(&self) -> (oneshot::Receiver<T>, bool) {
+    /// Joins the next round. Returns a receiver for its result. Call [`Self::should_run`] before waiting for it.
+    pub fn join(&self) -> oneshot::Receiver<T> {
         let (sender, receiver) = oneshot::channel();
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         inner.next.push(sender);
-        (receiver, !std::mem::replace(&mut inner.running, true))
+        receiver
+    }
+
+    /// Returns whether the caller must start running rounds, because there are waiters and no other caller does.
+    pub fn should_run(&self) -> bool {
+        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        !inner.next.is_empty() && !std::mem::replace(&mut inner.running, true)
     }
 
     /// Runs rounds until there are no more waiters.
@@ -68,16 +74,16 @@ mod tests {
     async fn requests_during_a_round_share_the_next_round() {
         let batcher = ReadIndexBatcher::default();
         let count = AtomicU32::new(0);
-        let (first, should_run) = batcher.join();
-        assert!(should_run);
+        let first = batcher.join();
+        assert!(batcher.should_run());
         let late = Mutex::new(Vec::new());
         let round = || async {
             let number = count.fetch_add(1, Ordering::Relaxed) + 1;
             if number == 1 {
                 let first = batcher.join();
                 let another = batcher.join();
-                assert!(!first.1 && !another.1, "a round is in progress");
-                late.lock().expect("no reader panics").extend([first.0, another.0]);
+                assert!(!batcher.should_run(), "a round is in progress");
+                late.lock().expect("no reader panics").extend([first, another]);
             }
             number
         };
@@ -88,6 +94,8 @@ mod tests {
             assert_eq!(waiter.await, Ok(2));
         }
         assert_eq!(count.load(Ordering::Relaxed), 2);
-        assert!(batcher.join().1, "the next caller must run rounds again");
+        assert!(!batcher.should_run(), "no caller waits");
+        let _next = batcher.join();
+        assert!(batcher.should_run(), "the next caller must run rounds again");
     }
 }

@@ -87,8 +87,10 @@ impl Replicated {
 
     /// Returns an index that a majority confirmed after this call. Concurrent callers share one round.
     pub(crate) async fn confirmed(&self) -> ReadIndexResult {
-        let (receiver, should_run) = self.inner.read_batcher.join();
-        if should_run {
+        let receiver = self.inner.read_batcher.join();
+        // On a busy server, the other ready tasks of this thread join the same round.
+        tokio::task::yield_now().await;
+        if self.inner.read_batcher.should_run() {
             // Run in a separate task, so that a cancelled caller does not block the others.
             let inner = self.inner.clone();
             self.inner

@@ -276,7 +276,7 @@ fn routes(
                 .max_encoding_message_size(FRAME_BYTES_MAX),
         );
     let services = gantry_rpc::check_compatibility(services, context.raft.versions());
-    let services = with_discovery(services).into_axum_router();
+    let services = with_discovery(services);
     Routes::from(access::guard(context, services).merge(registry::router(context)))
 }
 

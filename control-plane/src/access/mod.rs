@@ -217,7 +217,7 @@ impl Layer {
 
     /// Authenticates on the local state, and again on a linearizable view before it rejects the credential.
     async fn authenticate(&self, credential: &Credential) -> Result<Identity, Status> {
-        let local = credential.authenticate(&self.context.raft.state(), self.context.env.now());
+        let local = credential.authenticate(&self.context.raft.shared_state(), self.context.env.now());
         if local.is_ok() {
             return local;
         }
@@ -240,7 +240,7 @@ impl Layer {
         };
         if matches!(audit, Audit::Read | Audit::Secret)
             && !requirement.reveals_secrets
-            && let Ok(allowed) = decide(&self.context.raft.state())
+            && let Ok(allowed) = decide(&self.context.raft.shared_state())
         {
             return Ok(allowed);
         }

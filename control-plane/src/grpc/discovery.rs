@@ -30,5 +30,8 @@ pub fn with_discovery(routes: Routes) -> Router {
     let router = routes.add_service(health).into_axum_router();
     router
         .route_service("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", reflection)
-        .route_service("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", reflection)
+        .route_service(
+            "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+            reflection,
+        )
 }

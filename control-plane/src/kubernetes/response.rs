@@ -22,9 +22,12 @@ const WARNINGS_MAX: usize = 48;
 /// Maximum length of one warning.
 const WARNING_CHARS_MAX: usize = 512;
 
+/// Room for a typical object, so that its buffer is allocated once.
+const OBJECT_BYTES: usize = 4096;
+
 /// Returns a response with a JSON body.
 pub fn json(code: u16, value: &Value) -> Response {
-    let mut body = Vec::new();
+    let mut body = Vec::with_capacity(OBJECT_BYTES);
     append(&mut body, value);
     body.push(b'\n');
     encoded(code, body)

@@ -46,8 +46,7 @@ impl RegistrySecret {
     /// Returns the digest of the secret, which is what the cluster stores.
     #[must_use]
     pub fn sha256(&self) -> String {
-        let digest: [u8; 32] = Sha256::digest(self.secret).into();
-        digest.iter().map(|byte| format!("{byte:02x}")).collect()
+        data_encoding::HEXLOWER.encode(&Sha256::digest(self.secret))
     }
 
     /// Returns whether the secret matches a stored digest.

@@ -93,7 +93,8 @@ pub trait Json {
 
 impl Json for Value {
     fn at(&self, path: &str) -> &Value {
-        keys(path).fold(self, |value, key| &value[key])
+        let found = keys(path).try_fold(self, |value, key| field(value.as_object()?, key));
+        found.unwrap_or(&Value::Null)
     }
 
     fn at_mut(&mut self, path: &str) -> &mut Value {
@@ -101,18 +102,44 @@ impl Json for Value {
             if !value.is_object() {
                 *value = Value::Object(Map::new());
             }
+            // Indexing allocates the key even if it exists.
+            if value.as_object().is_some_and(|fields| field(fields, key).is_some()) {
+                return field_mut(value, key).expect("the field exists");
+            }
             &mut value[key]
         })
     }
 
     fn existing_mut(&mut self, path: &str) -> Option<&mut Value> {
-        keys(path).try_fold(self, |value, key| value.get_mut(key))
+        keys(path).try_fold(self, field_mut)
     }
 
     fn remove_at(&mut self, path: &str) -> Option<Value> {
         let (parent, key) = path.rsplit_once('.').unwrap_or(("", path));
-        self.existing_mut(parent)?.as_object_mut()?.shift_remove(key)
+        let fields = self.existing_mut(parent)?.as_object_mut()?;
+        field(fields, key)?;
+        fields.shift_remove(key)
     }
+}
+
+/// Up to this many fields, comparing the keys is faster than hashing one.
+const SCANNED_FIELDS_MAX: usize = 16;
+
+fn field<'a>(fields: &'a Map<String, Value>, key: &str) -> Option<&'a Value> {
+    if fields.len() > SCANNED_FIELDS_MAX {
+        return fields.get(key);
+    }
+    fields.iter().find_map(|(name, value)| (name == key).then_some(value))
+}
+
+fn field_mut<'a>(object: &'a mut Value, key: &str) -> Option<&'a mut Value> {
+    let fields = object.as_object_mut()?;
+    if fields.len() > SCANNED_FIELDS_MAX {
+        return fields.get_mut(key);
+    }
+    fields
+        .iter_mut()
+        .find_map(|(name, value)| (name == key).then_some(value))
 }
 
 fn keys(path: &str) -> impl Iterator<Item = &str> {

@@ -196,7 +196,7 @@ pub fn put_as(write: &mut Write<'_>, resource: &ResourceType, mut document: Valu
     let existing = stored(write.state(), resource, &key).cloned();
     let metadata = metadata::extract(write, resource, &mut document, existing.as_ref())?;
     let mut requested = Resource { metadata, spec };
-    let text = Bytes64(document.to_string().into_bytes());
+    let text = Bytes64(serde_json::to_vec(&document).expect("a value can be written to memory"));
     match &mut requested.spec {
         Spec::Generic(generic) => generic.body = text,
         _ => requested.metadata.document = text,

@@ -364,14 +364,21 @@ mod tests {
         Bytes(CString),
         List(Vec<Option<bool>>),
         Map(BTreeMap<usize, ()>),
-        Other { unit: Unit, address: IpAddr, tagged: Tagged },
+        Other {
+            unit: Unit,
+            address: IpAddr,
+            tagged: Tagged,
+        },
     }
 
     fn samples() -> Vec<Sample> {
         let other = Sample::Other {
             unit: Unit,
             address: IpAddr::from([10, 0, 0, 1]),
-            tagged: Tagged::Small { number: 200, ratio: 0.1 },
+            tagged: Tagged::Small {
+                number: 200,
+                ratio: 0.1,
+            },
         };
         let mut samples = vec![Sample::Empty, other];
         samples.extend((0..64).map(|bits| Sample::Numbers(u64::MAX >> bits, i64::MIN >> bits, -0.1)));

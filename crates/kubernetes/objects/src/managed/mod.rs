@@ -65,8 +65,7 @@ impl Manager {
             ("status", _) => &["spec"],
             _ => &[],
         };
-        let mut ignored = FieldSet::of(ignored.iter().copied());
-        ignored.add(&UNOWNED);
+        let ignored = FieldSet::of(ignored.iter().copied());
         Self {
             name: name.into(),
             subresource: subresource.into(),
@@ -90,9 +89,11 @@ impl Manager {
 
     /// Removes the fields that this write cannot own.
     fn restrict(&self, fields: &mut FieldSet) {
+        static METADATA: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::of(["metadata"]));
         fields.is_member = false;
         fields.subtract_trees(&self.ignored);
-        fields.subtract(&FieldSet::of(["metadata"]));
+        fields.subtract_trees(&UNOWNED);
+        fields.subtract(&METADATA);
     }
 
     fn changes(&self, schema: Schema<'_>, old: &Value, new: &Value) -> Changes {
@@ -138,7 +139,7 @@ fn zero_value(schema: Schema<'_>) -> Value {
 /// Valid entries in `new` replace those of `live`, and `[{}]` clears them. An object without entries gets none until it is applied.
 pub fn update(schema: Schema<'_>, live: Option<&Value>, new: &mut Value, manager: &Manager) {
     let may_replace = manager.subresource.is_empty();
-    let is_cleared = may_replace && *new.at(entries::PATH) == json!([{}]);
+    let is_cleared = may_replace && new.has(entries::PATH) && *new.at(entries::PATH) == json!([{}]);
     let submitted = may_replace.then(|| entries::read(new)).flatten();
     let submitted = submitted.filter(|entries| !entries.is_empty());
     let stored = || entries::read(live.filter(|_| !is_cleared)?);

@@ -69,9 +69,8 @@ pub const RELEASE_ATTEMPTS: u32 = 5;
 pub const RELEASE_RETRY: DurationMs = DurationMs(200);
 /// Interval between connection checks of a draining replica. Each check costs a thread and two kernel requests.
 pub const CONNECTIONS_POLL_INTERVAL: DurationMs = DurationMs(50);
-/// How long a replica must have no active connections before it is signalled to stop. A packet that another node sent
-/// before acknowledging the endpoint's removal may still be queued in a busy kernel; 10 ms was observed on two busy
-/// cores. If a packet was lost, its client may retransmit until the node drops the conntrack entry, which takes 50 ms.
+/// How long a replica that has clients must have no active connections before it is signalled to stop. A client may have resolved its
+/// address just before the removal, and a packet may be queued in a busy kernel; 10 ms was observed on two busy cores.
 pub const CONNECTIONS_QUIET_PERIOD: DurationMs = DurationMs(100);
 /// The same for an evicted replica. It is still an endpoint when its drain begins, until the nodes learn that it is unready.
 pub const EVICTION_QUIET_PERIOD: DurationMs = DurationMs(1_000);

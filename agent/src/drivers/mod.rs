@@ -22,6 +22,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use gantry_datapath::{Connections, Drift, ListeningPorts, LocalAttachment, LocalPort, NetworkProblems, TunnelStatus};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
@@ -366,6 +367,14 @@ pub trait Network: Send + Sync + 'static {
     /// Adopts the previous agent's state using a plan that may be older than that state. Packet forwarding is left
     /// unchanged.
     async fn resume(&self, plan: Arc<Plan>, drift: Drift) -> Result<(), ApiError>;
+
+    /// Waits until no connection that this node has sent to an endpoint of an earlier plan is still on its way there.
+    fn settled(&self) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Returns whether the replica with this address may have been sent a new TCP connection in the last two minutes.
+    async fn has_recent_clients(&self, address: Ipv4Addr) -> bool;
 
     /// Returns the state of the encrypted tunnels to other nodes as of the last apply.
     fn tunnels(&self) -> TunnelStatus {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use gantry_datapath::{Connections, Drift, ListeningPorts, NetworkProblems, NodeDatapath, Report, TunnelStatus};
 use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ReplicaId};
@@ -128,6 +129,14 @@ impl Network for ServiceNetwork {
     async fn resume(&self, plan: Arc<Plan>, drift: Drift) -> Result<(), ApiError> {
         log(&self.datapath.resume(&plan, drift).await?);
         self.resume_dns(&plan).await
+    }
+
+    fn settled(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.datapath.settled())
+    }
+
+    async fn has_recent_clients(&self, address: Ipv4Addr) -> bool {
+        self.datapath.has_recent_clients(address).await.unwrap_or(true)
     }
 
     fn tunnels(&self) -> TunnelStatus {

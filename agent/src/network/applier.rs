@@ -1,9 +1,13 @@
 //! The single task that applies the node's network configuration. Sets that arrive while it is busy are coalesced.
 //!
-//! **Invariant:** a set is acknowledged only after its network configuration is in effect.
+//! **Invariant:** a set is acknowledged only after its network configuration is in effect, and the connections that the node
+//! had sent to the endpoints that it removes have arrived.
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+use futures::stream::FuturesOrdered;
+use futures::{FutureExt, StreamExt};
 use gantry_datapath::Drift;
 use gantry_env::{Backoff, System};
 use gantry_model::{DurationMs, Timestamp};
@@ -40,6 +44,8 @@ pub(crate) struct Datapath {
     shared: Arc<Shared>,
     desired: watch::Receiver<DesiredNetwork>,
     applied: watch::Sender<SetNumber>,
+    /// The applied sets that wait for connections in flight.
+    settling: FuturesOrdered<BoxFuture<'static, SetNumber>>,
     /// The last network and its plan.
     planned: Option<(Arc<NodeNetwork>, Arc<Plan>)>,
     retry_at: Option<Timestamp>,
@@ -58,6 +64,7 @@ pub(crate) struct Datapath {
 
 enum Wake {
     Work(Work),
+    Settled(SetNumber),
     CheckHost,
     IngressExited,
     Closed,
@@ -83,6 +90,7 @@ impl Datapath {
             shared,
             desired,
             applied,
+            settling: FuturesOrdered::new(),
             planned: None,
             retry_at: None,
             retry: DATAPATH_RETRY,
@@ -108,6 +116,9 @@ impl Datapath {
         loop {
             match self.select().await {
                 Wake::Work(work) => self.apply(work).await,
+                Wake::Settled(set) => {
+                    self.applied.send_replace(set);
+                }
                 Wake::CheckHost => self.check_host().await,
                 Wake::IngressExited => self.schedule_ingress_restart(),
                 Wake::Closed => return,
@@ -123,7 +134,11 @@ impl Datapath {
             clock.sleep_until(Some(self.repair_after)).await;
             network.wait_for_drift().await
         };
+        if let Some(set) = self.settling.next().now_or_never().flatten() {
+            return Wake::Settled(set);
+        }
         tokio::select! {
+            Some(set) = self.settling.next() => Wake::Settled(set),
             changed = self.desired.changed() => match changed {
                 Ok(()) => Wake::Work(Work::Change),
                 Err(_) => Wake::Closed,
@@ -185,7 +200,9 @@ impl Datapath {
                 self.retry.reset();
                 self.publish_tunnels();
                 self.update_ingress(is_saved_set, now).await;
-                self.applied.send_replace(desired.set);
+                let set = desired.set;
+                let settled = self.shared.drivers.network.settled();
+                self.settling.push_back(settled.map(move |()| set).boxed());
             }
             Err(error) => {
                 tracing::error!(%error, "failed to apply the node network, retrying");

@@ -1,12 +1,13 @@
 //! Polls the listening ports and the connections of a replica, for its state machine.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use gantry_datapath::ListeningPorts;
+use gantry_datapath::{Connections, ListeningPorts};
 use gantry_lifecycle::{LISTEN_TIMEOUT, ListenPhase, PortWarning, list_ports};
-use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::assignment::{FrontendAssignment, ReplicaAssignment};
 use gantry_model::phase::StateReason;
-use gantry_model::spec::Protocol;
+use gantry_model::spec::{EndpointMode, Protocol};
 use gantry_model::{DurationMs, ReplicaId};
 
 use crate::limits::{
@@ -97,19 +98,31 @@ fn listen_warning(ports: &BTreeSet<u16>, listening: &ListeningPorts) -> Option<P
     Some(PortWarning { message, reason })
 }
 
-/// Returns whether no other replica takes over the traffic, so that new connections are refused whether or not a late one is served.
-/// Another service may take over an ingress rule, or be selected by the same frontend.
-pub(super) fn has_no_successor(view: &ClusterView, item: &ReplicaAssignment) -> bool {
-    let own = view.services.get(&item.service);
-    let mut frontends = view.services.values();
-    own.is_some_and(|own| own.endpoints.is_empty() && own.ingress.is_none())
-        && item.spec.ingress.is_empty()
-        && !frontends.any(|frontend| frontend.has_selector && frontend.namespace == item.namespace)
+/// Returns whether a replica that is to stop has no connection, not even an idle one, and need not wait for a late one.
+///
+/// With `is_withdrawn`, all nodes have acknowledged its removal, so each connection that they had sent it has passed this node.
+pub(super) async fn needs_no_drain(shared: &Shared, item: &ReplicaAssignment, is_withdrawn: bool) -> bool {
+    let Some(frontend) = only_frontend(&shared.cluster_view.load(), item).filter(|_| !item.is_watched) else {
+        return false;
+    };
+    // Without a successor, new connections are refused whether or not a late one is served.
+    let is_last = frontend.endpoints.is_empty();
+    // Other clients have resolved its address, and connect whenever they like.
+    let is_balanced = is_withdrawn && frontend.endpoint_mode == EndpointMode::Vip && item.spec.stateful.is_none();
+    let network = &shared.drivers.network;
+    let is_unused = |count: Connections| count.open.is_empty() && count.sending == 0;
+    (is_last || (is_balanced && !network.has_recent_clients(item.address).await))
+        && network.connections(item.id).await.ok().flatten().is_some_and(is_unused)
 }
 
-/// Returns whether the replica has no connection at all, not even an idle one.
-pub(super) async fn is_unused(shared: &Shared, id: ReplicaId) -> bool {
-    matches!(shared.drivers.network.connections(id).await, Ok(Some(count)) if count.open.is_empty() && count.sending == 0)
+/// Returns the frontend of the replica's service, unless the ingress or a frontend with a selector may also lead to the replica.
+fn only_frontend(view: &ClusterView, item: &ReplicaAssignment) -> Option<Arc<FrontendAssignment>> {
+    let own = view.services.get(&item.service)?;
+    let mut frontends = view.services.values();
+    let is_only = own.ingress.is_none()
+        && item.spec.ingress.is_empty()
+        && !frontends.any(|frontend| frontend.has_selector && frontend.namespace == item.namespace);
+    is_only.then(|| Arc::clone(own))
 }
 
 /// Waits briefly for an exited container's unsent data to reach its clients, since it is lost when the network is

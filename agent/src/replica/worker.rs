@@ -97,6 +97,8 @@ pub(crate) struct Worker {
     is_resizing: bool,
     /// The leader no longer tracks the replica, so its removal need not be reported.
     unassigned: bool,
+    /// The leader has removed the replica from its endpoints, so its stop follows the acknowledgements of all nodes.
+    was_draining: bool,
     /// Set for a one-off command that starts with a client attached.
     handover: Option<Arc<Handover>>,
 }
@@ -186,6 +188,7 @@ impl Worker {
             follows_projections: false,
             is_resizing: false,
             unassigned: false,
+            was_draining: false,
         }
     }
 
@@ -292,6 +295,7 @@ impl Worker {
 
     fn on_assignment(&mut self, item: &ReplicaAssignment) {
         self.unassigned = false;
+        self.was_draining |= item.desired == Desired::Drain;
         self.follow_transfer(item);
         self.follow_images(item);
         self.record.item.desired = item.desired;
@@ -683,12 +687,11 @@ impl Worker {
 
     fn begin_drain(&mut self, until: Timestamp) {
         let shared = Arc::clone(&self.shared);
-        let item = &self.record.item;
-        let id = item.id;
-        let may_skip = !item.is_watched && traffic::has_no_successor(&shared.cluster_view.load(), item);
-        let drain = Box::new(Drain::new(item, shared.clock.now(), until));
+        let item = self.record.item.clone();
+        let is_withdrawn = self.was_draining && item.desired >= Desired::Stop;
+        let drain = Box::new(Drain::new(&item, shared.clock.now(), until));
         self.tasks.spawn_boxed(async move {
-            if may_skip && traffic::is_unused(&shared, id).await {
+            if traffic::needs_no_drain(&shared, &item, is_withdrawn).await {
                 return Outcome::Event(Some(Event::Drained));
             }
             continue_drain(shared, drain).await

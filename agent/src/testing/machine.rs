@@ -42,6 +42,8 @@ pub(crate) struct State {
     pub(crate) connections: BTreeMap<ReplicaId, Connections>,
     /// Results of the next connection polls, after which `connections` applies.
     pub(crate) connection_polls: VecDeque<Connections>,
+    /// Whether all replicas have had a client recently.
+    pub(crate) has_recent_clients: bool,
     /// The ports that all programs listen on, or `None` if unknown.
     pub(crate) listening: Option<ListeningPorts>,
     /// Number of polls of the listening ports.
@@ -340,6 +342,10 @@ impl Network for FakeHost {
 
     async fn resume(&self, plan: Arc<Plan>, _drift: Drift) -> Result<(), ApiError> {
         self.apply(plan).await
+    }
+
+    async fn has_recent_clients(&self, _address: Ipv4Addr) -> bool {
+        self.state().has_recent_clients
     }
 
     async fn connections(&self, replica: ReplicaId) -> Result<Option<Connections>, ApiError> {

@@ -328,8 +328,15 @@ async fn drain_waits_for_a_late_connection() {
 }
 
 #[tokio::test]
-async fn a_late_connection_is_awaited_only_if_another_replica_takes_over() {
-    for (has_successor, has_selector) in [(false, false), (true, false), (false, true)] {
+async fn a_late_connection_is_awaited_only_if_one_can_come_and_another_replica_would_serve_it() {
+    for (has_successor, has_selector, is_withdrawn, has_clients, waits) in [
+        (false, false, false, true, false),
+        (false, true, false, false, true),
+        (true, false, false, false, true),
+        (true, false, true, true, true),
+        (true, true, true, false, true),
+        (true, false, true, false, false),
+    ] {
         let fixture = Fixture::new();
         let mut agent = fixture.start();
         agent.begin_session().await;
@@ -341,6 +348,15 @@ async fn a_late_connection_is_awaited_only_if_another_replica_takes_over() {
             machine.listening = Some(reachable(&[80]));
             machine.connection_polls = VecDeque::from([Connections::default()]);
             machine.connections.insert(ReplicaId(1), busy);
+            machine.has_recent_clients = has_clients;
+        }
+        if is_withdrawn {
+            agent.send_delta(vec![wanted(1, Desired::Drain)], vec![]).await;
+            until("the worker knows of the removal", || {
+                let record = agent.shared.disk.record(ReplicaId(1)).ok().flatten();
+                record.is_some_and(|record| record.item.desired == Desired::Drain)
+            })
+            .await;
         }
         let frontend = |id: u64, has_endpoint: bool, has_selector: bool| {
             let endpoint =
@@ -366,7 +382,7 @@ async fn a_late_connection_is_awaited_only_if_another_replica_takes_over() {
             is_signalled() || agent.observed(1).message.contains("in use")
         })
         .await;
-        assert_eq!(is_signalled(), !has_successor && !has_selector);
+        assert_eq!(is_signalled(), !waits);
         agent.stop().await;
     }
 }

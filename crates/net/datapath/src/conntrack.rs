@@ -91,6 +91,12 @@ pub(crate) async fn delete_stale(netfilter: &Arc<Netfilter>, stale: StaleFlows) 
 /// The original tuples of unreplied TCP connections.
 pub(crate) struct Unreplied(Vec<Vec<Tuple>>);
 
+impl Unreplied {
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 /// Lists the unreplied TCP entries of removed endpoints. Other nodes may still send connections to a removed endpoint
 /// that keeps serving, and those are about to get a reply: see [`delete_unreplied`].
 pub(crate) async fn list_unreplied(

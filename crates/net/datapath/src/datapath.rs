@@ -34,6 +34,7 @@ use crate::netfilter::Netfilter;
 use crate::nft_comparison::is_modified;
 use crate::node::{self, Names};
 use crate::probes::Prober;
+use crate::tcp_endpoints::TcpEndpoints;
 use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
 use crate::watch::{Drift, DriftKind, DriftWatcher};
@@ -81,6 +82,7 @@ pub struct NodeDatapath {
     anchor: Anchor,
     prober: Arc<Prober>,
     udp_endpoints: UdpEndpoints,
+    tcp_endpoints: TcpEndpoints,
     /// Deletes unreplied connections shortly after their endpoint is removed.
     conntrack_cleaner: ConntrackCleaner,
     /// Notified after each applied plan.
@@ -123,6 +125,7 @@ impl NodeDatapath {
             anchor: Anchor::new(anchor_dir, &names),
             prober: Arc::new(Prober::new(&names)),
             udp_endpoints: UdpEndpoints::default(),
+            tcp_endpoints: TcpEndpoints::default(),
             conntrack_cleaner: ConntrackCleaner::default(),
             tunnels: Tunnels::start(&names, watch.link_notifier()),
             watch,
@@ -429,16 +432,32 @@ impl NodeDatapath {
     async fn clean_conntrack(&self, plan: &Plan, removed_addresses: &BTreeSet<Ipv4Addr>) -> Result<(), NetworkError> {
         let removed = Arc::new(RemovedEndpoints::Only(removed_addresses.clone()));
         let table = flows::table(&self.names.table);
-        if self
-            .udp_endpoints
-            .may_include_any((&self.netfilter, table), removed_addresses)
-            .await?
-        {
+        let flows = || (&self.netfilter, table.clone());
+        let has_udp = self.udp_endpoints.may_include_any(flows(), removed_addresses).await?;
+        if has_udp {
             let others = conntrack::delete_udp(&self.netfilter, plan.subnets(), Arc::clone(&removed)).await?;
             self.udp_endpoints.set_existing(others);
         }
-        self.conntrack_cleaner.schedule(&self.netfilter, removed);
+        // The first also holds if this change has recreated the sets.
+        if has_udp || self.tcp_endpoints.may_include_any(flows(), removed_addresses).await? {
+            self.conntrack_cleaner.schedule(&self.netfilter, removed);
+        }
         Ok(())
+    }
+
+    /// Waits until each connection that this node has sent to an endpoint of an earlier plan has reached it, or will be balanced again.
+    /// That takes no time unless a removed endpoint was in use, and at most 100 ms.
+    pub fn settled(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.conntrack_cleaner.settled()
+    }
+
+    /// Returns whether the replica of this node with this address may have been sent a new TCP connection in the last two minutes.
+    ///
+    /// # Errors
+    /// Fails if the kernel query fails.
+    pub async fn has_recent_clients(&self, address: Ipv4Addr) -> Result<bool, NetworkError> {
+        let flows = (&self.netfilter, flows::table(&self.names.table));
+        self.tcp_endpoints.may_include_any(flows, &BTreeSet::from([address])).await
     }
 
     async fn commit_rules(&self, change: &Change, plan: &Plan) -> Result<(), NetworkError> {
@@ -494,6 +513,7 @@ impl NodeDatapath {
         let table = flows::table(&self.names.table);
         let state = flows::ensure(&self.watch, &table, plan, force).await?;
         self.udp_endpoints.set_table_state(state);
+        self.tcp_endpoints.set_table_state(state, plan);
         Ok(())
     }
 

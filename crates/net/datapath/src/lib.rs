@@ -45,6 +45,7 @@ mod repair_backoff;
 mod routes;
 mod sockets;
 mod sysctl;
+mod tcp_endpoints;
 mod tunnel;
 mod udp_endpoints;
 mod watch;

@@ -7,6 +7,7 @@
 //! **Invariant:** the resulting ruleset equals what `nft` would produce from the same commands.
 //! Out of scope: rules in nft syntax, sets, and changes to many elements, which `nft` handles.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -148,8 +149,24 @@ pub(crate) async fn commit(netfilter: &Arc<Netfilter>, table: &str, transaction:
     })
 }
 
-/// Returns whether the set contains the address, in the table of either family.
-pub(crate) fn has_address(socket: &mut Socket, (table, set): (&str, &str), address: Ipv4Addr) -> io::Result<bool> {
+/// Returns whether the set contains any of the addresses, in the table of either family.
+pub(crate) async fn has_any_address(
+    netfilter: &Arc<Netfilter>,
+    (table, set): (String, &'static str),
+    addresses: BTreeSet<Ipv4Addr>,
+) -> Result<bool, NetworkError> {
+    let found = netfilter.run(move |socket| {
+        for address in addresses {
+            if has_address(socket, (&table, set), address)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    });
+    found.await.map_err(|source| NetworkError::Conntrack { source })
+}
+
+fn has_address(socket: &mut Socket, (table, set): (&str, &str), address: Ipv4Addr) -> io::Result<bool> {
     for family in [Family::Ipv4, Family::Ipv6] {
         let mut batch = Batch {
             table,

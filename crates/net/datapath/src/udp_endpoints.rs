@@ -59,16 +59,7 @@ impl UdpEndpoints {
         if self.state().older.as_ref().is_none_or(overlaps) {
             return Ok(true);
         }
-        let addresses = addresses.clone();
-        let found = netfilter.run(move |socket| {
-            for address in addresses {
-                if nft_netlink::has_address(socket, (&table, UDP_ENDPOINTS_SET), address)? {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
-        });
-        found.await.map_err(|source| NetworkError::Conntrack { source })
+        nft_netlink::has_any_address(netfilter, (table, UDP_ENDPOINTS_SET), addresses.clone()).await
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

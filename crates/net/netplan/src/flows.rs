@@ -16,7 +16,7 @@
 //! replica, so that timeout is extended. A single request and response expires as quickly as usual.
 //!
 //! The table also tracks which replicas have UDP flows, because removing such a replica requires a scan of the whole
-//! conntrack table, which takes 20 ms.
+//! conntrack table, which takes 20 ms. It does the same for recent TCP connections, which a drain also has to wait for.
 //!
 //! Finally, it rate-limits DNS queries so that one client cannot starve the others.
 //!
@@ -44,6 +44,11 @@ const UDP_IDLE: u32 = 21_600;
 /// Name of the set of replicas that have UDP flows. Elements last as long as the conntrack entries can.
 pub const UDP_ENDPOINTS_SET: &str = "udp_endpoints";
 
+/// Name of the set of addresses that were recently sent a SYN: endpoints by this node's load balancer, and its own replicas by anyone.
+pub const TCP_ENDPOINTS_SET: &str = "tcp_endpoints";
+/// How long an address stays in that set, in seconds: as long as the kernel keeps the entry of an unanswered SYN.
+pub const TCP_ENDPOINT_TIMEOUT_S: u64 = 120;
+
 /// Renders the whole table, replacing any existing table of that name.
 #[must_use]
 pub fn render_flows(plan: &Plan, table: &str) -> String {
@@ -68,6 +73,9 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
          add rule ip {table} post ct state new ct status dnat meta l4proto udp ip daddr {replicas} ct timeout set \"long\"\n\
          add set ip {table} {UDP_ENDPOINTS_SET} {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout {UDP_IDLE}s; }}\n\
          add rule ip {table} post ct direction original ct status dnat meta l4proto udp ip daddr {replicas} update @{UDP_ENDPOINTS_SET} {{ ip daddr }}\n\
+         add set ip {table} {TCP_ENDPOINTS_SET} {{ type ipv4_addr; flags dynamic,timeout; timeout {TCP_ENDPOINT_TIMEOUT_S}s; }}\n\
+         add rule ip {table} post ct state new ct status dnat meta l4proto tcp update @{TCP_ENDPOINTS_SET} {{ ip daddr }}\n\
+         add rule ip {table} post tcp flags & (syn | ack) == syn ip daddr {subnet} update @{TCP_ENDPOINTS_SET} {{ ip daddr }}\n\
          add set ip {table} dns_clients {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 10s; }}\n\
          add chain ip {table} names {{ type filter hook input priority -20; policy accept; }}\n\
          add rule ip {table} names ip daddr {gateway} udp dport 53 ip saddr != {probe_client} update @dns_clients {{ ip saddr limit rate over {DNS_QUERIES_PER_SECOND}/second burst {DNS_QUERY_BURST} packets }} drop\n\
@@ -86,6 +94,6 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
 pub fn flows_marker(plan: &Plan) -> String {
     let families = if plan.has_ipv6() { "both" } else { "ipv4" };
     let pools: Vec<String> = plan.replica_pools.iter().map(ToString::to_string).collect();
-    let name = format!("v9_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
+    let name = format!("v10_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
     name.replace(['.', '/'], "_")
 }

@@ -42,7 +42,7 @@ mod zone;
 pub use anchor::AnchorRules;
 pub use balance::{LbAlgorithm, LbChain, LbEntry, LbTable, MatchKey, Target};
 pub use diff::{Change, Transaction, diff};
-pub use flows::{UDP_ENDPOINTS_SET, flows_marker, render_flows};
+pub use flows::{TCP_ENDPOINT_TIMEOUT_S, TCP_ENDPOINTS_SET, UDP_ENDPOINTS_SET, flows_marker, render_flows};
 pub use host::{HAS_SOCKET, Host, HostListener};
 pub use ipv6::{ipv6_equivalent, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 pub use key::Key;

@@ -350,3 +350,26 @@ fn retransmitted_syn_is_rebalanced_after_endpoint_removal() {
     });
     assert!(has_dropped(1), "the SYN was retransmitted to the removed endpoint");
 }
+
+#[test]
+fn a_node_knows_which_of_its_replicas_have_had_a_client() {
+    for (node, by_tunnel) in CASES {
+        let mut lab = Lab::start(2);
+        if by_tunnel {
+            lab.connect_tunnels();
+        }
+        let used = lab.nodes[node].replica(21);
+        let unused = lab.nodes[node].replica(22);
+        publish(&mut lab, 80, &used);
+        let has_clients = |replica: &Replica| {
+            let datapath = Arc::clone(&lab.nodes[node].datapath);
+            let address = replica.address;
+            let query = move || async move { datapath.has_recent_clients(address).await };
+            lab.nodes[node].machine.run(query).expect("the set is read")
+        };
+        assert!(!has_clients(&used));
+        let answer = lab.outside.run(|| async { read(&mut connect().await?).await });
+        assert!(answer.expect("the service responds").starts_with(&used.name));
+        assert_eq!([has_clients(&used), has_clients(&unused)], [true, false]);
+    }
+}

@@ -13,9 +13,11 @@ pub(crate) const REPLICA_REQUESTS_MAX: usize = 256;
 pub const INCOMING_QUEUE_CAPACITY: usize = 16;
 /// Maximum status reports per message. At about 300 bytes each, this is well under gRPC's 4 MiB limit.
 pub const STATUSES_PER_MESSAGE: usize = 1000;
-/// How long a report waits for further ones. Imperceptible, but enough for a burst to share one message and one entry
-/// in the leader's log.
-pub const COALESCE_DELAY: DurationMs = DurationMs(5);
+/// The average interval between status messages, in which a burst shares one message and one entry in the leader's log. The first
+/// message after a pause does not wait.
+pub const REPORT_INTERVAL: DurationMs = DurationMs(10);
+/// How far messages may run ahead of that interval while no further status is expected, as at the end of a burst.
+pub const REPORT_LEAD_MAX: DurationMs = DurationMs(30);
 /// After a boot, saved replicas wait this long for a server to confirm that the host is not a clone. They start anyway
 /// if none responds.
 pub const VERIFY_TIMEOUT: DurationMs = DurationMs(10_000);
@@ -152,4 +154,4 @@ pub const GC_INTERVAL: DurationMs = DurationMs(300_000);
 /// Interval between usage samples of autoscaled replicas. The leader evaluates them at the same interval.
 pub const USAGE_INTERVAL: DurationMs = DurationMs(5_000);
 
-const _: () = assert!(COALESCE_DELAY.0 <= 10, "reports must not be delayed noticeably");
+const _: () = assert!(REPORT_INTERVAL.0 <= 10, "reports must not be delayed noticeably");

@@ -2,6 +2,8 @@
 //!
 //! Workers submit reports and the session drains them. Reports for the same replica are coalesced, so memory is bounded
 //! by the number of replicas. All reports are resent when a new session begins.
+//!
+//! Each message costs the leader a Raft entry. A status that only shows progress is therefore deferred, and usually superseded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use gantry_model::event::EventKind;
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::Usage;
-use gantry_model::{ReplicaId, ServiceId};
+use gantry_model::{ReplicaId, ServiceId, Timestamp};
 use gantry_proto::internal::ReplicaWarning;
 use tokio::sync::Notify;
 
@@ -29,6 +31,8 @@ struct Inner {
     /// Replicas removed from the node but still in the leader's assignment set.
     removed: BTreeSet<ReplicaId>,
     unsent: BTreeSet<ReplicaId>,
+    /// The replicas that are starting or stopping, each with the time at which its status is due unless it has been queued.
+    in_transition: BTreeMap<ReplicaId, Option<Timestamp>>,
     /// The warnings of each replica by message, with their kinds and the sequence of its status at the time.
     warnings: BTreeMap<ReplicaId, BTreeMap<String, (EventKind, u64)>>,
     /// Replicas with warnings that this session has not sent.
@@ -55,11 +59,45 @@ impl StatusOutbox {
 
     /// Records a newer status.
     pub fn report(&self, replica: ReplicaId, observed: Observed) {
+        self.report_by(replica, observed, None);
+    }
+
+    /// Records a newer status, which is deferred if it has a due time. It never delays an earlier status that it replaces.
+    pub fn report_by(&self, replica: ReplicaId, observed: Observed, due_at: Option<Timestamp>) {
         let mut inner = self.lock();
         inner.removed.remove(&replica);
         inner.observed.insert(replica, observed);
-        inner.unsent.insert(replica);
+        let earlier = inner.in_transition.remove(&replica).flatten();
+        if let Some(due_at) = due_at {
+            let due_at = earlier.map_or(due_at, |earlier| earlier.min(due_at));
+            inner.in_transition.insert(replica, Some(due_at));
+        } else {
+            inner.unsent.insert(replica);
+        }
         drop(inner);
+        self.changed.notify_one();
+    }
+
+    /// Returns whether a replica is starting or stopping, so that another status is about to follow.
+    #[must_use]
+    pub fn expects_more(&self) -> bool {
+        !self.lock().in_transition.is_empty()
+    }
+
+    /// Returns when the first deferred status is due.
+    #[must_use]
+    pub fn next_due(&self) -> Option<Timestamp> {
+        self.lock().in_transition.values().flatten().min().copied()
+    }
+
+    /// Queues the deferred statuses that are due.
+    pub fn queue_due(&self, now: Timestamp) {
+        let inner = &mut *self.lock();
+        for (replica, due_at) in &mut inner.in_transition {
+            if due_at.take_if(|at| *at <= now).is_some() {
+                inner.unsent.insert(*replica);
+            }
+        }
         self.changed.notify_one();
     }
 
@@ -88,6 +126,10 @@ impl StatusOutbox {
         }
         warnings.insert(message, (kind, sequence));
         inner.unsent_warnings.insert(replica);
+        // The warning refers to the current status.
+        if inner.in_transition.get_mut(&replica).and_then(Option::take).is_some() {
+            inner.unsent.insert(replica);
+        }
         drop(inner);
         self.changed.notify_one();
     }
@@ -114,6 +156,7 @@ impl StatusOutbox {
         let mut inner = self.lock();
         inner.observed.remove(&replica);
         inner.warnings.remove(&replica);
+        inner.in_transition.remove(&replica);
         inner.removed.insert(replica);
         inner.unsent.insert(replica);
         drop(inner);
@@ -230,6 +273,24 @@ mod tests {
             ]
         );
         assert_eq!(outbox.take(10), []);
+    }
+
+    #[test]
+    fn a_deferred_status_is_sent_only_if_it_is_still_current_when_due() {
+        let outbox = StatusOutbox::default();
+        for id in 1..=2 {
+            outbox.report_by(ReplicaId(id), observed(1), Some(Timestamp(100)));
+            outbox.report_by(ReplicaId(id), observed(2), Some(Timestamp(150)));
+        }
+        outbox.report(ReplicaId(1), observed(3));
+        outbox.queue_due(Timestamp(99));
+        assert_eq!(outbox.take(10), [StatusUpdate::Observed(ReplicaId(1), observed(3))]);
+        assert_eq!(outbox.next_due(), Some(Timestamp(100)));
+        outbox.queue_due(Timestamp(100));
+        assert_eq!(outbox.take(10), [StatusUpdate::Observed(ReplicaId(2), observed(2))]);
+        assert_eq!((outbox.next_due(), outbox.expects_more()), (None, true));
+        outbox.removed(ReplicaId(2));
+        assert!(!outbox.expects_more());
     }
 
     #[test]

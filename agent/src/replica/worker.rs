@@ -463,7 +463,12 @@ impl Worker {
                 if let Some(handover) = &self.handover {
                     handover.observe(&observed);
                 }
-                self.shared.outbox.report(self.id(), observed);
+                let machine = &self.record.machine;
+                let is_current = observed.sequence == machine.observed().sequence;
+                // The client of a one-off command attaches when it sees the preparation.
+                let delay = machine.report_delay().filter(|_| is_current && self.handover.is_none());
+                let due_at = delay.map(|delay| self.shared.clock.now().after(delay));
+                self.shared.outbox.report_by(self.id(), observed, due_at);
             }
         }
     }

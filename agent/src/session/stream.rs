@@ -15,7 +15,7 @@ use tokio::sync::{broadcast, mpsc, watch};
 
 use super::announcements::LeaderAnnouncements;
 use super::{NodeInfo, Session, SessionChannels};
-use crate::limits::{COALESCE_DELAY, STATUSES_PER_MESSAGE};
+use crate::limits::{REPORT_INTERVAL, REPORT_LEAD_MAX, STATUSES_PER_MESSAGE};
 use crate::node::context::Shared;
 use crate::node::outbox::StatusUpdate;
 use crate::node::report::NodeDynamicInfo;
@@ -31,6 +31,10 @@ pub(super) struct SessionStream<'a> {
     epoch: u64,
     last_ack: Ack,
     flush_at: Option<Timestamp>,
+    /// When the last status message was sent.
+    reported_at: Timestamp,
+    /// When the next one would be due if all had kept their interval.
+    paced_at: Timestamp,
     /// When the statuses that earlier sessions took are sent again, since the leader may have missed any of them.
     resend_at: Option<Timestamp>,
     heartbeat_at: Timestamp,
@@ -48,6 +52,7 @@ enum Wake {
     ),
     Heartbeat,
     Outbox,
+    Deferred,
     Resend,
     Flush,
     Acks,
@@ -71,7 +76,9 @@ impl<'a> SessionStream<'a> {
             channels: session.channels.clone(),
             epoch: session.epoch,
             last_ack: *session.channels.acks.borrow(),
-            flush_at: Some(now.after(COALESCE_DELAY)),
+            flush_at: Some(now),
+            reported_at: Timestamp(0),
+            paced_at: now,
             resend_at: Some(now.after(link.resend_delay())),
             heartbeat_at: now,
             lease: DurationMs(link.welcome().lease_ms),
@@ -109,6 +116,7 @@ impl<'a> SessionStream<'a> {
         let clock = &self.shared.clock;
         let flush_at = self.flush_at;
         let resend_at = self.resend_at;
+        let deferred_at = self.shared.outbox.next_due();
         let heartbeat_at = self.heartbeat_at;
         // Read the next message only when the core has capacity for it.
         let core = self.channels.incoming.clone();
@@ -122,7 +130,8 @@ impl<'a> SessionStream<'a> {
             () = clock.sleep_until(Some(heartbeat_at)) => Wake::Heartbeat,
             () = clock.sleep_until(resend_at), if resend_at.is_some() => Wake::Resend,
             () = clock.sleep_until(flush_at), if flush_at.is_some() => Wake::Flush,
-            () = self.shared.outbox.changed(), if flush_at.is_none() => Wake::Outbox,
+            () = clock.sleep_until(deferred_at), if deferred_at.is_some() => Wake::Deferred,
+            () = self.shared.outbox.changed() => Wake::Outbox,
             Ok(()) = self.channels.acks.changed() => Wake::Acks,
             Ok(()) = self.channels.inventory.changed() => Wake::Inventory,
             Ok(()) = self.dynamic_info.changed() => Wake::DynamicInfo,
@@ -143,14 +152,15 @@ impl<'a> SessionStream<'a> {
                 self.link.heartbeat(internal::Heartbeat { sent_ms, renew })?;
             }
             Wake::Announced => self.link.request_probe(),
-            Wake::Outbox => self.flush_at = Some(now.after(COALESCE_DELAY)),
+            Wake::Deferred => self.shared.outbox.queue_due(now),
+            Wake::Outbox if now < self.next_report_at() => self.flush_at = Some(self.next_report_at()),
             Wake::Resend => {
                 self.resend_at = None;
                 self.shared.outbox.resend_all();
             }
-            Wake::Flush => {
+            Wake::Outbox | Wake::Flush => {
                 self.flush_at = None;
-                self.report()?;
+                self.report(now)?;
             }
             Wake::Acks => self.send_acks()?,
             Wake::DynamicInfo => {
@@ -206,7 +216,14 @@ impl<'a> SessionStream<'a> {
         Ok(())
     }
 
-    fn report(&mut self) -> Result<(), SessionLoss> {
+    fn next_report_at(&self) -> Timestamp {
+        match self.shared.outbox.expects_more() {
+            true => self.reported_at.after(REPORT_INTERVAL),
+            false => Timestamp(self.paced_at.0.saturating_sub(REPORT_LEAD_MAX.0)),
+        }
+    }
+
+    fn report(&mut self, now: Timestamp) -> Result<(), SessionLoss> {
         let (usage, requests) = self.shared.outbox.take_metrics();
         if !usage.is_empty() || !requests.is_empty() {
             let items = usage.iter().map(usage_item).collect();
@@ -223,6 +240,8 @@ impl<'a> SessionStream<'a> {
         if reports.is_empty() && warnings.is_empty() {
             return Ok(());
         }
+        self.reported_at = now;
+        self.paced_at = self.paced_at.max(now).after(REPORT_INTERVAL);
         let items = reports.into_iter().map(status_item).collect();
         self.link
             .send(agent_message::Message::Statuses(Statuses { items, warnings }))

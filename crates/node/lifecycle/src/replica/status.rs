@@ -5,15 +5,39 @@
 
 use std::num::NonZeroU32;
 
-use gantry_model::Timestamp;
 use gantry_model::phase::{Desired, Exit, Health, ObservedContainer, Phase, RunState, StateReason};
+use gantry_model::{DurationMs, Timestamp};
 
 use super::traffic::Listening;
 use super::{Machine, State, Termination};
 use crate::container::{ContainerMachine, Ending, Stage, describe};
 use crate::policy::Role;
 
+/// How long a status waits that only shows the progress of a start or of a requested stop. No decision depends on it.
+const PROGRESS_DELAY: DurationMs = DurationMs(100);
+
+/// The same for a program that has started and does not listen yet. Services that only depend on its start wait that much longer.
+const NOT_LISTENING_DELAY: DurationMs = DurationMs(30);
+
 impl Machine {
+    /// Returns how long the report of the current status may wait to be superseded, or `None` if it is due at once.
+    #[must_use]
+    pub fn report_delay(&self) -> Option<DurationMs> {
+        let observed = &self.observed;
+        if self.is_fenced || self.eviction.is_some() {
+            return None;
+        }
+        match self.state {
+            State::Active if observed.phase < Phase::Running => observed.message.is_empty().then_some(PROGRESS_DELAY),
+            State::Active => {
+                let is_first_start = observed.last_exit.is_none() && observed.ready_since.is_none();
+                (is_first_start && self.listening == Listening::NotYet).then_some(NOT_LISTENING_DELAY)
+            }
+            State::Stopping { .. } | State::Releasing { .. } => (self.desired >= Desired::Stop).then_some(PROGRESS_DELAY),
+            State::Assigned | State::Ended | State::Removing { .. } | State::Gone => None,
+        }
+    }
+
     /// Updates the status, except for its sequence and time.
     pub(super) fn observe(&mut self, now: Timestamp) {
         if self.state == State::Assigned {

@@ -401,6 +401,30 @@ fn stop_waits_for_connections_unless_the_lease_is_lost() {
 }
 
 #[test]
+fn only_the_progress_of_a_start_or_a_requested_stop_is_reported_late() {
+    for (end, is_deferred) in [(STOP, true), (Event::LeaseLost, false)] {
+        let mut fixture = Fixture::new(Policy {
+            ports: BTreeSet::from([80]),
+            ..replica(vec![policy_for(Role::Service)])
+        });
+        assert_eq!(fixture.machine.report_delay(), Some(DurationMs(100)));
+        fixture.start(0);
+        assert_eq!(fixture.machine.report_delay(), Some(DurationMs(30)));
+        let attempt = fixture.machine.containers()[0].attempt();
+        fixture.step(Event::Listening { attempt, warning: None });
+        assert_eq!(fixture.machine.report_delay(), None);
+        let mut crashed = fixture.machine.clone();
+        crashed.step(Event::Container(0, ContainerEvent::Exiting { attempt }), fixture.now);
+        assert_eq!(crashed.report_delay(), None);
+        fixture.step(end);
+        fixture.exit(0, 0);
+        assert_eq!(fixture.machine.report_delay().is_some(), is_deferred);
+        fixture.step(Event::Released);
+        assert_eq!(fixture.machine.report_delay(), None);
+    }
+}
+
+#[test]
 fn the_whole_grace_period_follows_the_drain() {
     let policy = policy_for(Role::Service);
     let grace = policy.stop_grace;

@@ -10,6 +10,7 @@ use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::CLUSTER_DOMAIN;
+use gantry_model::phase::Phase;
 use gantry_model::spec::{
     Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, WritableLayer, anonymous_prefix,
 };
@@ -41,6 +42,8 @@ async fn await_deleted_predecessor(shared: &Arc<Shared>, item: &ReplicaAssignmen
         (&old.namespace, &old.service_name, old.slot) == (&item.namespace, &item.service_name, item.slot)
             && old.service != item.service
             && !machine.observed().phase.is_terminal()
+            // The end of a replica that is being removed is not saved.
+            && !shared.outbox.phase(old.id).is_some_and(Phase::is_terminal)
     };
     while item.spec.is_single_writer() {
         let records = shared.on_disk(move |disk| disk.records()).await.unwrap_or_default();

@@ -121,6 +121,7 @@ pub struct Machine {
 struct Checkpoint {
     state: Discriminant<State>,
     desired: (Desired, Option<Desired>),
+    has_drain_message: bool,
     deadline: Option<DurationMs>,
     is_gated: bool,
     sizes: BTreeMap<usize, Size>,
@@ -234,11 +235,12 @@ impl Machine {
         // An exit is persisted only once its status is known. Traffic must be diverted before that, without waiting for
         // the disk.
         let should_persist = !matches!(event, Event::Container(_, ContainerEvent::Exiting { .. }));
+        let is_request = matches!(event, Event::Desired(_));
         let mut actions = self.transition(event, now);
         actions.extend(self.advance(now));
         actions.extend(self.verify_ports());
         self.observe(now);
-        if should_persist && self.checkpoint() != mark {
+        if should_persist && self.checkpoint() != mark && !self.is_repeatable(&mark, is_request) {
             actions.insert(0, Action::Save);
         }
         if !self.withholds_reports() && (was_withheld || self.observed != before) {
@@ -247,6 +249,18 @@ impl Machine {
             actions.push(Action::Report(self.observed.clone()));
         }
         actions
+    }
+
+    /// Returns whether the next agent would come to the same end from the state before a step, so that the step needs no save.
+    fn is_repeatable(&self, before: &Checkpoint, is_request: bool) -> bool {
+        let (desired, delayed) = before.desired;
+        match self.state {
+            // The leader repeats its request. The drain is saved when it ends, or has something to report.
+            State::Active => is_request && delayed.is_none() && self.drain.is_some(),
+            State::Assigned | State::Stopping { .. } => false,
+            // Nothing of the replica is kept, and its containers are found to be gone.
+            State::Releasing { .. } | State::Ended | State::Removing { .. } | State::Gone => desired == Desired::Remove,
+        }
     }
 
     fn transition(&mut self, event: Event, now: Timestamp) -> Vec<Action> {
@@ -592,6 +606,7 @@ impl Machine {
         Checkpoint {
             state: discriminant(&self.state),
             desired: (self.desired, self.drain.as_ref().map(|drain| drain.then)),
+            has_drain_message: self.drain.as_ref().is_some_and(|drain| !drain.message.is_empty()),
             deadline: self.deadline,
             sizes: self.sizes.clone(),
             is_gated: !self.closed_gates.is_empty(),

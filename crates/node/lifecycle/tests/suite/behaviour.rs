@@ -106,6 +106,26 @@ fn with_check() -> ContainerPolicy {
 }
 
 #[test]
+fn a_removal_is_saved_once_unless_its_drain_lasts() {
+    for (message, expected) in [(None, "DAGLMF"), (Some("1 connection"), "DAAGLMF")] {
+        let mut fixture = Fixture::running(policy());
+        fixture.step(Event::DrainTimeout(DurationMs::secs(5)));
+        let exit = Exit {
+            code: 0,
+            oom_killed: false,
+            at: fixture.now,
+        };
+        let attempt = attempt_of(&fixture.machine);
+        let mut events = vec![Event::Desired(Desired::Remove)];
+        events.extend(message.map(|message| Event::Draining(message.to_string())));
+        let exited = Event::Container(0, ContainerEvent::Exited { attempt, exit });
+        events.extend([Event::Drained, exited, Event::Released, Event::Removed]);
+        let step = |event| letters(&fixture.machine.step(event, fixture.now));
+        assert_eq!(events.into_iter().map(step).collect::<String>(), expected);
+    }
+}
+
+#[test]
 fn exit_clears_readiness_before_it_is_persisted() {
     let mut fixture = Fixture::running(ContainerPolicy {
         health: None,

@@ -185,11 +185,14 @@ fn event(machine: &Machine, (choice, index, lag, _): Step, now: Timestamp) -> Ev
 struct Checker {
     machine: Machine,
     now: Timestamp,
+    /// The machine as of its last save.
+    saved: Machine,
 }
 
 impl Checker {
     fn after(policy: Policy, steps: Vec<Step>) -> Self {
         let mut checker = Self {
+            saved: Machine::new(policy.clone()),
             machine: Machine::new(policy),
             now: Timestamp(1),
         };
@@ -218,10 +221,12 @@ impl Checker {
         if self.machine.desired() >= Desired::Stop {
             assert!(!letters.contains(['P', 'S']), "{actions:?} by {event:?} after a stop");
         }
-        if letters.contains('S')
-            || (letters.contains(['L', 'M']) && !matches!(event, Event::Recovered(_) | Event::Tick))
-        {
+        let is_repeatable = before.desired() == Desired::Remove || matches!(event, Event::Recovered(_) | Event::Tick);
+        if letters.contains('S') || (letters.contains(['L', 'M']) && !is_repeatable) {
             assert!(letters.starts_with('A'), "{actions:?} must be saved first");
+        }
+        if letters.contains('A') {
+            self.saved = self.machine.clone();
         }
         self.check_containers();
         actions
@@ -322,7 +327,7 @@ impl Checker {
 
     /// Restarts the agent, and with it the host unless `survives` is set. `first` precedes the lookup of the containers.
     fn restart(&mut self, first: Event, survives: bool) {
-        let text = serde_json::to_string(&self.machine).expect("the machine serializes");
+        let text = serde_json::to_string(&self.saved).expect("the machine serializes");
         self.machine = serde_json::from_str(&text).expect("the machine deserializes");
         let mut actions = self.step(first);
         actions.extend(self.step(event(&self.machine, (if survives { 8 } else { 10 }, 0, 0, 0), self.now)));

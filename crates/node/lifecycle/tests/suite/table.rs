@@ -309,7 +309,7 @@ releasing  found end    releasing L
 releasing  found none   releasing L
 ended      want remove  removing  AM
 ended      found run    ended     L
-removing   removed      gone      AF
+removing   removed      gone      F
 removing   unremoved    removing
 removing   found run    removing  M
 removing   found end    removing  M

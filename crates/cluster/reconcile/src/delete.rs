@@ -22,7 +22,7 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
     }
     let state = builder.view.state;
     let service = builder.service;
-    if depends::deleted_first(state, service).is_some() {
+    if depends::exits_first(state, service).is_some() {
         return;
     }
     if builder.replicas().any(Replica::is_endpoint) && depends::updated_first(state, service).is_some() {
@@ -30,7 +30,7 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
         return;
     }
     if builder.replicas().next().is_none() {
-        if service.metadata.finalizers.is_empty() {
+        if service.metadata.finalizers.is_empty() && depends::deleted_first(state, service).is_none() {
             delete_records(builder);
         }
         return;

@@ -27,7 +27,7 @@ pub fn dependants(state: &State, service: ServiceId) -> Vec<ServiceId> {
         return Vec::new();
     };
     let waiting = state.dependents_of(&service.namespace, &service.name);
-    let stop_later = (is_stopped(service) || service.is_undone()).then(|| dependencies(state, service));
+    let stop_later = (is_stopped(service) || service.is_undone() || service.deleting).then(|| dependencies(state, service));
     let waiting = waiting.chain(stop_later.into_iter().flatten());
     let waiting = waiting.chain(predecessor::successors(state, service));
     waiting.map(|other| other.id).chain(owner(state, service)).collect()
@@ -52,9 +52,18 @@ pub fn dependencies<'a>(state: &'a State, service: &'a Service) -> impl Iterator
     names.filter_map(|name| state.service_named(&service.namespace, name))
 }
 
-/// A service that is being deleted and must be gone before `service` stops. Members of a dependency cycle do not wait for each other.
+/// A service that is being deleted and must be gone before `service` is. Members of a dependency cycle do not wait for each other.
 pub(crate) fn deleted_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
     goes_first(state, service, |service| service.deleting)
+}
+
+/// Like [`deleted_first`], for one that must exit before `service` stops: it still runs, or waits for a dependant of its own.
+pub(crate) fn exits_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
+    goes_first(state, service, |service| {
+        let mut dependants = state.dependents_of(&service.namespace, &service.name);
+        service.deleting
+            && (state.replicas_of(service.id).any(Replica::holds_resources) || dependants.any(|other| other.deleting))
+    })
 }
 
 /// A stopped service whose replicas must have exited before `service` stops.

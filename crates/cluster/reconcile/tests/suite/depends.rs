@@ -1,6 +1,6 @@
 //! Start order.
 
-use gantry_model::object::{ANNOTATION_UNDONE, NodeStatus, RolloutKind, Suspension};
+use gantry_model::object::{ANNOTATION_UNDONE, NodeStatus, Replica, RolloutKind, Suspension};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Dependency, DependencyCondition, FailureAction, Mode, ServiceSpec};
 use gantry_model::{Name, ServiceId};
@@ -255,7 +255,9 @@ fn services_are_deleted_in_reverse_dependency_order() {
     for _ in 0..12 {
         world.rounds(1);
         for (dependant, dependency) in [(web, api), (api, db)] {
-            let is_in_order = world.state.service(dependant).is_none() || world.endpoints(dependency).len() == 1;
+            let runs = world.state.replicas_of(dependant).any(Replica::holds_resources);
+            let is_left = world.state.service(dependant).is_some() && world.state.service(dependency).is_none();
+            let is_in_order = !is_left && (!runs || world.endpoints(dependency).len() == 1);
             assert!(is_in_order, "{:#?}", world.describe());
         }
     }

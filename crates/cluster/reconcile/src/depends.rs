@@ -27,7 +27,8 @@ pub fn dependants(state: &State, service: ServiceId) -> Vec<ServiceId> {
         return Vec::new();
     };
     let waiting = state.dependents_of(&service.namespace, &service.name);
-    let stop_later = (is_stopped(service) || service.is_undone() || service.deleting).then(|| dependencies(state, service));
+    let stop_later =
+        (is_stopped(service) || service.is_undone() || service.deleting).then(|| dependencies(state, service));
     let waiting = waiting.chain(stop_later.into_iter().flatten());
     let waiting = waiting.chain(predecessor::successors(state, service));
     waiting.map(|other| other.id).chain(owner(state, service)).collect()

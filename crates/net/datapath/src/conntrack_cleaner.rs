@@ -53,7 +53,11 @@ impl ConntrackCleaner {
         if !std::mem::replace(&mut queue.is_running, true) {
             let mut task = lock(&self.task);
             while task.try_join_next().is_some() {}
-            task.spawn(run(Arc::clone(&self.queue), Arc::clone(netfilter), self.settled.clone()));
+            task.spawn(run(
+                Arc::clone(&self.queue),
+                Arc::clone(netfilter),
+                self.settled.clone(),
+            ));
         }
     }
 
@@ -90,7 +94,11 @@ async fn run(queue: Arc<Mutex<Queue>>, netfilter: Arc<Netfilter>, settled: watch
 }
 
 /// Calls `settle` early if all connections have been answered. The pause remains, so that further removals share the next scan.
-async fn clean(due: Vec<Arc<RemovedEndpoints>>, netfilter: &Arc<Netfilter>, settle: impl Fn()) -> Result<(), NetworkError> {
+async fn clean(
+    due: Vec<Arc<RemovedEndpoints>>,
+    netfilter: &Arc<Netfilter>,
+    settle: impl Fn(),
+) -> Result<(), NetworkError> {
     let removed = move |address| due.iter().any(|removed| removed.contains(address));
     let unreplied = conntrack::list_unreplied(netfilter, removed).await?;
     if unreplied.is_empty() {

@@ -457,7 +457,9 @@ impl NodeDatapath {
     /// Fails if the kernel query fails.
     pub async fn has_recent_clients(&self, address: Ipv4Addr) -> Result<bool, NetworkError> {
         let flows = (&self.netfilter, flows::table(&self.names.table));
-        self.tcp_endpoints.may_include_any(flows, &BTreeSet::from([address])).await
+        self.tcp_endpoints
+            .may_include_any(flows, &BTreeSet::from([address]))
+            .await
     }
 
     async fn commit_rules(&self, change: &Change, plan: &Plan) -> Result<(), NetworkError> {

@@ -100,15 +100,19 @@ pub(crate) async fn attach_namespace(
     } else if known.is_none() {
         links.add_veth(&veth).await?;
     }
+    // Before the link has a carrier. It would get a link-local address, whose removal makes the kernel scan the conntrack table.
+    if !endpoint.ipv6 {
+        sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", endpoint.name), "1")?;
+    }
     configure_inside(&inside.links, &inner, endpoint).await?;
     // The route is set last. It takes the address over from its previous owner, whose link may still exist.
     let link = links.existing(endpoint.name).await?;
     node::ensure_replica(links, &link, address, gateway.address).await?;
     if endpoint.ipv6 {
         let inner = inside.links.existing(veth.inner).await?;
-        return ipv6::ensure_replica(links, (&inside.links, &inner), &link, (address, gateway)).await;
+        ipv6::ensure_replica(links, (&inside.links, &inner), &link, (address, gateway)).await?;
     }
-    sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", link.name), "1")
+    Ok(())
 }
 
 /// Finds the peer of the host's `link`, or picks a free name for it.

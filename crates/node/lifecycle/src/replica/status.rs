@@ -33,7 +33,9 @@ impl Machine {
                 let is_first_start = observed.last_exit.is_none() && observed.ready_since.is_none();
                 (is_first_start && self.listening == Listening::NotYet).then_some(NOT_LISTENING_DELAY)
             }
-            State::Stopping { .. } | State::Releasing { .. } => (self.desired >= Desired::Stop).then_some(PROGRESS_DELAY),
+            State::Stopping { .. } | State::Releasing { .. } => {
+                (self.desired >= Desired::Stop).then_some(PROGRESS_DELAY)
+            }
             State::Assigned | State::Ended | State::Removing { .. } | State::Gone => None,
         }
     }

@@ -129,11 +129,15 @@ impl NodeImages {
             .collect();
         images.extend(others);
         self.prune_facts(&images);
-        self.inventory.send_if_modified(|held| {
+        let has_changed = self.inventory.send_if_modified(|held| {
             let changed = **held != images;
             *held = Arc::new(images);
             changed
         });
+        // The allocator would keep the buffers of a pull or a build for good.
+        if has_changed {
+            gantry_sys::memory::release_unused();
+        }
     }
 
     /// Reports new images to the leader. If no server is reachable, the next session's inventory reports them. Their

@@ -4,19 +4,8 @@ import json
 import os
 import pathlib
 
-from lab import ROOT, TARGET, alive, memory, run, timed, until
-
-NAME = "Gantry"
-
-MANIFEST = """\
-name: bench
-services:
-  s:
-    image: bench
-    command: ["sh", "-c", "trap 'exit 0' TERM; sleep 100000 & wait"]
-    deploy:
-      replicas: 1
-"""
+import workload
+from lab import ROOT, TARGET, alive, run, timed, until
 
 
 def binary():
@@ -29,7 +18,7 @@ def version():
     return f"{run([binary(), '--version']).strip()}, commit {commit.strip()}"
 
 
-class Gantry:
+class Gantry(workload.System):
     """A cluster with a server on every lab host and, optionally, an agent on the first."""
 
     def __init__(self, lab, directory):
@@ -93,32 +82,30 @@ class Gantry:
 
     def load(self, tar):
         self.call("h1", "image", "import", tar, "bench:latest", "--change", 'CMD ["sh"]')
-        (self.directory / "compose.yaml").write_text(MANIFEST)
+
+    def apply(self, count, version):
+        deploy = {"replicas": count, "update_config": {"parallelism": 1, "monitor": "0s"}}
+        service = {"image": "bench", "command": workload.command(version), "ports": ["8080:80"], "deploy": deploy}
+        (self.directory / "compose.yaml").write_text(json.dumps({"name": "bench", "services": {"s": service}}))
+        self.call("h1", "apply", "-f", self.directory / "compose.yaml")
 
     def create(self):
-        """Creates the service and polls until its replica is running. `--wait` would add the monitor period."""
-        self.call("h1", "apply", "-f", self.directory / "compose.yaml")
-        until("the replica is running", lambda: self.running() == 1)
+        self.apply(1, 1)
 
     def scale(self, count):
         self.call("h1", "service", "scale", f"s={count}", "-n", "bench")
-        until(f"{count} replicas are running", lambda: self.running() == count, pause_s=0.02)
+
+    def update(self, count):
+        self.apply(count, 2)
+
+    def is_running(self, count):
+        return self.running() == count
 
     def running(self):
-        return sum(replica["observed"]["phase"] == "running" for replica in self.read("ps", "-n", "bench"))
+        return sum((replica["desired"], replica["observed"]["phase"]) == ("run", "running") for replica in self.read("ps", "-n", "bench"))
 
     def remove(self):
         self.call("h1", "delete", "-f", self.directory / "compose.yaml", "--wait", "--timeout", "60s")
-
-    def memory(self):
-        """Memory by process: `{name: (count, RSS, PSS)}`."""
-        groups = {"server": [], "agent": [], "shim": []}
-        for pid, arguments in self.lab.processes("h1").items():
-            if arguments[0] == binary() and arguments[1] in groups:
-                groups[arguments[1]].append(pid)
-            elif os.path.basename(arguments[0]).startswith("shim-"):
-                groups["shim"].append(pid)
-        return {f"gantry {name}": (len(pids), *memory(pids)) for name, pids in groups.items() if pids}
 
     # Failover.
 

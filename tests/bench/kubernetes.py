@@ -10,6 +10,7 @@ import pathlib
 import secrets
 import shutil
 
+import workload
 from lab import CACHE, Failed, run, until
 
 VERSION = "1.34.3"
@@ -19,6 +20,7 @@ ADDRESS = "10.77.0.1"
 API = f"https://{ADDRESS}:6443"
 KUBELET = f"https://{ADDRESS}:10250"
 SERVICE_RANGE = "10.96.0.0/16"
+IMAGE = "local.test/bench:1"
 PAUSE_IMAGE = "local.test/pause:1"
 
 CONTAINERD = """\
@@ -66,7 +68,7 @@ def version():
     return run(["kubelet", "--version"]).strip()
 
 
-class Kubernetes:
+class Kubernetes(workload.System):
     """A cluster of one machine, with default settings except those that the lab requires, and without the controllers' rate limits."""
 
     def __init__(self, lab, directory):
@@ -80,8 +82,36 @@ class Kubernetes:
         self.start_control_plane()
         self.start_node()
         for condition in ("create", "condition=Ready"):
-            self.lab.run("h1", ["kubectl", "--kubeconfig", self.kubeconfig, "--cache-dir", self.directory / "cache",
-                                "wait", "node/h1", "--for", condition, "--timeout", "120s"])
+            self.kubectl("wait", "node/h1", "--for", condition, "--timeout", "120s")
+
+    def kubectl(self, *arguments):
+        files = ["--kubeconfig", self.kubeconfig, "--cache-dir", self.directory / "cache"]
+        return self.lab.run("h1", ["kubectl", *files, *arguments], timeout=600)
+
+    def apply(self, count, version):
+        labels = {"app": "s"}
+        pod = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "s", "image": IMAGE, "command": workload.command(version)}]}}
+        strategy = {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
+        spec = {"replicas": count, "selector": {"matchLabels": labels}, "template": pod, "strategy": strategy}
+        path = self.directory / "deployment.json"
+        path.write_text(json.dumps({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "s"}, "spec": spec}))
+        self.kubectl("apply", "-f", path)
+
+    def create(self):
+        self.apply(1, 1)
+
+    def scale(self, count):
+        self.kubectl("scale", "deployment/s", "--replicas", count)
+
+    def update(self, count):
+        self.apply(count, 2)
+
+    def is_running(self, count):
+        return bool(self.kubectl("rollout", "status", "deployment/s"))
+
+    def remove(self):
+        self.kubectl("delete", "deployment/s")
+        until("the pods are deleted", lambda: not json.loads(self.get(f"{API}/api/v1/pods?limit=1"))["items"], pause_s=0.1)
 
     def get(self, url, check=True):
         credentials = ["--cert", self.directory / "admin.crt", "--key", self.directory / "admin.key"]
@@ -92,7 +122,7 @@ class Kubernetes:
         for url in (f"{API}/metrics", f"{KUBELET}/metrics", f"{KUBELET}/metrics/cadvisor"):
             self.get(url)
 
-    def load(self, tar, name):
+    def load(self, tar, name=IMAGE):
         """Imports a root file system as an image, and as the image of the pods' sandboxes."""
         self.import_image(tar, [PAUSE_IMAGE, name], {"Env": ["PATH=/bin"], "Cmd": ["sh", "-c", "trap exit TERM; sleep 100000 & wait"]})
 

@@ -5,12 +5,13 @@ import http.client
 import json
 import os
 import pathlib
+import shlex
 import socket
 import urllib.parse
 
-from lab import kill, memory, run, timed, until
+import workload
+from lab import kill, run, timed, until
 
-NAME = "Swarm"
 # Use the distribution's client, which matches its daemon, regardless of PATH.
 DOCKER = "/usr/bin/docker"
 DOCKERD = "/usr/sbin/dockerd"
@@ -58,7 +59,7 @@ class Connection(http.client.HTTPConnection):
         self.sock.connect(self.path)
 
 
-class Swarm:
+class Swarm(workload.System):
     """A swarm with a manager on every lab host. Managers also run replicas, which is Swarm's default."""
 
     def __init__(self, lab, directory):
@@ -69,7 +70,6 @@ class Swarm:
     # Startup.
 
     def prepare(self):
-        """Sets up the mounts. Not included in any measurement."""
         for host in self.lab.hosts:
             self.lab.run(host, ["sh", "-ec", ISOLATE])
 
@@ -145,32 +145,23 @@ class Swarm:
         self.docker("h1", "import", "-c", 'CMD ["sh"]', tar, "bench:latest")
 
     def create(self):
-        program = ["sh", "-c", "trap 'exit 0' TERM; sleep 100000 & wait"]
-        service = ["--detach", "--no-resolve-image", "--name", "s", "--replicas", "1", "bench", *program]
-        self.docker("h1", "service", "create", *service)
-        until("the replica is running", lambda: self.running() == 1)
+        update = ["--update-parallelism", "1", "--update-monitor", "1ns"]
+        self.docker("h1", "service", "create", "--detach", "--no-resolve-image", "--name", "s", *update, "bench", *workload.command(1))
 
     def scale(self, count):
         self.docker("h1", "service", "scale", "--detach", f"s={count}")
-        until(f"{count} replicas are running", lambda: self.running() == count, pause_s=0.02)
 
-    def running(self):
+    def update(self, count):
+        self.docker("h1", "service", "update", "--detach", "--no-resolve-image", "--args", shlex.join(workload.command(2)), "s")
+
+    def is_running(self, count):
         filters = urllib.parse.quote(json.dumps({"service": ["s"], "desired-state": ["running"]}))
-        return sum(task["Status"]["State"] == "running" for task in self.api(f"/tasks?filters={filters}"))
+        return sum(task["Status"]["State"] == "running" for task in self.api(f"/tasks?filters={filters}")) == count
 
     def remove(self):
         self.docker("h1", "service", "rm", "s")
         filters = urllib.parse.quote(json.dumps({"label": ["com.docker.swarm.service.name=s"]}))
-        until("the containers are removed", lambda: not self.api(f"/containers/json?all=1&filters={filters}"), pause_s=0.005)
-
-    def memory(self):
-        """Memory by process: `{name: (count, RSS, PSS)}`."""
-        groups = {"dockerd": [], "containerd": [], "containerd-shim-runc-v2": []}
-        for pid, arguments in self.lab.processes("h1").items():
-            name = os.path.basename(arguments[0])
-            if name in groups:
-                groups[name].append(pid)
-        return {name: (len(pids), *memory(pids)) for name, pids in groups.items() if pids}
+        until("the containers are removed", lambda: not self.api(f"/containers/json?all=1&filters={filters}"), pause_s=0.02)
 
     # Failover.
 

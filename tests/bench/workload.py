@@ -1,0 +1,52 @@
+"""The service that `tests/bench/run` deploys on every system, and what it requires of a system."""
+
+import contextlib
+import os
+import pathlib
+
+
+def realm(version):
+    """Returns the last argument of a replica's web server, which identifies this run and the version of the service."""
+    return f"bench{os.getpid()}-{version}"
+
+
+def command(version, port=80):
+    """Returns the command of a replica: a web server that exits on SIGTERM."""
+    return ["/bin/sh", "-c", f"trap 'exit 0' TERM; /bin/busybox httpd -f -p {port} -r {realm(version)} & wait"]
+
+
+def processes(versions):
+    """Returns how many replicas of each version are in the process table."""
+    lines = []
+    for path in pathlib.Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            lines.append(path.read_bytes())
+    endings = [f"\0-r\0{realm(version)}\0".encode() for version in versions]
+    return [sum(line.endswith(ending) for line in lines) for ending in endings]
+
+
+class System:
+    """An orchestrator on lab hosts. Besides the optional steps below, it implements these:
+
+    start()                   Starts a server on every host, and waits until they have formed a cluster.
+    create(), scale(count)    Request version 1 of the service with one replica, and another number of replicas.
+    update(count)             Requests version 2 for the `count` replicas, one at a time and without a pause.
+    is_running(count)         Whether the system reports `count` replicas of the latest version as running.
+    remove()                  Deletes the service, and waits until the system reports that its replicas are gone.
+    fail_over()               Kills the leader, and returns the seconds until a write succeeds.
+    """
+
+    def prepare(self):
+        """Isolates the system from the machine. Not included in any measurement."""
+
+    def start_agent(self):
+        """Lets the first host run replicas."""
+
+    def load(self, tar):
+        """Imports a root file system as the image of the service."""
+
+    def settle(self):
+        """Waits until the system accepts the next change."""
+
+    def clean(self):
+        """Removes what the lab does not."""

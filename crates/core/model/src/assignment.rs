@@ -205,6 +205,12 @@ pub struct PodAssignment {
     /// See [`crate::object::ReplicaExtra::is_initializer`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_initializer: bool,
+    /// See [`crate::object::ReplicaExtra::predecessors`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub predecessors: Vec<ReplicaId>,
+    /// Whether it is stopped for a successor that takes over its writable layers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_layers: bool,
 }
 
 impl ReplicaAssignment {

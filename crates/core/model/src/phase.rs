@@ -271,13 +271,21 @@ impl Observed {
         each.chain(self.started_at.get()).max()
     }
 
-    /// Returns when a container was last killed for lack of memory, unless it has exited in another way since.
+    /// Returns when a process was last killed for lack of memory, unless its container has exited in another way since.
     #[must_use]
     pub fn oom_killed_at(&self) -> Option<Timestamp> {
         let own = self.containers.iter().filter(|container| !container.is_ephemeral);
+        let survived = own.clone().filter_map(|container| container.child_oom_killed_at);
         let exits = own.filter_map(|container| container.last_exit).chain(*self.last_exit);
         let kills = exits.filter(|exit| exit.oom_killed && exit.code != 0);
-        kills.map(|exit| exit.at).max()
+        kills.map(|exit| exit.at).chain(survived).max()
+    }
+
+    /// Returns when a process was last killed for lack of memory in a container that still runs.
+    #[must_use]
+    pub fn child_oom_killed_at(&self) -> Option<Timestamp> {
+        let own = self.containers.iter().filter(|container| !container.is_ephemeral);
+        own.filter_map(|container| container.child_oom_killed_at).max()
     }
 
     /// Returns whether the first container is frozen.
@@ -359,6 +367,12 @@ pub struct ObservedContainer {
     /// The time of the exit before `last_exit`. The log of the run that ended with `last_exit` begins there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier_exit_at: Option<Timestamp>,
+    /// When the OOM killer last killed one of its other processes, if that was in the current run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub child_oom_killed_at: Option<Timestamp>,
+    /// Whether a user has stopped it alone. Its replica is ready without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopped: bool,
     /// Result of its probes or health check.
     #[serde(default)]
     pub health: Health,
@@ -418,6 +432,8 @@ impl ObservedContainer {
             last_exit: None,
             last_run_started_at: None,
             earlier_exit_at: None,
+            child_oom_killed_at: None,
+            is_stopped: false,
             termination_message: Text::default(),
             health: Health::None,
             message: Text::default(),
@@ -428,11 +444,11 @@ impl ObservedContainer {
         }
     }
 
-    /// Returns whether the container keeps its replica from being ready: it is neither ready nor completed.
+    /// Returns whether the container keeps its replica from being ready: it is not ready, completed or stopped.
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         let has_completed = self.state == RunState::Terminated && self.last_exit.is_some_and(|exit| exit.code == 0);
-        !self.ready && !has_completed && !self.is_ephemeral
+        !self.ready && !has_completed && !self.is_ephemeral && !self.is_stopped
     }
 }
 

@@ -93,6 +93,7 @@ message! { spec::RestartPolicy => api::RestartPolicy {
     max_attempts,
     window as window_ms = Self::default().window,
     is_first_immediate,
+    restarts_interrupted,
 } }
 
 enumeration! { spec::RestartCondition => api::RestartCondition { None, OnFailure, Any } }

@@ -90,6 +90,10 @@ pub struct ReplicaExtra {
     /// Whether it runs the init containers that [run once](crate::spec::Container::runs_once) for its service.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_initializer: bool,
+    /// The earlier replicas of its slot whose writable layers it takes over, newest first. All but the last never started, and may or
+    /// may not have taken them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub predecessors: Vec<ReplicaId>,
 }
 
 static_default!(ReplicaExtra);

@@ -78,6 +78,9 @@ pub struct RecordMeta {
     /// The latest revision of a service that only restarts the one before it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restart_revision: Option<u32>,
+    /// The latest revision of a service whose replicas take over the writable layers of those of earlier revisions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub continuing_revision: Option<u32>,
     /// The ports of a service that a user with host access has published. They also answer on the nodes' loopback addresses.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub loopback_ports: BTreeSet<u16>,

@@ -24,6 +24,10 @@ pub struct RestartPolicy {
     /// Whether the backoff is the kubelet's: the first restart is immediate, and a run of twice `delay_max` resets the delay.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_first_immediate: bool,
+    /// Whether `condition` applies only to a container's own exits. One that was lost in a reboot, stopped because of a probe or hook,
+    /// or could not be started again, is then restarted regardless. It has no effect on a job.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restarts_interrupted: bool,
 }
 
 /// Which exits trigger a restart.
@@ -48,6 +52,7 @@ impl Default for RestartPolicy {
             max_attempts: None,
             window: DurationMs::ZERO,
             is_first_immediate: false,
+            restarts_interrupted: false,
         }
     }
 }

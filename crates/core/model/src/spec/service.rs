@@ -132,6 +132,12 @@ impl ServiceSpec {
         self.template.all().map(|container| &container.spec)
     }
 
+    /// Iterates over the containers whose writable layers pass to the next replica of a slot that is stopped and started again.
+    pub fn lasting_layers(&self) -> impl Iterator<Item = &super::Container> {
+        let containers = self.template.long_running().filter(|_| !self.mode.is_job());
+        containers.filter(|container| container.spec.writable_layer == super::WritableLayer::Keep)
+    }
+
     /// Iterates mutably over all containers of a replica.
     pub fn containers_mut(&mut self) -> impl Iterator<Item = &mut ContainerSpec> {
         self.template.all_mut().map(|container| &mut container.spec)

@@ -126,6 +126,9 @@ pub struct Container {
     /// is then restarted whenever it exits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_after: Option<Name>,
+    /// It is enough that `start_after` has started, whatever its health.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub starts_before_ready: bool,
     /// The ports that it declares. A replica without a readiness check is ready when it listens on them.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub ports: BoxedOrDefault<Vec<ContainerPort>>,
@@ -430,6 +433,7 @@ impl Container {
             pulls_at_start: false,
             keeps_unhealthy: false,
             start_after: None,
+            starts_before_ready: false,
             ports: BoxedOrDefault::default(),
             probes: BoxedOrDefault::default(),
             hooks: BoxedOrDefault::default(),

@@ -121,6 +121,6 @@ fn swarm_policy(at: &Cursor<'_>, mode: Mode) -> RestartPolicy {
         delay_max: delay,
         max_attempts: at.read("max_attempts", count).filter(|attempts| *attempts > 0),
         window: at.read("window", duration).unwrap_or(DurationMs::ZERO),
-        is_first_immediate: false,
+        ..RestartPolicy::default()
     }
 }

@@ -264,6 +264,8 @@ impl Machine {
             last_exit: container.last_exit(),
             last_run_started_at,
             earlier_exit_at: container.earlier_exit_at(),
+            child_oom_killed_at: None,
+            is_stopped: false,
             termination_message: termination_message.into(),
             health: container.health(),
             message: container.message().into(),

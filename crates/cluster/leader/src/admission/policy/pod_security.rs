@@ -216,6 +216,7 @@ impl<'a> Checker<'a> {
                 pulls_at_start: _,
                 keeps_unhealthy: _,
                 start_after: _,
+                starts_before_ready: _,
                 // The node creates the file for the container.
                 termination_message: _,
             } = container;

@@ -2,7 +2,7 @@
 //!
 //! A replica's directory contains `bundle/` (owned by the runtime), `log/`, and `attempt`, which records the start
 //! attempt that the bundle's state belongs to. The bundle survives in-place restarts, so a container can keep its writable
-//! layer.
+//! layer. [`kept_layer`] preserves that beyond the bundle.
 
 use std::collections::HashMap;
 use std::fs;
@@ -33,10 +33,10 @@ use super::exec::Kept;
 use super::freezer::{Claim, Freezer, Scope};
 use super::handle_error::{object, to_api_error};
 use super::sandbox::Sandboxes;
-use super::user_ids::UserRanges;
+use super::user_ids::{KEPT_DIRECTORY, UserRanges};
 use super::{
     AttachedStreams, EXIT_NOT_RUN, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount, ReadySource, Runtime,
-    StartedContainer, cdi, exec, log_driver, volumes,
+    StartedContainer, cdi, exec, kept_layer, log_driver, volumes,
 };
 use crate::config::AgentConfig;
 use crate::host::blocking;
@@ -345,6 +345,8 @@ impl Inner {
         let log = self.log(replica);
         let dir = self.dir(replica).join("log");
         fs::create_dir_all(&dir).map_err(|error| io("create", &dir, error))?;
+        let own = self.dir(replica);
+        kept_layer::restore(&own).map_err(|error| io("restore the writable layer in", &own, error))?;
         let image = image_defaults(launch);
         let invalid = |error| to_failure(LaunchError::Invalid(error));
         let reserves_devices = launch.resources.generic_reservations.iter().any(allocation::is_device);
@@ -721,6 +723,24 @@ impl Runtime for Containers {
 
     async fn socket(&self, replica: ReplicaId) -> Result<TcpSocket, ApiError> {
         self.socket_in(replica, TcpSocket::new_v4).await
+    }
+
+    async fn keep_layer(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        let dir = self.inner.dir(replica);
+        let kept = blocking(move || kept_layer::keep(&dir)).await;
+        kept.map_err(|error| kept_layer::failure(replica, &error))
+    }
+
+    async fn inherit_layer(&self, replica: ReplicaId, predecessors: Vec<ReplicaId>) -> Result<bool, ApiError> {
+        let dir = self.inner.dir(replica);
+        let sources: Vec<PathBuf> = predecessors.into_iter().map(|id| self.inner.dir(id)).collect();
+        let inherited = blocking(move || kept_layer::inherit(&dir, &sources)).await;
+        inherited.map_err(|error| kept_layer::failure(replica, &error))
+    }
+
+    async fn forget_layer(&self, replica: ReplicaId) {
+        let inner = Arc::clone(&self.inner);
+        blocking(move || inner.user_ids.release(&inner.dir(replica).join(KEPT_DIRECTORY))).await;
     }
 
     async fn release(&self, replica: ReplicaId) -> Result<(), ApiError> {

@@ -9,6 +9,7 @@ mod exec;
 pub(crate) mod freezer;
 pub(crate) mod handle_error;
 pub(crate) mod images;
+mod kept_layer;
 pub(crate) mod local_network;
 mod log_driver;
 mod sandbox;
@@ -298,6 +299,19 @@ pub trait Runtime: Send + Sync + 'static {
     /// Creates an IPv4 socket in the network namespace of a running container.
     async fn socket(&self, replica: ReplicaId) -> Result<TcpSocket, ApiError>;
 
+    /// Takes the writable layer of a container that has exited out of the reach of [`Self::release`]. Its next launch uses it again.
+    async fn keep_layer(&self, _replica: ReplicaId) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// Gives a container that has not been launched the first kept layer of `predecessors`. Returns whether it has a layer.
+    async fn inherit_layer(&self, _replica: ReplicaId, _predecessors: Vec<ReplicaId>) -> Result<bool, ApiError> {
+        Ok(true)
+    }
+
+    /// Frees the user IDs of a kept layer, before the container's directory is removed.
+    async fn forget_layer(&self, _replica: ReplicaId) {}
+
     /// Kills the replica's remaining processes and releases everything except its logs.
     async fn release(&self, replica: ReplicaId) -> Result<(), ApiError>;
 
@@ -307,6 +321,19 @@ pub trait Runtime: Send + Sync + 'static {
     /// Deletes the [`Sandbox`] of a replica whose containers have been released.
     async fn release_sandbox(&self, _replica: ReplicaId) -> Result<(), ApiError> {
         Ok(())
+    }
+}
+
+/// Keeps the [lasting layers](gantry_model::spec::ServiceSpec::lasting_layers) of a replica whose containers have exited.
+pub(crate) async fn keep_layers(runtime: &dyn Runtime, item: &gantry_model::assignment::ReplicaAssignment) {
+    let containers = item.spec.lasting_layers();
+    let ids: Vec<ReplicaId> = containers
+        .map(|container| item.spec.template.container_id(item.id, &container.name))
+        .collect();
+    for id in ids {
+        if let Err(error) = runtime.keep_layer(id).await {
+            tracing::error!(%error, container = %id, "failed to keep the writable layer");
+        }
     }
 }
 

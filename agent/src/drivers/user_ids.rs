@@ -17,8 +17,10 @@ const FIRST: u32 = 1 << 30;
 const END: u32 = 7 << 28;
 /// Default range size, as in Docker and Podman.
 const COUNT_DEFAULT: u32 = 65_536;
+/// The subdirectory with a writable layer that outlasts its container, and with the range of that layer.
+pub(super) const KEPT_DIRECTORY: &str = "kept";
 /// The file that stores a container's range.
-const FILE: &str = "user-ids";
+pub(super) const FILE: &str = "user-ids";
 
 /// The user ID ranges in use.
 #[derive(Debug, Default)]
@@ -31,7 +33,8 @@ impl UserRanges {
     pub(super) fn adopt(&self, dir: &Path) {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            if let Some(range) = read(&entry.path()) {
+            let path = entry.path();
+            if let Some(range) = read(&path).or_else(|| read(&path.join(KEPT_DIRECTORY))) {
                 taken.insert(range.first, range.count);
             }
         }

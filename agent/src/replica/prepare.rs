@@ -14,7 +14,7 @@ use gantry_model::phase::Phase;
 use gantry_model::spec::{
     Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, WritableLayer, anonymous_prefix,
 };
-use gantry_model::{DurationMs, Name};
+use gantry_model::{DurationMs, Name, ReplicaId};
 use gantry_runtime::{HostFile, LaunchOptions};
 
 use super::error::PrepareError;
@@ -71,6 +71,7 @@ pub(super) async fn prepare_container(
         false => format!("{}/{}", item.name(), target.name),
     };
     let node = node(shared)?;
+    inherit_layer(shared, item, target).await?;
     // The image was changed before the replica reached this node, and the leader has not pulled it yet.
     if item.spec.behavior.updates_images_in_place && target.spec.image_digest.is_none() {
         return Err(PrepareError::Blocked(format!(
@@ -132,6 +133,22 @@ pub(super) async fn prepare_container(
             ..LaunchOptions::default()
         },
     })
+}
+
+/// Gives a container the writable layer that it had in the replica's predecessor.
+async fn inherit_layer(shared: &Shared, item: &ReplicaAssignment, target: &Container) -> Result<(), Failure> {
+    let predecessors = item.pod.as_ref().map_or(&[][..], |pod| &pod.predecessors);
+    if predecessors.is_empty() || !item.spec.lasting_layers().any(|other| other.name == target.name) {
+        return Ok(());
+    }
+    let id_in = |replica: &ReplicaId| item.spec.template.container_id(*replica, &target.name);
+    let sources = predecessors.iter().map(id_in).collect();
+    let inherited = shared.drivers.runtime.inherit_layer(id_in(&item.id), sources).await;
+    if !inherited.map_err(joins::retry)? {
+        let message = "starts without the files that its predecessor wrote outside volumes: this node does not have them";
+        shared.outbox.warn(item.id, message.to_string());
+    }
+    Ok(())
 }
 
 /// A container's spec with its placeholders and references resolved, its image and its mounts.

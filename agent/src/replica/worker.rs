@@ -300,6 +300,9 @@ impl Worker {
         self.follow_images(item);
         self.record.item.desired = item.desired;
         self.record.item.is_watched = item.is_watched;
+        if item.pod.as_ref().is_some_and(|pod| pod.keeps_layers) {
+            self.record.item.pod.clone_from(&item.pod);
+        }
         if item.is_watched {
             self.step(Event::DrainTimeout(item.spec.template.watched_drain_timeout()));
         }

@@ -21,7 +21,7 @@ use crate::config::AgentConfig;
 use crate::container::probe;
 use crate::container::process::stop_signal;
 use crate::data_dir::{self, Disk, Record};
-use crate::drivers::Runtime;
+use crate::drivers::{Runtime, keep_layers};
 use crate::host::blocking;
 use crate::node::context::Shared;
 
@@ -156,6 +156,7 @@ async fn stop_replica(runtime: &dyn Runtime, record: &Record) {
         let stops: Vec<_> = stage.map(|index| stop_container(runtime, record, index)).collect();
         join_all(stops).await;
     }
+    keep_layers(runtime, &record.item).await;
     for container in spec.template.container_ids(id) {
         if let Err(error) = runtime.release(container).await {
             tracing::error!(%error, replica = %id, "failed to stop a replica");

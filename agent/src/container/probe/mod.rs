@@ -52,12 +52,12 @@ impl Route {
 
     /// Returns the route to the address that clients use, or to the loopback address if that is unknown.
     pub(crate) fn to(item: &ReplicaAssignment) -> Self {
+        let is_from_node = item.spec.behavior.probes_from_node;
         let address = match item.pod.as_ref().and_then(|pod| pod.host_ip) {
-            Some(IpAddr::V4(address)) if item.spec.host_network => address,
+            Some(IpAddr::V4(address)) if item.spec.host_network && is_from_node => address,
             _ if item.spec.host_network || item.spec.networks.is_empty() => return Self::LOOPBACK,
             _ => item.address,
         };
-        let is_from_node = item.spec.behavior.probes_from_node;
         Self { address, is_from_node }
     }
 }

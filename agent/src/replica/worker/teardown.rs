@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use gantry_lifecycle::Event;
 use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::phase::Desired;
 use gantry_model::{ApiError, ReplicaId};
 
 use super::Worker;
 use crate::container::process;
-use crate::drivers::Sandbox;
+use crate::drivers::{Sandbox, keep_layers};
 use crate::host::blocking;
 use crate::node::context::Shared;
 use crate::replica::traffic;
@@ -19,7 +20,13 @@ impl Worker {
         self.launches.clear();
         let shared = Arc::clone(&self.shared);
         let item = self.record.item.clone();
+        // One that has exited by itself may be started again. An eviction has to free the disk.
+        let keeps_layers =
+            self.record.machine.desired() < Desired::Stop || item.pod.as_ref().is_some_and(|pod| pod.keeps_layers);
         self.wait_for(async move {
+            if keeps_layers {
+                keep_layers(shared.drivers.runtime.as_ref(), &item).await;
+            }
             if let Err(error) = process::with_retries(|| release(&shared, &item)).await {
                 tracing::warn!(%error, replica = %item.id, "failed to release replica");
             }
@@ -89,6 +96,7 @@ async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), Ap
             shared.drivers.volumes.delete_anonymous(id).await?;
         }
         shared.drivers.volumes.remove(id).await?;
+        shared.drivers.runtime.forget_layer(id).await;
         if id != item.id {
             shared.on_disk(move |disk| disk.remove_replica(id)).await?;
         }

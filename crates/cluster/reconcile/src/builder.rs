@@ -24,7 +24,7 @@ use crate::name_allocator::NameAllocator;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
 use crate::revisions::runnable_revisions;
-use crate::{copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, strategy, volumes};
+use crate::{copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, strategy, volumes, writable_layers};
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
 const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -235,6 +235,7 @@ impl<'a> PlanBuilder<'a> {
             is_watched: false,
             extra: ReplicaExtra {
                 is_initializer: initialization == Initialization::Due,
+                predecessors: writable_layers::predecessors(self, slot, revision),
                 ..self.initial_extra(id, slot, revision)
             }
             .into(),
@@ -554,6 +555,11 @@ impl<'a> PlanBuilder<'a> {
         let avoid = self.avoided_nodes(slot, replica.revision);
         if volumes_on.is_empty() && spec.has_writable_copies() {
             let home = volumes::home_of_copies(self.view.state, replica, predecessor);
+            volumes_on.extend(home.filter(|node| !avoid.contains(node)));
+        }
+        if volumes_on.is_empty() {
+            let previous = replica.extra.predecessors.first();
+            let home = previous.and_then(|id| self.view.state.replica(*id)?.node);
             volumes_on.extend(home.filter(|node| !avoid.contains(node)));
         }
         Request {

@@ -94,6 +94,7 @@ mod unhealthy;
 mod verdict;
 mod volumes;
 mod window;
+mod writable_layers;
 
 pub use adoption::{adopter, outlives_service, release, release_obstacle, selects_replica, transfer};
 pub use autoscale::{
@@ -135,3 +136,4 @@ pub use strategy::available_at;
 pub use undone::is_executing;
 pub use unhealthy::is_kept_unhealthy;
 pub use volumes::{check_volumes, demand_of_new_slot, unconfirmed_volumes};
+pub use writable_layers::{ANNOTATION_REMOVED, keeps_writable_layers};

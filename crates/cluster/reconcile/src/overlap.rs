@@ -6,7 +6,7 @@ use gantry_model::spec::{MountKind, PortMode, ServiceSpec, UpdateConfig, UpdateO
 use gantry_scheduler::eligible;
 
 use crate::builder::PlanBuilder;
-use crate::{budget, strategy, volumes};
+use crate::{budget, strategy, volumes, writable_layers};
 
 /// Scheduler filters that a replica can pass once another replica of its service has left the node.
 const CAPACITY_FILTERS: [Filter; 4] = [
@@ -17,7 +17,7 @@ const CAPACITY_FILTERS: [Filter; 4] = [
 ];
 
 /// The order of a rollout over `slots` slots. Stop-first that is only the default becomes start-first if one batch would stop
-/// every replica of a stateless service that takes requests.
+/// every replica of a stateless service that takes requests, unless the successors take over their writable layers.
 pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usize) -> UpdateOrder {
     let spec = &builder.service.spec;
     let stops_all = strategy::batch(config, slots) >= slots && !config.allow_downtime;
@@ -25,9 +25,10 @@ pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usi
         let outgoing = builder
             .replicas()
             .filter(|replica| replica.revision != builder.service.revision && replica.holds_resources());
-        let mut outgoing = outgoing.map(|replica| builder.spec_of(replica.revision));
+        let is_continued = |replica: &Replica| writable_layers::continues(builder, replica, builder.service.revision);
+        let mut outgoing = outgoing.map(|replica| (builder.spec_of(replica.revision), is_continued(replica)));
         is_service_stateless(builder)
-            && outgoing.all(|old| is_stateless(old) && !(has_host_port(old) && has_host_port(spec)))
+            && outgoing.all(|(old, is_continued)| !is_continued && is_stateless(old) && !(has_host_port(old) && has_host_port(spec)))
     };
     let mut specs = builder
         .replicas()

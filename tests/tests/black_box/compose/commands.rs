@@ -120,6 +120,7 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     project.run("up -d --no-recreate");
     assert_eq!(project.running(), "shop-db-1 shop-web-1 shop-web-2 shop-web-3");
     project.run("up --wait --scale web=2");
+    project.in_db("echo layer > /file");
     project.run("stop");
     assert!(project.cluster.all_containers().is_empty());
     assert!(project.compose("ps -a").ok().contains("Exited (0)"));
@@ -134,11 +135,14 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     let db = project.id("db");
     project.run("restart db");
     assert_ne!(project.id("db"), db);
-    assert_eq!(project.in_db("cat /data/file /anonymous/file"), "named\nanonymous\n");
+    let files = project.in_db("cat /data/file /anonymous/file /file");
+    assert_eq!(files, "named\nanonymous\nlayer\n");
     // The slot has had several replicas, each of which has printed a line.
     assert_eq!(project.compose("logs --no-log-prefix --tail 2 db").ok(), "up \nup \n");
 
-    project.run("up -d debug");
+    let _ = project.cluster.gantry(&["rm", "-f", "shop-db-1"]).ok();
+    project.run("up -d debug db");
+    assert_eq!(project.in_db("test -f /file || cat /data/file"), "named\n");
     let without_web = "services:\n  db: { <<: *base, volumes: ['data:/data', /anonymous] }\n  \
                        debug: { <<: *base, profiles: [debug] }\nvolumes: { data: {} }\n";
     project.write(without_web);

@@ -18,7 +18,7 @@ const LIFECYCLE = {
     method: Cluster.method.stopServices,
     progress: "Stopping",
     effect:
-      "These services stop serving until they are started again. Volumes and replica counts are kept; files outside of volumes are lost.",
+      "These services stop serving until they are started again. Their files, volumes and replica counts are kept.",
   },
   Start: {
     method: Cluster.method.startServices,
@@ -29,7 +29,7 @@ const LIFECYCLE = {
     method: Cluster.method.restartServices,
     progress: "Restarting",
     effect:
-      "A rollout replaces every replica of these services, and files outside of volumes are lost. Stopped services start, and jobs and migrations run again.",
+      "The replicas of these services stop and start in turn, with their files. A service with one replica is down meanwhile. Stopped services start, and jobs and migrations run again.",
   },
 };
 

@@ -346,7 +346,8 @@ impl<'a> Update<'a> {
             mark_scaled(&mut service, self.cause);
         }
         // `docker compose restart` keeps the containers.
-        if self.rollout && self.cause != UpdateCause::Restart {
+        let is_restart = matches!(self.cause, UpdateCause::Restart | UpdateCause::RestartWithFiles);
+        if self.rollout && !is_restart {
             service.pass_on_anonymous_volumes();
         }
         service.set_spec(Arc::new(self.spec));
@@ -356,8 +357,16 @@ impl<'a> Update<'a> {
             begin_rollout(builder, existing, &mut service, self.cause, reused);
         }
         let mut init_containers = service.spec.template.init_containers.iter();
-        if self.cause == UpdateCause::Restart && init_containers.any(|container| container.runs_once) {
+        if is_restart && init_containers.any(|container| container.runs_once) {
             service.metadata.restart_revision = Some(service.revision);
+        }
+        // `docker compose up` starts the containers of an unchanged service again.
+        let is_retry = || {
+            !existing.spec.replaces_replicas(&service.spec)
+                && !builder.state.replicas_of(existing.id).any(Replica::is_active)
+        };
+        if self.rollout && (self.cause == UpdateCause::RestartWithFiles || is_retry()) {
+            service.metadata.continuing_revision = Some(service.revision);
         }
         retain_exposure(builder.state, existing, &mut service);
         let public = diff::concealed(&existing.spec, &service.spec, &self.details);

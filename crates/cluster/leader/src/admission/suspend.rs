@@ -9,7 +9,7 @@ use gantry_model::object::{ANNOTATION_UNDONE, ConditionKind, Replica, ReplicaMet
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, DurationMs, Name, ServiceId, Timestamp};
-use gantry_reconcile::is_migration;
+use gantry_reconcile::{ANNOTATION_REMOVED, is_migration};
 use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 
 use super::services::update_service;
@@ -38,7 +38,7 @@ pub fn start(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> 
     Ok(start_in(state, empty(env), named(state, namespace, names)?))
 }
 
-/// Admits the replacement of all replicas of services, and the start of those that are stopped.
+/// Admits the replacement of all replicas of services by ones that take over their files, and the start of those that are stopped.
 ///
 /// # Errors
 /// Fails if a service does not exist, is being deleted or runs only once.
@@ -48,7 +48,7 @@ pub fn restart(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -
     for service in services.iter().filter(|service| names.contains(&service.name)) {
         let mut spec = ServiceSpec::clone(&service.spec);
         spec.restart_generation = spec.restart_generation.saturating_add(1);
-        update_service(&mut builder, service, spec, UpdateCause::Restart)?;
+        update_service(&mut builder, service, spec, UpdateCause::RestartWithFiles)?;
     }
     Ok(start_in(state, builder.finish(), services))
 }
@@ -111,20 +111,7 @@ pub fn stop_replica(
     let mut decision = stop_slot(state, env, service, replica.slot);
     let stop_timeout = seconds.map(|seconds| DurationMs::secs(seconds.into()).min(DURATION_MAX));
     if stop_timeout.is_some() && replica.holds_resources() {
-        let stored = replica.metadata();
-        let metadata = ReplicaMetadata {
-            stop_timeout,
-            ..stored.clone()
-        };
-        let transaction = &mut decision.transaction;
-        transaction.require.push(Precondition::MetadataUnchanged {
-            replica: replica.id,
-            version: stored.version,
-        });
-        transaction.ops.push(Op::SetMetadata {
-            replica: replica.id,
-            metadata: Box::new(metadata),
-        });
+        edit_metadata(&mut decision, replica, |metadata| metadata.stop_timeout = stop_timeout);
     }
     Ok(decision)
 }
@@ -189,7 +176,23 @@ pub fn remove_replica(state: &State, env: &dyn Env, replica: &Replica) -> Result
         reason: "removed by a user".into(),
     };
     decision.transaction.ops.extend(of_slot().map(ending));
+    if let Some(kept) = kept {
+        edit_metadata(&mut decision, kept, |metadata| {
+            let annotations = &mut metadata.annotations.set;
+            annotations.insert(ANNOTATION_REMOVED.to_string(), "true".to_string());
+        });
+    }
     Ok(decision)
+}
+
+fn edit_metadata(decision: &mut Decision, replica: &Replica, edit: impl FnOnce(&mut ReplicaMetadata)) {
+    let mut metadata = Box::new(replica.metadata().clone());
+    let replica = replica.id;
+    let version = metadata.version;
+    edit(&mut metadata);
+    let transaction = &mut decision.transaction;
+    transaction.require.push(Precondition::MetadataUnchanged { replica, version });
+    transaction.ops.push(Op::SetMetadata { replica, metadata });
 }
 
 fn service_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Service, ApiError> {

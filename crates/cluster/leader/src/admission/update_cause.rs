@@ -9,7 +9,10 @@ pub(crate) enum UpdateCause {
     Update,
     /// An update that sets the image.
     Image,
+    /// New containers replace the old ones.
     Restart,
+    /// Like [`Self::Restart`], but the new containers take over the files of the old ones, as after `docker compose restart`.
+    RestartWithFiles,
     Scale,
     /// Like [`Self::Scale`], but the next apply replaces the count.
     ScaleUntilApply,
@@ -30,7 +33,7 @@ impl fmt::Display for UpdateCause {
         formatter.write_str(match self {
             Self::Apply => "apply",
             Self::Update | Self::Image => "update",
-            Self::Restart => "restart",
+            Self::Restart | Self::RestartWithFiles => "restart",
             Self::Scale | Self::ScaleUntilApply => "scale",
             Self::Rotation => "rotation",
             Self::Certificate => "certificate",

@@ -9,6 +9,7 @@ use gantry_model::object::{ClusterRecord, LABEL_INGRESS, Node, Replica, StopCaus
 use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId};
+use gantry_reconcile::keeps_writable_layers;
 use gantry_state::{Change, Object, State};
 
 use super::ingress;
@@ -199,6 +200,8 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
                     || !replica.metadata().changes.is_default()
                     || !replica.extra.submitted_volumes.is_empty()
                     || replica.extra.is_initializer
+                    || !replica.extra.predecessors.is_empty()
+                    || keeps_writable_layers(state, replica)
             })
             .map(|node| pod_assignment(state, node, replica)),
     })
@@ -217,6 +220,8 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
         sizes: changes.granted.clone(),
         submitted_volumes: replica.extra.submitted_volumes.clone(),
         is_initializer: replica.extra.is_initializer,
+        predecessors: replica.extra.predecessors.clone(),
+        keeps_layers: keeps_writable_layers(state, replica),
         ephemeral_containers: pulled.map(|ephemeral| ephemeral.container.clone()).collect(),
         ephemeral_volumes: changes.ephemeral_volumes.clone(),
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),

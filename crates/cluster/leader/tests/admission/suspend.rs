@@ -53,6 +53,7 @@ fn stopped_service_keeps_its_spec_until_a_start_or_an_apply() {
     cluster.commit(&decision.transaction);
     let db = cluster.service("db");
     assert_eq!((db.suspension, db.spec.restart_generation), (None, 1));
+    assert_eq!(db.metadata.continuing_revision, Some(db.revision));
     assert_eq!(cluster.service("web").suspension, Some(Suspension::Starting));
 
     let missing = suspend::stop(

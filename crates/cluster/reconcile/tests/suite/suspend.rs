@@ -2,7 +2,7 @@
 
 use gantry_model::object::{Slot, Suspension};
 use gantry_model::spec::{Container, DependencyCondition};
-use gantry_reconcile::converged;
+use gantry_reconcile::{converged, keeps_writable_layers};
 
 use crate::depends::after;
 use crate::world::World;
@@ -90,4 +90,39 @@ fn one_replica_initializes_a_service_each_time_that_it_starts() {
         world.rounds(20);
     }
     assert_eq!((world.endpoints(web).len(), initializers(&world)), (4, 2));
+}
+
+#[test]
+fn writable_layers_survive_a_stop_and_a_restart_but_not_an_update() {
+    let (mut world, _) = World::with_nodes(3);
+    let mut spec = replicated(1);
+    // Its updates start first.
+    spec.expose = vec!["80".to_string()].into();
+    let web = world.apply_spec("web", spec.clone());
+    world.rounds(15);
+    let first = world.endpoints(web)[0].clone();
+
+    world.edit_service(web, |service| service.suspension = Some(Suspension::Stopped));
+    world.rounds(15);
+    let stopped = world.state.replica(first.id).expect("its record stays");
+    assert!(keeps_writable_layers(&world.state, stopped));
+    world.edit_service(web, |service| service.suspension = None);
+    world.rounds(15);
+    let second = world.endpoints(web)[0].clone();
+    assert_eq!((second.node, &second.extra.predecessors), (first.node, &vec![first.id]));
+
+    spec.restart_generation += 1;
+    world.apply_spec("web", spec.clone());
+    world.edit_service(web, |service| service.metadata.continuing_revision = Some(service.revision));
+    world.rounds(30);
+    let third = world.endpoints(web)[0].clone();
+    assert_eq!((third.node, &third.extra.predecessors), (first.node, &vec![second.id]));
+
+    spec.restart_generation += 1;
+    world.apply_spec("web", spec);
+    world.rounds(30);
+    let fourth = world.endpoints(web)[0];
+    assert!(fourth.id != third.id && fourth.extra.predecessors.is_empty());
+    let replaced = world.state.replica(third.id).expect("its record stays");
+    assert!(!keeps_writable_layers(&world.state, replaced));
 }

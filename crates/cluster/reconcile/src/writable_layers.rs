@@ -1,0 +1,67 @@
+//! Passes the writable layers of a replica on to its successor, where Docker would start the same containers again: after a stop, an
+//! exit or a restart.
+//!
+//! **Invariant:** a layer has one user, so a successor that starts while its predecessor may run gets a new one.
+//! Out of scope: pinning. The successor only prefers its predecessor's node.
+
+use gantry_model::ReplicaId;
+use gantry_model::object::{Replica, Service, Slot, StopCause};
+use gantry_model::phase::Desired;
+use gantry_state::State;
+
+use crate::builder::PlanBuilder;
+use crate::plan::HISTORY_PER_SLOT;
+
+/// The annotation of a replica that a user has removed, and whose record stays to locate its volumes.
+pub const ANNOTATION_REMOVED: &str = "gantry.removed";
+
+/// Returns the [predecessors](gantry_model::object::ReplicaExtra::predecessors) of a new replica of `revision` in `slot`.
+pub(crate) fn predecessors(builder: &PlanBuilder<'_>, slot: Slot, revision: u32) -> Vec<ReplicaId> {
+    let placed = builder.slot(slot).iter().filter(|replica| replica.node.is_some());
+    // After a failed update, an older replica has outlasted the newest.
+    let last = placed.clone().max_by_key(|replica| (replica.observed.at, replica.created_at));
+    let Some(last) = last.filter(|last| was_only_stopped(last) && continues(builder, last, revision)) else {
+        return Vec::new();
+    };
+    let has_started = last.observed.started_at.is_some();
+    let earlier = if has_started { &[][..] } else { &last.extra.predecessors };
+    if placed.clone().any(|replica| replica.holds_resources()) || (!has_started && earlier.is_empty()) {
+        return Vec::new();
+    }
+    let all = std::iter::once(&last.id).chain(earlier);
+    all.take(HISTORY_PER_SLOT).copied().collect()
+}
+
+/// Returns whether a replica of `revision` takes over the writable layers of `earlier`, once that has stopped.
+pub(crate) fn continues(builder: &PlanBuilder<'_>, earlier: &Replica, revision: u32) -> bool {
+    let spec = builder.spec_of(revision);
+    let is_restarted = || {
+        is_restart(builder.service, earlier, revision) && builder.spec_of(earlier.revision).template == spec.template
+    };
+    (earlier.revision == revision || is_restarted()) && spec.lasting_layers().next().is_some()
+}
+
+/// Returns whether the node that stops a replica has to keep its writable layers for a successor.
+#[must_use]
+pub fn keeps_writable_layers(state: &State, replica: &Replica) -> bool {
+    let reason = &replica.desired_reason;
+    let is_continued = |service: &Service| {
+        let is_restarted = reason.is(StopCause::Replaced) && is_restart(service, replica, service.revision);
+        (reason.is(StopCause::Other) || is_restarted) && service.spec.lasting_layers().next().is_some()
+    };
+    replica.desired == Desired::Stop && state.service(replica.service).is_some_and(is_continued)
+}
+
+/// Whether `revision` restarts that of `earlier`, or rolls such a restart back.
+fn is_restart(service: &Service, earlier: &Replica, revision: u32) -> bool {
+    service.metadata.continuing_revision == Some(revision.max(earlier.revision))
+}
+
+/// Whether the replica has not been deleted, scaled in or moved.
+fn was_only_stopped(replica: &Replica) -> bool {
+    let cause = replica.desired_reason.cause();
+    matches!(cause, None | Some(StopCause::Other | StopCause::Replaced))
+        && replica.desired < Desired::Remove
+        && !replica.is_disrupted()
+        && !replica.metadata().annotations.set.contains_key(ANNOTATION_REMOVED)
+}

@@ -395,12 +395,13 @@ impl Worker {
         self.current = Some(Box::pin(async move { Vec::from_iter(operation.await) }));
     }
 
-    /// Whether a successful exit that the agent did not witness is disregarded after a reboot: what an init container has set up may
-    /// be gone, and a server may have exited with 0 because the host was shutting down.
+    /// Whether a final exit that the agent did not witness is disregarded after a reboot: what an init container has set up may
+    /// be gone, and a server may have exited because the host was shutting down.
     fn reruns_after_reboot(&self, index: usize) -> bool {
         let policy = &self.record.machine.policy().members[index].policy;
         (policy.role == Role::Init && !policy.runs_once)
-            || (policy.role == Role::Service && policy.restart.condition == RestartCondition::OnFailure)
+            || (policy.role == Role::Service
+                && (policy.restart.condition == RestartCondition::OnFailure || policy.restart.restarts_interrupted))
     }
 
     /// Returns the handover if a client attaches to this container, which is the first.

@@ -202,7 +202,7 @@ fn wait_fails_when_a_replica_exits_soon_after_its_start() {
 #[test]
 fn wait_fails_when_a_replica_keeps_exiting_soon_after_its_start() {
     let cluster = &start(1);
-    let text = "name: again\nservices: { again: { image: 'busybox:v1', command: [sh, -c, 'sleep 1; exit 3'] } }";
+    let text = "name: again\nservices: { again: { image: 'busybox:v1', restart: always, command: [sh, -c, 'sleep 1; exit 3'] } }";
     let manifest = cluster.manifest("again.yaml", text);
     let output = cluster.gantry(&["apply", "-f", &manifest, "--wait", "--timeout", "12s"]);
     assert_ne!(output.code, 0, "the service is crash looping: {output:?}");
@@ -259,6 +259,7 @@ services:
   hungry:
     <<: *base
     mem_limit: 16m
+    restart: on-failure
     command: ["sh", "-c", "sleep 0.2; exec dd if=/dev/zero of=/dev/null bs=64M count=1"]
 "#,
     );

@@ -75,6 +75,7 @@ impl Worker {
                     self.message_reader(index),
                     container.attempt(),
                     self.reruns_after_reboot(index),
+                    self.record.machine.policy().members[index].policy.restart.restarts_interrupted,
                 )
             })
             .collect();
@@ -84,15 +85,15 @@ impl Worker {
             }
             let mut events = Vec::new();
             let mut found = Vec::new();
-            for (reader, attempt, reruns) in wanted {
+            for (reader, attempt, reruns, ignores_code) in wanted {
                 let id = reader.id;
                 let process = process::find(shared.drivers.runtime.as_ref(), id, attempt).await;
                 if let RecoveredContainer::Exited(exit) = process {
                     events.extend(reader.read(exit).await);
                 }
-                let has_succeeded = matches!(process, RecoveredContainer::Exited(exit) if exit.code == 0);
+                let is_final = matches!(process, RecoveredContainer::Exited(exit) if exit.code == 0 || ignores_code);
                 let is_stale =
-                    reruns && has_succeeded && shared.on_disk(move |disk| disk.has_rebooted_since_start(id)).await;
+                    reruns && is_final && shared.on_disk(move |disk| disk.has_rebooted_since_start(id)).await;
                 found.push(if is_stale { RecoveredContainer::Missing } else { process });
             }
             events.push(Event::Recovered(found));

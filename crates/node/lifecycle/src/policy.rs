@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use gantry_model::spec::{
-    Container, ContainerSpec, HealthCheck, HealthTest, Hooks, Probes, RestartCondition, RestartPolicy, ServiceSpec,
+    Container, ContainerSpec, HealthCheck, HealthTest, Hooks, JoinKind, Probes, RestartCondition, RestartPolicy,
+    ServiceSpec,
 };
 use gantry_model::{BoxedOrDefault, DurationMs, Name};
 use serde::{Deserialize, Serialize};
@@ -107,6 +108,15 @@ impl ContainerPolicy {
         }
     }
 
+    /// Returns the policy for a failure that is not the container's own exit.
+    pub(crate) fn after_interruption(&self) -> Self {
+        let mut policy = self.clone();
+        if self.restart.restarts_interrupted && self.restart.condition == RestartCondition::None {
+            policy.restart.condition = RestartCondition::OnFailure;
+        }
+        policy
+    }
+
     /// Returns the health check to run, given that of the image.
     pub(crate) fn health_check(&self, image: Option<HealthCheck>) -> Option<HealthCheck> {
         let is_checked = self.role != Role::Init && self.probes.is_default();
@@ -186,6 +196,11 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
         let limit = spec.job.backoff_limit.filter(|_| spec.mode.is_job());
         policy.counts_starts = limit.is_some();
         policy.restart = spec.restart.clone().into_inner();
+        policy.restart.restarts_interrupted &= !spec.mode.is_job() && !container.runs_once;
+        // The kernel kills a container with the PID namespace that it has joined, which looks like an exit of its own.
+        if container.joins.iter().any(|join| join.kind == JoinKind::Pid) {
+            policy = policy.after_interruption();
+        }
         if let Some(limit) = limit
             && policy.restart.max_attempts.is_none_or(|own| own >= limit)
         {

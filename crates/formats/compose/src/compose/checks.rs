@@ -105,6 +105,7 @@ fn one_off_services(services: &mut [ParsedService], sink: &Sink) {
         };
         if !service.has_restart {
             service.spec.restart.condition = RestartCondition::None;
+            service.spec.restart.restarts_interrupted = false;
         } else if service.spec.restart.condition == RestartCondition::Any {
             let message = format!(
                 "service '{}' is restarted only on failure, or it would never complete",

@@ -46,11 +46,13 @@ pub(crate) fn restart(service: &Cursor<'_>, mode: Mode) -> Option<RestartPolicy>
     }))
 }
 
-/// Lets a service complete unless a setting implies that it is a server. Unlike in Compose, a failure is still restarted.
+/// Applies Compose's default, `no`, unless a setting implies that the service is a server. The cluster replaces a replica that is lost
+/// with its node, so one that is lost in a shorter reboot also comes back.
 pub(crate) fn allow_completion(service: &Cursor<'_>, spec: &mut ServiceSpec) {
     let is_configured = service.get("restart").is_some() || service.get("deploy").is_some();
     if !is_configured && spec.stateful.is_none() && spec.autoscale.is_none() {
-        spec.restart.condition = RestartCondition::OnFailure;
+        spec.restart.condition = RestartCondition::None;
+        spec.restart.restarts_interrupted = true;
     }
 }
 

@@ -92,7 +92,7 @@ impl ContainerMachine {
             Role::Standalone => self.end(Ending::Failed, reason),
             Role::Init if self.is_wanted() => self.reset(),
             Role::Init | Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) | Role::Ephemeral => {
-                self.restart_or_end(Err(reason), ran, policy, now);
+                self.restart_or_end(Err(reason), ran, &policy.after_interruption(), now);
             }
         }
     }

@@ -43,6 +43,9 @@ impl ContainerMachine {
                 let retryable = true;
                 self.on_start_failed(Failure { reason, retryable }, policy, now);
             }
+            reason if matches!(self.stage, Stage::Stopping { .. }) => {
+                self.restart_or_end(reason, ran, &policy.after_interruption(), now);
+            }
             reason => self.restart_or_end(reason, ran, policy, now),
         }
     }
@@ -98,7 +101,7 @@ impl ContainerMachine {
             return self.end(Ending::Rejected, failure.reason);
         }
         if !self.is_wanted() || self.has_run || matches!(policy.role, Role::Dependent(_)) {
-            return self.restart_or_end(Err(failure.reason), DurationMs::ZERO, policy, now);
+            return self.restart_or_end(Err(failure.reason), DurationMs::ZERO, &policy.after_interruption(), now);
         }
         self.failures += 1;
         if !failure.retryable || self.failures >= PREPARE_ATTEMPTS_MAX {

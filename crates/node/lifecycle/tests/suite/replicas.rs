@@ -641,3 +641,17 @@ fn an_init_container_that_runs_once_is_skipped_elsewhere_and_not_repeated_by_a_r
     fixture.step(Event::Recovered(vec![RecoveredContainer::Missing; 2]));
     assert_eq!(fixture.observed().containers[0].state, RunState::Terminated);
 }
+
+#[test]
+fn a_container_without_restarts_can_still_come_back_after_a_reboot() {
+    let mut policy = policy_for(Role::Service);
+    policy.restart.condition = RestartCondition::None;
+    policy.restart.restarts_interrupted = true;
+    let mut fixture = Fixture::new(replica(vec![policy]));
+    fixture.start(0);
+    fixture.step(Event::Recovered(vec![RecoveredContainer::Missing]));
+    assert_eq!(fixture.wake(), "P0");
+    fixture.start(0);
+    fixture.exit(0, 3);
+    assert_eq!(fixture.outcome(), (Phase::Failed, "exit code 3"));
+}

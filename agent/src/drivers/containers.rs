@@ -36,7 +36,7 @@ use super::sandbox::Sandboxes;
 use super::user_ids::{KEPT_DIRECTORY, UserRanges};
 use super::{
     AttachedStreams, EXIT_NOT_RUN, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount, ReadySource, Runtime,
-    StartedContainer, cdi, exec, kept_layer, log_driver, volumes,
+    StartedContainer, cdi, exec, kept_layer, log_driver, oom_kills, volumes,
 };
 use crate::config::AgentConfig;
 use crate::host::blocking;
@@ -656,6 +656,10 @@ impl Runtime for Containers {
     async fn memory_usage(&self, replica: ReplicaId) -> Option<gantry_model::ByteSize> {
         let stats = self.call(replica, |handle| handle.stats()).await;
         stats.ok().map(|stats| stats.memory.working_set)
+    }
+
+    async fn wait_oom_kill(&self, replica: ReplicaId, known: Option<u64>) -> Result<u64, ApiError> {
+        oom_kills::wait(replica, self.call(replica, Handle::watch_oom).await?, known).await
     }
 
     async fn find(&self, replica: ReplicaId, attempt: Attempt) -> Result<RecoveredContainer, ApiError> {

@@ -12,6 +12,7 @@ pub(crate) mod images;
 mod kept_layer;
 pub(crate) mod local_network;
 mod log_driver;
+mod oom_kills;
 mod sandbox;
 pub(crate) mod service_network;
 mod user_ids;
@@ -270,6 +271,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns the memory that a running container uses, if that is known.
     async fn memory_usage(&self, _replica: ReplicaId) -> Option<gantry_model::ByteSize> {
         None
+    }
+
+    /// Waits until the OOM killer has killed more processes of a container than `known`, by default than so far. Returns their number.
+    async fn wait_oom_kill(&self, _replica: ReplicaId, _known: Option<u64>) -> Result<u64, ApiError> {
+        std::future::pending().await
     }
 
     /// Looks up the container of the given attempt.

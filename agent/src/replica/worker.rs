@@ -8,6 +8,7 @@
 
 mod images;
 mod in_place;
+mod memory;
 mod reports;
 mod teardown;
 
@@ -89,6 +90,8 @@ pub(crate) struct Worker {
     hook_tasks: BTreeMap<usize, AbortHandle>,
     /// The task that fetches each container's new image.
     image_tasks: BTreeMap<usize, AbortHandle>,
+    /// The task that waits for an OOM kill in each container.
+    oom_tasks: BTreeMap<usize, AbortHandle>,
     /// The task that polls the replica's ports.
     listen_task: Option<AbortHandle>,
     /// A task updates the projected volumes.
@@ -115,6 +118,8 @@ enum Outcome {
     Pulled(usize, String, Result<String, String>),
     Resized(usize, Attempt, Result<Box<Resources>, String>),
     ResizeDue,
+    /// With the number of kills so far.
+    OomKilled(usize, Attempt, u64),
     Event(Option<Event>),
     Events(Vec<Event>),
     /// With what the drain waits for.
@@ -184,6 +189,7 @@ impl Worker {
             prepare_lock: Arc::default(),
             hook_tasks: BTreeMap::new(),
             image_tasks: BTreeMap::new(),
+            oom_tasks: BTreeMap::new(),
             listen_task: None,
             follows_projections: false,
             is_resizing: false,
@@ -277,6 +283,7 @@ impl Worker {
                 }
             }
             Wake::Task(Ok(Outcome::Resized(index, attempt, result))) => self.on_resized(index, attempt, result),
+            Wake::Task(Ok(Outcome::OomKilled(index, attempt, kills))) => self.on_oom_kill(index, attempt, kills),
             Wake::Task(Ok(Outcome::ResizeDue)) => self.is_resizing = false,
             Wake::Task(Ok(Outcome::Event(Some(event)))) => self.step(event),
             Wake::Task(Ok(Outcome::Events(events))) => events.into_iter().for_each(|event| self.step(event)),
@@ -492,6 +499,7 @@ impl Worker {
     }
 
     fn prepare(&mut self, index: usize) {
+        self.unwatch_memory(index);
         self.cancel_hooks(index);
         let shared = Arc::clone(&self.shared);
         let item = self.record.item.clone();
@@ -621,6 +629,7 @@ impl Worker {
             Operation::Wait => {
                 self.watch_process(index);
                 self.watch_joins(index);
+                self.watch_memory(index);
                 let reader = self.message_reader(index);
                 self.tasks
                     .spawn_boxed(async move { Outcome::Events(reader.precede(event.await).await) });

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use gantry_lifecycle::{ContainerEvent, Event};
 use gantry_model::phase::Phase;
+use gantry_model::spec::ReplicaTemplate;
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
 
 use super::history::Values;
@@ -71,16 +73,13 @@ impl Sampler {
                 };
                 self.readings.insert(container, reading);
                 let kills = usage.oom_kills;
-                // An exit reports its own kill.
+                // An exit reports its own kill, and the worker those in a container with a limit.
                 if kills > 0
                     && self.oom_kills.insert(container, kills) != Some(kills)
                     && (previous.is_some() || is_new)
-                    && observed.pid.is_some()
-                    && observed.oom_killed_at().is_none()
+                    && observed.oom_killed_at() <= previous.map(|reading| reading.at)
                 {
-                    let message =
-                        format!("a process was killed for lack of memory ({kills} so far): raise the memory limit");
-                    self.shared.outbox.warn(key.id, message);
+                    self.report_oom_kill(key.id, &spec.template, container);
                 }
                 let (cpu_millis, memory_bytes) = total.get_or_insert_default();
                 // The CPU time of a container that an earlier agent started accrued over an unknown period.
@@ -95,6 +94,14 @@ impl Sampler {
         let readings = &self.readings;
         self.oom_kills.retain(|container, _| readings.contains_key(container));
         (self, rows)
+    }
+
+    fn report_oom_kill(&self, replica: ReplicaId, template: &ReplicaTemplate, container: ReplicaId) {
+        let mut members = template.init_containers.iter().chain(&template.containers);
+        if let Some(index) = members.position(|member| template.container_id(replica, &member.name) == container) {
+            let event = Event::Container(index, ContainerEvent::OomKilled);
+            drop(self.shared.requests.send((replica, event)));
+        }
     }
 }
 

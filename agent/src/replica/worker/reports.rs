@@ -123,6 +123,11 @@ impl Worker {
                 };
                 (kind, Some(format!("pre-stop hook of container {name} failed: {error}")))
             }
+            ContainerEvent::OomKilled if self.record.machine.containers().get(index)?.is_running() => {
+                let name = &self.record.container(index).0.name;
+                let message = format!("a process of container {name} was killed for lack of memory: raise the memory limit");
+                (EventKind::Warning, Some(message))
+            }
             ContainerEvent::HooksFinished { error: Some(_), .. } if is_watched() => (EventKind::PostStartFailed, None),
             ContainerEvent::Checked { result, .. } if result.exit_code != 0 && is_watched() => {
                 (EventKind::ProbeFailed, None)

@@ -49,10 +49,13 @@ pub(crate) fn degradation(state: &State, service: &Service, tally: &Tally<'_>, n
 }
 
 fn out_of_memory(state: &State, replica: &Replica, now: Timestamp) -> Option<Degradation> {
-    let until = Some(replica.observed.oom_killed_at()?.after(OOM_PERIOD)).filter(|until| *until > now)?;
+    let at = replica.observed.oom_killed_at()?;
+    let until = Some(at.after(OOM_PERIOD)).filter(|until| *until > now)?;
+    let is_child = replica.observed.child_oom_killed_at() == Some(at);
+    let victim = if is_child { "a process of " } else { "" };
     Some(Degradation {
         reason: ConditionReason::OutOfMemory,
-        message: format!("{} was killed for lack of memory", display_name(state, replica)),
+        message: format!("{victim}{} was killed for lack of memory", display_name(state, replica)),
         until: Some(until),
     })
 }

@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use crate::CgroupError;
 use crate::error::{read_keyed, write};
@@ -49,8 +50,9 @@ pub struct OomWatch {
 
 #[derive(Debug)]
 enum Descriptor {
-    /// v2 notifies of changes to `memory.events`.
-    Inotify(Inotify),
+    /// v2 raises `POLLPRI` on `memory.events` from a change until the next read, which an epoll instance turns into `POLLIN`. inotify
+    /// would allow only 128 watched cgroups, and leave none of root's instances to other programs.
+    Poll(Epoll, File),
     /// v1 uses an eventfd, and requires the watched file to stay open.
     Event(
         EventFd,
@@ -67,11 +69,12 @@ impl OomWatch {
         };
         let descriptor = match cgroup {
             CgroupPath::V2(_) => {
-                let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK);
-                let inotify = inotify.map_err(|errno| failed(errno.into()))?;
-                let added = inotify.add_watch(&source.file, AddWatchFlags::IN_MODIFY);
+                let events = File::open(&source.file).map_err(failed)?;
+                events.read_at(&mut [0; 256], 0).map_err(failed)?;
+                let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC).map_err(|errno| failed(errno.into()))?;
+                let added = epoll.add(&events, EpollEvent::new(EpollFlags::EPOLLPRI, 0));
                 added.map_err(|errno| failed(errno.into()))?;
-                Descriptor::Inotify(inotify)
+                Descriptor::Poll(epoll, events)
             }
             CgroupPath::V1(dir) => {
                 let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
@@ -94,9 +97,15 @@ impl OomWatch {
     #[must_use]
     pub fn fd(&self) -> BorrowedFd<'_> {
         match &self.descriptor {
-            Descriptor::Inotify(inotify) => inotify.as_fd(),
+            Descriptor::Poll(epoll, _) => epoll.0.as_fd(),
             Descriptor::Event(event, _) => event.as_fd(),
         }
+    }
+
+    /// Returns the number of kills in the cgroup's lifetime, as of the subscription or the last [`Self::take`].
+    #[must_use]
+    pub const fn total(&self) -> u64 {
+        self.reported
     }
 
     /// Returns the number of kills since the last call. v1 may notify before the kill is counted and not again
@@ -106,7 +115,7 @@ impl OomWatch {
     /// Fails if the cgroup has been removed.
     pub fn take(&mut self) -> Result<u64, CgroupError> {
         match &self.descriptor {
-            Descriptor::Inotify(inotify) => drop(inotify.read_events()),
+            Descriptor::Poll(_, events) => drop(events.read_at(&mut [0; 256], 0)),
             Descriptor::Event(event, _) => drop(event.read()),
         }
         let count = self.source.count()?;

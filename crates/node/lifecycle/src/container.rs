@@ -69,6 +69,9 @@ pub struct ContainerMachine {
     /// When the run before that one had ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     earlier_exit_at: Option<Timestamp>,
+    /// When the OOM killer last killed another process than the init process, in the current run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    child_oom_killed_at: Option<Timestamp>,
     /// The message that the last run has left.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     termination_message: String,
@@ -118,7 +121,8 @@ impl ContainerMachine {
                 self.message = message;
                 self.reason = Some(StateReason::MountError);
             }
-            ContainerEvent::PrepareBlocked(_) | ContainerEvent::MountBlocked(_) => {}
+                        ContainerEvent::OomKilled if self.is_running() && !self.is_exiting => self.child_oom_killed_at = Some(now),
+            ContainerEvent::PrepareBlocked(_) | ContainerEvent::MountBlocked(_) | ContainerEvent::OomKilled => {}
             ContainerEvent::LeftMessage(message) => self.next_termination_message = message,
             ContainerEvent::Started { attempt, .. }
             | ContainerEvent::StartFailed { attempt, .. }
@@ -254,6 +258,11 @@ impl ContainerMachine {
     /// Returns the time of the exit before [`Self::last_exit`].
     pub(crate) fn earlier_exit_at(&self) -> Option<Timestamp> {
         self.earlier_exit_at
+    }
+
+    /// Returns when the OOM killer last killed another process than the init process, in the current run.
+    pub(crate) fn child_oom_killed_at(&self) -> Option<Timestamp> {
+        self.child_oom_killed_at
     }
 
     /// Returns how often the container has exited.

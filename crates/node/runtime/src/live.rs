@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 
-use gantry_cgroup::{Limits, Stats};
+use gantry_cgroup::{Limits, OomWatch, Stats};
 use gantry_model::spec::Resources;
 use gantry_shim::wire::Request;
 
@@ -64,6 +64,14 @@ impl Handle {
     /// Fails if the cgroup cannot be read.
     pub fn usage(&self) -> Result<gantry_cgroup::Usage, HandleError> {
         Ok(self.group.usage()?)
+    }
+
+    /// Subscribes to the OOM kills in the container.
+    ///
+    /// # Errors
+    /// Fails if the cgroup no longer exists.
+    pub fn watch_oom(&self) -> Result<OomWatch, HandleError> {
+        Ok(self.group.watch_oom()?)
     }
 
     /// Returns the container's PIDs, including execs, in the caller's PID namespace and in no particular order.

@@ -114,6 +114,8 @@ pub enum ContainerEvent {
         /// The start attempt.
         attempt: Attempt,
     },
+    /// The OOM killer has killed a process of the container. If that was its init process, the exit supersedes this.
+    OomKilled,
     /// The termination message of the exit that is reported next.
     LeftMessage(String),
     /// The container exited.

@@ -54,6 +54,7 @@ impl ContainerMachine {
     pub(super) fn record_exit(&mut self, exit: Exit) -> DurationMs {
         self.pid = None;
         self.is_paused = false;
+        self.child_oom_killed_at = None;
         self.earlier_exit_at = self.last_exit.replace(exit).map(|earlier| earlier.at);
         self.last_run_started_at = self.started_at;
         self.termination_message = std::mem::take(&mut self.next_termination_message);

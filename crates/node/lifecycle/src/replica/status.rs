@@ -80,7 +80,7 @@ impl Machine {
             return true;
         };
         let has_details = only.restarts() > 0 || !only.last_run().1.is_empty() || only.is_starting();
-        (member.policy.reports_details && has_details) || !self.sizes.is_empty()
+        (member.policy.reports_details && has_details) || !self.sizes.is_empty() || only.child_oom_killed_at().is_some()
     }
 
     pub(super) fn has_ready_containers(&self) -> bool {
@@ -264,7 +264,7 @@ impl Machine {
             last_exit: container.last_exit(),
             last_run_started_at,
             earlier_exit_at: container.earlier_exit_at(),
-            child_oom_killed_at: None,
+            child_oom_killed_at: container.child_oom_killed_at(),
             is_stopped: false,
             termination_message: termination_message.into(),
             health: container.health(),

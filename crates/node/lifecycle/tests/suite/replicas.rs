@@ -655,3 +655,15 @@ fn a_container_without_restarts_can_still_come_back_after_a_reboot() {
     fixture.exit(0, 3);
     assert_eq!(fixture.outcome(), (Phase::Failed, "exit code 3"));
 }
+
+#[test]
+fn the_oom_kill_of_a_child_is_reported_until_the_container_exits() {
+    let mut fixture = Fixture::of(&[Role::Service]);
+    fixture.start(0);
+    fixture.step(Event::Container(0, ContainerEvent::OomKilled));
+    assert_eq!(fixture.status(), (true, ""));
+    assert_eq!(fixture.observed().oom_killed_at(), Some(fixture.now));
+    fixture.exit(0, 0);
+    fixture.step(Event::Container(0, ContainerEvent::OomKilled));
+    assert_eq!(fixture.observed().oom_killed_at(), None);
+}

@@ -186,13 +186,16 @@ fn changes(before: Option<&Replica>, after: &Replica, is_deleted: bool, now: Tim
         add(at, "start", None);
     }
     if let Some(exit) = (*new.last_exit).filter(|exit| Some(*exit) != *old.last_exit) {
-        if exit.oom_killed {
+        if exit.oom_killed && old.child_oom_killed_at().is_none() {
             add(exit.at, "oom", None);
         }
         if after.desired != Desired::Run {
             add(exit.at, "stop", None);
         }
         add(exit.at, "die", Some(exit.code));
+    }
+    if let Some(at) = new.child_oom_killed_at().filter(|at| Some(*at) != old.child_oom_killed_at()) {
+        add(at, "oom", None);
     }
     if new.is_paused() != old.is_paused() && after.is_active() && new.pid.is_some() && new.pid == old.pid {
         add(new.at, if new.is_paused() { "pause" } else { "unpause" }, None);
@@ -239,8 +242,11 @@ mod tests {
         let running = replica(&json!({ "phase": "running", "started_at": 2 }));
         let restarted = replica(&json!({ "phase": "running", "started_at": 4, "last_exit": exit }));
         let failed = replica(&json!({ "phase": "failed", "started_at": 2, "last_exit": exit }));
+        let containers = json!([{ "name": "web", "state": "running", "child_oom_killed_at": 3 }]);
+        let survived = replica(&json!({ "phase": "running", "started_at": 2, "containers": containers }));
         assert_eq!(actions(Some(&running), &restarted), ["oom", "die", "start"]);
         assert_eq!(actions(None, &failed), ["create", "start", "oom", "die"]);
         assert!(actions(Some(&running), &running).is_empty());
+        assert_eq!(actions(Some(&running), &survived), ["oom"]);
     }
 }

@@ -144,6 +144,8 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
     } else {
         ""
     };
+    let defect = member.status.as_ref().and_then(ServiceStatus::defect);
+    let is_out_of_memory = defect.is_some_and(|defect| defect.reason == ConditionReason::OutOfMemory);
     let how = match culprit.exit {
         _ if matches!(
             observed.reason,
@@ -153,12 +155,10 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
             message.to_string()
         }
         Some(Exit { code, oom_killed, .. }) if oom_killed && code != 0 => {
-            let mut containers = member.service.spec.template.all();
-            let own =
-                containers.find(|container| culprit.container.as_ref().is_none_or(|name| container.name == *name));
-            let limit = own.and_then(|container| container.resources.memory_limit);
-            let limit = limit.map(|limit| format!(" (its limit is {limit})"));
-            format!("was killed for lack of memory{}", limit.unwrap_or_default())
+            format!("was killed for lack of memory{}", memory_limit(culprit, member))
+        }
+        _ if is_out_of_memory && observed.child_oom_killed_at().is_some() => {
+            format!("has lost a process for lack of memory{}", memory_limit(culprit, member))
         }
         _ if observed.is_unhealthy() && observed.pid.is_some() => format!("is unhealthy: {message}"),
         Some(Exit { code, .. }) if STOP_CODES.contains(&code) && !message.is_empty() => format!("failed: {message}"),
@@ -170,6 +170,14 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
         None => return None,
     };
     Some(format!("{name} {}", how.trim_end_matches(": ")))
+}
+
+/// Returns the remark about a container's memory limit, if it has one.
+fn memory_limit(culprit: &Culprit, member: &Member) -> String {
+    let mut containers = member.service.spec.template.all();
+    let own = containers.find(|container| culprit.container.as_ref().is_none_or(|name| container.name == *name));
+    let limit = own.and_then(|container| container.resources.memory_limit);
+    limit.map(|limit| format!(" (its limit is {limit})")).unwrap_or_default()
 }
 
 /// Returns what usually resolves the failure, unless that depends on the logs.

@@ -76,6 +76,7 @@ impl Culprit {
         let observed = &self.replica.observed;
         self.exit.is_some_and(|exit| exit.code != 0 || self.replica.is_active())
             || observed.is_unhealthy()
+            || observed.child_oom_killed_at().is_some()
             || observed.reason == Some(StateReason::WrongPort)
             || matches!(observed.phase, Phase::Failed | Phase::Rejected)
     }

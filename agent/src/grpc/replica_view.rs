@@ -46,6 +46,9 @@ fn to_container(shared: &Shared, record: &Record, index: usize, node: &str) -> C
         observed.health = machine.health();
         observed.reason = machine.reason();
         observed.restarts = machine.restarts();
+        if matches!(machine.stage(), gantry_lifecycle::Stage::Ended(_)) {
+            observed.phase = observed.phase.max(Phase::Stopped);
+        }
         name = format!("{name}/{}", own.name);
     }
     let spec = &item.spec;

@@ -41,6 +41,9 @@ pub(super) async fn create(service: &NodeService, request: CreateContainerReques
 }
 
 pub(super) async fn start(service: &NodeService, container: &str) -> Result<Container, ApiError> {
+    if replicas::is_qualified(container) {
+        return replicas::start(service, container).await;
+    }
     let (id, entry) = service.engine.find(container)?;
     service.engine.start(id, &entry, None).await?;
     Ok(service.engine.to_container(&entry))
@@ -62,8 +65,12 @@ pub(super) async fn stop(
         text => Some(parse_signal(text)?),
     };
     let grace = request.grace_ms.map(DurationMs);
-    if then_start && replicas::is_qualified(&request.container) {
-        return replicas::restart(service, &request.container, StopOptions { grace, signal }).await;
+    if replicas::is_qualified(&request.container) {
+        let options = StopOptions { grace, signal };
+        return match then_start {
+            true => replicas::restart(service, &request.container, options).await,
+            false => replicas::stop(service, &request.container, options).await,
+        };
     }
     service
         .engine

@@ -1,10 +1,11 @@
-//! Restarts, signals and pauses a container of a replica that is named as `NAMESPACE/ID` or `NAMESPACE/ID/CONTAINER`.
+//! Restarts, signals, pauses, stops and starts a container of a replica that is named as `NAMESPACE/ID` or `NAMESPACE/ID/CONTAINER`.
 //!
 //! **Invariant:** a container is recorded as paused for as long as it is frozen, so that it gets no traffic, no probe fails it, and a
 //! stop thaws it, also after a restart of the agent.
 
-use gantry_lifecycle::{ContainerEvent, ContainerMachine, Event, Stage, StopOptions};
+use gantry_lifecycle::{ContainerEvent, ContainerMachine, Event, Role, Stage, State, StopOptions};
 use gantry_model::container::Container;
+use gantry_model::phase::Desired;
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId};
 
 use super::super::{NodeService, split_container};
@@ -54,6 +55,22 @@ impl<'a> Member<'a> {
         self.service.inspect(&self.record.item.id.to_string())
     }
 
+    /// Fencing relies on the grace period of the spec, and a lost lease does not shorten a stop in progress.
+    fn grace(&self, options: StopOptions) -> DurationMs {
+        let own = self.record.container(self.index).0.spec.stop_grace();
+        let is_leased = self.record.item.spec.is_leased();
+        options.grace.filter(|grace| !is_leased || *grace < own).unwrap_or(own)
+    }
+
+    /// Fails unless the replica can do without the container. The leader stops and starts the others, with their replica.
+    fn require_dependent(&self) -> Result<(), ApiError> {
+        if matches!(self.record.machine.policy().members[self.index].policy.role, Role::Dependent(_)) {
+            return Ok(());
+        }
+        let error = ApiError::invalid(self.object(), "starts and stops that container only as a whole");
+        Err(error.hint("name the replica as `gantry ps` shows it"))
+    }
+
     /// Sends an event to the replica's worker, and waits until the record shows its effect.
     async fn request(
         &mut self,
@@ -101,13 +118,7 @@ pub(super) async fn restart(service: &NodeService, name: &str, options: StopOpti
     if matches!(member.machine().stage(), Stage::Ended(_)) {
         return Err(ApiError::conflict(member.object(), "is not running").hint("start it with `gantry start`"));
     }
-    let own_grace = member.record.container(member.index).0.spec.stop_grace();
-    // Fencing relies on the grace period of the spec, and a lost lease does not shorten a stop in progress.
-    let is_leased = member.record.item.spec.is_leased();
-    let grace = options
-        .grace
-        .filter(|grace| !is_leased || *grace < own_grace)
-        .unwrap_or(own_grace);
+    let grace = member.grace(options);
     let event = ContainerEvent::RestartWith(StopOptions {
         grace: Some(grace),
         ..options
@@ -116,6 +127,36 @@ pub(super) async fn restart(service: &NodeService, name: &str, options: StopOpti
     let is_done =
         |machine: &ContainerMachine| machine.started_at() != before || matches!(machine.stage(), Stage::Ended(_));
     member.request(event, grace + REQUEST_TIMEOUT, is_done).await?;
+    member.describe()
+}
+
+/// Stops a container that shares the network of the first one. It stays stopped until it is started, or its replica is replaced.
+pub(super) async fn stop(service: &NodeService, name: &str, options: StopOptions) -> Result<Container, ApiError> {
+    let mut member = Member::find(service, name).await?;
+    member.require_dependent()?;
+    let grace = member.grace(options);
+    let event = ContainerEvent::Stop(StopOptions {
+        grace: Some(grace),
+        ..options
+    });
+    let is_done = |machine: &ContainerMachine| matches!(machine.stage(), Stage::Ended(_));
+    member.request(event, grace + REQUEST_TIMEOUT, is_done).await?;
+    member.describe()
+}
+
+/// Undoes [`stop`], unless the replica is being stopped.
+pub(super) async fn start(service: &NodeService, name: &str) -> Result<Container, ApiError> {
+    let mut member = Member::find(service, name).await?;
+    member.require_dependent()?;
+    let machine = &member.record.machine;
+    let is_active = *machine.state() == State::Active && machine.desired() == Desired::Run;
+    if is_active && matches!(member.machine().stage(), Stage::Ended(_)) {
+        let before = member.machine().started_at();
+        let is_done = |machine: &ContainerMachine| {
+            machine.started_at() != before || matches!(machine.stage(), Stage::Backoff { .. })
+        };
+        member.request(ContainerEvent::Start, REQUEST_TIMEOUT, is_done).await?;
+    }
     member.describe()
 }
 

@@ -24,7 +24,7 @@ pub enum Role {
     Service,
     /// A main container of a job: exit status 0 means completion.
     Job,
-    /// Starts once the container with this index is ready. Stops after the main containers.
+    /// Starts once the container with this index is ready. Stops after the main containers, unless a user stops it alone.
     Dependent(usize),
     /// Added to a running replica. Runs once, and affects neither the replica's readiness nor its outcome.
     Ephemeral,
@@ -70,6 +70,9 @@ pub struct ContainerPolicy {
     /// Whether the container keeps running when its health check fails.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_unhealthy: bool,
+    /// Whether a dependent container needs only the start of the other one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub starts_before_ready: bool,
     /// Applied when the container exits on its own.
     pub restart: RestartPolicy,
     /// Time from the beginning of a stop until SIGKILL.
@@ -99,6 +102,7 @@ impl ContainerPolicy {
             fails_alone: false,
             reports_details: false,
             keeps_unhealthy: false,
+            starts_before_ready: false,
             restart,
             stop_grace: spec.stop_grace(),
             stop_grace_min: None,
@@ -188,6 +192,7 @@ impl Policy {
 fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
     let mut policy = ContainerPolicy {
         keeps_unhealthy: container.keeps_unhealthy,
+        starts_before_ready: container.starts_before_ready,
         probes: container.probes.clone(),
         hooks: container.hooks.clone(),
         ..ContainerPolicy::new(role, &container.spec, RestartPolicy::default())

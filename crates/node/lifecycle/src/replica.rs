@@ -469,7 +469,11 @@ impl Machine {
         let mut is_initialized = true;
         for index in self.indexes() {
             let role = self.role(index);
-            let is_satisfied = |other: usize| self.containers[other].is_ready() || self.has_completed(other);
+            let is_enough = match self.policy.members[index].policy.starts_before_ready {
+                true => ContainerMachine::has_started,
+                false => ContainerMachine::is_ready,
+            };
+            let is_satisfied = |other: usize| is_enough(&self.containers[other]) || self.has_completed(other);
             let has_dependency = !matches!(role, Role::Dependent(other) if !is_satisfied(other));
             self.unblocked[index] |= is_initialized && has_dependency;
             if self.unblocked[index] && self.containers[index].stage() == Stage::Idle {

@@ -171,6 +171,12 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     project.run("exec -T side test -f /copied");
     assert_eq!(project.in_db("test -f /copied || echo absent"), "absent\n");
     assert!(project.compose("top side").ok().contains("\nside "));
+    let db = project.id("db");
+    project.run("stop side");
+    assert_eq!(project.running(), "shop-db-1");
+    project.run("up -d");
+    project.run("exec -T side test -f /copied");
+    assert_eq!(project.id("db"), db);
 
     // Without --timeout, each of these commands would wait for an hour.
     project.write("services:\n  db: { <<: *base, command: [sleep, '1000'], stop_grace_period: 1h, volumes: ['data:/data'] }\nvolumes: { data: {} }\n");

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use gantry_client::{Client, Query, Update, Watch};
+use gantry_client::{Client, Engine, Query, Update, Watch};
 use gantry_model::object::{NodeStatus, Replica, ReplicaStatus};
-use gantry_model::phase::{Desired, Exit, Phase};
+use gantry_model::phase::{Desired, Exit, Phase, RunState};
 use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
-use gantry_proto::api::ControlReplicaRequest;
+use gantry_proto::api::{ControlReplicaRequest, StopContainerRequest};
 use gantry_proto::api::control_replica_request::Action;
 
 use super::project::view::has_started;
@@ -144,6 +144,33 @@ pub async fn stop(client: &Client, replica: &Replica, seconds: Option<u32>) -> R
             return Ok(());
         }
     }
+}
+
+/// Stops a container that shares the network of a replica's first one, and waits until the next command would see that.
+///
+/// # Errors
+/// Fails if its node refuses or does not respond.
+pub async fn stop_container(client: &Client, replica: &Replica, container: &str, request: StopContainerRequest) -> Result<(), ApiError> {
+    let (engine, name) = Engine::of_replica(client, replica).await?;
+    let request = StopContainerRequest {
+        container: format!("{name}/{container}"),
+        ..request
+    };
+    engine.stop_container(request).await?;
+    let is_reported = |current: &Replica| {
+        let mut all = current.observed.containers.iter();
+        all.any(|status| status.name.as_str() == container && status.state == RunState::Terminated)
+    };
+    let mut replicas = Replicas::beside(client, replica, 0);
+    let reported = async {
+        loop {
+            replicas.changed().await?;
+            if replicas.get(replica.id).is_none_or(is_reported) {
+                return Ok::<(), ApiError>(());
+            }
+        }
+    };
+    tokio::time::timeout(NODE_CHECK_INTERVAL * 5, reported).await.unwrap_or(Ok(()))
 }
 
 /// Fills the slot of a replica that was stopped or has exited, and waits until the new one has started.

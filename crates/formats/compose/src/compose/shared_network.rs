@@ -73,6 +73,12 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
             message.push_str("; its pre_start hooks run before any of their containers starts");
         }
         sink.warn(&site, message, Some(help));
+        // The other services of the replica start after the host too.
+        let is_awaited = |(name, dependency): (&Name, &Dependency)| {
+            hosts.get(name).unwrap_or(name) == host && dependency.condition != DependencyCondition::Started
+        };
+        let awaits_health = colocated.spec.depends_on.iter().any(is_awaited);
+        colocated.spec.template.first_mut().starts_before_ready = !awaits_health;
         moved.extend(take_dependencies(&mut colocated, |_| true));
         add_to_host(&mut services[index], colocated);
     }

@@ -93,9 +93,14 @@ impl Machine {
         (self.has_ready_containers() && self.listening != Listening::NotYet).then_some(gate)
     }
 
-    /// A container that has completed is not needed to serve.
+    fn is_stopped_alone(&self, index: usize) -> bool {
+        self.state == State::Active && matches!(self.role(index), Role::Dependent(_)) && !self.containers[index].is_wanted()
+    }
+
+    /// A container that has completed, or that a user has stopped, is not needed to serve.
     fn allows_traffic(&self, index: usize) -> bool {
         match self.role(index) {
+            _ if self.is_stopped_alone(index) => true,
             Role::Ephemeral => true,
             role => self.has_completed(index) || (role != Role::Init && self.containers[index].is_ready()),
         }
@@ -265,7 +270,7 @@ impl Machine {
             last_run_started_at,
             earlier_exit_at: container.earlier_exit_at(),
             child_oom_killed_at: container.child_oom_killed_at(),
-            is_stopped: false,
+            is_stopped: self.is_stopped_alone(index),
             termination_message: termination_message.into(),
             health: container.health(),
             message: container.message().into(),

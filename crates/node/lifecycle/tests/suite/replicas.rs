@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_lifecycle::{
     Action, CheckKind, ContainerEvent, ContainerPolicy, Event, HookKind, Machine, Policy, PortWarning,
-    RecoveredContainer, Role,
+    RecoveredContainer, Role, StopOptions,
 };
 use gantry_model::phase::{Desired, Exit, Health, Observed, Phase, RunState, StateReason};
 use gantry_model::spec::{Hook, Probe, ProbeAction, RestartCondition};
@@ -666,4 +666,24 @@ fn the_oom_kill_of_a_child_is_reported_until_the_container_exits() {
     fixture.exit(0, 0);
     fixture.step(Event::Container(0, ContainerEvent::OomKilled));
     assert_eq!(fixture.observed().oom_killed_at(), None);
+}
+
+#[test]
+fn a_dependent_container_starts_beside_an_unready_one_and_stops_alone() {
+    let mut host = policy_for(Role::Service);
+    host.probes.readiness = Some(probe(1));
+    let mut guest = policy_for(Role::Dependent(0));
+    guest.starts_before_ready = true;
+    let mut fixture = Fixture::new(replica(vec![host, guest]));
+    assert_eq!(fixture.start(0), "P1");
+    fixture.start(1);
+    fixture.wake();
+    fixture.check(0, CheckKind::Readiness, true);
+
+    let stop = ContainerEvent::Stop(StopOptions::default());
+    assert_eq!(fixture.step(Event::Container(1, stop)), "G1");
+    assert_eq!(fixture.status(), (true, ""));
+    assert_eq!(fixture.exit(1, 143), "");
+    assert!(fixture.observed().ready && !fixture.observed().containers[1].is_awaited());
+    assert_eq!(fixture.step(Event::Container(1, ContainerEvent::Start)), "P1");
 }

@@ -10,7 +10,7 @@ use gantry_client::{Client, Query};
 use gantry_model::object::{NodeStatus, Replica, Service};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::{ApiError, ErrorCode, signal};
-use gantry_proto::api::{ContainerRequest, KillContainerRequest};
+use gantry_proto::api::{ContainerRequest, KillContainerRequest, StopContainerRequest};
 use serde_json::json;
 
 use super::down::{self, DownArgs};
@@ -21,7 +21,7 @@ use crate::args::Global;
 use crate::failure::{self, Failure, Outcome};
 use crate::operations::project::selection::{self, Names, Services};
 use crate::operations::project::{StopTimeout, stop_services};
-use crate::operations::replica_control::Replicas;
+use crate::operations::replica_control::{Replicas, stop_container};
 use crate::operations::stats;
 use crate::output;
 use crate::output::progress::Mode;
@@ -174,7 +174,7 @@ pub fn report(mode: Mode, name: &str, text: &str) {
 }
 
 /// Makes a call for each container, and prints `done` or its error. Fails if there was an error.
-async fn for_each(
+pub async fn for_each(
     options: &ProjectOptions,
     members: &[Member],
     done: &str,
@@ -196,7 +196,8 @@ async fn for_each(
     outcome
 }
 
-fn preview(verb: &str, members: &[Member]) -> Outcome {
+/// Prints what `--dry-run` leaves undone.
+pub fn preview(verb: &str, members: &[Member]) -> Outcome {
     let lines = members
         .iter()
         .map(|member| format!("would {verb} container {}", member.name));
@@ -215,6 +216,7 @@ pub async fn kill(global: &Global, options: &ProjectOptions, args: &KillArgs) ->
     members.retain(|member| {
         let replica = &member.replica;
         (is_running(replica) || (is_final && replica.holds_resources()))
+            && !member.is_stopped()
             && (args.remove_orphans || !selection.is_orphan(member))
     });
     if members.is_empty() {
@@ -239,6 +241,13 @@ pub async fn kill(global: &Global, options: &ProjectOptions, args: &KillArgs) ->
         if stopped.contains(&member.replica.service_name) {
             return Ok(());
         }
+        if is_final && !member.container.is_empty() {
+            let request = StopContainerRequest {
+                grace_ms: Some(0),
+                ..StopContainerRequest::default()
+            };
+            return stop_container(client, &member.replica, &member.container, request).await;
+        }
         let (engine, container) = member.engine(client).await?;
         let signal = args.signal.clone();
         engine
@@ -253,7 +262,7 @@ pub async fn kill(global: &Global, options: &ProjectOptions, args: &KillArgs) ->
 pub async fn pause(global: &Global, options: &ProjectOptions, args: &ServiceArgs, is_paused: bool) -> Outcome {
     let selection = Selection::open(global, options, &args.services).await?;
     let (_, mut members) = selection.read().await?;
-    members.retain(|member| is_running(&member.replica) && !member.is_one_off && !selection.is_orphan(member));
+    members.retain(|member| is_running(&member.replica) && !member.is_stopped() && !member.is_one_off && !selection.is_orphan(member));
     let (verb, done) = if is_paused {
         ("pause", "Paused")
     } else {
@@ -308,7 +317,7 @@ pub async fn wait(global: &Global, options: &ProjectOptions, args: &WaitArgs) ->
             };
             let exit = match replicas.get(member.replica.id).filter(|_| !member.container.is_empty()) {
                 Some(now) if !now.observed.phase.is_terminal() => {
-                    exit_of(now).filter(|exit| Some(*exit) != exit_of(&member.replica))
+                    exit_of(now).filter(|exit| member.is_stopped() || Some(*exit) != exit_of(&member.replica))
                 }
                 Some(now) if exit_of(now).is_some() => exit_of(now),
                 Some(_) | None => replicas.exit_since(&member.replica)?,
@@ -342,7 +351,7 @@ pub async fn stats(global: &Global, options: &ProjectOptions, args: &StatsArgs) 
             id: member.replica.id.to_string(),
             ..Default::default()
         }];
-        if is_running(&member.replica) && !member.is_node_down {
+        if is_running(&member.replica) && !member.is_stopped() && !member.is_node_down {
             let (engine, container) = member.engine(&selection.client).await?;
             samples = match stats::sample(&engine, vec![container], false).await {
                 // It has just been removed, or not started yet.
@@ -357,7 +366,7 @@ pub async fn stats(global: &Global, options: &ProjectOptions, args: &StatsArgs) 
     };
     let next = async || {
         let (_, mut members) = selection.read().await?;
-        members.retain(|member| args.all || (is_running(&member.replica) && !member.is_node_down));
+        members.retain(|member| args.all || (is_running(&member.replica) && !member.is_stopped() && !member.is_node_down));
         stats::join(members.iter().map(&sample)).await
     };
     stats::show(global, args.no_stream, next).await

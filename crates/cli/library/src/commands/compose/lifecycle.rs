@@ -7,6 +7,7 @@ use gantry_client::Client;
 use gantry_model::object::Service;
 use gantry_model::{ApiError, Name};
 
+use super::guests::{self, Action};
 use super::options::ProjectOptions;
 use super::project::Project;
 use crate::args::Global;
@@ -102,6 +103,22 @@ impl Target {
         Services::of(self.project.manifest.as_ref(), &self.deployed)
     }
 
+    /// Acts on the named services that only share the network of one that is not named. Returns the other names, unless those
+    /// were all.
+    async fn without_guests(
+        &self,
+        action: Action,
+        named: &[String],
+        options: &ProjectOptions,
+    ) -> Result<Option<Vec<String>>, Failure> {
+        let (guests, others) = guests::split(&self.services(), named);
+        if guests.is_empty() {
+            return Ok(Some(others));
+        }
+        action.run(&self.client, &self.project.namespace, &guests, options).await?;
+        Ok(Some(others).filter(|others| !others.is_empty()))
+    }
+
     fn is_deployed(&self, name: &Name) -> bool {
         self.deployed.iter().any(|service| service.name == *name)
     }
@@ -136,6 +153,9 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
         services.with_dependencies(&services.named(&args.services)?),
         &args.services,
     )?;
+    if target.deployed.iter().any(|service| guests::is_host(&service.spec)) {
+        Action::Start.run(&target.client, namespace, &args.services, options).await?;
+    }
     if options.dry_run {
         return preview("start", namespace, &strings(&names));
     }
@@ -149,7 +169,10 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
 /// Stops services.
 pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;
-    let mut names = target.project.named_to_stop(&target.services(), &args.services)?;
+    let Some(named) = target.without_guests(Action::Stop(args.timeout), &args.services, options).await? else {
+        return Ok(());
+    };
+    let mut names = target.project.named_to_stop(&target.services(), &named)?;
     names.retain(|name| target.is_deployed(name));
     if options.dry_run {
         return preview("stop", &target.project.namespace, &strings(&names));
@@ -164,12 +187,15 @@ pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) ->
     .await
 }
 
-/// Replaces the replicas of services.
+/// Stops and starts the replicas of services, in a rollout.
 pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;
     let services = target.services();
     let namespace = &target.project.namespace;
-    let selected = services.with_dependants(services.named_to_stop(&args.services)?, |how| {
+    let Some(named) = target.without_guests(Action::Restart(args.timeout), &args.services, options).await? else {
+        return Ok(());
+    };
+    let selected = services.with_dependants(services.named_to_stop(&named)?, |how| {
         how.restart && !args.no_deps
     });
     let names = target.existing(selected.into_iter().collect(), &args.services)?;

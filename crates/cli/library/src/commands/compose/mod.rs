@@ -8,6 +8,7 @@ mod deploy;
 mod down;
 mod events;
 mod exec;
+mod guests;
 mod images;
 mod lifecycle;
 mod list;

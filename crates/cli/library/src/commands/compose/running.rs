@@ -139,6 +139,12 @@ impl Member {
         members
     }
 
+    /// Returns whether a user has stopped it without its replica.
+    pub fn is_stopped(&self) -> bool {
+        let mut all = self.replica.observed.containers.iter();
+        all.any(|container| container.name.as_str() == self.container && container.is_stopped)
+    }
+
     /// Returns its engine, and its name there.
     ///
     /// # Errors
@@ -208,18 +214,5 @@ impl Selected {
             .into_iter()
             .map(|replica| (replica, container.clone()))
             .collect()
-    }
-
-    /// Returns the replicas, for an operation that reaches only their first container.
-    ///
-    /// # Errors
-    /// Fails for another container.
-    pub fn first_containers(self) -> Result<Vec<Replica>, ApiError> {
-        if self.container.is_empty() {
-            return Ok(self.replicas);
-        }
-        let reason = "shares the network of another service, so this command does not reach it";
-        let error = ApiError::invalid(format!("service {}", self.container), reason);
-        Err(error.hint("use `gantry compose exec`"))
     }
 }

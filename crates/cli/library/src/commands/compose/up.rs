@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::deploy::{DeployArgs, Deployment, Plan};
 use super::lifecycle::ReadinessArgs;
 use super::options::ProjectOptions;
-use super::{logs, releases, watch};
+use super::{guests, logs, releases, watch};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::interrupt::{EXIT_INTERRUPTED, Interrupts};
@@ -105,6 +105,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     let files = options.files_for(&args.deploy.services);
     let manifest = manifest::read(global, &files)?;
     let roles = Roles::new(&manifest, args)?;
+    let has_guests = manifest.application.services.values().any(guests::is_host);
     let mut plan = Plan::new(global, manifest, &args.deploy).await?;
     plan.defers_orphans = args.rollback_on_failure;
     if let Some(name) = roles.code_from.as_ref().filter(|name| !plan.selected.contains(*name)) {
@@ -119,6 +120,10 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     let progress = options.progress();
     let began = System.now();
     let mut deployment = plan.apply(global, &args.deploy, progress).await?;
+    if has_guests && !args.deploy.no_start {
+        let Deployment { client, namespace, .. } = &deployment;
+        guests::Action::Start.run(client, namespace, &args.deploy.services, options).await?;
+    }
     if args.rollback_on_failure {
         releases::wait_or_roll_back(&mut deployment, args.readiness, progress).await?;
         return deployment.remove_orphans(progress).await;

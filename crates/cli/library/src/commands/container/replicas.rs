@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use gantry_client::{Client, Engine};
 use gantry_model::object::Replica;
-use gantry_model::phase::Health;
+use gantry_model::phase::{Health, ObservedContainer, RunState};
 use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ErrorCode, signal};
 use gantry_proto::Convert;
@@ -198,22 +198,65 @@ async fn without_replica(
             started.map_err(|_| ApiError::conflict(text, "did not start"))?;
         }
         (_, None) => return Ok(None),
-        (Action::Restart(_) | Action::Kill(_) | Action::Pause | Action::Unpause, Some(replica)) => {
+        (Action::Start | Action::Restart(_), Some(replica)) if !replica.is_active() => {
+            replica_control::start(client, &replica).await?;
+        }
+        (Action::Stop(_), Some(replica)) if !replica.is_active() => {}
+        (Action::Wait(_), Some(replica)) => {
+            return Ok(Some(format!("{}\n", wait_for_guest(client, &replica, container).await?)));
+        }
+        (Action::Stop(request), Some(replica)) => {
+            replica_control::stop_container(client, &replica, container, request.clone()).await?;
+        }
+        (Action::Kill(name), Some(replica)) if signal::number(name) == signal::number("SIGKILL") => {
+            let request = StopContainerRequest {
+                grace_ms: Some(0),
+                ..StopContainerRequest::default()
+            };
+            replica_control::stop_container(client, &replica, container, request).await?;
+        }
+        (Action::Start | Action::Restart(_) | Action::Kill(_) | Action::Pause | Action::Unpause, Some(replica)) => {
             let (engine, name) = Engine::of_replica(client, &replica).await?;
+            let is_stopped = guest_status(&replica, container).is_some_and(|guest| guest.is_stopped);
+            let action = match action {
+                Action::Restart(_) if is_stopped => Action::Start,
+                action => action.clone(),
+            };
             action.call(&engine, &format!("{name}/{container}")).await?;
         }
-        (Action::Start, Some(replica)) if replica.is_active() => {}
-        (Action::Stop(_), Some(replica)) if !replica.is_active() => {}
         (_, Some(_)) => {
             let own = format!("{namespace}-{}-{slot}", service.name);
             let error = ApiError::invalid(
                 text,
-                format!("shares the network of {own}, and starts and stops with it"),
+                format!("shares the network of {own}, and is a container of that replica"),
             );
-            return Err(error.hint(format!("name {own} to act on both")));
+            return Err(error.hint(format!("change the manifest and apply it, or remove both by naming {own}")));
         }
     }
     Ok(Some(format!("{text}\n")))
+}
+
+fn guest_status<'a>(replica: &'a Replica, container: &str) -> Option<&'a ObservedContainer> {
+    let mut all = replica.observed.containers.iter();
+    all.find(|status| status.name.as_str() == container)
+}
+
+/// Waits until a further container of a replica has exited, and returns its exit code.
+async fn wait_for_guest(client: &Client, replica: &Replica, container: &str) -> Result<i32, ApiError> {
+    let before = guest_status(replica, container).and_then(|guest| guest.last_exit);
+    let mut replicas = Replicas::beside(client, replica, 0);
+    loop {
+        replicas.changed().await?;
+        let current = replicas.get(replica.id);
+        let guest = guest_status(replicas.seen.get(&replica.id).unwrap_or(replica), container);
+        let has_ended = current.is_none_or(|current| current.observed.phase.is_terminal())
+            || guest.is_some_and(|guest| guest.state == RunState::Terminated);
+        match guest.and_then(|guest| guest.last_exit) {
+            Some(exit) if has_ended || Some(exit) != before => return Ok(exit.code),
+            None if has_ended => return Err(ApiError::conflict(replica.object(), format!("has not run {container}"))),
+            Some(_) | None => {}
+        }
+    }
 }
 
 /// Changes a replica, or fails with `refusal` if only its manifest can.
@@ -353,7 +396,13 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
             compose("start --wait")
         ),
         Action::Remove { .. } => format!("remove the service with all its replicas with `gantry service rm {service}`"),
-        Action::Rename(_) | Action::Update(_) => format!("change the manifest of {service}, and apply it"),
+        Action::Rename(_) => {
+            format!("change the manifest of {service}: `container_name` gives its replica another name in DNS and in commands")
+        }
+        Action::Update(_) => format!(
+            "change the manifest of {service}, such as its `restart`, and apply it; to end a restart loop now, run {}",
+            compose("stop")
+        ),
     };
     let error = match found.replica {
         Some(_) => {

@@ -48,7 +48,7 @@ impl<'a> Services<'a> {
         for name in names {
             let owner = self.find(name)?;
             if !names.iter().any(|name| name == owner.as_str()) {
-                let reason = format!("runs in the replicas of service {owner}, and cannot be stopped separately");
+                let reason = format!("runs in the replicas of service {owner}, and cannot be removed separately");
                 let error = ApiError::invalid(format!("service {name}"), reason);
                 return Err(error.hint(format!("name {owner} to act on both")));
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use gantry_archive::{Packing, TarWriter};
-use gantry_client::{Client, Engine, next_message, reply_of};
+use gantry_client::{Client, next_message, reply_of};
 use gantry_compose::{WatchAction, WatchRule};
 use gantry_model::object::Replica;
 use gantry_model::spec::{ContainerSpec, Delivery, ExecHook, MountKind};
@@ -23,7 +23,7 @@ use gantry_proto::api::{CopyToStart, ExecInput, ExecStart, StopContainerRequest}
 
 use self::files::Files;
 use super::deploy::{self, DeployArgs};
-use super::running::Running;
+use super::running::{Running, Selected, engine_of};
 use crate::args::Global;
 use crate::failure::{self, Failure, Outcome};
 use crate::operations::deploy::ensure_images::ImageArgs;
@@ -160,15 +160,15 @@ impl Watcher {
         if service.changed().all(|(rule, _)| rule.action == WatchAction::Rebuild) {
             return Ok(());
         }
-        for replica in self.sync(service, Pass::Change).await? {
+        for (replica, container) in self.sync(service, Pass::Change).await?.containers() {
             if has(WatchAction::Restart) || has(WatchAction::SyncRestart) {
-                self.restart(&replica).await?;
+                self.restart(&replica, &container).await?;
             }
             let commands = service
                 .changed()
                 .filter(|(rule, _)| rule.action == WatchAction::SyncExec);
             for command in commands.filter_map(|(rule, _)| rule.exec.as_ref()) {
-                self.exec(&replica, exec_start(command)).await?;
+                self.exec(&replica, &container, exec_start(command)).await?;
             }
         }
         Ok(())
@@ -191,11 +191,12 @@ impl Watcher {
     }
 
     /// Copies and removes the changed files of a service. Returns its running replicas.
-    async fn sync(&self, watched: &Watched, pass: Pass) -> Result<Vec<Replica>, Failure> {
+    async fn sync(&self, watched: &Watched, pass: Pass) -> Result<Selected, Failure> {
         let name = watched.name.as_str();
         let running = Running::read(&self.global, &self.client).await?;
-        let replicas = running.select(&self.client, name, None).await?.first_containers()?;
-        let container = running.service(name).map(|service| &service.spec.template.first().spec);
+        let selected = running.select(&self.client, name, None).await?;
+        let template = running.service(name).map(|service| &service.spec.template);
+        let container = template.map(|template| &template.get(&selected.container).unwrap_or(template.first()).spec);
         let mounts = container.map(|container| untouched_mounts(container, pass));
         let Batch {
             copied,
@@ -207,11 +208,11 @@ impl Watcher {
             output::note(&format!("warning: service \"{name}\" does not get {changes}: {reason}"));
         }
         if copied.is_empty() && removed.is_empty() {
-            return Ok(replicas);
+            return Ok(selected);
         }
         let changes = plural(copied.len() + removed.len(), "change");
         output::note(&format!("Syncing service \"{name}\" after {changes}"));
-        for replica in &replicas {
+        for replica in &selected.replicas {
             for paths in removed.chunks(REMOVALS_MAX) {
                 let start = ExecStart {
                     command: [&["rm", "-rf", "--"].map(String::from)[..], paths].concat(),
@@ -219,9 +220,9 @@ impl Watcher {
                     user: "0".to_string(),
                     ..ExecStart::default()
                 };
-                self.exec(replica, start).await?;
+                self.exec(replica, &selected.container, start).await?;
             }
-            let (engine, container) = Engine::of_replica(&self.client, replica).await?;
+            let (engine, container) = engine_of(&self.client, replica, &selected.container).await?;
             let start = CopyToStart {
                 container,
                 path: "/".to_string(),
@@ -231,23 +232,24 @@ impl Watcher {
             let write = move |sink: &mut dyn Write| pack(&copied, sink);
             send_archive(&engine, start, Path::new("the watched files"), write).await?;
         }
-        Ok(replicas)
+        Ok(selected)
     }
 
-    /// Restarts a container in place, because a new replica would lack the files that were copied.
-    async fn restart(&self, replica: &Replica) -> Outcome {
-        let (engine, container) = Engine::of_replica(&self.client, replica).await?;
+    /// Restarts a container in place, which is faster than a rollout.
+    async fn restart(&self, replica: &Replica, guest: &str) -> Outcome {
+        let (engine, container) = engine_of(&self.client, replica, guest).await?;
         let request = StopContainerRequest {
             container,
             ..StopContainerRequest::default()
         };
         engine.restart_container(request).await?;
-        output::note(&format!("Restarted {}-{}", replica.service_name, replica.slot));
+        let service = if guest.is_empty() { replica.service_name.as_str() } else { guest };
+        output::note(&format!("Restarted {service}-{}", replica.slot));
         Ok(())
     }
 
     /// Runs a command without input. Unlike `gantry exec`, it leaves the signals of this process alone.
-    async fn exec(&self, replica: &Replica, mut start: ExecStart) -> Outcome {
+    async fn exec(&self, replica: &Replica, container: &str, mut start: ExecStart) -> Outcome {
         let object = format!(
             "`{}` in {}",
             start.command.first().map_or("", String::as_str),
@@ -255,6 +257,7 @@ impl Watcher {
         );
         start.namespace = replica.namespace.to_string();
         start.replica = replica.id.to_string();
+        start.container = container.to_string();
         let input = Some(Input::Start(start));
         let mut cluster = self.client.connect().await?;
         let response = cluster.exec(tokio_stream::iter([ExecInput { input }])).await;

@@ -350,12 +350,17 @@ pub fn is_evacuating(node: &Node) -> bool {
     node.availability == Availability::Drain && !node.keeps_volumes && node.status == NodeStatus::Ready
 }
 
-/// Returns the data that pins replicas to the node, except that of global services, which a drain stops.
+/// Returns the data that pins replicas to the node, except that of global services, which a drain stops, and the host paths of
+/// deleted services, which are the node's own again.
 pub fn volumes_to_drain(state: &State, node: NodeId) -> impl Iterator<Item = &VolumeRecord> {
     let of_node = format!(".{}.", Slot::Node(node));
+    let is_abandoned = move |record: &VolumeRecord| {
+        let user = state.service_named(&record.user.namespace, &record.user.name);
+        record.kind == LocalKind::Bind && record.directory.is_none() && user.is_none_or(|service| service.deleting)
+    };
     state
         .volumes_pinned_to(node)
-        .filter(move |record| !record.key.contains(&of_node))
+        .filter(move |record| !record.key.contains(&of_node) && !is_abandoned(record))
 }
 
 /// Whether a drain has yet to move data that can leave the node.

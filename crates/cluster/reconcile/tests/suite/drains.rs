@@ -3,9 +3,10 @@
 use gantry_model::DurationMs;
 use gantry_model::object::{Availability, NodeStatus};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{PortMode, PortSpec, Protocol};
+use gantry_model::spec::{Mount, MountKind, PortMode, PortSpec, Protocol};
 
 use gantry_reconcile::converged;
+use gantry_reconcile::moves::volumes_to_drain;
 use gantry_state::Op;
 
 use crate::world::World;
@@ -288,4 +289,27 @@ fn unready_draining_replica_still_waits_for_acknowledgements() {
     world.acknowledge_all();
     world.reconcile_all();
     assert_eq!(draining(&world), None);
+}
+
+#[test]
+fn a_drain_does_not_mention_the_host_path_of_a_deleted_service() {
+    let (mut world, nodes) = World::with_nodes(1);
+    let mut spec = replicated(1);
+    spec.template.containers[0].spec.mounts.push(Mount {
+        target: "/data".to_string(),
+        read_only: false,
+        kind: MountKind::Bind {
+            source: "/srv/data".to_string(),
+            create_host_path: true,
+            propagation: Default::default(),
+            subpath: None,
+            path_type: None,
+        },
+    });
+    let id = world.apply_spec("web", spec);
+    world.rounds(8);
+    assert_eq!(volumes_to_drain(&world.state, nodes[0]).count(), 1);
+    world.delete_service(id);
+    world.rounds(8);
+    assert_eq!(volumes_to_drain(&world.state, nodes[0]).count(), 0);
 }

@@ -380,7 +380,13 @@ impl Check<'_> {
             let is_final = !self.is_resumed || replica.desired == Desired::Run;
             let has_exited =
                 replica.observed.phase == Phase::Completed && is_final && (self.is_update || !needs_health);
-            is_current && (has_exited || if needs_health { is_healthy(replica) } else { runs })
+            // As in Compose, a start counts whatever follows it. An update does not proceed on a dependency that has failed.
+            let has_crashed = replica.observed.phase == Phase::Failed
+                && replica.observed.started_at.is_some()
+                && replica.desired == Desired::Run
+                && !needs_health
+                && (self.is_resumed || !self.is_update);
+            is_current && (has_exited || has_crashed || if needs_health { is_healthy(replica) } else { runs })
         };
         let met: BTreeSet<Slot> = replicas.iter().filter(meets).map(|replica| replica.slot).collect();
         // One replica is enough, except during a rollout, which may still fail in a later slot.

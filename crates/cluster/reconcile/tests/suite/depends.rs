@@ -289,3 +289,16 @@ fn a_pruned_dependency_serves_until_the_revision_that_needs_it_is_replaced() {
     }
     assert_eq!(world.service_ids(), [web]);
 }
+
+#[test]
+fn a_dependency_that_has_crashed_has_started() {
+    let (mut world, _) = World::with_nodes(1);
+    let db = world.apply_spec("db", replicated(1));
+    world.rounds(8);
+    world.broken.insert((db, 1));
+    world.rounds(8);
+    assert!(world.state.replicas_of(db).all(|replica| replica.observed.phase == Phase::Failed));
+    let web = world.apply_spec("web", after("db", DependencyCondition::Started, true));
+    world.rounds(8);
+    assert_eq!(world.endpoints(web).len(), 1);
+}

@@ -66,7 +66,11 @@ async fn last_logs(client: &Client, request: &ExplainRequest) -> String {
         .await
         .unwrap_or_default();
     let newest = replicas.iter().map(|replica| replica.revision).max();
-    let culprit = newest.and_then(|revision| Culprit::among(&replicas, revision));
+    let service = match replicas.first() {
+        Some(replica) => client.service(replica.namespace.as_str(), replica.service_name.as_str()).await.ok(),
+        None => None,
+    };
+    let culprit = newest.and_then(|revision| Culprit::among(&replicas, service.as_ref(), revision));
     let is_ready = |culprit: &Culprit| culprit.replica.is_ready() && culprit.replica.observed.reason.is_none();
     match culprit.filter(|culprit| culprit.is_failing() && culprit.has_run() && !is_ready(culprit)) {
         Some(culprit) => excerpt::read(client, &culprit).await,

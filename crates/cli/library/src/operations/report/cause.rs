@@ -5,7 +5,7 @@ use gantry_model::object::{ConditionReason, ServiceStatus};
 use gantry_model::phase::{Exit, Phase, StateReason};
 
 use super::Incident;
-use super::excerpt::Culprit;
+use super::excerpt::{Culprit, replica_name};
 use super::project::{Member, Project};
 
 /// The exit codes after SIGKILL and SIGTERM, which may be Gantry's own reaction to a failure.
@@ -76,7 +76,7 @@ impl Cause {
             .iter()
             .find(|replica| replica.is_active() && replica.observed.is_paused())
         {
-            self.text = format!("{} is paused", paused.name());
+            self.text = format!("{} is paused", replica_name(paused, Some(service)));
             self.help.push(format!(
                 "let it continue with `gantry compose -p {} unpause {}`",
                 service.namespace, service.name
@@ -92,7 +92,7 @@ impl Cause {
             self.help = vec![retry.to_string(), explain];
             return;
         }
-        let culprit = Culprit::among(&member.replicas, revision);
+        let culprit = Culprit::among(&member.replicas, Some(service), revision);
         // A ready replica of a service that is merely slow is not to blame.
         let is_suspect = |culprit: &Culprit| must_complete || culprit.is_failing() || !culprit.replica.is_ready();
         let culprit = culprit.filter(|culprit| !service.pull.failed && is_suspect(culprit));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gantry_client::{Client, next_message};
-use gantry_model::object::Replica;
+use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Exit, Health, Phase, StateReason};
 use gantry_model::{ApiError, DurationMs, Name};
 use gantry_proto::api::{LogRecord, LogsRequest};
@@ -31,11 +31,25 @@ pub struct Culprit {
     pub container: Option<Name>,
     /// How it last exited, unless it has recovered.
     pub exit: Option<Exit>,
+    /// See [`replica_name`].
+    replica_name: String,
+}
+
+/// Returns the name of a replica of `service` in a report. That of a pod is the pod's, because `db.1` would be taken for `db-1`.
+pub fn replica_name(replica: &Replica, service: Option<&Service>) -> String {
+    let pod = service.and_then(|service| service.spec.template.identity.name(replica.id, replica.slot));
+    // The names of another revision may have another prefix.
+    let is_current = service.is_some_and(|service| service.revision == replica.revision);
+    match pod {
+        Some(name) if is_current => name,
+        None if replica.slot.index().is_some() => replica.name(),
+        Some(_) | None => format!("replica {}", replica.id),
+    }
 }
 
 impl Culprit {
     /// Returns the container of a revision that shows the most about a failure, or else one that has yet to finish.
-    pub fn among(replicas: &[Replica], revision: u32) -> Option<Self> {
+    pub fn among(replicas: &[Replica], service: Option<&Service>, revision: u32) -> Option<Self> {
         let of_revision = replicas.iter().filter(|replica| replica.revision == revision);
         let rank = |culprit: &Self| {
             let replica = &culprit.replica;
@@ -49,11 +63,11 @@ impl Culprit {
                 replica.created_at,
             )
         };
-        of_revision.map(Self::of).max_by_key(rank)
+        of_revision.map(|replica| Self::of(replica, service)).max_by_key(rank)
     }
 
     /// Returns the container of a replica that has failed first. The others are stopped after it.
-    pub fn of(replica: &Replica) -> Self {
+    fn of(replica: &Replica, service: Option<&Service>) -> Self {
         let observed = &replica.observed;
         let containers = observed.containers.iter().filter(|_| observed.containers.len() > 1);
         let awaited = containers.filter(|container| container.is_awaited() && container.started_at.is_some());
@@ -66,6 +80,7 @@ impl Culprit {
         let has_recovered = observed.ready && observed.health == Health::Healthy;
         Self {
             replica: replica.clone(),
+            replica_name: replica_name(replica, service),
             container: first.map(|container| container.name.clone()),
             exit: exit.filter(|exit| exit.oom_killed || !(is_requested || has_recovered)),
         }
@@ -88,13 +103,10 @@ impl Culprit {
 
     /// `web.1`, or `container proxy of web.1`.
     pub fn name(&self) -> String {
-        let replica = match self.replica.slot.index() {
-            Some(_) => self.replica.name(),
-            None => format!("replica {}", self.replica.id),
-        };
+        let replica = &self.replica_name;
         match &self.container {
             Some(container) => format!("container {container} of {replica}"),
-            None => replica,
+            None => replica.clone(),
         }
     }
 }
@@ -171,9 +183,29 @@ fn without_colors(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::Timestamp;
+    use gantry_model::spec::{PodNaming, ServiceSpec};
+    use gantry_model::{ReplicaId, ServiceId, Timestamp};
+    use serde_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn a_pod_has_its_own_name() {
+        let replica: Replica = from_value(json!({
+            "id": ReplicaId(1), "service": ServiceId(1), "namespace": "shop", "service_name": "db", "slot": { "index": 1 },
+            "revision": 1, "created_at": 0,
+        }))
+        .expect("a replica");
+        let name = |naming| {
+            let mut spec = ServiceSpec::default();
+            spec.template.identity.naming = naming;
+            let names = (replica.namespace.clone(), replica.service_name.clone());
+            replica_name(&replica, Some(&Service::new(replica.service, names.0, names.1, spec.into(), Timestamp(0))))
+        };
+        assert_eq!(name(None), "db.1");
+        let prefix = "db".to_string();
+        assert_eq!(name(Some(PodNaming::Ordinal { prefix, start: 0 })), "db-0");
+    }
 
     #[test]
     fn excerpt_of_a_crash_loop_is_one_run_that_ends_with_the_exit() {

@@ -71,7 +71,7 @@ impl Member {
             .status
             .as_ref()
             .and_then(|status| status.condition(ConditionKind::Failed));
-        let culprit = Culprit::among(&self.replicas, self.service.revision);
+        let culprit = Culprit::among(&self.replicas, Some(&self.service), self.service.revision);
         failed.is_some() || self.failed_update().is_some() || culprit.is_some_and(|culprit| culprit.is_failing())
     }
 

@@ -145,7 +145,8 @@ async fn inherit_layer(shared: &Shared, item: &ReplicaAssignment, target: &Conta
     let sources = predecessors.iter().map(id_in).collect();
     let inherited = shared.drivers.runtime.inherit_layer(id_in(&item.id), sources).await;
     if !inherited.map_err(joins::retry)? {
-        let message = "starts without the files that its predecessor wrote outside volumes: this node does not have them";
+        let message =
+            "starts without the files that its predecessor wrote outside volumes: this node does not have them";
         shared.outbox.warn(item.id, message.to_string());
     }
     Ok(())

@@ -574,7 +574,11 @@ fn replica_access(table: &mut Table) {
         let container = format!("{replica}/proxy");
         let container = container.as_str();
         let request = message!(api::ContainerRequest { container: container });
-        table.add("TopContainer CopyFrom KillContainer PauseContainer StartContainer StopContainer", admitted, request);
+        table.add(
+            "TopContainer CopyFrom KillContainer PauseContainer StartContainer StopContainer",
+            admitted,
+            request,
+        );
     }
     for (container, viewers, editors) in [
         (qualified.clone(), VIEWERS, EDITORS),

@@ -278,7 +278,11 @@ services:
 #[test]
 fn wait_returns_when_a_new_service_keeps_crashing() {
     let cluster = start(1);
-    let error = apply(&cluster, "services: {app: {<<: *base, restart: always, command: [sh, -c, 'exit 3']}}").fails_with(1);
+    let error = apply(
+        &cluster,
+        "services: {app: {<<: *base, restart: always, command: [sh, -c, 'exit 3']}}",
+    )
+    .fails_with(1);
     assert!(error.contains("is in a crash loop: app.1 exited with code"), "{error}");
 }
 

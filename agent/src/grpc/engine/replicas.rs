@@ -64,7 +64,10 @@ impl<'a> Member<'a> {
 
     /// Fails unless the replica can do without the container. The leader stops and starts the others, with their replica.
     fn require_dependent(&self) -> Result<(), ApiError> {
-        if matches!(self.record.machine.policy().members[self.index].policy.role, Role::Dependent(_)) {
+        if matches!(
+            self.record.machine.policy().members[self.index].policy.role,
+            Role::Dependent(_)
+        ) {
             return Ok(());
         }
         let error = ApiError::invalid(self.object(), "starts and stops that container only as a whole");

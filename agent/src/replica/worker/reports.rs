@@ -75,7 +75,10 @@ impl Worker {
                     self.message_reader(index),
                     container.attempt(),
                     self.reruns_after_reboot(index),
-                    self.record.machine.policy().members[index].policy.restart.restarts_interrupted,
+                    self.record.machine.policy().members[index]
+                        .policy
+                        .restart
+                        .restarts_interrupted,
                 )
             })
             .collect();
@@ -125,7 +128,8 @@ impl Worker {
             }
             ContainerEvent::OomKilled if self.record.machine.containers().get(index)?.is_running() => {
                 let name = &self.record.container(index).0.name;
-                let message = format!("a process of container {name} was killed for lack of memory: raise the memory limit");
+                let message =
+                    format!("a process of container {name} was killed for lack of memory: raise the memory limit");
                 (EventKind::Warning, Some(message))
             }
             ContainerEvent::HooksFinished { error: Some(_), .. } if is_watched() => (EventKind::PostStartFailed, None),

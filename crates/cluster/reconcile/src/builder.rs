@@ -24,7 +24,9 @@ use crate::name_allocator::NameAllocator;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
 use crate::revisions::runnable_revisions;
-use crate::{copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, strategy, volumes, writable_layers};
+use crate::{
+    copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, strategy, volumes, writable_layers,
+};
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
 const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);

@@ -28,7 +28,9 @@ pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usi
         let is_continued = |replica: &Replica| writable_layers::continues(builder, replica, builder.service.revision);
         let mut outgoing = outgoing.map(|replica| (builder.spec_of(replica.revision), is_continued(replica)));
         is_service_stateless(builder)
-            && outgoing.all(|(old, is_continued)| !is_continued && is_stateless(old) && !(has_host_port(old) && has_host_port(spec)))
+            && outgoing.all(|(old, is_continued)| {
+                !is_continued && is_stateless(old) && !(has_host_port(old) && has_host_port(spec))
+            })
     };
     let mut specs = builder
         .replicas()

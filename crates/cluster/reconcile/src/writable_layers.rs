@@ -19,7 +19,9 @@ pub const ANNOTATION_REMOVED: &str = "gantry.removed";
 pub(crate) fn predecessors(builder: &PlanBuilder<'_>, slot: Slot, revision: u32) -> Vec<ReplicaId> {
     let placed = builder.slot(slot).iter().filter(|replica| replica.node.is_some());
     // After a failed update, an older replica has outlasted the newest.
-    let last = placed.clone().max_by_key(|replica| (replica.observed.at, replica.created_at));
+    let last = placed
+        .clone()
+        .max_by_key(|replica| (replica.observed.at, replica.created_at));
     let Some(last) = last.filter(|last| was_only_stopped(last) && continues(builder, last, revision)) else {
         return Vec::new();
     };

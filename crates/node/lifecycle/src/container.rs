@@ -121,7 +121,7 @@ impl ContainerMachine {
                 self.message = message;
                 self.reason = Some(StateReason::MountError);
             }
-                        ContainerEvent::OomKilled if self.is_running() && !self.is_exiting => self.child_oom_killed_at = Some(now),
+            ContainerEvent::OomKilled if self.is_running() && !self.is_exiting => self.child_oom_killed_at = Some(now),
             ContainerEvent::PrepareBlocked(_) | ContainerEvent::MountBlocked(_) | ContainerEvent::OomKilled => {}
             ContainerEvent::LeftMessage(message) => self.next_termination_message = message,
             ContainerEvent::Started { attempt, .. }

@@ -67,7 +67,10 @@ async fn last_logs(client: &Client, request: &ExplainRequest) -> String {
         .unwrap_or_default();
     let newest = replicas.iter().map(|replica| replica.revision).max();
     let service = match replicas.first() {
-        Some(replica) => client.service(replica.namespace.as_str(), replica.service_name.as_str()).await.ok(),
+        Some(replica) => client
+            .service(replica.namespace.as_str(), replica.service_name.as_str())
+            .await
+            .ok(),
         None => None,
     };
     let culprit = newest.and_then(|revision| Culprit::among(&replicas, service.as_ref(), revision));

@@ -9,8 +9,8 @@ use gantry_model::phase::{Desired, Exit, Phase, RunState};
 use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
-use gantry_proto::api::{ControlReplicaRequest, StopContainerRequest};
 use gantry_proto::api::control_replica_request::Action;
+use gantry_proto::api::{ControlReplicaRequest, StopContainerRequest};
 
 use super::project::view::has_started;
 use crate::output;
@@ -150,7 +150,12 @@ pub async fn stop(client: &Client, replica: &Replica, seconds: Option<u32>) -> R
 ///
 /// # Errors
 /// Fails if its node refuses or does not respond.
-pub async fn stop_container(client: &Client, replica: &Replica, container: &str, request: StopContainerRequest) -> Result<(), ApiError> {
+pub async fn stop_container(
+    client: &Client,
+    replica: &Replica,
+    container: &str,
+    request: StopContainerRequest,
+) -> Result<(), ApiError> {
     let (engine, name) = Engine::of_replica(client, replica).await?;
     let request = StopContainerRequest {
         container: format!("{name}/{container}"),
@@ -170,7 +175,9 @@ pub async fn stop_container(client: &Client, replica: &Replica, container: &str,
             }
         }
     };
-    tokio::time::timeout(NODE_CHECK_INTERVAL * 5, reported).await.unwrap_or(Ok(()))
+    tokio::time::timeout(NODE_CHECK_INTERVAL * 5, reported)
+        .await
+        .unwrap_or(Ok(()))
 }
 
 /// Fills the slot of a replica that was stopped or has exited, and waits until the new one has started.

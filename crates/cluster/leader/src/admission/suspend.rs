@@ -191,7 +191,9 @@ fn edit_metadata(decision: &mut Decision, replica: &Replica, edit: impl FnOnce(&
     let version = metadata.version;
     edit(&mut metadata);
     let transaction = &mut decision.transaction;
-    transaction.require.push(Precondition::MetadataUnchanged { replica, version });
+    transaction
+        .require
+        .push(Precondition::MetadataUnchanged { replica, version });
     transaction.ops.push(Op::SetMetadata { replica, metadata });
 }
 

@@ -297,7 +297,12 @@ fn a_dependency_that_has_crashed_has_started() {
     world.rounds(8);
     world.broken.insert((db, 1));
     world.rounds(8);
-    assert!(world.state.replicas_of(db).all(|replica| replica.observed.phase == Phase::Failed));
+    assert!(
+        world
+            .state
+            .replicas_of(db)
+            .all(|replica| replica.observed.phase == Phase::Failed)
+    );
     let web = world.apply_spec("web", after("db", DependencyCondition::Started, true));
     world.rounds(8);
     assert_eq!(world.endpoints(web).len(), 1);

@@ -113,7 +113,9 @@ fn writable_layers_survive_a_stop_and_a_restart_but_not_an_update() {
 
     spec.restart_generation += 1;
     world.apply_spec("web", spec.clone());
-    world.edit_service(web, |service| service.metadata.continuing_revision = Some(service.revision));
+    world.edit_service(web, |service| {
+        service.metadata.continuing_revision = Some(service.revision)
+    });
     world.rounds(30);
     let third = world.endpoints(web)[0].clone();
     assert_eq!((third.node, &third.extra.predecessors), (first.node, &vec![second.id]));

@@ -94,7 +94,9 @@ impl Machine {
     }
 
     fn is_stopped_alone(&self, index: usize) -> bool {
-        self.state == State::Active && matches!(self.role(index), Role::Dependent(_)) && !self.containers[index].is_wanted()
+        self.state == State::Active
+            && matches!(self.role(index), Role::Dependent(_))
+            && !self.containers[index].is_wanted()
     }
 
     /// A container that has completed, or that a user has stopped, is not needed to serve.

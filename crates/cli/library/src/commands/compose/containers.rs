@@ -262,7 +262,9 @@ pub async fn kill(global: &Global, options: &ProjectOptions, args: &KillArgs) ->
 pub async fn pause(global: &Global, options: &ProjectOptions, args: &ServiceArgs, is_paused: bool) -> Outcome {
     let selection = Selection::open(global, options, &args.services).await?;
     let (_, mut members) = selection.read().await?;
-    members.retain(|member| is_running(&member.replica) && !member.is_stopped() && !member.is_one_off && !selection.is_orphan(member));
+    members.retain(|member| {
+        is_running(&member.replica) && !member.is_stopped() && !member.is_one_off && !selection.is_orphan(member)
+    });
     let (verb, done) = if is_paused {
         ("pause", "Paused")
     } else {
@@ -366,7 +368,8 @@ pub async fn stats(global: &Global, options: &ProjectOptions, args: &StatsArgs) 
     };
     let next = async || {
         let (_, mut members) = selection.read().await?;
-        members.retain(|member| args.all || (is_running(&member.replica) && !member.is_stopped() && !member.is_node_down));
+        members
+            .retain(|member| args.all || (is_running(&member.replica) && !member.is_stopped() && !member.is_node_down));
         stats::join(members.iter().map(&sample)).await
     };
     stats::show(global, args.no_stream, next).await

@@ -194,7 +194,10 @@ fn changes(before: Option<&Replica>, after: &Replica, is_deleted: bool, now: Tim
         }
         add(exit.at, "die", Some(exit.code));
     }
-    if let Some(at) = new.child_oom_killed_at().filter(|at| Some(*at) != old.child_oom_killed_at()) {
+    if let Some(at) = new
+        .child_oom_killed_at()
+        .filter(|at| Some(*at) != old.child_oom_killed_at())
+    {
         add(at, "oom", None);
     }
     if new.is_paused() != old.is_paused() && after.is_active() && new.pid.is_some() && new.pid == old.pid {

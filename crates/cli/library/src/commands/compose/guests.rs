@@ -23,7 +23,10 @@ pub enum Action {
 
 /// Returns whether a service runs the containers of others.
 pub fn is_host(spec: &ServiceSpec) -> bool {
-    spec.template.containers.iter().any(|container| container.start_after.is_some())
+    spec.template
+        .containers
+        .iter()
+        .any(|container| container.start_after.is_some())
 }
 
 /// Splits names into the guests whose hosts are not named too, and the rest.
@@ -63,7 +66,9 @@ impl Action {
             ..StopContainerRequest::default()
         };
         match self {
-            Self::Stop(timeout) => return stop_container(client, &member.replica, &member.container, request(timeout)).await,
+            Self::Stop(timeout) => {
+                return stop_container(client, &member.replica, &member.container, request(timeout)).await;
+            }
             Self::Restart(timeout) if !member.is_stopped() => engine.restart_container(request(timeout)).await?,
             Self::Start | Self::Restart(_) => engine.start_container(ContainerRequest { container }).await?,
         };

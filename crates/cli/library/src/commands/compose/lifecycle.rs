@@ -115,7 +115,9 @@ impl Target {
         if guests.is_empty() {
             return Ok(Some(others));
         }
-        action.run(&self.client, &self.project.namespace, &guests, options).await?;
+        action
+            .run(&self.client, &self.project.namespace, &guests, options)
+            .await?;
         Ok(Some(others).filter(|others| !others.is_empty()))
     }
 
@@ -154,7 +156,9 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
         &args.services,
     )?;
     if target.deployed.iter().any(|service| guests::is_host(&service.spec)) {
-        Action::Start.run(&target.client, namespace, &args.services, options).await?;
+        Action::Start
+            .run(&target.client, namespace, &args.services, options)
+            .await?;
     }
     if options.dry_run {
         return preview("start", namespace, &strings(&names));
@@ -169,7 +173,10 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
 /// Stops services.
 pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;
-    let Some(named) = target.without_guests(Action::Stop(args.timeout), &args.services, options).await? else {
+    let Some(named) = target
+        .without_guests(Action::Stop(args.timeout), &args.services, options)
+        .await?
+    else {
         return Ok(());
     };
     let mut names = target.project.named_to_stop(&target.services(), &named)?;
@@ -192,12 +199,13 @@ pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartAr
     let target = Target::open(global, options, &args.services).await?;
     let services = target.services();
     let namespace = &target.project.namespace;
-    let Some(named) = target.without_guests(Action::Restart(args.timeout), &args.services, options).await? else {
+    let Some(named) = target
+        .without_guests(Action::Restart(args.timeout), &args.services, options)
+        .await?
+    else {
         return Ok(());
     };
-    let selected = services.with_dependants(services.named_to_stop(&named)?, |how| {
-        how.restart && !args.no_deps
-    });
+    let selected = services.with_dependants(services.named_to_stop(&named)?, |how| how.restart && !args.no_deps);
     let names = target.existing(selected.into_iter().collect(), &args.services)?;
     if options.dry_run {
         return preview("restart", namespace, &strings(&names));

@@ -122,7 +122,9 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     let mut deployment = plan.apply(global, &args.deploy, progress).await?;
     if has_guests && !args.deploy.no_start {
         let Deployment { client, namespace, .. } = &deployment;
-        guests::Action::Start.run(client, namespace, &args.deploy.services, options).await?;
+        guests::Action::Start
+            .run(client, namespace, &args.deploy.services, options)
+            .await?;
     }
     if args.rollback_on_failure {
         releases::wait_or_roll_back(&mut deployment, args.readiness, progress).await?;

@@ -203,7 +203,10 @@ async fn without_replica(
         }
         (Action::Stop(_), Some(replica)) if !replica.is_active() => {}
         (Action::Wait(_), Some(replica)) => {
-            return Ok(Some(format!("{}\n", wait_for_guest(client, &replica, container).await?)));
+            return Ok(Some(format!(
+                "{}\n",
+                wait_for_guest(client, &replica, container).await?
+            )));
         }
         (Action::Stop(request), Some(replica)) => {
             replica_control::stop_container(client, &replica, container, request.clone()).await?;
@@ -230,7 +233,9 @@ async fn without_replica(
                 text,
                 format!("shares the network of {own}, and is a container of that replica"),
             );
-            return Err(error.hint(format!("change the manifest and apply it, or remove both by naming {own}")));
+            return Err(error.hint(format!(
+                "change the manifest and apply it, or remove both by naming {own}"
+            )));
         }
     }
     Ok(Some(format!("{text}\n")))
@@ -397,7 +402,9 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
         ),
         Action::Remove { .. } => format!("remove the service with all its replicas with `gantry service rm {service}`"),
         Action::Rename(_) => {
-            format!("change the manifest of {service}: `container_name` gives its replica another name in DNS and in commands")
+            format!(
+                "change the manifest of {service}: `container_name` gives its replica another name in DNS and in commands"
+            )
         }
         Action::Update(_) => format!(
             "change the manifest of {service}, such as its `restart`, and apply it; to end a restart loop now, run {}",

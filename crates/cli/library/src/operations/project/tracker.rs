@@ -218,10 +218,10 @@ impl Tracker {
         all
     }
 
-    /// Withholds the success of a service until it has lasted for its [settle time](View::settle_time).
+    /// Withholds the success of a service, or its failure because of a pause, until it has lasted for its [settle time](View::settle_time).
     fn settled(&mut self, name: &Name, goal: Goal, progress: Progress) -> Progress {
         let period = self.view.settle_time(name, goal);
-        if !progress.is_done() || period == DurationMs::ZERO {
+        if !(progress.is_done() || self.view.is_paused(name)) || period == DurationMs::ZERO {
             self.settling.remove(name);
             return progress;
         }

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_env::{Env, System};
 use gantry_model::object::{
     ConditionKind, ConditionReason, Replica, Rollout, Service, ServiceCondition, ServiceStatus, Slot, Suspension,
 };
 use gantry_model::phase::{Desired, Health, Phase, StateReason};
-use gantry_model::spec::{DependencyCondition, Mode};
+use gantry_model::spec::{DependencyCondition, Mode, RestartCondition};
 use gantry_model::{DurationMs, Name, ReplicaId};
 
 use super::display::Progress;
@@ -18,6 +19,12 @@ use crate::operations::report::meets;
 
 /// How long a container without a check or a port must run to count as ready. Compose polls at this interval.
 const UNCHECKED_SETTLE_TIME: DurationMs = DurationMs(500);
+
+/// How long a replica must be seen paused to end a wait. The report of an `unpause` may still be on its way.
+const PAUSED_SETTLE_TIME: DurationMs = DurationMs(2000);
+
+/// For how long after a crash a restarted container is not called started.
+const CRASH_PERIOD: DurationMs = DurationMs(10_000);
 
 /// Number of failed pulls after which a command gives up. Compose tries once, and the cluster keeps trying.
 const PULL_ATTEMPTS_MAX: u32 = 3;
@@ -136,6 +143,9 @@ impl View {
         if service.suspension == Some(Suspension::Stopped) {
             return Progress::Failed("was stopped".to_string());
         }
+        if self.is_paused(&service.name) {
+            return Progress::Failed("is paused".to_string());
+        }
         let failure = seen.status.as_ref().and_then(|status| status.failure(seen.expected));
         if let Some(defect) = seen.defect(goal) {
             return Progress::Failed(defect.message.to_string());
@@ -190,8 +200,20 @@ impl View {
     /// Returns the progress of a service whose containers have started.
     fn started(&self, seen: &Seen) -> Progress {
         let mut current = self.current(seen);
-        if let Some(replica) = current.find(|replica| has_crashed(replica) && !replica.is_ready()) {
-            let word = if replica.is_active() { "Restarting" } else { "Exited" };
+        // Between two crashes, a container without a check is ready for a moment.
+        let is_looping = |replica: &Replica| {
+            let observed = &replica.observed;
+            observed.restarts > 0
+                && observed
+                    .last_exit
+                    .is_some_and(|exit| System.now().since(exit.at) < CRASH_PERIOD)
+        };
+        if let Some(replica) =
+            current.find(|replica| has_crashed(replica) && (!replica.is_ready() || is_looping(replica)))
+        {
+            // A replica stays active until its node has released it.
+            let restarts = replica.is_active() && seen.service.spec.restart.condition != RestartCondition::None;
+            let word = if restarts { "Restarting" } else { "Exited" };
             let code = replica.observed.last_exit.map_or(0, |exit| exit.code);
             return Progress::Warned(word, format!("{} exited with code {code}", replica.name()));
         }
@@ -228,6 +250,32 @@ impl View {
         replicas.filter(|replica| replica.revision == seen.service.revision && replica.desired == Desired::Run)
     }
 
+    /// Returns whether a replica that is to stay is frozen. Only a user can change that.
+    pub fn is_paused(&self, name: &Name) -> bool {
+        let is_frozen = |replica: &Replica| replica.is_active() && replica.observed.is_paused();
+        self.services
+            .get(name)
+            .is_some_and(|seen| self.current(seen).any(is_frozen))
+    }
+
+    /// Returns whether a container that has just started is likely to crash: its process has exited and the status is still to come,
+    /// or its predecessor has crashed.
+    fn is_start_doubtful(&self, seen: &Seen) -> bool {
+        self.current(seen).filter(|replica| replica.is_active()).any(|replica| {
+            let observed = &replica.observed;
+            let is_exiting = observed.ready_since.is_some() && !observed.ready && observed.health == Health::None;
+            let of_slot = self
+                .replicas_of(&replica.service_name)
+                .filter(|other| other.slot == replica.slot);
+            let earlier = of_slot.filter(|other| other.created_at < replica.created_at);
+            let has_failed = |other: &Replica| {
+                other.observed.phase == Phase::Failed || (other.observed.restarts > 0 && has_crashed(other))
+            };
+            let follows_crash = earlier.max_by_key(|other| other.created_at).is_some_and(has_failed);
+            observed.last_exit.is_none() && (is_exiting || (follows_crash && observed.health != Health::Healthy))
+        })
+    }
+
     /// Returns whether `progress` replaces the word that a service has started: it has crashed, or its port is not published.
     pub fn revokes_start(&self, name: &Name, progress: &Progress) -> bool {
         let has_defect = || {
@@ -245,16 +293,19 @@ impl View {
         };
         let spec = &seen.service.spec;
         let is_unchecked = |replica: &Replica| replica.is_ready() && replica.observed.health == Health::None;
-        if seen
+        let is_doubtful = match goal {
+            Goal::Started => self.is_start_doubtful(seen),
+            Goal::Ready => spec.ports.is_empty() && self.current(seen).any(is_unchecked),
+            Goal::Stopped | Goal::Removed => false,
+        };
+        if matches!(goal, Goal::Started | Goal::Ready) && self.is_paused(name) {
+            PAUSED_SETTLE_TIME
+        } else if seen
             .degraded()
             .is_some_and(|degraded| degraded.reason == ConditionReason::PortPartlyPublished)
         {
             CONFLICT_SETTLE_TIME
-        } else if goal == Goal::Ready
-            && seen.converged_by().is_none()
-            && spec.ports.is_empty()
-            && self.current(seen).any(is_unchecked)
-        {
+        } else if is_doubtful && seen.converged_by().is_none() {
             UNCHECKED_SETTLE_TIME
         } else {
             DurationMs::ZERO
@@ -357,6 +408,14 @@ mod tests {
 
     /// Returns the progress of revision 2 of a service with two slots. A replica is its slot, revision, desired state and phase.
     fn progress(replicas: &[(u32, u32, &str, &str)]) -> Progress {
+        view(replicas).progress(&web(), Goal::Started)
+    }
+
+    fn web() -> Name {
+        Name::new("web").expect("a name")
+    }
+
+    fn view(replicas: &[(u32, u32, &str, &str)]) -> View {
         let containers = json!([{ "name": "main", "spec": { "image": "i" } }]);
         let service: Service = from_value(json!({
             "id": ServiceId(1), "namespace": "shop", "name": "web", "revision": 2, "created_at": 0, "updated_at": 0,
@@ -364,17 +423,47 @@ mod tests {
         }))
         .expect("a service");
         let mut view = View::default();
-        let name = service.name.clone();
         view.set_service(service, None, false);
         for (id, (slot, revision, desired, phase)) in (1..).zip(replicas) {
             let replica = json!({
                 "id": ReplicaId(id), "service": ServiceId(1), "namespace": "shop", "service_name": "web",
                 "slot": { "index": slot }, "revision": revision, "node": gantry_model::NodeId(1), "desired": desired,
-                "observed": { "phase": phase }, "created_at": 0,
+                "observed": { "phase": phase }, "created_at": id,
             });
             view.set_replica(from_value(replica).expect("a replica"));
         }
-        view.progress(&name, Goal::Started)
+        view
+    }
+
+    #[test]
+    fn only_a_doubtful_start_is_watched_for_a_moment() {
+        let running = [(1, 2, "run", "running"), (2, 2, "run", "running")];
+        for (before, period) in [("stopped", DurationMs::ZERO), ("failed", UNCHECKED_SETTLE_TIME)] {
+            let view = view(&[(1, 1, "stop", before), running[0], running[1]]);
+            assert_eq!(view.settle_time(&web(), Goal::Started), period);
+        }
+    }
+
+    #[test]
+    fn a_crash_loop_and_a_pause_are_no_start() {
+        let progress = |observed: serde_json::Value| {
+            let mut view = view(&[(1, 2, "run", "running"), (2, 2, "run", "running")]);
+            let mut replica = view.replicas_of(&web()).next().expect("a replica").clone();
+            replica.observed = from_value(observed).expect("a status");
+            view.set_replica(replica);
+            view.progress(&web(), Goal::Started)
+        };
+        let crashed =
+            |at| json!({ "phase": "running", "ready": true, "restarts": 1, "last_exit": { "code": 1, "at": at } });
+        assert!(matches!(
+            progress(crashed(u64::MAX / 2)),
+            Progress::Warned("Restarting", _)
+        ));
+        assert_eq!(progress(crashed(1)), Progress::Done("Started"));
+        assert!(matches!(
+            progress(json!({ "phase": "running", "reason": "paused" })),
+            Progress::Failed(_)
+        ));
     }
 
     #[test]

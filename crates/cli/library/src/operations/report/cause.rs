@@ -177,7 +177,9 @@ fn memory_limit(culprit: &Culprit, member: &Member) -> String {
     let mut containers = member.service.spec.template.all();
     let own = containers.find(|container| culprit.container.as_ref().is_none_or(|name| container.name == *name));
     let limit = own.and_then(|container| container.resources.memory_limit);
-    limit.map(|limit| format!(" (its limit is {limit})")).unwrap_or_default()
+    limit
+        .map(|limit| format!(" (its limit is {limit})"))
+        .unwrap_or_default()
 }
 
 /// Returns what usually resolves the failure, unless that depends on the logs.

@@ -200,7 +200,16 @@ mod tests {
             let mut spec = ServiceSpec::default();
             spec.template.identity.naming = naming;
             let names = (replica.namespace.clone(), replica.service_name.clone());
-            replica_name(&replica, Some(&Service::new(replica.service, names.0, names.1, spec.into(), Timestamp(0))))
+            replica_name(
+                &replica,
+                Some(&Service::new(
+                    replica.service,
+                    names.0,
+                    names.1,
+                    spec.into(),
+                    Timestamp(0),
+                )),
+            )
         };
         assert_eq!(name(None), "db.1");
         let prefix = "db".to_string();

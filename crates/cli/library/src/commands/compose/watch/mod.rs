@@ -243,7 +243,11 @@ impl Watcher {
             ..StopContainerRequest::default()
         };
         engine.restart_container(request).await?;
-        let service = if guest.is_empty() { replica.service_name.as_str() } else { guest };
+        let service = if guest.is_empty() {
+            replica.service_name.as_str()
+        } else {
+            guest
+        };
         output::note(&format!("Restarted {service}-{}", replica.slot));
         Ok(())
     }

@@ -237,7 +237,7 @@ impl<'a> PlanBuilder<'a> {
             is_watched: false,
             extra: ReplicaExtra {
                 is_initializer: initialization == Initialization::Due,
-                predecessors: writable_layers::predecessors(self, slot, revision),
+                predecessors: writable_layers::predecessors(self.view.state, self.service, self.slot(slot), revision),
                 ..self.initial_extra(id, slot, revision)
             }
             .into(),

@@ -5,24 +5,23 @@
 //! Out of scope: pinning. The successor only prefers its predecessor's node.
 
 use gantry_model::ReplicaId;
-use gantry_model::object::{Replica, Service, Slot, StopCause};
+use gantry_model::object::{Replica, Service, StopCause};
 use gantry_model::phase::Desired;
 use gantry_state::State;
 
-use crate::builder::PlanBuilder;
 use crate::plan::HISTORY_PER_SLOT;
 
 /// The annotation of a replica that a user has removed, and whose record stays to locate its volumes.
 pub const ANNOTATION_REMOVED: &str = "gantry.removed";
 
-/// Returns the [predecessors](gantry_model::object::ReplicaExtra::predecessors) of a new replica of `revision` in `slot`.
-pub(crate) fn predecessors(builder: &PlanBuilder<'_>, slot: Slot, revision: u32) -> Vec<ReplicaId> {
-    let placed = builder.slot(slot).iter().filter(|replica| replica.node.is_some());
+/// Returns the [predecessors](gantry_model::object::ReplicaExtra::predecessors) of a new replica of `revision` in a slot with these replicas.
+pub(crate) fn predecessors(state: &State, service: &Service, slot: &[&Replica], revision: u32) -> Vec<ReplicaId> {
+    let placed = slot.iter().filter(|replica| replica.node.is_some());
     // After a failed update, an older replica has outlasted the newest.
     let last = placed
         .clone()
         .max_by_key(|replica| (replica.observed.at, replica.created_at));
-    let Some(last) = last.filter(|last| was_only_stopped(last) && continues(builder, last, revision)) else {
+    let Some(last) = last.filter(|last| was_only_stopped(last) && continues(state, service, last, revision)) else {
         return Vec::new();
     };
     let has_started = last.observed.started_at.is_some();
@@ -35,12 +34,10 @@ pub(crate) fn predecessors(builder: &PlanBuilder<'_>, slot: Slot, revision: u32)
 }
 
 /// Returns whether a replica of `revision` takes over the writable layers of `earlier`, once that has stopped.
-pub(crate) fn continues(builder: &PlanBuilder<'_>, earlier: &Replica, revision: u32) -> bool {
-    let spec = builder.spec_of(revision);
-    let is_restarted = || {
-        is_restart(builder.service, earlier, revision) && builder.spec_of(earlier.revision).template == spec.template
-    };
-    (earlier.revision == revision || is_restarted()) && spec.lasting_layers().next().is_some()
+pub(crate) fn continues(state: &State, service: &Service, earlier: &Replica, revision: u32) -> bool {
+    let template = |number| state.revision_of(service.id, number).map(|record| &record.spec.template);
+    let is_restarted = || is_restart(service, earlier, revision) && template(earlier.revision) == template(revision);
+    (earlier.revision == revision || is_restarted()) && service.spec.lasting_layers().next().is_some()
 }
 
 /// Returns whether the node that stops a replica has to keep its writable layers for a successor.

@@ -25,7 +25,9 @@ pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usi
         let outgoing = builder
             .replicas()
             .filter(|replica| replica.revision != builder.service.revision && replica.holds_resources());
-        let is_continued = |replica: &Replica| writable_layers::continues(builder.view.state, builder.service, replica, builder.service.revision);
+        let is_continued = |replica: &Replica| {
+            writable_layers::continues(builder.view.state, builder.service, replica, builder.service.revision)
+        };
         let mut outgoing = outgoing.map(|replica| (builder.spec_of(replica.revision), is_continued(replica)));
         is_service_stateless(builder)
             && outgoing.all(|(old, is_continued)| {

@@ -35,7 +35,11 @@ pub(crate) fn predecessors(state: &State, service: &Service, slot: &[&Replica], 
 
 /// Returns whether a replica of `revision` takes over the writable layers of `earlier`, once that has stopped.
 pub(crate) fn continues(state: &State, service: &Service, earlier: &Replica, revision: u32) -> bool {
-    let template = |number| state.revision_of(service.id, number).map(|record| &record.spec.template);
+    let template = |number| {
+        state
+            .revision_of(service.id, number)
+            .map(|record| &record.spec.template)
+    };
     let is_restarted = || is_restart(service, earlier, revision) && template(earlier.revision) == template(revision);
     (earlier.revision == revision || is_restarted()) && service.spec.lasting_layers().next().is_some()
 }

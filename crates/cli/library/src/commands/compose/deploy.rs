@@ -13,7 +13,7 @@ use gantry_proto::api::change::Action;
 use gantry_proto::api::{ApplyRequest, DeleteServicesRequest, Kind, PlanRequest, ScaleServiceRequest};
 
 use super::down;
-use super::lifecycle::preview;
+use super::project::preview;
 use super::removal::{deletion, note_new_anonymous_volumes};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};

@@ -9,7 +9,7 @@ use gantry_model::{ApiError, Name};
 
 use super::guests::{self, Action};
 use super::options::ProjectOptions;
-use super::project::Project;
+use super::project::{Project, preview};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::operations::project::selection::{self, Names, Services, strings};
@@ -211,12 +211,4 @@ pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartAr
         return preview("restart", namespace, &strings(&names));
     }
     restart_services(&target.client, namespace, &names, args.timeout, options.progress()).await
-}
-
-/// Prints what `--dry-run` leaves undone.
-pub fn preview(verb: &str, namespace: &str, names: &[String]) -> Outcome {
-    for name in names {
-        output::emit(&format!("would {verb} service {namespace}/{name}\n"))?;
-    }
-    Ok(())
 }

@@ -3,7 +3,7 @@
 use gantry_model::{ApiError, ErrorCode};
 
 use crate::args::Global;
-use crate::failure::Failure;
+use crate::failure::{Failure, Outcome};
 use crate::operations::manifest::{self, Manifest, ManifestArgs};
 use crate::operations::project::selection::{Names, Services};
 use crate::output;
@@ -64,4 +64,12 @@ impl Project {
             false => services.named_to_stop(&known),
         }
     }
+}
+
+/// Prints what `--dry-run` leaves undone.
+pub fn preview(verb: &str, namespace: &str, names: &[String]) -> Outcome {
+    for name in names {
+        output::emit(&format!("would {verb} service {namespace}/{name}\n"))?;
+    }
+    Ok(())
 }

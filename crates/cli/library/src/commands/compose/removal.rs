@@ -10,8 +10,8 @@ use gantry_model::spec::{MountKind, ServiceSpec, VOLUME_SLOT, anonymous_service_
 use gantry_model::{ApiError, DurationMs, Name};
 use gantry_proto::api::DeleteServicesRequest;
 
-use super::lifecycle::preview;
 use super::options::ProjectOptions;
+use super::project::preview;
 use crate::failure::Outcome;
 use crate::operations::deploy::binds::roots::is_directory_volume;
 use crate::operations::deploy::{request_deletion, require_node_access};

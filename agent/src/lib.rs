@@ -104,6 +104,7 @@ pub use session::membership::is_rejected;
 /// node, or one of its tasks fails.
 pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(), ApiError> {
     config.check()?;
+    capacity::raise_file_limit(&config)?;
     // When the agent stops on its own, it must cancel the engine but not the caller.
     let shutdown = shutdown.child_token();
     let disk = {

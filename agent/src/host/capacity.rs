@@ -6,8 +6,14 @@ use gantry_image_spec::host_architecture;
 use gantry_model::object::NodeFacts;
 use gantry_model::spec::GenericResource;
 use gantry_model::{ApiError, ByteSize, MilliCpu};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::config::{AGENT_PORT, AgentConfig};
+
+/// The limit on open files that the systemd unit sets. Containers inherit it, and some programs misbehave with a higher one.
+const FILES_MAX: u64 = 1 << 20;
+/// Descriptors that the agent holds for a replica with one container, with room for its probes and the agent's own.
+const FILES_PER_REPLICA: u64 = 4;
 
 /// Returns the hostname.
 ///
@@ -20,6 +26,26 @@ pub(crate) fn host_name() -> Result<String, ApiError> {
         .into_string()
         .map_err(|_| internal_error("not valid UTF-8".to_string()))?;
     Ok(name.trim().to_string())
+}
+
+/// Raises the limit on open files to the hard limit. The usual soft limit of 1,024 is enough for only a few hundred replicas.
+///
+/// # Errors
+/// Fails if the hard limit is too low for the configured maximum of replicas.
+pub(crate) fn raise_file_limit(config: &AgentConfig) -> Result<(), ApiError> {
+    let failed = |errno: nix::Error| ApiError::internal("agent", format!("failed to raise the limit on open files: {errno}"));
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).map_err(failed)?;
+    if soft < hard.min(FILES_MAX) {
+        setrlimit(Resource::RLIMIT_NOFILE, hard.min(FILES_MAX), hard).map_err(failed)?;
+    }
+    let count = config.max_replicas.unwrap_or(0);
+    let needed = u64::from(count) * FILES_PER_REPLICA;
+    if hard < needed {
+        let reason = format!("{count} replicas need up to {needed} open files, but the limit is {hard}");
+        let hint = "raise the limit with `ulimit -n` or LimitNOFILE in the systemd unit, or lower --max-replicas";
+        return Err(ApiError::invalid("agent", reason).hint(hint));
+    }
+    Ok(())
 }
 
 /// Collects the host information.

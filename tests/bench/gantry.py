@@ -25,6 +25,7 @@ class Gantry(workload.System):
         self.lab = lab
         self.directory = pathlib.Path(directory)
         self.servers = {}
+        self.agent = None
         self.tokens = {}
 
     # Startup.
@@ -50,10 +51,13 @@ class Gantry(workload.System):
             command += ["--join", "10.77.0.1:7600", "--token-file", self.token_file("server")]
         self.servers[host] = self.lab.spawn(host, "server.log", command)
 
-    def start_agent(self):
+    def spawn_agent(self, *options):
         parent = f"gantry-{self.lab.name}-h1"
         command = [binary(), "agent", "--join", "10.77.0.1:7600", "--token-file", self.token_file("agent")]
-        self.lab.spawn("h1", "agent.log", command + ["--advertise", "10.77.0.1:7601", "--cgroup-parent", parent])
+        self.agent = self.lab.spawn("h1", "agent.log", [*command, "--advertise", "10.77.0.1:7601", "--cgroup-parent", parent, *options])
+
+    def start_agent(self, *options):
+        self.spawn_agent(*options)
         until("the node is ready", lambda: any(node["status"] == "ready" for node in self.read("node", "ls")))
 
     def until_complete(self):

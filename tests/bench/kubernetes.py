@@ -75,6 +75,7 @@ class Kubernetes(workload.System):
         self.lab, self.directory = lab, pathlib.Path(directory)
         self.kubeconfig = self.directory / "kubeconfig"
         self.token = secrets.token_hex()
+        self.kubelet = None
 
     def start(self):
         """Starts all components and waits until the node is ready."""
@@ -182,8 +183,11 @@ class Kubernetes(workload.System):
         self.spawn("containerd", "--config", files / "containerd.toml")
         until("containerd responds", lambda: self.lab.run("h1", ["ctr", "version"], check=False), pause_s=0.1)
         (files / "kubelet.json").write_text(json.dumps(self.kubelet_configuration()))
-        kubelet = ["kubelet", "--config", files / "kubelet.json", "--kubeconfig", self.kubeconfig, "--hostname-override", "h1", "--node-ip", ADDRESS]
-        self.lab.spawn("h1", "kubelet.log", ["unshare", "--mount", "bash", "-c", ISOLATE_KUBELET, "isolate", *kubelet])
+        self.start_kubelet()
+
+    def start_kubelet(self):
+        kubelet = ["kubelet", "--config", self.directory / "kubelet.json", "--kubeconfig", self.kubeconfig, "--hostname-override", "h1", "--node-ip", ADDRESS]
+        self.kubelet = self.lab.spawn("h1", "kubelet.log", ["unshare", "--mount", "bash", "-c", ISOLATE_KUBELET, "isolate", *kubelet])
 
     def bridge(self):
         """Returns the configuration of the CNI plugin."""

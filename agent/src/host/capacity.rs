@@ -33,7 +33,8 @@ pub(crate) fn host_name() -> Result<String, ApiError> {
 /// # Errors
 /// Fails if the hard limit is too low for the configured maximum of replicas.
 pub(crate) fn raise_file_limit(config: &AgentConfig) -> Result<(), ApiError> {
-    let failed = |errno: nix::Error| ApiError::internal("agent", format!("failed to raise the limit on open files: {errno}"));
+    let failed =
+        |errno: nix::Error| ApiError::internal("agent", format!("failed to raise the limit on open files: {errno}"));
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).map_err(failed)?;
     if soft < hard.min(FILES_MAX) {
         setrlimit(Resource::RLIMIT_NOFILE, hard.min(FILES_MAX), hard).map_err(failed)?;

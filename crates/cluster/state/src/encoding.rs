@@ -1,5 +1,5 @@
 //! The serialized form of a transaction. Large transactions create, place and report hundreds of replicas that differ
-//! in a few numbers, so these operations are delta-encoded against an earlier one.
+//! in a few numbers, so these operations are delta-encoded against an earlier one. A service and its revision share one spec.
 //!
 //! **Invariant:** the encoding is lossless. A short form is used only if it decodes to the same value, so adding a
 //! field to a record requires no change here.
@@ -10,7 +10,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use gantry_model::explain::Explanation;
-use gantry_model::object::{Replica, Slot};
+use gantry_model::object::{Replica, RevisionRecord, Slot};
 use gantry_model::phase::Observed;
 use gantry_model::{MaybeTime, NodeId, ReplicaId, Timestamp};
 use serde::de::Error as _;
@@ -31,6 +31,9 @@ struct EncodedTransaction<'a> {
 enum Step<'a> {
     #[serde(rename = "o")]
     Full(Cow<'a, Op>),
+    /// Two operations: stores a service's current revision with this creation time and cause, and then the service.
+    #[serde(rename = "s")]
+    Service(Cow<'a, Op>, Timestamp, Cow<'a, str>),
     /// Creates a copy of the last fully encoded replica, with this id and slot.
     #[serde(rename = "p")]
     Put(ReplicaId, u32),
@@ -100,11 +103,16 @@ impl Templates {
         (self.replica(replica.id, slot)? == replica).then_some(Step::Put(replica.id, slot))
     }
 
-    /// Decodes a step. Returns `None` if it refers to a missing template.
-    fn read(&mut self, step: Step<'_>, before: &[Op]) -> Option<Op> {
-        Some(match step {
+    /// Appends the operations of a step. Returns `None` if it refers to a missing template.
+    fn read(&mut self, step: Step<'_>, ops: &mut Vec<Op>) -> Option<()> {
+        let op = match step {
             Step::Full(op) => {
                 self.remember(&op);
+                op.into_owned()
+            }
+            Step::Service(op, created_at, cause) => {
+                let revision = current_revision(&op, created_at, cause.into_owned())?;
+                ops.push(Op::put(Object::Revision(revision)));
                 op.into_owned()
             }
             Step::Put(id, slot) => Op::put(Object::Replica(self.replica(id, slot)?.clone())),
@@ -112,14 +120,33 @@ impl Templates {
                 replica,
                 node,
                 address: address.into(),
-                explanation: Some(explanation_of(before.get(template)?)?.clone()),
+                explanation: Some(explanation_of(ops.get(template)?)?.clone()),
             },
             Step::Observe(replica, fields) => Op::Observe {
                 replica,
                 observed: self.report(fields)?.clone(),
             },
-        })
+        };
+        ops.push(op);
+        Some(())
     }
+}
+
+/// Returns the current revision of the service that an operation stores.
+fn current_revision(op: &Op, created_at: Timestamp, cause: String) -> Option<RevisionRecord> {
+    Some(RevisionRecord {
+        created_at,
+        ..op.service()?.revision_record(cause)
+    })
+}
+
+/// Returns the step for the first two operations, if they store a revision and its service.
+fn service_step(ops: &[Op]) -> Option<Step<'_>> {
+    let [first, second, ..] = ops else { return None };
+    let revision = first.object()?.as_revision()?;
+    let derived = current_revision(second, revision.created_at, revision.cause.clone())?;
+    let cause = Cow::Borrowed(revision.cause.as_str());
+    (derived == *revision).then_some(Step::Service(Cow::Borrowed(second), revision.created_at, cause))
 }
 
 fn explanation_of(op: &Op) -> Option<&Arc<Explanation>> {
@@ -132,7 +159,14 @@ fn explanation_of(op: &Op) -> Option<&Arc<Explanation>> {
 fn steps(ops: &[Op]) -> Vec<Step<'_>> {
     let mut templates = Templates::default();
     let mut reasons = BTreeMap::new();
-    let steps = ops.iter().enumerate().map(|(index, op)| {
+    let mut steps = Vec::with_capacity(ops.len());
+    let mut rest = ops.iter().enumerate();
+    while let Some((index, op)) = rest.next() {
+        if let Some(step) = service_step(&ops[index..]) {
+            steps.push(step);
+            rest.next();
+            continue;
+        }
         if let Op::Assign {
             replica,
             node,
@@ -142,15 +176,17 @@ fn steps(ops: &[Op]) -> Vec<Step<'_>> {
         {
             let first = *reasons.entry(&why.summary).or_insert(index);
             if first < index && explanation_of(&ops[first]) == Some(why) {
-                return Step::Assign(*replica, *node, address.to_bits(), first);
+                steps.push(Step::Assign(*replica, *node, address.to_bits(), first));
+                continue;
             }
         }
-        templates.compress(op).unwrap_or_else(|| {
+        let compressed: Option<Step<'_>> = templates.compress(op);
+        steps.push(compressed.unwrap_or_else(|| {
             templates.remember(op);
             Step::Full(Cow::Borrowed(op))
-        })
-    });
-    steps.collect()
+        }));
+    }
+    steps
 }
 
 impl Serialize for Transaction {
@@ -170,13 +206,42 @@ impl<'de> Deserialize<'de> for Transaction {
         let mut ops = Vec::with_capacity(steps.len());
         let mut templates = Templates::default();
         for step in steps {
-            let op = templates.read(step, &ops);
-            ops.push(op.ok_or_else(|| D::Error::custom("delta-encoded operation refers to a missing operation"))?);
+            let read = templates.read(step, &mut ops);
+            read.ok_or_else(|| D::Error::custom("delta-encoded operation refers to a missing operation"))?;
         }
         Ok(Self {
             at,
             require: require.into_owned(),
             ops,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::object::Service;
+    use gantry_model::{Name, ServiceId};
+
+    use super::*;
+
+    #[test]
+    fn a_service_and_its_current_revision_share_one_spec() {
+        let name = Name::new("web").expect("a valid name");
+        let service = Service::new(ServiceId(1), name.clone(), name, Arc::default(), Timestamp(9));
+        for (number, is_shared) in [(1, true), (2, false)] {
+            let revision = RevisionRecord {
+                number,
+                created_at: Timestamp(4),
+                ..service.revision_record("apply".to_string())
+            };
+            let ops = vec![Op::put(Object::Revision(revision)), Op::put(service.clone())];
+            let written = Transaction::new(Timestamp(9), ops);
+            let bytes = rmp_serde::to_vec_named(&written).expect("encode transaction");
+            let read: Transaction = rmp_serde::from_slice(&bytes).expect("decode transaction");
+            assert_eq!(read, written);
+            let revision = read.ops[0].object().and_then(Object::as_revision).expect("a revision");
+            let service = read.ops[1].service().expect("a service");
+            assert_eq!(Arc::ptr_eq(&revision.spec, &service.spec), is_shared);
+        }
     }
 }

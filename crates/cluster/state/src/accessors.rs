@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use gantry_model::audit::AuditRecord;
 use gantry_model::event::Event;
+use gantry_model::net::Ipv4Net;
 use gantry_model::notification::NotificationChannel;
 use gantry_model::object::{
     ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, Recovery, RecoveryHold, Replica, RevisionRecord,
@@ -332,6 +333,11 @@ impl State {
     #[must_use]
     pub fn is_ready(&self, node: NodeId) -> bool {
         self.indexes.nodes_ready.get(node.0).is_some()
+    }
+
+    /// The networks that any node routes elsewhere, in order and each once.
+    pub fn routed_networks(&self) -> impl Iterator<Item = &Ipv4Net> {
+        self.indexes.routed_networks.keys()
     }
 
     /// The name of a node for messages, or its id if it was removed.

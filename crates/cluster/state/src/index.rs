@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use gantry_model::claim_volumes::settings_of;
+use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ImageRecord, NodeStatus, Replica, Service};
 use gantry_model::phase::Desired;
 use gantry_model::resource::ClaimSettings;
@@ -60,6 +61,8 @@ pub(crate) struct Indexes {
     pub(crate) nodes_ready: Trie<()>,
     /// The nodes that have unverified copies.
     pub(crate) nodes_unverified: OrdSet<NodeId>,
+    /// Number of nodes that route each network elsewhere.
+    pub(crate) routed_networks: OrdMap<Ipv4Net, u64>,
     pub(crate) allocations: AllocationIndex,
     pub(crate) frontends: FrontendIndex,
     pub(crate) counts: ClusterCounts,
@@ -136,6 +139,9 @@ impl Indexes {
                 }
                 if !node.facts.unverified_copies.is_empty() {
                     set(&mut self.nodes_unverified, node.id, is_present);
+                }
+                for network in &node.facts.routed_networks {
+                    count(&mut self.routed_networks, network, is_present);
                 }
             }
             Object::Replica(replica) if is_present => self.replace_replica(None, Some(replica)),
@@ -371,13 +377,18 @@ fn networks(object: Option<&Object>) -> impl Iterator<Item = (&String, ServiceId
 }
 
 fn count_images(counts: &mut Counts, spec: &ServiceSpec, is_present: bool) {
-    let by = if is_present { 1 } else { -1 };
     for digest in spec.containers().flat_map(|container| container.image_digests()) {
-        match counts.get(digest).unwrap_or(&0).saturating_add_signed(by) {
-            0 => counts.remove(digest),
-            count => counts.insert(digest.clone(), count),
-        };
+        count(counts, digest, is_present);
     }
+}
+
+/// Counts one more or one less for a key, which has no entry at zero.
+fn count<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K, is_present: bool) {
+    let by = if is_present { 1 } else { -1 };
+    match counts.get(key).unwrap_or(&0).saturating_add_signed(by) {
+        0 => counts.remove(key),
+        count => counts.insert(key.clone(), count),
+    };
 }
 
 /// Returns every digest that an image's manifest references.

@@ -225,7 +225,7 @@ impl<'a> Registration<'a> {
 
     fn allocate_subnet(&mut self, node_info: &NodeInfo, prefix: u8) -> Result<Ipv4Net, ApiError> {
         let cluster = self.counted.as_ref().map_or_else(|| cluster(self.state), Ok)?;
-        let stored = self.state.nodes().flat_map(|node| &node.facts.routed_networks);
+        let stored = self.state.routed_networks();
         let routed = stored
             .chain(&self.joined_routes)
             .chain(&node_info.facts.routed_networks);

@@ -337,8 +337,7 @@ impl<'a> AddressAllocator<'a> {
 
     /// Returns the ranges to allocate VIPs from, in order: those in the block at the start of each pool, and all.
     fn find_vip_ranges(&self) -> [Vec<Ipv4Net>; 2] {
-        let routed = self.state.nodes().flat_map(|node| &node.facts.routed_networks);
-        let all = pools::allocatable(&self.pools, routed, 32);
+        let all = pools::allocatable(&self.pools, self.state.routed_networks(), 32);
         let in_block = |range: &Ipv4Net| {
             let mut blocks = self.pools.iter().copied().map(pools::virtual_ip_block);
             let block = blocks.find(|block| block.overlaps(*range))?;

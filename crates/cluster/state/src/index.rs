@@ -56,6 +56,8 @@ pub(crate) struct Indexes {
     pub(crate) origins: OrdSet<(Name, Name, ReplicaId)>,
     /// The revisions whose replicas have generated names.
     pub(crate) name_stems: OrdSet<generated_names::StemEntry>,
+    /// The revisions whose replicas have node-local data or writable files.
+    pub(crate) revisions_with_data: OrdSet<(ServiceId, u32)>,
     pub(crate) owners: OwnerIndex,
     pub(crate) replica_labels: ReplicaLabelIndex,
     pub(crate) nodes_ready: Trie<()>,
@@ -123,6 +125,10 @@ impl Indexes {
                 count_images(&mut self.revision_images, &revision.spec, is_present);
                 if let Some(entry) = generated_names::entry(revision) {
                     set(&mut self.name_stems, entry, is_present);
+                }
+                if revision.spec.has_local_data() || revision.spec.has_writable_copies() {
+                    let entry = (revision.service, revision.number);
+                    set(&mut self.revisions_with_data, entry, is_present);
                 }
             }
             Object::Release(release) => {

@@ -21,6 +21,10 @@ struct Effect<'a> {
 impl State {
     /// Records an event for each revision of a Deployment whose number of desired replicas has changed.
     pub(crate) fn record_scaling(&mut self, changes: &[Change], at: Timestamp) {
+        // A Deployment's replicas have generated names.
+        if self.indexes.name_stems.is_empty() {
+            return;
+        }
         let mut effects: BTreeMap<ServiceId, Effect<'_>> = BTreeMap::new();
         for change in changes {
             if let Key::Service(id) = change.key {

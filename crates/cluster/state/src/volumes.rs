@@ -238,6 +238,10 @@ impl State {
 
     /// Updates the records after a replica has entered a new phase.
     pub(crate) fn track_volumes(&mut self, replica: &Replica, at: Timestamp, changes: &mut Vec<Change>) {
+        let revision = (replica.service, replica.revision);
+        if !self.indexes.revisions_with_data.contains(&revision) {
+            return;
+        }
         if replica.observed.phase == Phase::Running {
             self.inherit_modified_files(replica, at, changes);
         }

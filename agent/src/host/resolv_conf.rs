@@ -68,7 +68,7 @@ impl ResolvConf {
     pub(crate) fn overridden_by(mut self, container: &ContainerSpec) -> Self {
         for (inherited, own) in [
             (&mut self.servers, &container.dns),
-            (&mut self.search, &container.dns_search),
+            (&mut self.search, &*container.dns_search),
             (&mut self.options, &*container.dns_opt),
         ] {
             if !own.is_empty() {
@@ -178,7 +178,7 @@ mod tests {
         let words = |text: &str| -> Vec<String> { text.split_whitespace().map(str::to_string).collect() };
         ContainerSpec {
             dns: words(dns),
-            dns_search: words(dns_search),
+            dns_search: words(dns_search).into(),
             dns_opt: words(dns_opt).into(),
             ..ContainerSpec::default()
         }

@@ -530,7 +530,7 @@ fn files_environment_dns_and_volumes_match_the_spec() {
         container.configs = vec![data_mount(1, "conf", "/etc/app.conf", 0o444)];
         container.secrets = vec![data_mount(2, "key", "/run/secrets/key", 0o400)];
         container.hostname = Some("{{.Service.Name}}-{{.Task.Slot}}".into());
-        container.dns_search = vec!["corp.test".into()];
+        *container.dns_search = vec!["corp.test".into()];
         *container.dns_opt = vec!["ndots:0".into()];
         container.environment = [("WHERE".into(), Some("{{.Node.Hostname}}".into()))].into();
         container.mounts = vec![Mount {

@@ -24,7 +24,7 @@ fn pod() -> ReplicaAssignment {
     first.shared_mounts = from_value(mounts).expect("valid mounts");
     first.spec.env_from = from_value(json!([{"source": secret}])).expect("valid sources");
     first.spec.user = from_value(json!({"user": "1000"})).expect("a user");
-    first.spec.group_add = vec!["7".to_string()];
+    *first.spec.group_add = vec!["7".to_string()];
     item
 }
 

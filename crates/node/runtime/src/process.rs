@@ -34,7 +34,7 @@ pub(crate) fn plan(input: &LaunchInput<'_>) -> Result<ProcessPlan, ApiError> {
             adds_memberships: input.options.adds_image_groups.unwrap_or(group.is_none()),
             user,
             group,
-            group_add: container.group_add.clone(),
+            group_add: container.group_add.to_vec(),
         },
         umask: None,
         capabilities: CapabilitySets::uniform(capabilities),

@@ -51,8 +51,8 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub run_as_non_root: bool,
     /// Supplementary groups, names or numbers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub group_add: Vec<String>,
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub group_add: BoxedOrDefault<Vec<String>>,
     /// Absolute path of the working directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_dir: Option<String>,
@@ -132,8 +132,8 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<String>,
     /// Search domains of the resolver.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub dns_search: Vec<String>,
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub dns_search: BoxedOrDefault<Vec<String>>,
     /// Resolver options.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub dns_opt: BoxedOrDefault<Vec<String>>,

@@ -125,6 +125,8 @@ static_default!(Vec<super::ProjectMount>, Vec<super::VolumePolicy>, Vec<String>)
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
 const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1536);
+// The allocator's next size class has 1,280 bytes.
+const _: () = assert!(size_of::<super::Container>() <= 1024);
 
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.

@@ -38,7 +38,7 @@ fn process(service: &Cursor<'_>, container: &mut ContainerSpec) {
     container.entrypoint = service.read("entrypoint", command_line);
     container.command = service.read("command", command_line);
     container.user = service.read("user", user).map(Box::new);
-    container.group_add = service.read("group_add", texts).unwrap_or_default();
+    container.group_add = service.read("group_add", texts).unwrap_or_default().into();
     container.working_dir = service.read("working_dir", non_empty_text);
     container.hostname = service.read("hostname", non_empty_text);
     container.domainname = service.read("domainname", non_empty_text);

@@ -17,7 +17,7 @@ pub(crate) fn resolver(service: &Cursor<'_>, container: &mut ContainerSpec) {
         let address = |at: &Cursor<'_>| parsed::<IpAddr>(at).map(|ip| ip.to_string()).or_else(|| text(at));
         container.dns = addresses.iter().filter_map(address).collect();
     }
-    container.dns_search = service.read("dns_search", texts).unwrap_or_default();
+    container.dns_search = service.read("dns_search", texts).unwrap_or_default().into();
     container.dns_opt = service.read("dns_opt", texts).unwrap_or_default().into();
     container.extra_hosts = service.read_or_default("extra_hosts", extra_hosts);
 }

@@ -37,7 +37,7 @@ pub(super) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), St
     let aliases: Vec<(String, String)> = aliases.collect();
     for container in spec.containers_mut() {
         container.dns = pod.strings("dnsConfig.nameservers");
-        container.dns_search = pod.strings("dnsConfig.searches");
+        container.dns_search = pod.strings("dnsConfig.searches").into();
         container.dns_opt = options.clone().into();
         container.extra_hosts.clone_from(&aliases);
     }

@@ -29,7 +29,8 @@ impl Translation<'_> {
             .get("fsGroup")
             .into_iter()
             .chain(shared.items("supplementalGroups"));
-        spec.group_add = groups.filter_map(Value::as_u64).map(|id| id.to_string()).collect();
+        let ids: Vec<String> = groups.filter_map(Value::as_u64).map(|id| id.to_string()).collect();
+        spec.group_add = ids.into();
         spec.privileged = own.is_true("privileged");
         spec.read_only = own.is_true("readOnlyRootFilesystem");
         spec.no_new_privileges = own.at("allowPrivilegeEscalation").as_bool() == Some(false);

@@ -156,7 +156,7 @@ fn security_context_of_a_container_overrides_that_of_the_pod() {
     let first = &spec.template.first().spec;
     let user = first.user.as_deref().unwrap();
     assert_eq!((user.user.as_str(), user.group.as_deref()), ("0", Some("3")));
-    assert_eq!(first.group_add, ["4", "5"]);
+    assert_eq!(*first.group_add, ["4", "5"]);
     assert_eq!(spec.behavior.adds_image_groups, Some(true));
     assert_eq!((first.run_as_non_root, first.run_as_group), (false, None));
     let second = &spec.template.containers[1].spec;

@@ -128,7 +128,7 @@ fn users_groups_and_homes_resolve_in_the_image() {
         user: "app".into(),
         group: None,
     }));
-    lab.container.group_add = vec!["99".to_string()];
+    *lab.container.group_add = vec!["99".to_string()];
     let (exit, output) = lab.run();
     assert_eq!(output, "1000\n1001\n1001 50 99\n/home/app\nhello\n");
     assert_eq!(exit.code, 0);

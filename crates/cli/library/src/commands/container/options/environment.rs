@@ -57,7 +57,7 @@ impl EnvironmentOptions {
             }
         }
         container.dns = self.dns.clone();
-        container.dns_search = self.dns_search.clone();
+        container.dns_search = self.dns_search.clone().into();
         container.dns_opt = self.dns_option.clone().into();
         Ok(())
     }

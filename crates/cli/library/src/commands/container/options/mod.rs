@@ -135,7 +135,7 @@ impl ContainerOptions {
             command: (!command.is_empty()).then(|| command.to_vec()),
             entrypoint: self.entrypoint.as_ref().map(|program| words(program)),
             user: self.user.as_deref().map(user).transpose()?.map(Box::new),
-            group_add: self.group_add.clone(),
+            group_add: self.group_add.clone().into(),
             working_dir: self.workdir.as_deref().map(working_dir).transpose()?,
             hostname: self.hostname.clone(),
             domainname: self.domainname.clone(),

@@ -22,8 +22,6 @@ pub(crate) struct Allocation {
     pub(crate) holds: bool,
     /// Whether its desired state is running.
     pub(crate) wanted: bool,
-    /// Whether it serves traffic.
-    pub(crate) serves: bool,
     /// When it failed, if it did.
     pub(crate) failed_at: Option<Timestamp>,
 }

@@ -22,7 +22,7 @@ pub(crate) struct Allocations {
 struct Packed {
     common: Arc<Common>,
     address: Ipv4Addr,
-    /// The node index, followed by one bit each for: has an address, `holds`, `wanted`, `serves`.
+    /// The node index, followed by one bit each for: has an address, `holds`, `wanted`.
     bits: u32,
 }
 
@@ -53,13 +53,6 @@ impl Allocations {
             .map(Packed::unpack)
     }
 
-    /// Updates whether an allocation serves traffic, which is all that most status reports change.
-    pub(crate) fn set_serves(&mut self, id: ReplicaId, serves: bool) {
-        if let Some(packed) = self.replicas.get_mut(id.locality_key()) {
-            packed.bits = (packed.bits & !1) | u32::from(serves);
-        }
-    }
-
     pub(crate) fn remove(&mut self, id: ReplicaId) -> Option<Allocation> {
         self.replicas.remove(id.locality_key()).as_ref().map(Packed::unpack)
     }
@@ -82,7 +75,6 @@ impl Packed {
             reservation,
             holds,
             wanted,
-            serves,
             failed_at,
         } = held;
         // Services arrive sorted by size, and many have equal reservations.
@@ -95,7 +87,7 @@ impl Packed {
             failed_at,
         };
         like.take_if(|like| **like != common);
-        let flags = [address.is_some(), holds, wanted, serves];
+        let flags = [address.is_some(), holds, wanted];
         Self {
             common: like.get_or_insert_with(|| Arc::new(common)).clone(),
             address: address.unwrap_or(Ipv4Addr::UNSPECIFIED),
@@ -104,16 +96,15 @@ impl Packed {
     }
 
     fn unpack(&self) -> Allocation {
-        let [has_address, holds, wanted, serves] = [8, 4, 2, 1].map(|bit| self.bits & bit != 0);
+        let [has_address, holds, wanted] = [4, 2, 1].map(|bit| self.bits & bit != 0);
         Allocation {
-            node: self.bits >> 4,
+            node: self.bits >> 3,
             service: self.common.service,
             revision: self.common.revision,
             address: has_address.then_some(self.address),
             reservation: self.common.reservation.clone(),
             holds,
             wanted,
-            serves,
             failed_at: self.common.failed_at,
         }
     }

@@ -162,6 +162,7 @@ impl SchedulerCache {
         match (&change.key, change.after.as_deref()) {
             (_, Some(Object::Cluster(cluster))) => self.strategy = cluster.config.placement,
             (_, Some(Object::Node(node))) => self.nodes.set_record(node.id, Some(Node::clone(node))),
+            (_, Some(Object::Replica(replica))) if keeps_allocation(change, replica) => {}
             (_, Some(Object::Replica(replica))) => self.update_replica(replica),
             (_, Some(Object::Service(service))) => self.upsert_service(service),
             (_, Some(Object::Image(image))) => {
@@ -280,22 +281,11 @@ impl SchedulerCache {
             reservation: self.resized_reservation(replica, before.as_ref()),
             holds: replica.holds_resources(),
             wanted: replica.desired == Desired::Run,
-            serves: replica.is_endpoint(),
             failed_at: failed.then_some(replica.observed.at),
         };
-        match before {
-            // Already assumed.
-            Some(before) if before == held => {}
-            // Most status reports do not change the allocation.
-            Some(before)
-                if Allocation {
-                    serves: held.serves,
-                    ..before.clone()
-                } == held =>
-            {
-                self.allocations.set_serves(replica.id, held.serves)
-            }
-            Some(_) | None => self.hold(replica.id, held),
+        // The leader has already assumed its own decisions.
+        if before.as_ref() != Some(&held) {
+            self.hold(replica.id, held);
         }
     }
 
@@ -477,6 +467,17 @@ impl SchedulerCache {
             }
         }
     }
+}
+
+/// Whether the change that has led to `replica` leaves its allocation as it is, as most status reports do.
+fn keeps_allocation(change: &Change, replica: &Replica) -> bool {
+    let before = change.before.as_deref().and_then(Object::as_replica);
+    before.is_some_and(|before| {
+        before.holds_resources()
+            && replica.holds_resources()
+            && (before.service, before.revision, before.desired) == (replica.service, replica.revision, replica.desired)
+            && before.extra == replica.extra
+    })
 }
 
 /// A history-independent form of the cache, with nodes keyed by ID instead of index.

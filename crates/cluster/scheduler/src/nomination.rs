@@ -26,7 +26,6 @@ impl SchedulerCache {
             reservation: Arc::clone(reservation),
             holds: true,
             wanted: true,
-            serves: false,
             failed_at: None,
         };
         self.nominations.insert(request.replica, allocation);

@@ -179,7 +179,6 @@ impl SchedulerCache {
             reservation: reservation.clone(),
             holds: true,
             wanted: true,
-            serves: false,
             failed_at: None,
         };
         self.hold(request.replica, held);

@@ -142,10 +142,11 @@ impl SchedulerCache {
             .filter(|(_, held)| held.holds && held.wanted && held.reservation.priority < priority)
             .filter(|(_, held)| !spared.contains(&held.service))
             .collect();
+        let serves = |id: ReplicaId| state.replica(id).is_some_and(Replica::is_endpoint);
         // Lowest priority first, then non-serving before serving, then largest first to minimize the number of victims.
-        below.sort_by_key(|(id, held)| {
+        below.sort_by_cached_key(|(id, held)| {
             let size = held.reservation.cpu.0.max(held.reservation.memory.0 >> 22);
-            (held.reservation.priority, held.serves, std::cmp::Reverse(size), *id)
+            (held.reservation.priority, serves(*id), std::cmp::Reverse(size), *id)
         });
         let mut what_if = self.without_terminating(state, used);
         let mut victims: Vec<(ReplicaId, &Allocation)> = Vec::new();
@@ -154,7 +155,7 @@ impl SchedulerCache {
             if suffices(ctx, node, &what_if, &victims) {
                 break;
             }
-            if held.serves {
+            if serves(id) {
                 let allowances = budgets
                     .entry(held.service)
                     .or_insert_with(|| self.allowances(state, held.service));
@@ -166,7 +167,7 @@ impl SchedulerCache {
                     continue;
                 }
             }
-            *disrupted.entry(held.service).or_default() += u32::from(held.serves);
+            *disrupted.entry(held.service).or_default() += u32::from(serves(id));
             what_if.release(held);
             victims.push((id, held));
         }
@@ -177,7 +178,7 @@ impl SchedulerCache {
         Some(PreemptionCost {
             highest_priority: victims.iter().map(|(_, held)| held.reservation.priority).max()?,
             victims: victims.len(),
-            serving: victims.iter().filter(|(_, held)| held.serves).count(),
+            serving: victims.iter().filter(|(id, _)| serves(*id)).count(),
             node: used.id,
             replicas: victims.into_iter().map(|(id, _)| id).collect(),
         })

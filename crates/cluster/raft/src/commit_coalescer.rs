@@ -13,9 +13,13 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 
 use crate::types::TypeConfig;
+use crate::write_batcher::PAUSE_MAX;
 
 /// About twice the time that a leader takes to follow one entry with the next.
 pub const LINGER: Duration = Duration::from_millis(2);
+
+/// An append with this many entries shows concurrent writers, whose next batch follows after a pause.
+const BATCH_ENTRIES_MIN: usize = 3;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
@@ -23,6 +27,8 @@ struct CommitCoalescer<S: Stream> {
     requests: Peekable<S>,
     awaited_index: watch::Receiver<u64>,
     linger: Duration,
+    /// Whether the last request was a batch.
+    is_batching: bool,
     /// The commit index last sent to the follower; `None` before the first request, which may be a heartbeat.
     sent_commit: Option<u64>,
 }
@@ -38,6 +44,7 @@ pub fn coalesce_commits(
         requests: requests.peekable(),
         awaited_index,
         linger,
+        is_batching: false,
         sent_commit: None,
     };
     futures::stream::unfold(coalesce_commits, |mut coalesce_commits| async {
@@ -51,13 +58,16 @@ impl<S: Stream<Item = Append> + Unpin> CommitCoalescer<S> {
         if let Some(sent_commit) = self.sent_commit.filter(|_| request.entries.is_empty()) {
             let position = (request.vote, request.prev_log_id);
             let successor = Pin::new(&mut self.requests).next_if(|next| (next.vote, next.prev_log_id) == position);
+            // The batch is applied before the pause begins.
+            let pause = if self.is_batching { 2 * PAUSE_MAX } else { Duration::ZERO };
             tokio::select! {
                 biased;
                 next = successor => request = next.unwrap_or(request),
                 _ = self.awaited_index.wait_for(|awaited_index| *awaited_index > sent_commit) => {}
-                () = tokio::time::sleep(self.linger) => {}
+                () = tokio::time::sleep(self.linger + pause) => {}
             }
         }
+        self.is_batching = request.entries.len() >= BATCH_ENTRIES_MIN;
         self.sent_commit = Some(request.leader_commit.map_or(0, |committed| committed.index));
         Some(request)
     }

@@ -45,6 +45,7 @@ mod suite;
 mod transport;
 mod types;
 pub mod wire;
+mod write_batcher;
 
 pub use codec::{decode, encode_into};
 pub use dir::{check_version, lock_file};

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 
 use gantry_state::Outcome;
+use openraft::errors::ForwardToLeader;
 
 use crate::ChangeError;
 use crate::types::TypeConfig;
@@ -145,4 +146,14 @@ pub struct LeaderHint {
     pub id: u64,
     /// Its address.
     pub server: ServerAddress,
+}
+
+impl LeaderHint {
+    /// Returns the leader that a server names when it refuses a request, if it knows one.
+    pub(crate) fn of(forward: ForwardToLeader<TypeConfig>) -> Option<Self> {
+        Some(Self {
+            id: forward.leader_id?,
+            server: forward.leader_node?,
+        })
+    }
 }

@@ -14,9 +14,9 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 
 use crate::members::{Members, Voting};
 use crate::replicated::Inner;
-use crate::replicated::leader::{Deadline, LeaderRequest, Routed, hint_of};
+use crate::replicated::leader::{Deadline, LeaderRequest, Routed};
 use crate::types::{Metrics, ServerAddress};
-use crate::wire::{Attempt, Change, Forwarded, Request, Response};
+use crate::wire::{Attempt, Change, Forwarded, LeaderHint, Request, Response};
 use crate::{ChangeError, Replicated};
 
 /// Maximum lag in entries for promoting a learner; a fraction of a second of a busy log.
@@ -50,7 +50,7 @@ impl LeaderRequest for Change {
         let deadline = Deadline::after(timeout);
         let work = async {
             match inner.raft.as_leader() {
-                Err(forward) => Attempt::Redirect(hint_of(forward)),
+                Err(forward) => Attempt::Redirect(LeaderHint::of(forward)),
                 Ok(_) => inner.change_as_leader(self, deadline).await,
             }
         };
@@ -244,7 +244,7 @@ impl Inner {
                 self.wait_for(seen, TRANSFER_TIMEOUT).await;
                 Attempt::Done(())
             }
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Attempt::Redirect(hint_of(forward)),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Attempt::Redirect(LeaderHint::of(forward)),
             // Another change, or the first entry of this term, is not committed yet.
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),

@@ -9,12 +9,11 @@ use std::time::Duration;
 use gantry_env::{Env, System};
 use gantry_model::{DurationMs, ServerId};
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::errors::ForwardToLeader;
 
 use crate::leadership::address_of;
 use crate::replicated::Inner;
 use crate::transport::{Peer, TransportError};
-use crate::types::{ServerAddress, TypeConfig};
+use crate::types::ServerAddress;
 use crate::wire::{Attempt, LeaderHint, Request, Response};
 
 /// Delay before the next attempt to find the leader.
@@ -143,11 +142,4 @@ impl Inner {
             server: ServerAddress { address },
         })
     }
-}
-
-pub fn hint_of(forward: ForwardToLeader<TypeConfig>) -> Option<LeaderHint> {
-    Some(LeaderHint {
-        id: forward.leader_id?,
-        server: forward.leader_node?,
-    })
 }

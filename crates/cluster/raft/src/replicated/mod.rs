@@ -19,7 +19,7 @@ use gantry_state::State;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{InitializeError, RaftError};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::spawn_blocking;
 
 use crate::dir::{Dir, VersionFile};
@@ -39,6 +39,7 @@ use crate::runtime::Runtime;
 use crate::snapshot::{LoadedSnapshot, Snapshots};
 use crate::transport::Transport;
 use crate::types::{Metrics, ServerAddress, TypeConfig};
+use crate::write_batcher::{self, WRITES_MAX, Write};
 use crate::{ChangeError, OpenError};
 
 pub use health::Health;
@@ -75,6 +76,8 @@ pub struct Inner {
     pub awaited_index: watch::Sender<u64>,
     /// Linearizable reads that wait for a quorum.
     pub read_batcher: ReadIndexBatcher<ReadIndexResult>,
+    /// Proposals that wait for the next round of replication.
+    pub writes: mpsc::Sender<Write>,
     /// Dropped last, because Raft runs on it.
     runtime: Runtime,
 }
@@ -139,6 +142,8 @@ impl Replicated {
         runtime
             .handle()
             .spawn(keep_heartbeat_rate(raft.clone(), options.heartbeat_ms));
+        let (writes, queued) = mpsc::channel(WRITES_MAX);
+        runtime.handle().spawn(write_batcher::run(raft.clone(), queued));
         let inner = Inner {
             options,
             raft,
@@ -154,6 +159,7 @@ impl Replicated {
             database,
             appends_received: AtomicU64::default(),
             read_batcher: ReadIndexBatcher::default(),
+            writes,
             runtime,
         };
         let inner = Arc::new(inner);

@@ -4,10 +4,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use gantry_state::{Outcome, Transaction};
-use openraft::errors::{ClientWriteError, RaftError};
+use tokio::sync::oneshot;
 
 use crate::replicated::Inner;
-use crate::replicated::leader::{Deadline, LeaderRequest, Routed, hint_of};
+use crate::replicated::leader::{Deadline, LeaderRequest, Routed};
 use crate::types::Proposal;
 use crate::wire::{Attempt, Forwarded, PROPOSAL_BYTES_MAX, Request, Response};
 use crate::{ProposeError, Replicated};
@@ -32,17 +32,15 @@ impl LeaderRequest for Proposal {
     }
 
     async fn attempt(self, inner: &Inner, timeout: Duration) -> Attempt<Outcome, Infallible> {
-        let write = inner.raft.client_write(self);
+        let (responder, response) = oneshot::channel();
+        let write = async {
+            inner.writes.send((self, responder)).await.ok()?;
+            response.await.ok()
+        };
         match tokio::time::timeout(timeout, write).await {
             Err(_) => Attempt::Unknown("a majority of the servers did not store it in time".to_string()),
-            Ok(Ok(written)) => match written.data.outcome {
-                Some(outcome) => Attempt::Done(outcome),
-                None => Attempt::Unknown("its entry was applied without an outcome".to_string()),
-            },
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
-                Attempt::Redirect(hint_of(forward))
-            }
-            Ok(Err(error)) => Attempt::Unknown(error.to_string()),
+            Ok(Some(attempt)) => attempt,
+            Ok(None) => Attempt::Unknown(inner.stopped().unwrap_or_else(|| "the server has stopped".to_string())),
         }
     }
 }

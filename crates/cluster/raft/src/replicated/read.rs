@@ -8,8 +8,8 @@ use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 
 use crate::replicated::Inner;
-use crate::replicated::leader::{Deadline, LeaderRequest, Routed, hint_of};
-use crate::wire::{Attempt, Forwarded, Request, Response};
+use crate::replicated::leader::{Deadline, LeaderRequest, Routed};
+use crate::wire::{Attempt, Forwarded, LeaderHint, Request, Response};
 use crate::{ReadError, Replicated};
 
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl LeaderRequest for ReadIndex {
         match tokio::time::timeout(timeout, confirmed).await {
             Ok(Ok((read, _))) => Attempt::Done(read.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                Attempt::Redirect(hint_of(forward))
+                Attempt::Redirect(LeaderHint::of(forward))
             }
             Ok(Err(_)) | Err(_) => Attempt::Redirect(None),
         }

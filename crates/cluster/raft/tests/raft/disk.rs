@@ -32,9 +32,9 @@ async fn concurrent_writes_share_an_fsync_and_sequential_writes_do_not() {
     let entries = concurrent.entries - sequential.entries;
     let fsyncs = concurrent.fsyncs - sequential.fsyncs;
     println!("{entries} entries, {fsyncs} fsyncs");
-    // The batch size depends on the disk's speed relative to the CPU, but some batching must occur on any machine.
+    // The batch size depends on the disk's speed relative to the CPU, but only one batch is in flight.
     assert!(
-        entries >= 3200 && fsyncs * 10 < entries * 9,
+        entries >= 3200 && fsyncs * 2 < entries,
         "{entries} entries took {fsyncs} fsyncs"
     );
     cluster.stop_all().await;

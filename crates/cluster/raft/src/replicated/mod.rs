@@ -288,15 +288,11 @@ impl Replicated {
 
     /// Resolves with the reason when Raft stops on this server, through [`Replicated::shutdown`] or a disk failure.
     pub async fn stopped(&self) -> String {
-        let mut metrics = self.inner.raft.metrics();
-        loop {
-            if let Some(reason) = self.inner.stopped() {
-                return reason;
-            }
-            if metrics.changed().await.is_err() {
-                return "the server was shut down".to_string();
-            }
-        }
+        // Its sender is dropped when Raft stops. The metrics would wake the caller several times per entry.
+        let mut leadership = self.leadership();
+        while leadership.changed().await.is_ok() {}
+        let reason = self.inner.stopped();
+        reason.unwrap_or_else(|| "the server was shut down".to_string())
     }
 
     /// Transfers leadership if possible, stops Raft and releases the directory. The database is closed when this

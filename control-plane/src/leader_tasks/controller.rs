@@ -35,6 +35,12 @@ const POSTPONE_NODES_MIN: usize = 100;
 /// Upper bound of that delay.
 const POSTPONE_MAX: DurationMs = DurationMs::secs(3);
 
+/// The interval over which changes are counted, and for which a busy controller collects the starts of replicas.
+const LOAD_INTERVAL: DurationMs = DurationMs(500);
+
+/// The controller is busy from this many changes in an interval until the end of the next.
+const BUSY_CHANGES_MIN: usize = 2_000;
+
 /// Runs the controller until leadership is lost or the server shuts down.
 pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::Receiver<Vec<Op>>, standby: Standby) {
     let Some(Prepared { state, fleet, feed }) = standby.take_over().await else {
@@ -68,6 +74,8 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
         write_request: None,
         lag: EventLoopLag::default(),
         resume_at,
+        recent_changes: [0; 2],
+        interval_ends_at: now,
         usage_due_at: now + USAGE_INTERVAL,
         usage_task: None,
     };
@@ -92,6 +100,10 @@ struct Driver {
     lag: EventLoopLag,
     /// When the postponed services are queued, on the monotonic clock.
     resume_at: Option<DurationMs>,
+    /// The number of changes in the current [`LOAD_INTERVAL`] and in the one before.
+    recent_changes: [usize; 2],
+    /// When the current one ends, on the monotonic clock.
+    interval_ends_at: DurationMs,
     /// When the usage of autoscaled services is stored next, on the monotonic clock.
     usage_due_at: DurationMs,
     /// The task that stores it.
@@ -118,6 +130,7 @@ impl Driver {
             }
             // Also check between ticks, because a continuously busy leader never ticks.
             self.expire_leases();
+            self.track_load();
             self.pump();
             self.publish_usage();
         }
@@ -158,7 +171,11 @@ impl Driver {
     /// Handles an event. Returns false if the term must end.
     fn apply(&mut self, event: Event) -> bool {
         match event {
-            Event::Feed(Some(Update::Changes { state, changes })) => self.controller.changed(state, &changes),
+            Event::Feed(Some(Update::Changes { state, changes })) => {
+                self.recent_changes[0] += changes.len();
+                self.track_load();
+                self.controller.changed(state, &changes);
+            }
             Event::Feed(Some(Update::Reset { state })) => self.controller.resync(state),
             Event::Feed(None) | Event::TermEnded => return false,
             Event::Reports(Some(ops)) => self.controller.report(ops),
@@ -213,6 +230,17 @@ impl Driver {
                 tracing::warn!(%node, "node lease expired");
             }
         }
+    }
+
+    fn track_load(&mut self) {
+        let now = self.context.env.monotonic();
+        if now >= self.interval_ends_at {
+            self.interval_ends_at = now + LOAD_INTERVAL;
+            self.recent_changes = [0, self.recent_changes[0]];
+            self.controller.resume_starting();
+        }
+        let is_busy = self.recent_changes.iter().any(|changes| *changes >= BUSY_CHANGES_MIN);
+        self.controller.set_busy(is_busy);
     }
 
     fn publish_usage(&mut self) {

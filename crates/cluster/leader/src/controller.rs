@@ -8,6 +8,7 @@
 //! **Invariant:** nothing here outlives the term, and all essential state is stored.
 
 mod fast_path;
+mod live_acks;
 mod op_effects;
 mod quarantine;
 mod queue;
@@ -19,17 +20,19 @@ use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::{ConditionKind, Node, NodeStatus, Replica, ServiceStatus};
+use gantry_model::object::{ConditionKind, Node, NodeStatus, ServiceStatus};
 use gantry_model::panic::contain;
 use gantry_model::phase::Desired;
 use gantry_model::spec::Usage;
 use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp};
-use gantry_reconcile::{Acks, InvariantViolation, View, WatchStatus, check_invariants, disrupted_budget_members};
+use gantry_reconcile::{InvariantViolation, View, check_invariants, disrupted_budget_members};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 use quarantine::Quarantine;
 use statuses::StatusWriter;
 
+pub use self::live_acks::VolatileState;
+use self::live_acks::{LiveAcks, ready};
 use self::op_effects::{assumed_replica, estimated_size, is_exclusive, limit_new, replicas_added, service_record};
 use self::queue::Work;
 use self::statuses::is_refused;
@@ -43,7 +46,7 @@ use crate::watchers::Watchers;
 /// Backoff after a failed write, so that a cluster without quorum is not hammered.
 const FAILURE_BACKOFF: DurationMs = DurationMs(100);
 
-/// Maximum operations per transaction. Larger plans are written in several passes, so that no entry blocks the log.
+/// Maximum operations per transaction, besides reports. Larger plans are written in several passes, so that no entry blocks the log.
 const OPS_PER_PASS: usize = 2000;
 
 /// Maximum services per pass. A new leader must reconcile all services without delaying new work; 250 services of 20
@@ -60,15 +63,6 @@ const ADJUSTMENT_BYTES_MAX: usize = 2 << 20;
 
 /// Queued reports at which sessions have to wait, so that no agent can fill the leader's memory.
 const REPORTS_PENDING_MAX: usize = 100_000;
-
-/// The leader's unreplicated knowledge of nodes.
-#[derive(Clone, Copy)]
-pub struct VolatileState<'a> {
-    /// Returns the state revision that a node's data path has applied.
-    pub applied: &'a dyn Fn(NodeId) -> u64,
-    /// Returns the monotonic time until which a node may assume that it holds its lease.
-    pub lease_deadline: &'a dyn Fn(NodeId) -> DurationMs,
-}
 
 /// A write with an unknown outcome: it may have been committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,41 +138,6 @@ struct PassDecisions {
     is_suspect_report: bool,
 }
 
-/// The `Acks` implementation passed to `reconcile`.
-struct LiveAcks<'a> {
-    state: &'a State,
-    /// The lowest revision applied by any ready node, computed at most once per pass.
-    least: &'a OnceCell<u64>,
-    watchers: Arc<Watchers>,
-    volatile: VolatileState<'a>,
-    monotonic: DurationMs,
-}
-
-/// Returns the lowest revision applied by any ready node.
-fn least_applied(state: &State, applied: &dyn Fn(NodeId) -> u64) -> u64 {
-    ready(state).map(applied).min().unwrap_or(u64::MAX)
-}
-
-impl Acks for LiveAcks<'_> {
-    /// Whether every ready node has applied an assignment set computed after the drain began.
-    fn drained(&self, replica: &Replica) -> bool {
-        let since = self.state.modified(&Key::Replica(replica.id));
-        *self
-            .least
-            .get_or_init(|| least_applied(self.state, self.volatile.applied))
-            >= since
-    }
-
-    fn watch_status(&self, replica: &Replica) -> WatchStatus {
-        self.watchers.status(self.state, replica)
-    }
-
-    fn since_lease_expiry(&self, node: NodeId) -> Option<DurationMs> {
-        let lease_deadline = (self.volatile.lease_deadline)(node);
-        (lease_deadline <= self.monotonic).then(|| self.monotonic - lease_deadline)
-    }
-}
-
 impl Controller {
     /// Creates the controller for a term from this server's state.
     #[must_use]
@@ -237,6 +196,17 @@ impl Controller {
     /// Queues the services that [`Controller::postpone_settled`] postponed.
     pub fn resume_settled(&mut self) {
         self.work.resume();
+    }
+
+    /// Sets whether so many replicas change that throughput matters more than latency. The start of a replica then queues its service
+    /// only at [`Controller::resume_starting`], and statuses wait even if nothing else is to do. One pass thus covers many reports.
+    pub const fn set_busy(&mut self, is_busy: bool) {
+        self.work.is_busy = is_busy;
+    }
+
+    /// Queues the services whose replicas have started while the controller was busy. Call it periodically.
+    pub fn resume_starting(&mut self) {
+        self.work.resume_starting();
     }
 
     /// Returns the controller's view of the state.
@@ -392,7 +362,8 @@ impl Controller {
             self.statuses.mark(&self.decided.services, clocks.monotonic);
         }
         if may_decide {
-            let is_idle = transaction.ops.is_empty() && self.in_flight.is_empty() && !self.work.has_unreconciled();
+            let is_empty = transaction.ops.is_empty() && self.in_flight.is_empty();
+            let is_idle = is_empty && !self.work.has_unreconciled() && !self.work.is_busy;
             let changed = self
                 .statuses
                 .take_changed(&self.state, (clocks.now, clocks.monotonic), is_idle);
@@ -530,6 +501,10 @@ impl Controller {
             return vec![report];
         }
         self.suspect_reports = 0;
+        if self.pending.is_empty() {
+            // A burst leaves megabytes of capacity.
+            self.pending.shrink_to(OPS_PER_PASS);
+        }
         let mut bytes = 0;
         let fits = |op: &&Op| {
             bytes += estimated_size(op);
@@ -641,7 +616,7 @@ impl Controller {
             && let Some(service) = left.pop_front()
         {
             let ops_max = self.quarantine.isolated(service);
-            let is_full = self.in_flight.len() + transaction.ops.len() + unscheduled.len() >= OPS_PER_PASS;
+            let is_full = transaction.ops.len() + unscheduled.len() >= OPS_PER_PASS;
             if is_full || (ops_max.is_some() && !self.decided.services.is_empty()) {
                 left.push_front(service);
                 break;
@@ -772,11 +747,6 @@ fn draining_since(state: &State, service: ServiceId) -> Option<u64> {
         .replicas_of(service)
         .filter(|replica| replica.desired == Desired::Drain);
     draining.map(|replica| state.modified(&Key::Replica(replica.id))).min()
-}
-
-fn ready(state: &State) -> impl Iterator<Item = NodeId> + '_ {
-    let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
-    ready.map(|node| node.id)
 }
 
 #[cfg(test)]

@@ -28,6 +28,12 @@ pub struct Work {
     unreconciled: BTreeSet<ServiceId>,
     /// Unreconciled services that wait for [`Work::resume`].
     postponed: BTreeSet<ServiceId>,
+    /// See [`super::Controller::set_busy`].
+    pub is_busy: bool,
+    /// Services whose replicas have only started, and that wait for [`Work::resume_starting`].
+    starting: BTreeSet<ServiceId>,
+    /// Those that its last call has queued.
+    resumed: BTreeSet<ServiceId>,
     timers: RequeueTimers,
     /// Services that may have draining replicas, with the revision that every node must apply before the first of them
     /// may stop.
@@ -78,10 +84,20 @@ impl Work {
         self.unreconciled.append(&mut self.postponed);
     }
 
+    /// Queues the services whose replicas have started, behind those with other changes. Any that still wait since the last call
+    /// now count as changed, so that a sustained load starves none.
+    pub fn resume_starting(&mut self) {
+        let mut overdue = std::mem::replace(&mut self.resumed, std::mem::take(&mut self.starting));
+        overdue.retain(|id| self.unreconciled.contains(id));
+        self.dirty.extend(overdue);
+        self.unreconciled.extend(&self.resumed);
+    }
+
     /// Queues the services affected by `changes`. `state` includes all of them.
     pub fn note(&mut self, state: &State, changes: &[Change]) {
         let mut progressed = BTreeSet::new();
         let mut unsettled = Vec::new();
+        let mut started = BTreeSet::new();
         let mut has_placements = false;
         for change in changes {
             let sides = [change.before.as_deref(), change.after.as_deref()];
@@ -91,6 +107,9 @@ impl Work {
                         self.note_service(service, change.after.is_some());
                         self.note_adoptable(state, service.id);
                         progressed.insert(service.id);
+                    }
+                    Object::Replica(replica) if self.is_busy && is_start(change) => {
+                        started.insert(replica.service);
                     }
                     Object::Replica(replica) => self.note_replica(state, replica, change.revision),
                     Object::Volume(volume) => self.note_volume(state, volume, change),
@@ -142,6 +161,9 @@ impl Work {
             if let (None, Some(Object::Image(_))) = (change.before.as_deref(), change.after.as_deref()) {
                 self.note_capacity_change();
             }
+        }
+        for service in started {
+            self.note_start(state, service);
         }
         self.note_port_conflicts(state, changes);
         if has_placements {
@@ -206,6 +228,19 @@ impl Work {
         self.note_adoptable(state, replica.service);
         if replica.desired == Desired::Drain {
             self.drains(replica.service, revision);
+        }
+    }
+
+    /// Lets a service whose replicas start wait, unless their start lets it create others.
+    fn note_start(&mut self, state: &State, id: ServiceId) {
+        self.note_adoptable(state, id);
+        let is_stepwise = state.service(id).is_some_and(|service| {
+            service.spec.stateful.is_some() || service.rollout.as_deref().is_some_and(Rollout::is_open)
+        });
+        if is_stepwise || self.growth.by_service.contains_key(&id) {
+            self.dirty.insert(id);
+        } else {
+            self.starting.insert(id);
         }
     }
 
@@ -369,7 +404,11 @@ impl Work {
             Some(service) => Some(self.unreconciled.take(&service).unwrap_or(service)),
             None => self.unreconciled.pop_first(),
         };
-        std::iter::from_fn(next).take(most).collect()
+        let taken: VecDeque<ServiceId> = std::iter::from_fn(next).take(most).collect();
+        for service in &taken {
+            self.starting.remove(service);
+        }
+        taken
     }
 
     /// Records that `left` of the service's new replicas were postponed.
@@ -506,6 +545,19 @@ fn is_per_node(service: &Service) -> bool {
     }
 }
 
+/// Whether the change is a step of a replica from its placement to its readiness.
+fn is_start(change: &Change) -> bool {
+    let [before, after] = [&change.before, &change.after].map(|side| side.as_deref().and_then(Object::as_replica));
+    let Some(after) = after.filter(|after| after.node.is_some() && after.is_active()) else {
+        return false;
+    };
+    before.is_none_or(|before| {
+        !before.observed.ready
+            && (before.service, before.slot) == (after.service, after.slot)
+            && before.extra == after.extra
+    })
+}
+
 /// Returns the service of a replica whose phase, readiness or health changed, which dependants wait for.
 fn progress(change: &Change) -> Option<ServiceId> {
     let of = |object: &Option<Arc<Object>>| match object.as_deref() {
@@ -640,6 +692,18 @@ mod tests {
         assert_eq!(take(&[]), [7, 1, 2]);
         assert_eq!((take(&[]), take(&[])), (vec![3, 4, 9], vec![]));
         assert!(!work.is_pending(Timestamp(0)));
+    }
+
+    #[test]
+    fn a_starting_service_yields_to_changed_ones_for_one_interval() {
+        let mut work = Work::default();
+        work.starting.insert(TWO);
+        work.resume_starting();
+        work.dirty.insert(ONE);
+        assert_eq!(work.take(Timestamp(0), 1), [ONE]);
+        work.resume_starting();
+        work.dirty.insert(ONE);
+        assert_eq!(work.take(Timestamp(0), 9), [TWO, ONE]);
     }
 
     #[test]

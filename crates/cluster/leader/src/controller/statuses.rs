@@ -1,8 +1,7 @@
 //! Keeps the stored statuses of services current.
 //!
 //! A service is assessed after it was reconciled. An idle controller does that at once. A busy one waits until the service
-//! has been queued for [`DELAY_MAX`] and adds the status to a transaction that it proposes anyway, so the many states that a
-//! service passes through under load cost one write.
+//! has been queued for [`DELAY_MAX`], so the many states that a service passes through under load cost one write.
 //!
 //! **Invariant:** a status is written only if it differs from the stored one, and writing it queues no work.
 

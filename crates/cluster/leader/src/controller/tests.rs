@@ -2,7 +2,7 @@
 
 use super::*;
 use gantry_model::event::EventKind;
-use gantry_model::object::{RevisionRecord, Service};
+use gantry_model::object::{Replica, RevisionRecord, Service};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::Mode;
 use gantry_model::{ByteSize, MilliCpu, ObjectRef};
@@ -413,4 +413,39 @@ fn reports_are_retried_after_a_failure() {
     controller.proposed(Err(OutcomeUnknown), DurationMs(10));
     let second = next(&mut controller, 1_000).expect("the report again");
     assert_eq!(second.ops, [op]);
+}
+
+#[test]
+fn busy_controller_reconciles_starts_together_and_failures_at_once() {
+    let mut controller = Controller::begin(1, state());
+    controller.set_busy(true);
+    let store = |controller: &mut Controller, transaction: &Transaction| {
+        let mut state = controller.state().clone();
+        let (outcome, changes) = state.apply(state.revision() + 1, 1, transaction);
+        controller.changed(state, &changes);
+        controller.proposed(Ok(outcome), DurationMs(10));
+    };
+    while let Some(transaction) = next(&mut controller, 10) {
+        store(&mut controller, &transaction);
+    }
+    assert_eq!(controller.state().status_of(ServiceId(5)), None, "the status waits");
+    let report = |phase| {
+        let observed = Observed {
+            phase,
+            ready: phase == Phase::Running,
+            ..Observed::default()
+        };
+        let replica = ReplicaId(10);
+        Transaction::new(Timestamp(20), vec![Op::Observe { replica, observed }])
+    };
+    store(&mut controller, &report(Phase::Running));
+    assert!(!controller.work.has_unreconciled());
+    controller.resume_starting();
+    assert!(controller.work.has_unreconciled());
+    let status = next(&mut controller, 1_010).expect("the status is due");
+    store(&mut controller, &status);
+    let status = controller.state().status_of(ServiceId(5)).expect("it was written");
+    assert_eq!((status.replicas.ready, controller.work.has_unreconciled()), (1, false));
+    store(&mut controller, &report(Phase::Failed));
+    assert!(controller.work.has_unreconciled());
 }

@@ -110,13 +110,12 @@ impl Timing {
     /// Reads the timing from the cluster settings in `state`.
     #[must_use]
     pub fn of(state: &State) -> Self {
-        let config = state.cluster().map(|cluster| &cluster.config);
-        let default = ClusterConfig::default();
-        let config = config.unwrap_or(&default);
-        Self {
+        let read = |config: &ClusterConfig| Self {
             heartbeat: config.heartbeat,
             lease: config.lease,
-        }
+        };
+        let cluster = state.cluster();
+        cluster.map_or_else(|| read(&ClusterConfig::default()), |cluster| read(&cluster.config))
     }
 }
 

@@ -59,7 +59,11 @@ impl<S: Stream<Item = Append> + Unpin> CommitCoalescer<S> {
             let position = (request.vote, request.prev_log_id);
             let successor = Pin::new(&mut self.requests).next_if(|next| (next.vote, next.prev_log_id) == position);
             // The batch is applied before the pause begins.
-            let pause = if self.is_batching { 2 * PAUSE_MAX } else { Duration::ZERO };
+            let pause = if self.is_batching {
+                2 * PAUSE_MAX
+            } else {
+                Duration::ZERO
+            };
             tokio::select! {
                 biased;
                 next = successor => request = next.unwrap_or(request),

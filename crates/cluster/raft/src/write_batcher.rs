@@ -56,9 +56,8 @@ pub async fn run(raft: Raft<TypeConfig, StateMachine>, mut writes: mpsc::Receive
         let writers = (answered + writes.len()).min(WRITES_MAX);
         if writers >= WRITERS_MIN {
             let pause = Duration::from_micros(System.monotonic_us().saturating_sub(started_us));
-            let collecting = async {
-                while batch.len() < writers && writes.recv_many(&mut batch, writers).await > 0 {}
-            };
+            let collecting =
+                async { while batch.len() < writers && writes.recv_many(&mut batch, writers).await > 0 {} };
             timeout(pause.min(PAUSE_MAX), collecting).await.unwrap_or_default();
         }
     }

@@ -244,7 +244,9 @@ impl Inner {
                 self.wait_for(seen, TRANSFER_TIMEOUT).await;
                 Attempt::Done(())
             }
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Attempt::Redirect(LeaderHint::of(forward)),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+                Attempt::Redirect(LeaderHint::of(forward))
+            }
             // Another change, or the first entry of this term, is not committed yet.
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),

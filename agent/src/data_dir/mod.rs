@@ -32,7 +32,7 @@ use gantry_lifecycle::Machine;
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::spec::{Container, DataKind, HealthCheck};
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_sys::boot_id;
 use gantry_sys::process::is_locked_by_exiting_process;
 use nix::fcntl::{Flock, FlockArg};
@@ -60,6 +60,8 @@ pub struct Disk {
     run_dir: PathBuf,
     /// Held while `servers.json` is written.
     saving_servers: Mutex<()>,
+    /// The namespace and service of the records that [`Self::records_of`] has seen. They never change.
+    services: Mutex<BTreeMap<ReplicaId, (Name, Name)>>,
     _lock: Flock<File>,
 }
 
@@ -152,6 +154,7 @@ impl Disk {
             data_dir: data_dir.to_path_buf(),
             run_dir: run_dir.to_path_buf(),
             saving_servers: Mutex::default(),
+            services: Mutex::default(),
             _lock: lock,
         };
         let replicas = disk.data_dir.join("replicas");
@@ -242,15 +245,42 @@ impl Disk {
     /// # Errors
     /// Fails if the directory cannot be read.
     pub fn records(&self) -> Result<Vec<Record>, ApiError> {
+        let ids = self.replicas()?.into_iter();
+        Ok(ids.filter_map(|id| self.valid_record(id)).collect())
+    }
+
+    /// Loads the records of the replicas whose service has this name, without reading those of other services more than once.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read.
+    pub fn records_of(&self, namespace: &Name, service: &Name) -> Result<Vec<Record>, ApiError> {
+        let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
+        let ids = self.replicas()?;
+        services.retain(|id, _| ids.binary_search(id).is_ok());
         let mut records = Vec::new();
-        for id in self.replicas()? {
-            match self.record(id) {
-                Ok(Some(record)) if record.item.id == id => records.push(record),
-                Ok(_) => {}
-                Err(error) => tracing::warn!(%error, replica = %id, "ignoring corrupt replica record"),
+        for id in ids {
+            if services
+                .get(&id)
+                .is_some_and(|known| (&known.0, &known.1) != (namespace, service))
+            {
+                continue;
+            }
+            let Some(record) = self.valid_record(id) else { continue };
+            let item = &record.item;
+            services.insert(id, (item.namespace.clone(), item.service_name.clone()));
+            if (&item.namespace, &item.service_name) == (namespace, service) {
+                records.push(record);
             }
         }
         Ok(records)
+    }
+
+    fn valid_record(&self, id: ReplicaId) -> Option<Record> {
+        let record = self.record(id).unwrap_or_else(|error| {
+            tracing::warn!(%error, replica = %id, "ignoring corrupt replica record");
+            None
+        });
+        record.filter(|record| record.item.id == id)
     }
 
     /// Loads a replica's record, if it exists.

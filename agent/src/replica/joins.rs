@@ -27,18 +27,19 @@ const POLLS_MAX: u32 = 30;
 
 /// Returns the record of the lowest slot of a service on this node: its current replica, or else its newest.
 pub(super) async fn first_replica(shared: &Arc<Shared>, namespace: &Name, service: &Name) -> Result<Record, Failure> {
-    let records = shared.on_disk(move |disk| disk.records()).await.map_err(retry)?;
-    let of_service = records
+    let name = (namespace.clone(), service.clone());
+    let records = shared.on_disk(move |disk| disk.records_of(&name.0, &name.1)).await;
+    let first = records
+        .map_err(retry)?
         .into_iter()
-        .filter(|record| record.item.namespace == *namespace && record.item.service_name == *service);
-    let first = of_service.min_by_key(|Record { item, machine, .. }| {
-        (
-            item.slot,
-            machine.observed().phase.is_terminal(),
-            item.desired,
-            Reverse(item.revision),
-        )
-    });
+        .min_by_key(|Record { item, machine, .. }| {
+            (
+                item.slot,
+                machine.observed().phase.is_terminal(),
+                item.desired,
+                Reverse(item.revision),
+            )
+        });
     first.ok_or_else(|| retry(format!("service '{service}' has no replica on this node")))
 }
 

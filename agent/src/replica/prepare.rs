@@ -39,15 +39,16 @@ const LABEL_PROJECT: &str = "com.docker.compose.project";
 async fn await_deleted_predecessor(shared: &Arc<Shared>, item: &ReplicaAssignment) {
     const POLL_INTERVAL: DurationMs = DurationMs(250);
     let is_predecessor = |Record { item: old, machine, .. }: &Record| {
-        (&old.namespace, &old.service_name, old.slot) == (&item.namespace, &item.service_name, item.slot)
+        old.slot == item.slot
             && old.service != item.service
             && !machine.observed().phase.is_terminal()
             // The end of a replica that is being removed is not saved.
             && !shared.outbox.phase(old.id).is_some_and(Phase::is_terminal)
     };
     while item.spec.is_single_writer() {
-        let records = shared.on_disk(move |disk| disk.records()).await.unwrap_or_default();
-        if !records.iter().any(is_predecessor) {
+        let name = (item.namespace.clone(), item.service_name.clone());
+        let records = shared.on_disk(move |disk| disk.records_of(&name.0, &name.1)).await;
+        if !records.unwrap_or_default().iter().any(is_predecessor) {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL.to_std()).await;

@@ -354,4 +354,9 @@ fn an_editor_acts_on_the_containers_of_services_and_on_single_replicas() {
     assert_eq!([&event["action"], &event["attributes"]["exitCode"]], ["die", "3"]);
     run("gantry rm shop-task-1");
     shop.until_prints("gantry compose ps -aq task", "");
+
+    run("gantry compose up -d task && gantry exec -d shop-task-1 touch /tmp/end");
+    shop.until_prints("gantry compose ps -a task --format {{.State}}", "exited\n");
+    run("gantry compose create task");
+    assert!(run("gantry service ls").lines().any(|line| line.contains("task") && line.contains("stopped")));
 }

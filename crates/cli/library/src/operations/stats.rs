@@ -96,9 +96,11 @@ fn table(samples: &[ContainerStats], previous: &BTreeMap<String, ContainerStats>
             pair(stats.block_read, stats.block_write),
             stats.pids.to_string(),
         ];
+        // Scripts split Docker's pairs at the spaces.
+        let joined = |pair: &str| pair.replace(' ', "").replace('/', " / ");
         let fields = json!({
-            "Container": stats.name, "Name": stats.name, "ID": stats.id, "CPUPerc": cells[2], "MemUsage": cells[3],
-            "MemPerc": cells[4], "NetIO": cells[5], "BlockIO": cells[6], "PIDs": cells[7],
+            "Container": stats.name, "Name": stats.name, "ID": stats.id, "CPUPerc": cells[2], "MemUsage": joined(&cells[3]),
+            "MemPerc": cells[4], "NetIO": joined(&cells[5]), "BlockIO": joined(&cells[6]), "PIDs": cells[7],
         });
         table.push(stats.name.clone(), cells, json!(stats));
         table.add_docker(fields);
@@ -127,6 +129,12 @@ mod tests {
     use gantry_model::Timestamp;
 
     use super::*;
+
+    #[test]
+    fn sizes_in_templates_have_no_spaces() {
+        let table = table(&[ContainerStats::default()], &BTreeMap::new());
+        assert_eq!(table.rows[0].docker["NetIO"], "0B / 0B");
+    }
 
     #[test]
     fn cpu_percent_is_relative_to_one_cpu() {

@@ -265,9 +265,16 @@ pub(super) fn start_named<'a>(
     write(state, decision, stopped, EventKind::Started, resume);
 }
 
-/// Makes an apply create its new services as stopped.
+/// Makes an apply start nothing: it creates its new services as stopped, and stops those that have exited.
 pub fn stop_created(state: &State, decision: &mut Decision) {
-    for service in written(&mut decision.transaction).filter(|service| state.service(service.id).is_none()) {
+    let is_down = |id: ServiceId| {
+        let mut replicas = state.replicas_of(id);
+        let has_exited = |replica: &Replica| {
+            replica.desired == Desired::Run && matches!(replica.observed.phase, Phase::Completed | Phase::Failed)
+        };
+        state.service(id).is_none() || (replicas.any(has_exited) && !state.replicas_of(id).any(Replica::is_active))
+    };
+    for service in written(&mut decision.transaction).filter(|service| is_down(service.id) && !service.deleting) {
         service.suspension = Some(Suspension::Stopped);
     }
 }

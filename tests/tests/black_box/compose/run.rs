@@ -322,7 +322,7 @@ fn an_editor_acts_on_the_containers_of_services_and_on_single_replicas() {
         run("gantry compose ps side --format {{.Name}}"),
         "shop-side-1\nshop-side-2\n"
     );
-    run("gantry restart shop-side-2");
+    run("gantry stop -t 0 shop-side-2 && gantry start shop-side-2 && gantry restart shop-side-2");
     assert_eq!(run("gantry exec shop-side-2 sh -c 'echo $OWN'"), "side\n");
 
     run("gantry pause shop-web-1");
@@ -358,5 +358,9 @@ fn an_editor_acts_on_the_containers_of_services_and_on_single_replicas() {
     run("gantry compose up -d task && gantry exec -d shop-task-1 touch /tmp/end");
     shop.until_prints("gantry compose ps -a task --format {{.State}}", "exited\n");
     run("gantry compose create task");
-    assert!(run("gantry service ls").lines().any(|line| line.contains("task") && line.contains("stopped")));
+    assert!(
+        run("gantry service ls")
+            .lines()
+            .any(|line| line.contains("task") && line.contains("stopped"))
+    );
 }

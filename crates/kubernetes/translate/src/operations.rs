@@ -1,5 +1,7 @@
 //! Reads and writes of objects of any type, with the rules that all types share.
 
+use std::borrow::Cow;
+
 use gantry_kube_objects::decode::DEPTH_MAX;
 use gantry_kube_objects::{Json, ResourceType, Status, patch};
 use gantry_model::ApiError;
@@ -113,9 +115,9 @@ pub fn put(
         crate::workloads::required::admit_ephemeral(write.state(), resource, new)?;
     }
     let mut new = unversioned(new);
-    if old.is_none() {
+    if old.is_none() && resource.built_in_kind() == "Pod" {
         crate::workloads::required::admit_pod(write.state(), resource, &new)?;
-        crate::runtime_classes::admit_pod(write.state(), resource, &mut new)?;
+        crate::runtime_classes::admit_pod(write.state(), resource, new.to_mut())?;
     }
     if old.is_none_or(|old| unversioned(old) != new) {
         crate::policy::authorize(write, resource, &key)?;
@@ -139,7 +141,7 @@ pub fn put(
     // An update that removes the last finalizer deletes the object.
     let revision = write.state().revision();
     let Some(mut object) = get(write.state(), resource, &key) else {
-        return Ok(Object::new(new, revision));
+        return Ok(Object::new(new.into_owned(), revision));
     };
     // As if the kubelet overwrote the status right after this write.
     if subresource == "status" && resource.built_in_kind() == "Pod" {
@@ -176,9 +178,11 @@ pub fn check_limits(state: &State, transaction: &mut Transaction) -> Result<(), 
     QUOTAS.check(state, transaction)
 }
 
-fn unversioned(object: &Value) -> Value {
-    let mut object = object.clone();
-    object.remove_at("metadata.resourceVersion");
+fn unversioned(object: &Value) -> Cow<'_, Value> {
+    let mut object = Cow::Borrowed(object);
+    if object.at("metadata").get("resourceVersion").is_some() {
+        object.to_mut().remove_at("metadata.resourceVersion");
+    }
     object
 }
 

@@ -1,4 +1,4 @@
-//! The serialized form of a transaction. Large transactions create, place and report hundreds of replicas that differ
+//! The serialized form of a transaction. Large transactions create, place, report and stop hundreds of replicas that differ
 //! in a few numbers, so these operations are delta-encoded against an earlier one. A service and its revision share one spec.
 //!
 //! **Invariant:** the encoding is lossless. A short form is used only if it decodes to the same value, so adding a
@@ -43,6 +43,9 @@ enum Step<'a> {
     /// A copy of the last fully encoded report, with these fields.
     #[serde(rename = "r")]
     Observe(ReplicaId, ReportFields),
+    /// Stops this replica in the same way as the operation at the given index.
+    #[serde(rename = "d")]
+    Stop(ReplicaId, usize),
 }
 
 /// The fields that differ between reports of the same transition: sequence, PID, start time, ready time, report time.
@@ -126,6 +129,7 @@ impl Templates {
                 replica,
                 observed: self.report(fields)?.clone(),
             },
+            Step::Stop(replica, template) => stop_like(ops.get(template)?, replica)?,
         };
         ops.push(op);
         Some(())
@@ -156,9 +160,20 @@ fn explanation_of(op: &Op) -> Option<&Arc<Explanation>> {
     explanation.as_ref()
 }
 
+/// Returns a copy of an operation that stops a replica, for another replica.
+fn stop_like(template: &Op, other: ReplicaId) -> Option<Op> {
+    let mut op = template.clone();
+    let (Op::SetDesiredState { replica, .. } | Op::EvictUnreachable { replica, .. }) = &mut op else {
+        return None;
+    };
+    *replica = other;
+    Some(op)
+}
+
 fn steps(ops: &[Op]) -> Vec<Step<'_>> {
     let mut templates = Templates::default();
     let mut reasons = BTreeMap::new();
+    let mut stops = BTreeMap::new();
     let mut steps = Vec::with_capacity(ops.len());
     let mut rest = ops.iter().enumerate();
     while let Some((index, op)) = rest.next() {
@@ -177,6 +192,13 @@ fn steps(ops: &[Op]) -> Vec<Step<'_>> {
             let first = *reasons.entry(&why.summary).or_insert(index);
             if first < index && explanation_of(&ops[first]) == Some(why) {
                 steps.push(Step::Assign(*replica, *node, address.to_bits(), first));
+                continue;
+            }
+        }
+        if let Op::SetDesiredState { replica, reason, .. } | Op::EvictUnreachable { replica, reason, .. } = op {
+            let first = *stops.entry(reason.message()).or_insert(index);
+            if first < index && stop_like(&ops[first], *replica).as_ref() == Some(op) {
+                steps.push(Step::Stop(*replica, first));
                 continue;
             }
         }
@@ -220,9 +242,28 @@ impl<'de> Deserialize<'de> for Transaction {
 #[cfg(test)]
 mod tests {
     use gantry_model::object::Service;
+    use gantry_model::phase::Desired;
     use gantry_model::{Name, ServiceId};
 
     use super::*;
+
+    #[test]
+    fn only_equal_stops_refer_to_an_earlier_one() {
+        let evict = |replica, down_since| Op::EvictUnreachable {
+            replica: ReplicaId(replica),
+            desired: Desired::Stop,
+            reason: "node alpha is down".into(),
+            down_since: Timestamp(down_since),
+        };
+        let written = Transaction::new(Timestamp(9), vec![evict(1, 5), evict(2, 6), evict(3, 5)]);
+        assert!(matches!(
+            steps(&written.ops)[..],
+            [Step::Full(_), Step::Full(_), Step::Stop(ReplicaId(3), 0)]
+        ));
+        let bytes = rmp_serde::to_vec_named(&written).expect("encode transaction");
+        let read: Transaction = rmp_serde::from_slice(&bytes).expect("decode transaction");
+        assert_eq!(read, written);
+    }
 
     #[test]
     fn a_service_and_its_current_revision_share_one_spec() {

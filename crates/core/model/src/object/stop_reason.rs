@@ -103,6 +103,12 @@ impl StopReason {
         self.0.is_none()
     }
 
+    /// Returns the human-readable message.
+    #[must_use]
+    pub fn message(&self) -> &str {
+        self.0.as_ref().map_or("", |details| details.message.as_str())
+    }
+
     /// Returns the cause, unless the reason is empty.
     #[must_use]
     pub fn cause(&self) -> Option<StopCause> {
@@ -112,7 +118,7 @@ impl StopReason {
 
 impl fmt::Display for StopReason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.pad(self.0.as_ref().map_or("", |details| details.message.as_str()))
+        formatter.pad(self.message())
     }
 }
 

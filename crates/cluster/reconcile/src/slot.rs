@@ -58,6 +58,9 @@ pub(crate) fn reconcile_slot(builder: &mut PlanBuilder<'_>, slot: Slot, goal: Go
     if relocate::cancel_failed(builder, replicas, goal) {
         return;
     }
+    if matches!(replicas, [only] if is_settled(builder, only, goal)) {
+        return;
+    }
     let classified = classify(builder, replicas, goal);
     if classified.outgoing.iter().any(|old_replica| old_replica.stale) {
         // A concurrent update that supersedes the rollout may need the replica that this plan replaces.
@@ -78,6 +81,14 @@ pub(crate) fn reconcile_slot(builder: &mut PlanBuilder<'_>, slot: Slot, goal: Go
         None if outgoing.is_empty() => fill(builder, slot, replicas, goal),
         None => replace(builder, slot, replicas, &outgoing, goal),
     }
+}
+
+/// Whether a slot that has only this replica needs nothing. Most slots are in this state in every pass.
+fn is_settled(builder: &PlanBuilder<'_>, replica: &Replica, goal: Goal) -> bool {
+    replica.is_active()
+        && !replica.held
+        && !goal.replaces(replica)
+        && placement_status(builder, replica) == PlacementStatus::Valid
 }
 
 fn classify<'a>(builder: &PlanBuilder<'_>, replicas: &[&'a Replica], goal: Goal) -> SlotReplicas<'a> {

@@ -174,6 +174,8 @@ fn container_commands_recognize_replicas(cluster: &Cluster) {
         );
     }
     let _ = on_agent("rm lone").ok();
+    let refusal = on_agent("network disconnect bridge my-shop-web-1").fails_with(1);
+    assert!(refusal.contains("networks of its service, my-shop/web"), "{refusal}");
     let whole = gantry(cluster, "restart my-shop/web").fails_with(1);
     assert!(whole.contains("`gantry service restart my-shop/web`"), "{whole}");
     let started = || gantry(cluster, "inspect -f {{.State.StartedAt}} my-shop/web.1").ok();

@@ -6,13 +6,14 @@ use gantry_env::{Env, System};
 use gantry_model::container::BRIDGE;
 use gantry_model::net::Ipv4Net;
 use gantry_model::resource::{ClusterNetwork, Kind, Resource, Spec};
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::api::{ConnectNetworkRequest, DisconnectNetworkRequest};
 use serde_json::json;
 
 use crate::args::{Global, NodeArgs, ShortFormat};
 use crate::failure::Outcome;
 use crate::operations::batch::{self, inspect_each};
+use crate::operations::names;
 use crate::operations::networks::{Network, docker, fetch_details, is_unused, remove_unused};
 use crate::output::{self, Table, age};
 use crate::prompt::confirm;
@@ -176,8 +177,7 @@ async fn connect(global: &Global, args: &ConnectArgs) -> Outcome {
         network: args.network.clone(),
         aliases: args.alias.clone(),
     };
-    engine.connect_network(request).await?;
-    Ok(())
+    explain_refusal(global, &args.container, engine.connect_network(request).await.map(drop)).await
 }
 
 async fn disconnect(global: &Global, args: &DisconnectArgs) -> Outcome {
@@ -187,8 +187,25 @@ async fn disconnect(global: &Global, args: &DisconnectArgs) -> Outcome {
         network: args.network.clone(),
         force: args.force,
     };
-    engine.disconnect_network(request).await?;
-    Ok(())
+    explain_refusal(
+        global,
+        &args.container,
+        engine.disconnect_network(request).await.map(drop),
+    )
+    .await
+}
+
+/// Replaces a node's error about a container that it does not know, if that is a replica.
+async fn explain_refusal(global: &Global, container: &str, result: Result<(), ApiError>) -> Outcome {
+    if result.as_ref().is_err_and(|error| error.code == ErrorCode::NotFound)
+        && let Ok(client) = Client::open(global).await
+        && let Ok(replica) = names::replica(global, &client, container).await
+    {
+        let service = format!("{}/{}", replica.namespace, replica.service_name);
+        let error = ApiError::invalid(container, format!("is on the networks of its service, {service}"));
+        return Err(error.hint("change `networks` in its manifest, and apply it").into());
+    }
+    Ok(result?)
 }
 
 async fn prune(global: &Global, args: &PruneArgs) -> Outcome {

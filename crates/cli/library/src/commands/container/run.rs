@@ -106,6 +106,9 @@ pub struct AttachArgs {
     /// Do not proxy received signals to the process
     #[arg(long = "no-sig-proxy")]
     no_sig_proxy: bool,
+    /// Proxy received signals to the process
+    #[arg(long, value_name = "BOOL", hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    sig_proxy: Option<bool>,
     /// Container name or ID
     container: String,
 }
@@ -218,7 +221,8 @@ pub async fn attach_running(global: &Global, args: &AttachArgs) -> Outcome {
         container,
         ..streams(&[], !args.no_stdin)?
     };
-    attach_existing(&engine, start, &args.detach_keys, !args.no_sig_proxy).await
+    let forward_signals = !args.no_sig_proxy && args.sig_proxy.unwrap_or(true);
+    attach_existing(&engine, start, &args.detach_keys, forward_signals).await
 }
 
 async fn attach_existing(engine: &Engine, mut start: AttachStart, keys: &str, forward_signals: bool) -> Outcome {

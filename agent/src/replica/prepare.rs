@@ -39,8 +39,10 @@ const LABEL_PROJECT: &str = "com.docker.compose.project";
 async fn await_deleted_predecessor(shared: &Arc<Shared>, item: &ReplicaAssignment) {
     const POLL_INTERVAL: DurationMs = DurationMs(250);
     let is_predecessor = |Record { item: old, machine, .. }: &Record| {
+        // A rollback creates the service again with the same ID.
+        let is_forgotten = || old.id != item.id && !shared.cluster_view.load().replicas.contains_key(&old.id);
         old.slot == item.slot
-            && old.service != item.service
+            && (old.service != item.service || is_forgotten())
             && !machine.observed().phase.is_terminal()
             // The end of a replica that is being removed is not saved.
             && !shared.outbox.phase(old.id).is_some_and(Phase::is_terminal)

@@ -25,8 +25,10 @@ pub(super) fn restore(
     for (key, id) in &left.nodes {
         let claim = claim_of(key, spec);
         let prefix = if claim.name.is_empty() { key } else { &claim.name };
+        // The node may have yet to carry out a deletion.
+        let is_deleted = state.volume(key).is_some_and(|record| record.deleted_at.is_some());
         match state.node(*id) {
-            Some(node) if has_volume(node, prefix) => {
+            Some(node) if !is_deleted && has_volume(node, prefix) => {
                 found.insert(node.name.clone());
                 builder.require_unchanged(Key::Volume(key.clone()));
                 let record = claim.into_record(*id, user.clone());

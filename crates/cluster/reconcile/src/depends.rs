@@ -3,7 +3,7 @@
 //! **Invariant:** the first replica of a service, and the first replica of each later revision, is placed only when the conditions hold
 //! for the current revisions of its dependencies.
 //! **Invariant:** a revision that has started is never blocked again, so a failing dependency delays no replacement.
-//! **Invariant:** a rollback waits only for jobs, and a job that it runs again for what is restored with it.
+//! **Invariant:** a rollback waits only for jobs. What is not restarted also waits for the dependencies that are restored with it.
 
 use std::collections::BTreeSet;
 
@@ -155,7 +155,10 @@ fn rollback_gate(state: &State, service: &Service, rollback: &Rollout) -> Option
     if !is_open || state.replicas_of(service.id).any(has_begun) {
         return None;
     }
-    let is_job = service.spec.mode.is_job() || is_migration(state, service);
+    // Such a replica gets no second attempt if it starts too early.
+    let spec = &service.spec;
+    let starts_once =
+        spec.mode.is_job() || spec.restart.condition == RestartCondition::None || is_migration(state, service);
     // The rollback of a project writes its services with one time.
     let is_restored_together = |other: &Service| {
         let rollout = other.rollout.as_deref();
@@ -165,7 +168,7 @@ fn rollback_gate(state: &State, service: &Service, rollback: &Rollout) -> Option
     };
     let is_awaited = |name: &Name, dependency: &Dependency| {
         let other = state.service_named(&service.namespace, name);
-        (is_job || dependency.condition == DependencyCondition::CompletedSuccessfully)
+        (starts_once || dependency.condition == DependencyCondition::CompletedSuccessfully)
             && other.is_some_and(is_restored_together)
     };
     let check = Check {

@@ -168,6 +168,32 @@ fn rollback_interrupts_no_migration_even_during_a_failover() {
 }
 
 #[test]
+fn service_that_a_release_has_crashed_starts_after_its_restored_dependency() {
+    let services = r"
+services:
+  db:
+    <<: *base
+    command: [sh, -c, 'echo VERSION > /data/version; touch /tmp/up; exec sleep 1000']
+    healthcheck: { test: [CMD, test, -e, /tmp/up], interval: 200ms, start_period: 1h, start_interval: 200ms }
+    volumes: ['data:/data']
+    stop_grace_period: 0s
+  web:
+    <<: *base
+    command: [sh, -c, 'until grep -q bad /data/version; do sleep 0.1; done; exit 3']
+    volumes: ['data:/data']
+    depends_on: { db: { condition: service_healthy } }
+volumes: { data: {} }
+";
+    let project = Project::start(&services.replace("VERSION", "good"));
+    project.run("up --wait");
+    project.write(&services.replace("VERSION", "bad"));
+    project.run("up -d db");
+    until_printed(&project, "compose -p shop ps -a", "Exited (3)");
+    project.run("rollback --wait");
+    assert_eq!(project.running(), "shop-db-1 shop-web-1");
+}
+
+#[test]
 fn service_that_exits_at_once_is_rolled_back_and_only_a_conflicting_orphan_goes_first() {
     let renamed = "services:\n  new: { <<: *base, ports: ['8080:80'], healthcheck: { test: [CMD, 'true'], interval: 200ms } }\n  \
                    worker: { <<: *base, command: [echo, usage] }\n";

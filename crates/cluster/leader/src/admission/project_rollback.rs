@@ -10,7 +10,7 @@ use std::sync::Arc;
 use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::object::{ANNOTATION_UNDONE, DataRecord, Release, Replica, Service, Suspension};
-use gantry_model::phase::Phase;
+use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::{DEFAULT_DATA_KEY, ResourceKey};
 use gantry_model::spec::{
     Application, ContainerSpec, DataKind, DataSpec, DependencyCondition, Mode, MountKind, RestartCondition, ServiceSpec,
@@ -288,7 +288,8 @@ fn restored_spec(
     external::check(state, &application_of(state, namespace, name, released))?;
     let mut spec = released.clone();
     if let Some(service) = service {
-        spec.restart_generation = service.spec.restart_generation;
+        spec.restart_generation =
+            service.spec.restart_generation + u64::from(has_crashed_since_release(state, service));
         let is_scaled = match (&spec.autoscale, &service.spec.autoscale) {
             (None, None) => service.is_scaled(),
             (own, current) => own.is_some() && current.is_some(),
@@ -315,6 +316,18 @@ fn restored_spec(
     }
     spec.volume_policies = policies.into();
     Ok(spec)
+}
+
+/// Returns whether a replica that the current release has not replaced has since failed for good, as when it loses its database.
+fn has_crashed_since_release(state: &State, service: &Service) -> bool {
+    let Some(current) = state.releases(&service.namespace).next_back() else {
+        return false;
+    };
+    state.replicas_of(service.id).any(|replica| {
+        let has_failed = replica.desired == Desired::Run && replica.observed.phase == Phase::Failed;
+        let was_running = replica.created_at < current.created_at && replica.observed.at >= current.created_at;
+        replica.revision == service.revision && has_failed && was_running
+    })
 }
 
 fn volume_keys(spec: &ServiceSpec) -> BTreeSet<&Name> {

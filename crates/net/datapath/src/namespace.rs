@@ -10,6 +10,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use gantry_sys::mount::FsContext;
+use gantry_sys::path::proc_path;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{FsType, statfs};
@@ -118,12 +120,25 @@ fn enter(path: &Path, runtime: &Handle) -> Result<Namespace, NetworkError> {
 /// Opens and configures the namespace at `path`, which the calling thread is in.
 fn open_entered(path: &Path, runtime: &Handle, is_fresh: bool) -> Result<Namespace, NetworkError> {
     let file = File::open(path).map_err(failed("open", path))?;
+    // In /proc, the directories of all network namespaces share a hash chain, so each lookup there would take 0.3 ms longer for every
+    // 1,000 replicas. A mount of its own takes its entries with it.
+    let private = FsContext::open("proc").and_then(|context| context.mount(0)).ok();
+    let dir = private
+        .as_ref()
+        .map_or_else(|| PathBuf::from("/proc"), proc_path)
+        .join("sys/net");
     // An ICMP redirect would make the replica bypass the gateway, which performs NAT.
     for interface in ["all", "default"] {
-        sysctl::set(&format!("ipv4/conf/{interface}/accept_redirects"), "0")?;
-        sysctl::set_if_present(&format!("ipv6/conf/{interface}/accept_redirects"), "0")?;
-        sysctl::set_if_present(&format!("ipv6/conf/{interface}/accept_ra"), "0")?;
+        sysctl::set_at(&dir.join(format!("ipv4/conf/{interface}/accept_redirects")), "0")?;
+        for name in ["accept_redirects", "accept_ra"] {
+            let path = dir.join(format!("ipv6/conf/{interface}/{name}"));
+            if path.exists() {
+                sysctl::set_at(&path, "0")?;
+            }
+        }
     }
+    // Unmounting waits for an RCU grace period. A blocking thread that this thread created would stay in the namespace.
+    runtime.spawn(async move { drop(tokio::task::spawn_blocking(move || drop(private))) });
     let _runtime = runtime.enter();
     let links = Links::open(runtime)?;
     Ok(Namespace { links, file, is_fresh })

@@ -7,36 +7,43 @@ use std::fs;
 use std::path::Path;
 
 use crate::NetworkError;
+use crate::node::failed;
 
 /// Returns whether a sysctl under `/proc/sys/net` has the given value.
 pub(crate) fn has_value(name: &str, value: &str) -> Result<bool, NetworkError> {
-    let path = Path::new("/proc/sys/net").join(name);
-    let action = "read";
-    let current = fs::read_to_string(&path).map_err(|source| NetworkError::File { action, path, source })?;
+    has_value_at(&Path::new("/proc/sys/net").join(name), value)
+}
+
+fn has_value_at(path: &Path, value: &str) -> Result<bool, NetworkError> {
+    let current = fs::read_to_string(path).map_err(failed("read", path))?;
     Ok(current.trim() == value)
 }
 
 /// Lists the interfaces in a directory under `/proc/sys/net`, including `all` and `default`.
 pub(crate) fn interfaces(dir: &str) -> Result<Vec<String>, NetworkError> {
     let path = Path::new("/proc/sys/net").join(dir);
-    let failed = |source| NetworkError::File {
-        action: "read",
-        path: path.clone(),
-        source,
-    };
-    let entries = fs::read_dir(&path).map_err(failed)?;
-    let names = entries.map(|entry| Ok(entry.map_err(failed)?.file_name().to_string_lossy().into_owned()));
+    let entries = fs::read_dir(&path).map_err(failed("read", &path))?;
+    let names = entries.map(|entry| {
+        Ok(entry
+            .map_err(failed("read", &path))?
+            .file_name()
+            .to_string_lossy()
+            .into_owned())
+    });
     names.collect()
 }
 
 /// Sets a sysctl under `/proc/sys/net`. Returns whether its value changed.
 pub(crate) fn set(name: &str, value: &str) -> Result<bool, NetworkError> {
-    if has_value(name, value)? {
+    set_at(&Path::new("/proc/sys/net").join(name), value)
+}
+
+/// Like [`set`], for the path of the sysctl's file.
+pub(crate) fn set_at(path: &Path, value: &str) -> Result<bool, NetworkError> {
+    if has_value_at(path, value)? {
         return Ok(false);
     }
-    let path = Path::new("/proc/sys/net").join(name);
-    let action = "write";
-    fs::write(&path, value).map_err(|source| NetworkError::File { action, path, source })?;
+    fs::write(path, value).map_err(failed("write", path))?;
     Ok(true)
 }
 

@@ -590,7 +590,7 @@ fn replica_access(table: &mut Table) {
         let request = message!(api::ContainerRequest { container: container });
         table.add(
             "TopContainer CopyFrom RestartContainer KillContainer PauseContainer UnpauseContainer InspectContainer DiffContainer \
-                ExportContainer",
+                ExportContainer StartContainer StopContainer",
             editors,
             request.clone(),
         );

@@ -120,16 +120,18 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     let progress = options.progress();
     let began = System.now();
     let mut deployment = plan.apply(global, &args.deploy, progress).await?;
+    let mut guests_started = Ok(());
     if has_guests && !args.deploy.no_start {
         let Deployment { client, namespace, .. } = &deployment;
-        guests::Action::Start
+        guests_started = guests::Action::Start
             .run(client, namespace, &args.deploy.services, options)
-            .await?;
+            .await;
     }
     if args.rollback_on_failure {
         releases::wait_or_roll_back(&mut deployment, args.readiness, progress).await?;
-        return deployment.remove_orphans(progress).await;
+        return deployment.remove_orphans(progress).await.and(guests_started);
     }
+    guests_started?;
     if args.detach || args.readiness.wait || args.deploy.no_start {
         if !args.deploy.no_start {
             args.readiness

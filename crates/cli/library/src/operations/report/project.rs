@@ -77,7 +77,10 @@ impl Member {
 
     /// Describes the replicas that receive traffic, except `culprit`. `expected` is the revision that should.
     pub fn describe_serving(&self, expected: u32, culprit: Option<&Culprit>) -> Option<String> {
-        let status = self.status.as_ref().filter(|_| !self.service.spec.mode.is_job())?;
+        let status = self
+            .status
+            .as_ref()
+            .filter(|_| !self.service.spec.mode.is_job() && !self.service.is_undone())?;
         let serving = self.replicas.iter().filter(|replica| {
             let is_culprit = culprit.is_some_and(|culprit| culprit.replica.id == replica.id);
             replica.is_endpoint() && !is_culprit && status.impairment_of(replica).is_none()

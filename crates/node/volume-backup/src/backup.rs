@@ -248,7 +248,7 @@ impl Commit<'_, '_> {
             mut node,
             entries,
             clone,
-            known: _,
+            known,
         }: Draft,
         path: &Path,
     ) -> Result<Node> {
@@ -268,7 +268,7 @@ impl Commit<'_, '_> {
             let content = self.archiver.file(
                 self.queue,
                 (&File::open(&clone).context("open", &clone)?, node.size),
-                Vec::new(),
+                known,
                 path,
             )?;
             node.content = (content.bytes == node.size).then_some(content.chunks);

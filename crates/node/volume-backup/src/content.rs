@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read, Seek};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::LazyLock;
 use std::sync::atomic::AtomicBool;
@@ -17,7 +18,7 @@ use crate::index::{BlobType, Index};
 use crate::listing::ListingBuilder;
 use crate::lock::check_cancel;
 use crate::node::{Kind, Node, escape};
-use crate::pack::Queue;
+use crate::pack::{self, Queue};
 use crate::reader::Reader;
 use crate::store::Store;
 use crate::{Error, Result};
@@ -58,7 +59,7 @@ impl<'a> Archiver<'a> {
         })
     }
 
-    /// Saves the first `size` bytes of a file, or fewer if it shrinks. `known` is what an earlier pass has read of it.
+    /// Saves the first `size` bytes of a file, or fewer if it shrinks. `known` is what it had in an earlier pass or snapshot.
     pub fn file(
         &mut self,
         queue: &Queue,
@@ -69,7 +70,7 @@ impl<'a> Archiver<'a> {
         if size > FILE_BYTES_MAX {
             return Err(Error::unsupported(path, "it is larger than 4 TiB"));
         }
-        let mut content = self.reread(queue, file.take(size), known, path)?;
+        let mut content = self.reread(queue, (file, size), known, path)?;
         while content.bytes < size {
             check_cancel(self.cancel)?;
             let (holes, end) = next_segment(file, content.bytes, size).context("find the holes of", path)?;
@@ -88,24 +89,38 @@ impl<'a> Archiver<'a> {
         Ok(content)
     }
 
-    /// Reads the start of a file with the boundaries of an earlier pass, and hashes only the chunks that have changed.
-    fn reread(&mut self, queue: &Queue, mut input: impl Read, known: Vec<KnownChunk>, path: &Path) -> Result<Content> {
-        let mut content = Content::default();
-        let mut buffer = Vec::new();
-        for mut chunk in known {
-            check_cancel(self.cancel)?;
-            buffer.resize(chunk.bytes as usize, 0);
-            match input.read_exact(&mut buffer) {
-                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => break,
-                result => result.context("read", path)?,
+    /// Returns the first chunks of a file in a snapshot, up to a hole or a missing blob. The last chunk is omitted, so that it
+    /// is joined with what has been appended.
+    pub fn stored_chunks(&self, content: &[Id]) -> Result<Vec<KnownChunk>> {
+        let mut known = Vec::new();
+        for &id in &content[..content.len().saturating_sub(1)] {
+            let bytes = self.reader.index.plaintext_bytes(id)?;
+            if bytes == 0 || bytes > CHUNK_BYTES_MAX as u64 || (bytes == HOLE_BYTES && id == *HOLE_ID) {
+                break;
             }
-            let fingerprint = self.fingerprinter.of(&buffer);
-            if fingerprint != chunk.fingerprint {
-                chunk.id = Id::of(&buffer);
-                chunk.fingerprint = fingerprint;
-                if self.reader.index.add(BlobType::Data, chunk.id)? {
-                    queue.push(BlobType::Data, chunk.id, buffer.clone())?;
-                }
+            let fingerprint = None;
+            known.push(KnownChunk { id, bytes, fingerprint });
+        }
+        Ok(known)
+    }
+
+    /// Reads a file up to its last unchanged chunk. Only the ranges between unchanged chunks are split again.
+    fn reread(
+        &mut self,
+        queue: &Queue,
+        (mut file, size): (&File, u64),
+        known: Vec<KnownChunk>,
+        path: &Path,
+    ) -> Result<Content> {
+        let mut content = Content::default();
+        for (offset, chunk) in self.unchanged_chunks((file, size), known, path)? {
+            if content.bytes < offset {
+                file.seek(std::io::SeekFrom::Start(content.bytes))
+                    .context("read", path)?;
+                self.stream(queue, file.take(offset - content.bytes), path, &mut content)?;
+            }
+            if content.bytes < offset {
+                break;
             }
             content.chunks.push(chunk.id);
             content.bytes += chunk.bytes;
@@ -114,13 +129,59 @@ impl<'a> Archiver<'a> {
         Ok(content)
     }
 
+    /// Returns the known chunks that the file still has at the same offset, with that offset. Two threads read one half each.
+    fn unchanged_chunks(
+        &self,
+        (file, size): (&File, u64),
+        known: Vec<KnownChunk>,
+        path: &Path,
+    ) -> Result<Vec<(u64, KnownChunk)>> {
+        let mut first: Vec<_> = known
+            .into_iter()
+            .scan(0, |end, chunk| {
+                Some((std::mem::replace(end, *end + chunk.bytes), chunk))
+            })
+            .take_while(|(offset, chunk)| offset + chunk.bytes <= size)
+            .collect();
+        let second = first.split_off(first.len().div_ceil(2));
+        let (fingerprinter, cancel) = (&self.fingerprinter, self.cancel);
+        let compare = |chunks: Vec<(u64, KnownChunk)>| -> Result<Vec<(u64, KnownChunk)>> {
+            let mut unchanged = Vec::new();
+            let mut buffer = Vec::new();
+            for (offset, mut chunk) in chunks {
+                check_cancel(cancel)?;
+                buffer.resize(buffer.len().max(chunk.bytes as usize), 0);
+                let data = &mut buffer[..chunk.bytes as usize];
+                match file.read_exact_at(data, offset) {
+                    Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => break,
+                    result => result.context("read", path)?,
+                }
+                let new = fingerprinter.of(data);
+                let old = chunk.fingerprint.replace(new);
+                if old.map_or_else(|| Id::of(data) == chunk.id, |old| old == new) {
+                    unchanged.push((offset, chunk));
+                }
+            }
+            Ok(unchanged)
+        };
+        if second.is_empty() {
+            return compare(first);
+        }
+        std::thread::scope(|scope| {
+            let second = scope.spawn(|| compare(second));
+            let mut unchanged = compare(first)?;
+            unchanged.extend(pack::join(second)?);
+            Ok(unchanged)
+        })
+    }
+
     /// Appends all of `input` to `content`.
     pub fn stream(&mut self, queue: &Queue, input: impl Read, path: &Path, content: &mut Content) -> Result<()> {
         self.chunker.split(input, path, |chunk, id| {
             check_cancel(self.cancel)?;
             if content.known.len() == content.chunks.len() {
                 let bytes = chunk.len() as u64;
-                let fingerprint = self.fingerprinter.of(chunk);
+                let fingerprint = Some(self.fingerprinter.of(chunk));
                 content.known.push(KnownChunk { id, bytes, fingerprint });
             }
             if self.reader.index.add(BlobType::Data, id)? {

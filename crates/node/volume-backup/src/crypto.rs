@@ -10,6 +10,9 @@ use poly1305::Poly1305;
 use poly1305::universal_hash::KeyInit;
 use serde::{Deserialize, Serialize};
 
+/// The size of the nonce and the tag around a ciphertext.
+pub const OVERHEAD_BYTES: usize = 32;
+
 /// The cost of new key files: N, r and p. That takes 32 MiB.
 const SCRYPT_COST: (u64, u32, u32) = (1 << 15, 8, 3);
 
@@ -54,7 +57,7 @@ impl Key {
     /// Appends a random nonce, the ciphertext and the tag to `output`.
     pub fn seal(&self, plaintext: &[u8], output: &mut Vec<u8>) {
         let nonce = random();
-        output.reserve(plaintext.len() + 32);
+        output.reserve(plaintext.len() + OVERHEAD_BYTES);
         output.extend_from_slice(&nonce);
         let start = output.len();
         output.extend_from_slice(plaintext);

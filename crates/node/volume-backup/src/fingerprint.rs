@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Id;
 
-/// A chunk as a pass has read it.
+/// A chunk as a pass has read it, or as a snapshot has it.
 #[derive(Serialize, Deserialize)]
 pub struct KnownChunk {
     pub id: Id,
     pub bytes: u64,
-    pub fingerprint: Fingerprint,
+    /// `None` until this backup has read the chunk.
+    pub fingerprint: Option<Fingerprint>,
 }
 
 pub type Fingerprint = [u8; 16];

@@ -127,6 +127,15 @@ impl Index {
         ))
     }
 
+    /// Returns the size of a data blob's content, or 0 if the blob was not in the repository when the index was loaded.
+    pub fn plaintext_bytes(&self, id: Id) -> Result<u64> {
+        let [_, _, length, uncompressed, _] = self.get(BlobType::Data, id)?.unwrap_or_default();
+        Ok(match uncompressed {
+            0 => u64::from(length).saturating_sub(crate::crypto::OVERHEAD_BYTES as u64),
+            bytes => bytes.into(),
+        })
+    }
+
     /// Marks a blob as used. Returns false if it was already marked.
     pub fn mark(&mut self, kind: BlobType, id: Id) -> Result<bool> {
         let [pack, offset, length, uncompressed, mark] = self.get(kind, id)?.ok_or_else(|| missing(id))?;

@@ -41,7 +41,7 @@ pub struct Draft {
     pub entries: Option<Extent>,
     /// The name of the clone that has a file's content.
     pub clone: Option<u64>,
-    /// What was read of a large file, even if it changed meanwhile.
+    /// What was last read of a large file, even if it changed meanwhile.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub known: Vec<KnownChunk>,
 }
@@ -104,7 +104,15 @@ impl Scan<'_, '_> {
             Kind::File if self.is_unchanged(base.as_ref(), &draft.node, &status)? => {
                 draft.node.content = base.and_then(|base| base.node.content);
             }
-            Kind::File => self.file(&entry, &status, path, &mut draft)?,
+            Kind::File => {
+                if let Some(content) = base
+                    .and_then(|base| base.node.content)
+                    .filter(|_| draft.known.is_empty())
+                {
+                    draft.known = self.archiver.stored_chunks(&content)?;
+                }
+                self.file(&entry, &status, path, &mut draft)?;
+            }
             Kind::Symlink | Kind::Dev | Kind::Chardev | Kind::Fifo | Kind::Socket => {}
         }
         Ok(Some(draft))

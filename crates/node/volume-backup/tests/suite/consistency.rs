@@ -153,3 +153,24 @@ fn changes_to_large_files_between_the_passes_are_captured() {
     };
     fixture.assert_restores_volume(&fixture.attempt(SERIES, &mut Hooks(change, || Ok(()))).unwrap());
 }
+
+#[test]
+fn changes_between_the_unchanged_chunks_of_a_snapshot_are_captured() {
+    for file_system in ["ext4", "xfs"] {
+        let Some(fixture) = Fixture::new(file_system) else {
+            continue;
+        };
+        fixture.shell("head -c 24M /dev/urandom >file");
+        fixture.backup();
+        for change in [
+            "for at in 0 13000000; do echo new | dd of=file bs=1 seek=$at conv=notrunc status=none; done",
+            "(head -c 9000000 file; echo inserted; tail -c +9000001 file) >new; mv new file",
+            "truncate -s 20000000 file; echo appended >>file",
+        ] {
+            fixture.shell(change);
+            let snapshot = fixture.attempt(SERIES, &mut Hooks(|| Ok(()), || Ok(()))).unwrap();
+            assert!(snapshot.added_bytes < 16 << 20, "{change}: {snapshot:?}");
+            fixture.assert_restores_volume(&snapshot);
+        }
+    }
+}

@@ -7,6 +7,8 @@
 //! elects no other leader. A lease that the cluster's election timeout lengthens may outlast that time on servers that have not
 //! applied the setting, which `ClusterConfig::inherited_lease` allows for.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gantry_model::ServerId;
@@ -17,7 +19,6 @@ use tokio::sync::watch;
 
 use crate::clock;
 use crate::machine::StateMachine;
-use crate::options::Options;
 use crate::types::{Metrics, TypeConfig};
 
 /// The current leadership.
@@ -42,30 +43,25 @@ pub struct Leader {
 
 /// Keeps `published` up to date until Raft stops.
 pub async fn follow(
-    options: Options,
     mut metrics: WatchReceiverOf<TypeConfig, Metrics>,
     published: watch::Sender<Leadership>,
 ) {
-    // A lease expires without any event, so a leader checks it at least this often.
-    let check = Duration::from_millis(options.heartbeat_ms / 2);
     loop {
-        let (seen, leads, stopped) = {
+        let (seen, lease_left, stopped) = {
             let metrics = metrics.borrow_watched();
-            let leads = metrics.state == ServerState::Leader;
-            (
-                observe(&metrics, clock::configured()),
-                leads,
-                metrics.running_state.is_err(),
-            )
+            let lease = clock::configured();
+            // Before the observation, so that a lease that it finds valid has time left.
+            let left = metrics.last_quorum_acked.map(|at| lease.saturating_sub(at.real_elapsed()));
+            (observe(&metrics, lease), left, metrics.running_state.is_err())
         };
         publish(&published, seen, stopped);
         if stopped {
             return;
         }
-        let ended = if leads {
-            matches!(tokio::time::timeout(check, metrics.changed()).await, Ok(Err(_)))
-        } else {
-            metrics.changed().await.is_err()
+        // A lease expires without any event.
+        let ended = match lease_left.filter(|left| !left.is_zero()) {
+            Some(left) => matches!(tokio::time::timeout(left, metrics.changed()).await, Ok(Err(_))),
+            None => metrics.changed().await.is_err(),
         };
         if ended {
             let seen = published.borrow().clone();
@@ -74,19 +70,32 @@ pub async fn follow(
     }
 }
 
-/// Sends heartbeats at the usual rate while Raft's clock is slowed, since the clocks of the followers may not be. Also lets
-/// the clock return to its speed after an election.
-pub async fn keep_heartbeat_rate(raft: Raft<TypeConfig, StateMachine>, heartbeat_ms: u64) {
+/// Runs once per heartbeat interval, until Raft stops.
+///
+/// It stops openraft's timer, which ticks five times as often, while that has nothing to do: on a follower that has accepted an append
+/// in this interval and so set `has_leader_contact`, and on an idle leader, whose heartbeats it sends instead. An election is never
+/// due that soon after an append.
+///
+/// It also sends the heartbeats while Raft's clock is slowed, since the clocks of the followers may not be, and lets the clock return
+/// to its speed after an election.
+pub async fn pace(raft: Raft<TypeConfig, StateMachine>, heartbeat_ms: u64, has_leader_contact: Arc<AtomicBool>) {
+    let metrics = raft.metrics();
+    let mut last_index = None;
     loop {
         tokio::time::sleep(Duration::from_millis(heartbeat_ms)).await;
-        if !clock::is_slowed() {
-            continue;
-        }
-        if raft.metrics().borrow_watched().current_leader.is_some() {
+        let (leads, has_leader, index) = {
+            let metrics = metrics.borrow_watched();
+            let leads = metrics.state == ServerState::Leader;
+            (leads, metrics.current_leader.is_some(), metrics.last_log_index)
+        };
+        let is_idle = std::mem::replace(&mut last_index, index) == index;
+        let follows = has_leader_contact.swap(false, Ordering::Relaxed);
+        raft.runtime_config().tick(if leads { !is_idle } else { !follows });
+        let is_slowed = clock::is_slowed();
+        if is_slowed && has_leader {
             clock::relax();
         }
-        // Only a leader acts on the trigger.
-        if raft.trigger().heartbeat().await.is_err() {
+        if leads && (is_idle || is_slowed) && raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }

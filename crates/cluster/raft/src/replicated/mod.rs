@@ -10,7 +10,7 @@ mod read;
 mod serve;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use tokio::task::spawn_blocking;
 use crate::dir::{Dir, VersionFile};
 use crate::feed::{ChangeFeed, Feed};
 use crate::keyring::Keyring;
-use crate::leadership::{Leadership, follow, keep_heartbeat_rate};
+use crate::leadership::{Leadership, follow, pace};
 use crate::log_cache::LogCache;
 use crate::log_store::{CloseHandle, Counters, Database, DiskStats, LogStore, OpenedLog};
 use crate::machine::StateMachine;
@@ -71,6 +71,8 @@ pub struct Inner {
     close_handle: Mutex<CloseHandle>,
     /// Number of appends received from a leader.
     pub appends_received: AtomicU64,
+    /// Set by each append that renews the lease of the current leader, and cleared by [`pace`].
+    pub has_leader_contact: Arc<AtomicBool>,
     /// The index whose commit a follower may be waiting for, because it received a response from a state that includes
     /// it.
     pub awaited_index: watch::Sender<u64>,
@@ -138,10 +140,11 @@ impl Replicated {
         let (published, leadership) = watch::channel(Leadership::default());
         runtime
             .handle()
-            .spawn(follow(options.clone(), raft.metrics(), published));
+            .spawn(follow(raft.metrics(), published));
+        let has_leader_contact = Arc::<AtomicBool>::default();
         runtime
             .handle()
-            .spawn(keep_heartbeat_rate(raft.clone(), options.heartbeat_ms));
+            .spawn(pace(raft.clone(), options.heartbeat_ms, has_leader_contact.clone()));
         let (writes, queued) = mpsc::channel(WRITES_MAX);
         runtime.handle().spawn(write_batcher::run(raft.clone(), queued));
         let inner = Inner {
@@ -158,6 +161,7 @@ impl Replicated {
             cache,
             database,
             appends_received: AtomicU64::default(),
+            has_leader_contact,
             read_batcher: ReadIndexBatcher::default(),
             writes,
             runtime,

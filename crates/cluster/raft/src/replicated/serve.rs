@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use gantry_model::ServerId;
+use openraft::raft::AppendEntriesResponse;
 
 use crate::replicated::Inner;
 use crate::replicated::leader::LeaderRequest;
@@ -31,7 +32,11 @@ impl Replicated {
         Ok(match request {
             Request::Append(request) => {
                 inner.appends_received.fetch_add(1, Ordering::Relaxed);
-                Response::Append(raft.append_entries(request).await.map_err(stopped)?)
+                let response = raft.append_entries(request).await.map_err(stopped)?;
+                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                    inner.has_leader_contact.store(true, Ordering::Relaxed);
+                }
+                Response::Append(response)
             }
             Request::Vote(request) => Response::Vote(raft.vote(request).await.map_err(stopped)?),
             Request::PreVote(request) => Response::Vote(raft.pre_vote(request).await.map_err(stopped)?),

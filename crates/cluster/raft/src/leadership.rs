@@ -42,16 +42,15 @@ pub struct Leader {
 }
 
 /// Keeps `published` up to date until Raft stops.
-pub async fn follow(
-    mut metrics: WatchReceiverOf<TypeConfig, Metrics>,
-    published: watch::Sender<Leadership>,
-) {
+pub async fn follow(mut metrics: WatchReceiverOf<TypeConfig, Metrics>, published: watch::Sender<Leadership>) {
     loop {
         let (seen, lease_left, stopped) = {
             let metrics = metrics.borrow_watched();
             let lease = clock::configured();
             // Before the observation, so that a lease that it finds valid has time left.
-            let left = metrics.last_quorum_acked.map(|at| lease.saturating_sub(at.real_elapsed()));
+            let left = metrics
+                .last_quorum_acked
+                .map(|at| lease.saturating_sub(at.real_elapsed()));
             (observe(&metrics, lease), left, metrics.running_state.is_err())
         };
         publish(&published, seen, stopped);

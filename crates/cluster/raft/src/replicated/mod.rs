@@ -138,9 +138,7 @@ impl Replicated {
             Err(error) => return Err(OpenError::Raft(error)),
         };
         let (published, leadership) = watch::channel(Leadership::default());
-        runtime
-            .handle()
-            .spawn(follow(raft.metrics(), published));
+        runtime.handle().spawn(follow(raft.metrics(), published));
         let has_leader_contact = Arc::<AtomicBool>::default();
         runtime
             .handle()

@@ -11,12 +11,14 @@
 //! | `replicas/ID/boot.json` | for a container that may complete, the boot in which it was last started |
 //! | `replicas/ID/…` | bundle, log and anonymous volumes (owned by the drivers) |
 //! | `retained-logs/` | logs of removed replicas (see `retained_logs`) |
+//! | `trash/` | directories that are being deleted (see `trash`) |
 //! | `volumes/.moves/` | records and incoming copies of volume moves (see `moves`) |
 //! | `volumes/`, `images/`, `shim/` | owned by the drivers |
 //!
 //! Secrets are stored only in `run_dir`, readable only by the owner. They survive an agent restart but not a reboot.
 
 pub(crate) mod retained_logs;
+pub(crate) mod trash;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -40,6 +42,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir::retained_logs::RetainedLogs;
+use crate::data_dir::trash::Trash;
 
 const VERSIONS_FILE: &str = "CLUSTER_VERSIONS";
 
@@ -159,6 +162,10 @@ impl Disk {
         };
         let replicas = disk.data_dir.join("replicas");
         create_private_dir(&replicas).map_err(|error| io_error("create", &replicas, &error))?;
+        // A full disk must not keep the agent from starting. Without a trash, directories are deleted in place.
+        if let Err(error) = Trash::new(data_dir).open() {
+            tracing::warn!(%error, "failed to open the trash directory");
+        }
         Ok(disk)
     }
 
@@ -236,6 +243,9 @@ impl Disk {
     /// Fails on an I/O error.
     pub fn remove_replica(&self, id: ReplicaId) -> Result<(), ApiError> {
         let dir = self.replica(id);
+        if Trash::new(&self.data_dir).take(&dir) {
+            return Ok(());
+        }
         gantry_sys::tree::remove_if_exists(&dir).map_err(|error| io_error("remove", &dir, &error))
     }
 

@@ -39,6 +39,7 @@ use super::{
     StartedContainer, cdi, exec, kept_layer, log_driver, oom_kills, volumes,
 };
 use crate::config::AgentConfig;
+use crate::data_dir::trash::Trash;
 use crate::host::blocking;
 use crate::host::descriptor::register_fd;
 
@@ -51,6 +52,7 @@ pub(crate) struct Containers {
 struct Inner {
     /// Parent of the per-container directories.
     replicas: PathBuf,
+    trash: Trash,
     shim: PathBuf,
     layout: Layout,
     cgroup_parent: String,
@@ -93,6 +95,7 @@ impl Containers {
         Self {
             inner: Arc::new(Inner {
                 replicas: config.data_dir.join("replicas"),
+                trash: Trash::new(&config.data_dir),
                 sandboxes: Arc::new(Sandboxes::new(config, shim.clone(), layout.clone())),
                 shim,
                 freezer: Freezer::new(&config.run_dir, layout.clone()),
@@ -114,6 +117,7 @@ impl Containers {
         Self {
             inner: Arc::new(Inner {
                 replicas: dir,
+                trash: inner.trash.clone(),
                 shim: inner.shim.clone(),
                 layout: inner.layout.clone(),
                 cgroup_parent: inner.cgroup_parent.clone(),
@@ -509,7 +513,9 @@ impl Inner {
         self.freezer.forget(replica);
         self.user_ids.release(&self.dir(replica));
         match Handle::open(&self.bundle(replica), &self.layout) {
-            Ok(handle) => handle.delete().map_err(|error| to_api_error(replica, &error)),
+            Ok(handle) => handle
+                .delete_or_move(|bundle| self.trash.take(bundle))
+                .map_err(|error| to_api_error(replica, &error)),
             Err(HandleError::NotFound { path }) => gantry_sys::tree::remove_if_exists(&path).map_err(|error| {
                 let reason = format!("failed to remove {}: {error}", path.display());
                 ApiError::internal(object(replica), reason)

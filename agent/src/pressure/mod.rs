@@ -16,6 +16,7 @@ use gantry_model::spec::ServiceSpec;
 use gantry_model::{ByteSize, DurationMs, Name, ReplicaId, Timestamp};
 
 use crate::config::{AgentConfig, EvictionConfig};
+use crate::data_dir::trash;
 use crate::drivers::containers::Containers;
 use crate::drivers::volumes::SHARED;
 use crate::host::blocking;
@@ -27,7 +28,7 @@ pub(crate) use policy::oom_score_adj;
 
 /// Interval between measurements of the writable layers, each of which walks their trees.
 const LAYER_POLL_INTERVAL: DurationMs = DurationMs::secs(5);
-/// How long the next eviction waits for the previous victim to stop.
+/// How long the next eviction waits for the previous victim to stop, and for its files to be deleted.
 const VICTIM_WAIT_MAX: DurationMs = DurationMs::secs(30);
 
 /// Returns the free space below which the file system of `path` is under pressure.
@@ -110,7 +111,7 @@ impl Monitor {
         }
         if let Some((id, at)) = self.victim {
             // The kernel frees memory and blocks asynchronously, so only the next measurement shows the effect of an eviction.
-            if !self.is_running(id) || now.since(at) >= VICTIM_WAIT_MAX {
+            if (!self.is_running(id) && !trash::is_deleting()) || now.since(at) >= VICTIM_WAIT_MAX {
                 self.victim = None;
             }
             return;

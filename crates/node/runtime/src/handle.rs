@@ -254,6 +254,14 @@ impl Handle {
     /// # Errors
     /// Fails if a process survives or a file cannot be removed. A retry resumes where this call stopped.
     pub fn delete(self) -> Result<(), HandleError> {
+        self.delete_or_move(|_| false)
+    }
+
+    /// Like [`Handle::delete`], but first offers the bundle to `take`, which returns whether it has moved the bundle away.
+    ///
+    /// # Errors
+    /// Fails like [`Handle::delete`].
+    pub fn delete_or_move(self, take: impl FnOnce(&Path) -> bool) -> Result<(), HandleError> {
         self.group.kill_all()?;
         if let Some(watch) = &self.watch {
             // The shim writes the exit record into the bundle before it exits.
@@ -261,6 +269,9 @@ impl Handle {
                 .map_err(|source| shim_error("wait", &self.bundle, source))?;
         }
         self.group.remove()?;
+        if take(&self.bundle) {
+            return Ok(());
+        }
         let record = self.bundle.join(CONTAINER_FILE);
         remove_bundle(&self.bundle, &record).map_err(HandleError::io("remove", &self.bundle))
     }

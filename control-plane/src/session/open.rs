@@ -12,13 +12,12 @@ use gantry_proto::internal::{Hello, agent_message};
 use gantry_raft::Leader;
 use gantry_rpc::status::{Rejection, from_error, lost_identity, not_leader, revoked};
 use hyper::Response;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::hello::parse_node_info;
 use super::relay::{Accepted, Origin, RETRY_DELAY, Relay};
-use super::stream::{Incoming, response};
+use super::stream::{Incoming, response, with_keepalives};
 use super::task::{self, Admitted};
 use super::udp_heartbeat::UdpHeartbeats;
 use super::{origin, registration, report};
@@ -66,7 +65,7 @@ impl SessionOpener {
             revocations_seen,
         };
         let messages = task::spawn(self.context.clone(), self.udp_heartbeats.clone(), admitted, incoming);
-        Ok(response(ReceiverStream::new(messages)))
+        Ok(response(with_keepalives(messages, self.context.env.clone())))
     }
 
     /// Waits for a usable leader, which finds it sooner than retries by the agent would. This server may be the one that is cut off,

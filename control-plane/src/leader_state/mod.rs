@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use arc_swap::ArcSwap;
 use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
 use gantry_leader::{Leases, MetricSample, Session};
 use gantry_model::id_map::IdMap;
@@ -57,6 +58,8 @@ pub struct TermHandle {
     pub session_lag: SessionRuntimeLag,
     /// The addresses of the servers. Sessions pass changes on to their agents.
     pub servers: watch::Sender<Vec<String>>,
+    /// The addresses of the followers that did not respond at the last check. A change also notifies `servers`.
+    pub unreachable: ArcSwap<Vec<String>>,
     leases: Mutex<Leases>,
     sources: Mutex<IdMap<NodeId, IpAddr>>,
     acks: Mutex<Acknowledgements>,
@@ -173,6 +176,7 @@ impl TermHandle {
             send_limiter: SendLimiter::default(),
             session_lag: SessionRuntimeLag::default(),
             servers: watch::Sender::new(Vec::new()),
+            unreachable: ArcSwap::default(),
             leases: Mutex::default(),
             sources: Mutex::default(),
             acks: Mutex::default(),

@@ -79,7 +79,10 @@ pub fn request_body(data: impl Stream<Item = Bytes> + Send + 'static) -> Body {
 
 /// Returns the messages, and an empty one after each pause. Those are sent on whole seconds, so they wake an idle leader once per
 /// second, whereas each ping of each agent would wake it.
-pub fn with_keepalives(messages: mpsc::Receiver<Bytes>, env: Arc<dyn Env>) -> impl Stream<Item = Bytes> + Send + 'static {
+pub fn with_keepalives(
+    messages: mpsc::Receiver<Bytes>,
+    env: Arc<dyn Env>,
+) -> impl Stream<Item = Bytes> + Send + 'static {
     stream::unfold(messages, move |mut messages| {
         let pause = SILENCE_MAX.saturating_sub(Duration::from_millis(env.monotonic().0 % 1000));
         async move {

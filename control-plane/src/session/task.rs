@@ -321,7 +321,7 @@ impl SessionTask {
         debug_assert!(queued.is_ok(), "a new channel has capacity");
     }
 
-    /// Builds the welcome. It is repeated when the servers change, and the agent then reads only their addresses.
+    /// Builds the welcome. It is repeated when the servers change, and the agent then reads only their addresses and the relays.
     fn welcome(&self, offer: Option<internal::UdpHeartbeatOffer>) -> server_message::Message {
         let members = self.context.raft.members();
         let timing = self.timing;
@@ -329,7 +329,9 @@ impl SessionTask {
         let leader = members.get(self.context.server).map(|own| own.address.clone());
         let followers = members.voters().chain(members.learners());
         let relays = followers.filter(|server| server.id != self.context.server);
-        let relays = relays.map(|server| server.address.clone()).collect();
+        let mut relays: Vec<String> = relays.map(|server| server.address.clone()).collect();
+        let unreachable = self.term.unreachable.load();
+        relays.sort_by_key(|address| unreachable.contains(address));
         let nodes = self.term.leases().node_count().saturating_sub(SPREAD_NODES_MIN);
         server_message::Message::Welcome(Welcome {
             session: self.id.to_string(),

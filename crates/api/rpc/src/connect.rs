@@ -9,18 +9,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
 use gantry_model::object::Role;
 use gantry_model::{NodeId, ServerId};
 use gantry_pki::{Peer, SERVER_NAME, member_name};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
+use tokio::io::AsyncBufReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::ledger::lock;
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LOG_WINDOW_BYTES,
     RELAY_CONNECTION_WINDOW_BYTES, RELAY_STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES, STREAMS_MAX,
@@ -74,6 +77,7 @@ pub struct Channels {
     config: ConfigSource,
     revocations: Revocations,
     cached: Arc<Mutex<HashMap<(String, Remote), Channel>>>,
+    standby: Arc<StandbySlot>,
     fallback: Option<Arc<Fallback>>,
 }
 
@@ -85,6 +89,7 @@ impl Channels {
             revocations: credentials.revocations().clone(),
             config: Arc::new(move || credentials.client_config()),
             cached: Arc::default(),
+            standby: Arc::default(),
             fallback: None,
         }
     }
@@ -99,6 +104,7 @@ impl Channels {
             config: Arc::new(move || config.clone()),
             revocations: Revocations::default(),
             cached: Arc::default(),
+            standby: Arc::default(),
             fallback: None,
         })
     }
@@ -121,8 +127,25 @@ impl Channels {
         }
         cached
             .entry((address.to_string(), remote))
-            .or_insert_with(|| self.uncached(address, remote))
+            .or_insert_with(|| {
+                let mut target = self.target(address, remote);
+                target.standby = (remote == Remote::AnyServer).then(|| self.standby.clone());
+                target.channel(endpoint())
+            })
             .clone()
+    }
+
+    /// Keeps an unused connection to a server, which its channel takes when it next connects. It replaces the one to another server.
+    pub(crate) async fn keep_standby(&self, address: &str) -> Result<(), ConnectFailure> {
+        let stream = match self.standby.take(address) {
+            Some(stream) => stream,
+            None => {
+                let target = self.target(address, Remote::AnyServer);
+                Box::new(target.connect_directly(&AtomicBool::new(false)).await?)
+            }
+        };
+        *lock(&self.standby.0) = Some((address.to_string(), stream));
+        Ok(())
     }
 
     /// Returns a channel with a connection of its own, which closes when the channel is dropped.
@@ -190,6 +213,7 @@ impl Channels {
             config: self.config.clone(),
             revocations: self.revocations.clone(),
             fallback: self.fallback.clone(),
+            standby: None,
         }
     }
 
@@ -224,6 +248,7 @@ pub(crate) fn pinned(address: &str, ca_digest: gantry_pki::CaDigest) -> Result<C
         config: Arc::new(move || config.clone()),
         revocations: Revocations::default(),
         fallback: None,
+        standby: None,
     };
     Ok(target.channel(endpoint()))
 }
@@ -240,6 +265,20 @@ fn endpoint() -> Endpoint {
 
 type Transport = Either<MonitoredStream, ReverseTunnel>;
 
+/// A connection on which nothing has been sent since the TLS handshake, with the address of its server.
+#[derive(Default)]
+struct StandbySlot(Mutex<Option<(String, Box<TlsStream<Transport>>)>>);
+
+impl StandbySlot {
+    /// Takes the connection if it leads to this address and is still open.
+    fn take(&self, address: &str) -> Option<Box<TlsStream<Transport>>> {
+        let (_, mut stream) = lock(&self.0).take_if(|(known, _)| known.as_str() == address)?;
+        let received = stream.fill_buf().now_or_never();
+        let is_open = received.is_none_or(|received| received.is_ok_and(|bytes| !bytes.is_empty()));
+        is_open.then_some(stream)
+    }
+}
+
 /// Where and how a channel connects.
 struct Target {
     address: String,
@@ -247,6 +286,7 @@ struct Target {
     config: ConfigSource,
     revocations: Revocations,
     fallback: Option<Arc<Fallback>>,
+    standby: Option<Arc<StandbySlot>>,
 }
 
 impl Target {
@@ -277,6 +317,9 @@ impl Target {
     }
 
     async fn connect(&self) -> Result<TlsStream<Transport>, ConnectFailure> {
+        if let Some(stream) = self.standby.as_ref().and_then(|standby| standby.take(&self.address)) {
+            return Ok(*stream);
+        }
         match (self.remote, &self.fallback) {
             (Remote::Agent(node), Some(fallback)) => Box::pin(self.connect_either_way(node, fallback)).await,
             (Remote::Agent(_), None) | (Remote::AnyServer | Remote::Server(_), _) => {

@@ -66,8 +66,7 @@ pub(crate) const TCP_USER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval of HTTP/2 pings on an idle connection, which detect a hung process on a healthy machine.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The ping interval on the server side. Members probe their own connections, and with 5,000 idle nodes the replies
-/// would be a significant part of the leader's load.
+/// The ping interval on the server side; members probe their own connections. For an agent, the kernel sends keep-alive probes instead.
 pub(crate) const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A ping that is not acknowledged within this time closes the connection.

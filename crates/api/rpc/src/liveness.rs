@@ -14,22 +14,39 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
-use crate::limits::{TCP_KEEPALIVE_IDLE, TCP_USER_TIMEOUT};
+use crate::limits::{KEEPALIVE_TIMEOUT, SERVER_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_IDLE, TCP_USER_TIMEOUT};
 
 /// The time that a peer has to acknowledge a write, however long it was silent before. It allows for one retransmission.
 const ACKNOWLEDGE_MIN: Duration = Duration::from_millis(500);
 
 /// Enables TCP keep-alive and the user timeout on a stream.
 pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
+    set_keepalive(stream, TCP_KEEPALIVE_IDLE, TCP_USER_TIMEOUT)
+}
+
+/// Like [`enable_keepalive`], for the server's end of an agent's connection, which only has to be released eventually.
+pub(crate) fn enable_slow_keepalive(stream: &TcpStream) -> io::Result<()> {
+    set_keepalive(
+        stream,
+        SERVER_KEEPALIVE_INTERVAL,
+        SERVER_KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT,
+    )
+}
+
+#[cfg_attr(
+    not(target_os = "linux"),
+    expect(unused_variables, reason = "only Linux has a user timeout")
+)]
+fn set_keepalive(stream: &TcpStream, idle: Duration, timeout: Duration) -> io::Result<()> {
     let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
     setsockopt(stream, sockopt::KeepAlive, &true)?;
     #[cfg(target_os = "linux")]
-    setsockopt(stream, sockopt::TcpKeepIdle, &seconds(TCP_KEEPALIVE_IDLE))?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &seconds(idle))?;
     #[cfg(target_os = "macos")]
-    setsockopt(stream, sockopt::TcpKeepAlive, &seconds(TCP_KEEPALIVE_IDLE))?;
+    setsockopt(stream, sockopt::TcpKeepAlive, &seconds(idle))?;
     setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
     #[cfg(target_os = "linux")]
-    setsockopt(stream, sockopt::TcpUserTimeout, &(seconds(TCP_USER_TIMEOUT) * 1000))?;
+    setsockopt(stream, sockopt::TcpUserTimeout, &(seconds(timeout) * 1000))?;
     Ok(())
 }
 

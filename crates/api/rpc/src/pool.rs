@@ -96,9 +96,9 @@ impl ServerPool {
     }
 
     /// Closes the connections to all other servers once their calls have finished. They are reopened on demand.
-    pub(crate) fn disconnect_except(&self, kept: &[&str]) {
+    pub(crate) fn disconnect_except(&self, kept: &str) {
         for address in self.addresses().iter() {
-            if !kept.contains(&address.as_str()) {
+            if address != kept {
                 self.inner.channels.forget(address);
             }
         }

@@ -26,6 +26,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{Backlog, listen};
 use rustls::server::Acceptor;
+use tokio::io::AsyncBufReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::broadcast::error::RecvError;
@@ -47,7 +48,7 @@ use crate::limits::{
     REVOKED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, SMALL_BUFFER_BYTES, SMALL_STREAMS_MAX,
     SMALL_TLS_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_MAX, WINDOWS_PER_CONNECTION,
 };
-use crate::liveness::enable_keepalive;
+use crate::liveness::{enable_keepalive, enable_slow_keepalive};
 use crate::paced::PacedStream;
 use crate::reverse_tunnel::ReverseTunnel;
 use crate::tls::{ALPN_AGENT, ALPN_HTTP2, ALPN_TUNNEL};
@@ -357,9 +358,10 @@ async fn connection(
             }
         }
     };
-    let is_relay = is_on_agent_runtime && caller.peer.as_ref().is_some_and(|peer| peer.role == Role::Server);
+    let role = caller.peer.as_ref().map(|peer| peer.role);
+    let member = role.filter(|_| is_on_agent_runtime && established.is_reserved());
     let id = caller.peer.as_ref().map(|peer| peer.id.clone());
-    let serving = serve_connection(stream, (caller, established.clone()), is_relay, shared.clone(), retired).boxed();
+    let serving = serve_when_used(stream, (caller, established.clone()), member, shared.clone(), retired).boxed();
     // Closing is decided outside the executor, so that it frees the buffers without waiting for a throttled account's turn.
     tokio::select! {
         () = established.executor.clone().run(serving) => {}
@@ -431,10 +433,37 @@ fn age_max(caller: &Caller) -> Duration {
     valid_for.map_or(CONNECTION_AGE_MAX, |valid_for| valid_for.min(CONNECTION_AGE_MAX))
 }
 
+/// Serves a connection. An agent's may be its standby connection, which gets the buffers of HTTP/2 only when the agent starts to use it.
+/// `member` is the role of a valid certificate on the agent runtime.
+async fn serve_when_used(
+    mut stream: Box<TlsStream<Transport>>,
+    client: (Caller, Arc<Connection>),
+    member: Option<Role>,
+    shared: Shared,
+    retired: impl Future<Output = &'static str>,
+) {
+    let mut retired = pin!(retired);
+    if member == Some(Role::Agent) {
+        if let Either::Left(socket) = stream.get_ref().0
+            && let Err(error) = enable_slow_keepalive(socket)
+        {
+            return tracing::debug!(%error, "failed to enable TCP keep-alive");
+        }
+        let is_used = tokio::select! {
+            received = stream.fill_buf() => received.is_ok_and(|bytes| !bytes.is_empty()),
+            _ = retired.as_mut() => false,
+        };
+        if !is_used {
+            return;
+        }
+    }
+    Box::pin(serve_connection(stream, client, member, shared, retired)).await;
+}
+
 async fn serve_connection(
     mut stream: Box<TlsStream<Transport>>,
     (caller, established): (Caller, Arc<Connection>),
-    is_relay: bool,
+    member: Option<Role>,
     shared: Shared,
     retired: impl Future<Output = &'static str>,
 ) {
@@ -444,7 +473,8 @@ async fn serve_connection(
     let executor = established.executor.clone();
     let builder = move || match small_window_bytes {
         Some(window_bytes) => small_builder(executor, window_bytes),
-        None if is_relay => relay_builder(executor),
+        None if member == Some(Role::Server) => relay_builder(executor),
+        None if member == Some(Role::Agent) => agent_builder(executor),
         None => builder(executor),
     };
     let mut builder_http1 = builder_http1();
@@ -513,6 +543,13 @@ fn builder(executor: Executor) -> http2::Builder<Executor> {
         .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+    builder
+}
+
+/// Returns the builder for an agent's connection to a server. It has a lease and TCP keep-alive, and each ping would wake the server twice.
+fn agent_builder(executor: Executor) -> http2::Builder<Executor> {
+    let mut builder = builder(executor);
+    builder.keep_alive_interval(None::<Duration>);
     builder
 }
 

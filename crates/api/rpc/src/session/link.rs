@@ -163,9 +163,13 @@ impl SessionLink {
     }
 
     /// Returns the server to which a connection is ready for the next session.
-    #[must_use]
-    pub fn standby(&self) -> Option<String> {
+    pub(super) fn standby(&self) -> Option<String> {
         self.standby.server()
+    }
+
+    /// Completes once a connection is ready for the next session.
+    pub fn standby_connected(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.standby.connected()
     }
 
     /// Queues a message.
@@ -226,7 +230,7 @@ impl SessionLink {
     pub async fn receive(&mut self) -> Result<server_message::Message, SessionLoss> {
         loop {
             let received = self.next_part().await?;
-            // The content of a message from a newer server may be unknown.
+            // A keepalive has no content, and that of a message from a newer server may be unknown.
             let Some(message) = self.parts.join(received)?.and_then(|whole| whole.message) else {
                 continue;
             };
@@ -238,6 +242,9 @@ impl SessionLink {
                     self.probe = Probe::Answered(System.monotonic());
                 }
                 (server_message::Message::UdpHeartbeatStatus(status), Some(udp)) => udp.set_received(status.receiving),
+                (server_message::Message::Welcome(welcome), _) if !self.welcome.is_relayed => {
+                    self.standby.set_candidates(welcome.relays.clone());
+                }
                 _ => {}
             }
             return Ok(message);

@@ -451,15 +451,16 @@ impl NodeDatapath {
         self.conntrack_cleaner.settled()
     }
 
-    /// Returns whether the replica of this node with this address may have been sent a new TCP connection in the last two minutes.
+    /// Returns whether the replica of this node with this address may have been sent a new TCP connection in the last two minutes,
+    /// or has a UDP flow through a service on this node.
     ///
     /// # Errors
     /// Fails if the kernel query fails.
     pub async fn has_recent_clients(&self, address: Ipv4Addr) -> Result<bool, NetworkError> {
-        let flows = (&self.netfilter, flows::table(&self.names.table));
-        self.tcp_endpoints
-            .may_include_any(flows, &BTreeSet::from([address]))
-            .await
+        let flows = || (&self.netfilter, flows::table(&self.names.table));
+        let addresses = BTreeSet::from([address]);
+        Ok(self.tcp_endpoints.may_include_any(flows(), &addresses).await?
+            || self.udp_endpoints.may_include_any(flows(), &addresses).await?)
     }
 
     async fn commit_rules(&self, change: &Change, plan: &Plan) -> Result<(), NetworkError> {

@@ -40,8 +40,8 @@ use super::{
 };
 use crate::config::AgentConfig;
 use crate::data_dir::trash::Trash;
-use crate::host::blocking;
 use crate::host::descriptor::register_fd;
+use crate::host::{blocking, on_own_thread};
 
 /// Launches and controls containers through shims.
 #[derive(Clone)]
@@ -161,13 +161,12 @@ impl Containers {
         create: fn() -> io::Result<TcpSocket>,
     ) -> Result<TcpSocket, ApiError> {
         let inner = Arc::clone(&self.inner);
-        let created = blocking(move || {
-            exec::socket(&*inner.handle(replica)?, create).map_err(|error| {
-                let reason = format!("failed to enter the network namespace: {error}");
-                ApiError::internal(object(replica), reason)
-            })
-        });
-        created.await
+        let failed = move |error: io::Error| {
+            let reason = format!("failed to enter the network namespace: {error}");
+            ApiError::internal(object(replica), reason)
+        };
+        let enter = move || exec::socket(&*inner.handle(replica)?, create).map_err(failed);
+        on_own_thread("netns", enter).await.map_err(failed)?
     }
 
     /// Returns the node's freezer.

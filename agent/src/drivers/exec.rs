@@ -1,12 +1,12 @@
 //! Access to a running container for probes and hooks: commands with bounded output, and sockets.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use gantry_model::{ApiError, DurationMs, ReplicaId};
-use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError, State};
+use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError};
+use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpSocket;
@@ -25,26 +25,14 @@ pub(super) enum Kept {
     End,
 }
 
-/// Creates a socket in the container's network namespace. Blocks.
+/// Creates a socket in the container's network namespace. Blocks, and leaves the calling thread there, so it must not be reused.
 pub(super) fn socket(handle: &Handle, create: fn() -> io::Result<TcpSocket>) -> io::Result<TcpSocket> {
-    let running_pid = || match handle.state().map_err(|error| io::Error::other(error.to_string()))? {
-        State::Running { pid, .. } => Ok(pid),
-        State::Created { .. } | State::Exited(_) => Err(io::Error::other("the container is not running")),
-    };
-    let pid = running_pid()?;
-    let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
-    // Otherwise the PID may have been reused by a process in another namespace.
-    if running_pid()? != pid {
-        return Err(io::Error::other("the container has restarted"));
+    let process = handle.pidfd().map_err(|error| io::Error::other(error.to_string()))?;
+    match process.map_or(Err(Errno::ESRCH), |process| setns(process, CloneFlags::CLONE_NEWNET)) {
+        Ok(()) => create(),
+        Err(Errno::ESRCH) => Err(io::Error::other("the container is not running")),
+        Err(errno) => Err(errno.into()),
     }
-    // The socket stays in the namespace, and the thread is not reused.
-    let thread = std::thread::Builder::new()
-        .name("netns".to_string())
-        .spawn(move || -> io::Result<TcpSocket> {
-            setns(&namespace, CloneFlags::CLONE_NEWNET)?;
-            create()
-        })?;
-    thread.join().map_err(|_| io::Error::other("the thread panicked"))?
 }
 
 /// Runs a command and returns its exit status and output. On timeout, kills it with its descendants and returns `None`.

@@ -13,7 +13,7 @@ use crate::config::{AGENT_PORT, AgentConfig};
 /// The limit on open files that the systemd unit sets. Containers inherit it, and some programs misbehave with a higher one.
 const FILES_MAX: u64 = 1 << 20;
 /// Descriptors that the agent holds for a replica with one container, with room for its probes and the agent's own.
-const FILES_PER_REPLICA: u64 = 4;
+const FILES_PER_REPLICA: u64 = 5;
 
 /// Returns the hostname.
 ///

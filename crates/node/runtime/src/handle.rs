@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use gantry_cgroup::{Group, Layout};
@@ -60,6 +61,8 @@ pub struct Handle {
     pub(crate) group: Group,
     /// A connection that closes when the container exits. `None` if it had already exited.
     watch: Option<OwnedFd>,
+    /// The result of [`Handle::pidfd`].
+    pidfd: OnceLock<OwnedFd>,
 }
 
 impl Handle {
@@ -79,6 +82,7 @@ impl Handle {
             bundle: bundle.to_path_buf(),
             group,
             watch,
+            pidfd: OnceLock::new(),
         })
     }
 
@@ -109,6 +113,28 @@ impl Handle {
             Ok(_) | Err(HandleError::Exited { .. }) => self.exit_without_shim().map(State::Exited),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns a pidfd of the container's init process, or `None` if the container is not running. After the first success, this asks
+    /// the shim no more, and returns the same descriptor even if the process has exited.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read or the descriptor cannot be opened.
+    pub fn pidfd(&self) -> Result<Option<BorrowedFd<'_>>, HandleError> {
+        if let Some(pidfd) = self.pidfd.get() {
+            return Ok(Some(pidfd.as_fd()));
+        }
+        let state = self.state()?;
+        let State::Running { pid, .. } = state else {
+            return Ok(None);
+        };
+        let opened = gantry_sys::process::pidfd_open(nix::unistd::Pid::from_raw(pid.cast_signed()));
+        // Otherwise another process may have the PID by now.
+        if self.state()? != state {
+            return Ok(None);
+        }
+        let opened = opened.map_err(|errno| shim_error("open the process", &self.bundle, errno.into()))?;
+        Ok(Some(self.pidfd.get_or_init(|| opened).as_fd()))
     }
 
     fn recorded_exit(&self) -> Result<Option<Exit>, HandleError> {

@@ -77,7 +77,7 @@ pub struct Channels {
     config: ConfigSource,
     revocations: Revocations,
     cached: Arc<Mutex<HashMap<(String, Remote), Channel>>>,
-    standby: Arc<StandbySlot>,
+    standby: Arc<StandbyConnections>,
     fallback: Option<Arc<Fallback>>,
 }
 
@@ -135,17 +135,28 @@ impl Channels {
             .clone()
     }
 
-    /// Keeps an unused connection to a server, which its channel takes when it next connects. It replaces the one to another server.
-    pub(crate) async fn keep_standby(&self, address: &str) -> Result<(), ConnectFailure> {
-        let stream = match self.standby.take(address) {
-            Some(stream) => stream,
-            None => {
-                let target = self.target(address, Remote::AnyServer);
-                Box::new(target.connect_directly(&AtomicBool::new(false)).await?)
-            }
+    /// Returns whether there is an open, unused connection to a server.
+    pub(crate) fn has_standby(&self, address: &str) -> bool {
+        let Some(stream) = self.standby.take(address) else {
+            return false;
         };
-        *lock(&self.standby.0) = Some((address.to_string(), stream));
+        self.standby.insert(address, stream);
+        true
+    }
+
+    /// Keeps an unused connection to a server, which its channel takes when it next connects.
+    pub(crate) async fn keep_standby(&self, address: &str) -> Result<(), ConnectFailure> {
+        if !self.has_standby(address) {
+            let target = self.target(address, Remote::AnyServer);
+            let stream = target.connect_directly(&AtomicBool::new(false)).await?;
+            self.standby.insert(address, Box::new(stream));
+        }
         Ok(())
+    }
+
+    /// Closes the unused connections to all other servers.
+    pub(crate) fn retain_standby(&self, kept: &[String]) {
+        lock(&self.standby.0).retain(|address, _| kept.contains(address));
     }
 
     /// Returns a channel with a connection of its own, which closes when the channel is dropped.
@@ -265,14 +276,18 @@ fn endpoint() -> Endpoint {
 
 type Transport = Either<MonitoredStream, ReverseTunnel>;
 
-/// A connection on which nothing has been sent since the TLS handshake, with the address of its server.
+/// Connections on which nothing has been sent since the TLS handshake, by the address of their server.
 #[derive(Default)]
-struct StandbySlot(Mutex<Option<(String, Box<TlsStream<Transport>>)>>);
+struct StandbyConnections(Mutex<HashMap<String, Box<TlsStream<Transport>>>>);
 
-impl StandbySlot {
-    /// Takes the connection if it leads to this address and is still open.
+impl StandbyConnections {
+    fn insert(&self, address: &str, stream: Box<TlsStream<Transport>>) {
+        lock(&self.0).insert(address.to_string(), stream);
+    }
+
+    /// Takes the connection to a server if it is still open.
     fn take(&self, address: &str) -> Option<Box<TlsStream<Transport>>> {
-        let (_, mut stream) = lock(&self.0).take_if(|(known, _)| known.as_str() == address)?;
+        let mut stream = lock(&self.0).remove(address)?;
         let received = stream.fill_buf().now_or_never();
         let is_open = received.is_none_or(|received| received.is_ok_and(|bytes| !bytes.is_empty()));
         is_open.then_some(stream)
@@ -286,7 +301,7 @@ struct Target {
     config: ConfigSource,
     revocations: Revocations,
     fallback: Option<Arc<Fallback>>,
-    standby: Option<Arc<StandbySlot>>,
+    standby: Option<Arc<StandbyConnections>>,
 }
 
 impl Target {

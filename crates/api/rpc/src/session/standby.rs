@@ -1,6 +1,6 @@
-//! The connection that an agent keeps for its next session.
+//! The connections that an agent keeps for its next sessions.
 //!
-//! It is authenticated, but starts HTTP/2 only when it is used. Until then it costs its server neither buffers nor pings. The kernel
+//! Each is authenticated, but starts HTTP/2 only when it is used. Until then it costs its server neither buffers nor pings. The kernel
 //! detects a dead server, and the leader reports one that hangs.
 
 use std::time::Duration;
@@ -12,16 +12,19 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{ServerPool, task};
 
-/// Minimum age of a session before its standby connection is opened.
+/// A failover uses up one connection, and leaves the other for the next.
+const CONNECTIONS_MAX: usize = 2;
+
+/// Minimum age of a session before standby connections are opened.
 const DELAY_MIN: Duration = Duration::from_secs(1);
 
-/// The standby connection is reopened if necessary, or moved to an earlier candidate, after one to two times this interval.
+/// Standby connections are reopened if necessary, or moved to earlier candidates, after one to two times this interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The delays while no candidate responds.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), CHECK_INTERVAL.saturating_mul(2));
 
-/// Keeps a connection to another server until it is dropped: to the leader if the session is relayed, and otherwise to a follower.
+/// Keeps connections to other servers until it is dropped: to the leader if the session is relayed, and otherwise to followers.
 #[derive(Debug)]
 pub(super) struct Standby {
     /// The servers to try, in order.
@@ -32,13 +35,17 @@ pub(super) struct Standby {
 
 impl Standby {
     pub(super) fn start(servers: &ServerPool, current: &str, welcome: &Welcome) -> Self {
-        let (candidates, latest) = watch::channel(match welcome.is_relayed {
+        let is_relayed = welcome.is_relayed;
+        let (candidates, latest) = watch::channel(match is_relayed {
             true => vec![welcome.leader.clone()],
             false => welcome.relays.clone(),
         });
+        // A relayed session waits for the first check, so that it is not replaced while the others are still resuming.
+        let mut followers = welcome.relays.iter().filter(|_| !is_relayed);
+        let remaining = followers.find(|address| servers.channels().has_standby(address));
+        let (sender, connected) = watch::channel(remaining.cloned());
         // After a failover, the handshakes of all agents must not arrive at once.
         let mut delay = DELAY_MIN + System.jitter(Duration::from_millis(welcome.spread_ms).max(DELAY_MIN));
-        let (sender, connected) = watch::channel(None);
         let servers = servers.clone();
         let current = current.to_string();
         let task = task::spawn(async move {
@@ -47,15 +54,18 @@ impl Standby {
                 tokio::time::sleep(delay).await;
                 let candidates = latest.borrow().clone();
                 // Boxed, because a process may simulate thousands of agents.
-                let found = Box::pin(first_responsive(&servers, &candidates)).await;
-                if found.is_some() {
+                let found = Box::pin(connect(&servers, candidates, &sender)).await;
+                if !is_relayed {
+                    servers.channels().retain_standby(&found);
+                }
+                if found.is_empty() {
+                    sender.send_replace(None);
+                    delay = retry.next_delay(&System);
+                } else {
                     servers.disconnect_except(&current);
                     retry.reset();
                     delay = CHECK_INTERVAL + System.jitter(CHECK_INTERVAL);
-                } else {
-                    delay = retry.next_delay(&System);
                 }
-                sender.send_replace(found);
             }
         });
         Self {
@@ -70,7 +80,7 @@ impl Standby {
         self.candidates.send_replace(candidates);
     }
 
-    /// Returns the server that was connected at the last check.
+    /// Returns the first server that was connected at the last check.
     pub(super) fn server(&self) -> Option<String> {
         self.connected.borrow().clone()
     }
@@ -87,11 +97,16 @@ impl Standby {
     }
 }
 
-async fn first_responsive(servers: &ServerPool, candidates: &[String]) -> Option<String> {
+/// Keeps connections to the first candidates that respond, and returns those. The first is published without waiting for the others.
+async fn connect(servers: &ServerPool, candidates: Vec<String>, first: &watch::Sender<Option<String>>) -> Vec<String> {
+    let mut found = Vec::new();
     for address in candidates {
-        if servers.channels().keep_standby(address).await.is_ok() {
-            return Some(address.clone());
+        if found.len() < CONNECTIONS_MAX && servers.channels().keep_standby(&address).await.is_ok() {
+            if found.is_empty() {
+                first.send_replace(Some(address.clone()));
+            }
+            found.push(address);
         }
     }
-    None
+    found
 }

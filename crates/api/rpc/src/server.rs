@@ -25,7 +25,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{Backlog, listen};
-use rustls::server::Acceptor;
+use rustls::server::{Accepted, Acceptor};
 use tokio::io::AsyncBufReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -295,10 +295,15 @@ async fn receive(stream: Transport, remote: SocketAddr, slot: Slot, shared: Shar
     let permits = agent_runtime.acquire_handshake_permits(slot.handshakes.clone()).await?;
     shared.spawn(agent_runtime.handle(), slot.evicted.clone(), async move {
         let stream = Either::Left(TcpStream::from_std(socket).ok()?);
-        let started = Box::new(StartHandshake::from_parts(*accepted, stream));
+        let started = resume_handshake(accepted, stream);
         connection(started, remote, (slot, Some(permits)), task_shared).await
     });
     Some(())
+}
+
+/// Frees the box, which a future that only moved its content out would keep for as long as the connection.
+fn resume_handshake(accepted: Box<Accepted>, stream: Transport) -> Box<StartHandshake<Transport>> {
+    Box::new(StartHandshake::from_parts(*accepted, stream))
 }
 
 fn is_offered(started: &StartHandshake<Transport>, protocol: &[u8]) -> bool {

@@ -217,7 +217,11 @@ impl SessionTask {
                 Wake::Agent(Ok(None)) => return Ok(()),
                 Wake::Agent(Err(error)) => return Err(error),
                 // Boxed, because every idle session would reserve room for this future twice.
-                Wake::Agent(Ok(Some(message))) => waiter.run_without_permit(Box::pin(self.handle_message(message))).await?,
+                Wake::Agent(Ok(Some(message))) => {
+                    waiter
+                        .run_without_permit(Box::pin(self.handle_message(message)))
+                        .await?
+                }
                 Wake::Pending(new_priority) => {
                     self.due = self.due.max(PendingUpdate::Delta);
                     priority = priority.max(new_priority);

@@ -26,6 +26,8 @@ pub enum Report {
 pub fn report(state: &State, node: NodeId, id: ReplicaId, report: Report) -> Option<Op> {
     let replica = state.replica(id).filter(|replica| replica.node == Some(node))?;
     match report {
+        // After a failover, this is the case for nearly every replica.
+        Report::Observed(observed) if !replica.observed.is_superseded_by(&observed) => None,
         Report::Observed(mut observed) => {
             if let Some(revision) = state.revision_of(replica.service, replica.revision) {
                 super::confidential::conceal(&revision.spec, &mut observed);
@@ -47,7 +49,7 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, report: Report) -> Opt
                     container.termination_message = truncate(&container.termination_message, share).into();
                 }
             }
-            replica.observed.is_superseded_by(&observed).then_some(Op::Observe {
+            Some(Op::Observe {
                 replica: id,
                 observed: *observed,
             })

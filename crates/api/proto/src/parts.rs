@@ -1,6 +1,7 @@
 //! Splitting and reassembly of large messages from the leader to an agent.
 //!
-//! Splitting frees an assignment set from the message size limit. It costs two more copies, so usual updates stay whole.
+//! An agent's stream keeps a buffer as large as the largest message it ever received. Splitting bounds that buffer, and
+//! frees an assignment set from the message size limit.
 
 use bytes::Bytes;
 use gantry_model::ApiError;
@@ -9,8 +10,8 @@ use prost::Message as _;
 use crate::internal::server_message::Message;
 use crate::internal::{Part, ServerMessage};
 
-/// Payload size of a part. With its envelope, a part has less than 1 MiB.
-const PART_BYTES: usize = (1 << 20) - 64;
+/// Payload size of a part. With its envelope, a part fits into a 16 KiB HTTP/2 frame (RFC 9113, 4.2).
+const PART_BYTES: usize = 16 * 1024 - 64;
 
 /// Maximum size of a reassembled message, enough for 100,000 assignments. A legitimate leader never sends more.
 const MESSAGE_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -87,10 +88,10 @@ mod tests {
     #[test]
     fn messages_of_any_size_round_trip() {
         let mut parts = Reassembler::default();
-        for (bytes, count) in [(100, 1), (PART_BYTES - 200, 1), (PART_BYTES, 2), (3 * PART_BYTES, 4)] {
+        for (bytes, count) in [(100, 1), (PART_BYTES - 200, 1), (PART_BYTES, 2), (20 * PART_BYTES, 21)] {
             let sent = split(set(bytes));
             assert_eq!(sent.len(), count, "{bytes}");
-            assert!(sent.iter().all(|part| part.encoded_len() < 1 << 20));
+            assert!(sent.iter().all(|part| part.encoded_len() <= 16 * 1024 - 16));
             let joined: Vec<ServerMessage> = sent
                 .into_iter()
                 .filter_map(|part| parts.join(part).expect("valid parts"))

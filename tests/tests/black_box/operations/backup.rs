@@ -150,7 +150,10 @@ fn a_backup_is_restored_at_a_new_address_under_nodes_that_are_ahead() {
     assert_eq!(web_containers(&cluster), web);
     let history = "gantry compose -p shop rollback >/dev/null; gantry compose -p shop history --format '{{.Release}}:{{.Author}}'";
     let history = shell(&cluster, "h4", history).expect("the first release is in the backup");
-    assert_eq!(history, "1:admin:initial-admin\n2:admin:restored-admin\n3:admin:restored-admin\n");
+    assert_eq!(
+        history,
+        "1:admin:initial-admin\n2:admin:restored-admin\n3:admin:restored-admin\n"
+    );
     shell(&cluster, "h4", "gantry compose -p shop rollback 2").expect("the second one is restored");
     until_starts(&cluster, "late", 3);
 

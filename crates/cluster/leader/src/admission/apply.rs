@@ -9,7 +9,9 @@ use gantry_state::State;
 
 use super::deletion::delete_service;
 use super::services::{put_service, put_workload};
-use super::{Action, Change, Decision, TransactionBuilder, data, external, validate, volume_policies, volumes};
+use super::{
+    Action, Change, Decision, TransactionBuilder, data, external, port_handover, validate, volume_policies, volumes,
+};
 
 /// Admits `application`. Services of its namespace that its manifest does not define are retained, or deleted with `prune`.
 ///
@@ -59,10 +61,23 @@ pub fn apply_workload(
 }
 
 fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune: bool) -> Result<Decision, ApiError> {
+    let others = others(builder.state, application, prune);
+    if prune {
+        port_handover::begin(&mut builder, others.iter().copied(), application.services.values())?;
+    }
     write_services(&mut builder, application, prune, |builder, name, spec| {
         put_service(builder, &application.namespace, name, spec)
     })?;
-    keep_or_prune_others(&mut builder, application, prune);
+    for service in others {
+        if prune {
+            delete_service(&mut builder, service.clone(), Some("no longer in the manifest"));
+        } else {
+            builder
+                .changes
+                .push(Change::new(Action::Kept, "service", &service.name));
+        }
+    }
+    port_handover::complete(&mut builder);
     finish(builder)
 }
 
@@ -120,8 +135,8 @@ fn write_services(
     data::check_mounts(builder)
 }
 
-/// Handles the services of the namespace that the application does not define.
-fn keep_or_prune_others(builder: &mut TransactionBuilder<'_>, application: &Application, prune: bool) {
+/// Returns the services of the namespace that the application does not define.
+fn others<'a>(state: &'a State, application: &'a Application, prune: bool) -> Vec<&'a Service> {
     // Runs of a cron job are managed by the cron job.
     let is_unlisted = |service: &&Service| {
         let named = application.services.contains_key(&service.name) || application.unselected.contains(&service.name);
@@ -130,15 +145,7 @@ fn keep_or_prune_others(builder: &mut TransactionBuilder<'_>, application: &Appl
         let is_kept = is_kept || service.spec.behavior.outside_project;
         !named && !service.deleting && service.owner.is_none() && !is_kept
     };
-    for service in builder.state.services_in(&application.namespace).filter(is_unlisted) {
-        if prune {
-            delete_service(builder, service.clone(), Some("no longer in the manifest"));
-        } else {
-            builder
-                .changes
-                .push(Change::new(Action::Kept, "service", &service.name));
-        }
-    }
+    state.services_in(&application.namespace).filter(is_unlisted).collect()
 }
 
 pub(super) fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, ApiError> {

@@ -43,6 +43,7 @@ mod operate;
 pub mod owners;
 pub mod policy;
 pub mod pools;
+mod port_handover;
 pub mod project_rollback;
 pub mod releases;
 pub mod replicas;

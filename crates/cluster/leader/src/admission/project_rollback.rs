@@ -24,8 +24,8 @@ use super::empty_volumes::{self, Visibility};
 use super::releases::{self, deployed};
 use super::services::restore_service;
 use super::{
-    Action, Change, Decision, TransactionBuilder, application_of, apply, data, external, images, suspend, validate,
-    volume_policies,
+    Action, Change, Decision, TransactionBuilder, application_of, apply, data, external, images, port_handover,
+    suspend, validate, volume_policies,
 };
 
 /// A request to roll a project back.
@@ -99,13 +99,14 @@ pub fn admit(
         .release(replaced.chain(added.iter().copied()).map(|service| service.id));
     let left_jobs = jobs.iter().filter(|name| deployed(state, namespace, name).is_some());
     let restored: BTreeSet<Name> = specs.keys().chain(left_jobs).cloned().collect();
+    let mut removed = added.clone();
+    removed.retain(|service| remove(&mut builder, service, target.number));
+    port_handover::begin(&mut builder, removed.into_iter(), specs.values())?;
     for (name, spec) in &specs {
         let left = target.left_volumes.get(name).map(Arc::as_ref);
         restore_service(&mut builder, (namespace, name), spec.clone(), left)?;
     }
-    for service in &added {
-        remove(&mut builder, service, target.number);
-    }
+    port_handover::complete(&mut builder);
     data::rotate(&mut builder, namespace, |name| {
         let is_added = added.iter().any(|service| service.name == *name);
         let runs_once = state
@@ -483,8 +484,8 @@ fn added_since<'a>(state: &'a State, target: &Release) -> Vec<&'a Service> {
         .collect()
 }
 
-/// Deletes a service, unless that would interrupt a job.
-fn remove(builder: &mut TransactionBuilder<'_>, service: &Service, release: u32) {
+/// Deletes a service, unless that would interrupt a job. Returns whether it has.
+fn remove(builder: &mut TransactionBuilder<'_>, service: &Service, release: u32) -> bool {
     let state = builder.state;
     let is_running_job =
         |service: &Service| (is_job(state, service) || service.is_undone()) && is_executing(state, service);
@@ -496,9 +497,10 @@ fn remove(builder: &mut TransactionBuilder<'_>, service: &Service, release: u32)
         format!("is kept, because the running job {} uses it", job.name)
     } else {
         delete_service(builder, service.clone(), Some(&format!("not in release {release}")));
-        return;
+        return true;
     };
     let warning = format!("{warning}; a later rollback to release {release} removes it");
     let change = Change::new(Action::Unchanged, "service", &service.name);
     report_unchanged(builder, change, warning);
+    false
 }

@@ -429,3 +429,18 @@ fn deferred_orphan_is_in_no_release_until_a_rollback_returns_to_it() {
     assert_eq!(sizes, [2, 1, 2]);
     assert_eq!(cluster.service("old"), orphan);
 }
+
+#[test]
+fn published_port_follows_a_rename_and_its_rollback() {
+    let mut web = spec();
+    let port = json!({ "target": 80, "published": 8080, "protocol": "tcp", "mode": "ingress" });
+    web.ports = vec![from_value(port).expect("a valid port")];
+    let ports = |cluster: &Cluster| ["old", "new"].map(|service| cluster.service(service).ports[0].published);
+    let mut cluster = Cluster::new();
+    cluster.release(&application(&[("old", web.clone())]));
+    cluster.release(&application(&[("new", web)]));
+    assert_eq!(ports(&cluster), [None, Some(8080)]);
+    cluster.finish_deletions();
+    cluster.restore(&request()).expect("the port is passed back");
+    assert_eq!(ports(&cluster), [Some(8080), None]);
+}

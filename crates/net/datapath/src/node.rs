@@ -15,6 +15,7 @@ use gantry_netplan::{Plan, TunnelLinks};
 
 use crate::links::{Link, Links};
 use crate::routes::Target;
+use crate::sysctl::failed;
 use crate::{Config, NetworkError, ipv6, namespace, sysctl};
 
 /// Maximum link name length (`IFNAMSIZ` without the trailing NUL, linux/if.h).
@@ -249,15 +250,6 @@ pub(crate) async fn teardown(links: &Links, names: &Names) -> Result<(), Network
     let _ = fs::remove_file(&path);
     let _ = fs::remove_dir(&names.run_dir);
     Ok(())
-}
-
-pub(crate) fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> NetworkError + use<> {
-    let path = path.to_path_buf();
-    move |source| NetworkError::File {
-        action,
-        path: path.clone(),
-        source,
-    }
 }
 
 /// Returns whether a change to a table calls for a check of the host firewall. `own` is a table of the network.

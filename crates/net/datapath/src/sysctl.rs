@@ -3,11 +3,10 @@
 //! **Invariant:** a sysctl is written only if its value differs, so a read-only `/proc/sys` with the right values is
 //! sufficient.
 
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use crate::NetworkError;
-use crate::node::failed;
 
 /// Returns whether a sysctl under `/proc/sys/net` has the given value.
 pub(crate) fn has_value(name: &str, value: &str) -> Result<bool, NetworkError> {
@@ -53,4 +52,13 @@ pub(crate) fn set_if_present(name: &str, value: &str) -> Result<(), NetworkError
         set(name, value)?;
     }
     Ok(())
+}
+
+pub(crate) fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> NetworkError + use<> {
+    let path = path.to_path_buf();
+    move |source| NetworkError::File {
+        action,
+        path: path.clone(),
+        source,
+    }
 }

@@ -76,7 +76,7 @@ impl Chunker {
             let hashing = scope.spawn(move || receiver.into_iter().map(with_id).collect());
             chunks.for_each(|chunk| sender.send(chunk).unwrap_or_default());
             drop(sender);
-            crate::pack::join(hashing)
+            hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 

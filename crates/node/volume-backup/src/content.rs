@@ -144,7 +144,8 @@ impl<'a> Archiver<'a> {
             .take_while(|(offset, chunk)| offset + chunk.bytes <= size)
             .collect();
         let second = first.split_off(first.len().div_ceil(2));
-        let (fingerprinter, cancel) = (&self.fingerprinter, self.cancel);
+        let fingerprinter = &self.fingerprinter;
+        let cancel = self.cancel;
         let compare = |chunks: Vec<(u64, KnownChunk)>| -> Result<Vec<(u64, KnownChunk)>> {
             let mut unchanged = Vec::new();
             let mut buffer = Vec::new();

@@ -300,8 +300,8 @@ impl LocalNetwork {
                 free.ok_or(NetworkError::NoPool)?
             }
         };
-        fs::create_dir_all(self.names.run_dir()).map_err(node::failed("create the parent directory of", &path))?;
-        fs::write(&path, format!("{chosen}\n")).map_err(node::failed("write", &path))?;
+        fs::create_dir_all(self.names.run_dir()).map_err(sysctl::failed("create the parent directory of", &path))?;
+        fs::write(&path, format!("{chosen}\n")).map_err(sysctl::failed("write", &path))?;
         Ok(chosen)
     }
 
@@ -505,7 +505,7 @@ impl LocalNetwork {
         if let Err(source) = fs::remove_file(&path)
             && source.kind() != io::ErrorKind::NotFound
         {
-            return Err(node::failed("remove", &path)(source));
+            return Err(sysctl::failed("remove", &path)(source));
         }
         node::teardown(&self.links, &self.names).await?;
         *self.state() = State::default();

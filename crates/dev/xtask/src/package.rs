@@ -123,7 +123,7 @@ fn build_binary(workspace: &Path, target: &Path, options: &Options) -> Result<Pa
 }
 
 /// Returns the directory of the development cache's RocksDB. That for another architecture has the architecture's name as a suffix.
-/// A release uses the fully optimized build of librocksdb-sys instead.
+/// A release compiles librocksdb-sys instead.
 fn cached_rocksdb(options: &Options) -> Option<PathBuf> {
     let mut dir = std::env::var_os("ROCKSDB_LIB_DIR").filter(|_| options.profile != "release")?;
     if !options.architecture.is_native() {

@@ -99,10 +99,21 @@ impl Machine {
             && !self.containers[index].is_wanted()
     }
 
+    /// Whether the replica serves while a dependent container is down or starting again, as a Compose service does beside one that
+    /// shares its network. The first start is awaited unless it ends with success, because that container may be the one that listens.
+    fn serves_without(&self, index: usize) -> bool {
+        let policy = &self.policy.members[index].policy;
+        let container = &self.containers[index];
+        matches!(policy.role, Role::Dependent(_))
+            && policy.keeps_unhealthy
+            && (self.ready_since.is_some() || container.last_exit().is_some_and(|exit| exit.code == 0))
+            && !(container.is_running() && container.health() == Health::Unhealthy)
+    }
+
     /// A container that has completed, or that a user has stopped, is not needed to serve.
     fn allows_traffic(&self, index: usize) -> bool {
         match self.role(index) {
-            _ if self.is_stopped_alone(index) => true,
+            _ if self.is_stopped_alone(index) || self.serves_without(index) => true,
             Role::Ephemeral => true,
             role => self.has_completed(index) || (role != Role::Init && self.containers[index].is_ready()),
         }

@@ -674,6 +674,7 @@ fn a_dependent_container_starts_beside_an_unready_one_and_stops_alone() {
     host.probes.readiness = Some(probe(1));
     let mut guest = policy_for(Role::Dependent(0));
     guest.starts_before_ready = true;
+    guest.keeps_unhealthy = true;
     let mut fixture = Fixture::new(replica(vec![host, guest]));
     assert_eq!(fixture.start(0), "P1");
     fixture.start(1);
@@ -686,4 +687,8 @@ fn a_dependent_container_starts_beside_an_unready_one_and_stops_alone() {
     assert_eq!(fixture.exit(1, 143), "");
     assert!(fixture.observed().ready && !fixture.observed().containers[1].is_awaited());
     assert_eq!(fixture.step(Event::Container(1, ContainerEvent::Start)), "P1");
+    assert!(fixture.observed().ready, "the host serves while it starts");
+    fixture.start(1);
+    fixture.exit(1, 4);
+    assert!(fixture.observed().ready, "and after it has crashed");
 }

@@ -59,7 +59,7 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
             "service '{}' runs as a container in each replica of '{host}'",
             colocated.name
         );
-        if colocated.has_restart && colocated.spec.restart.condition != RestartCondition::Any {
+        if colocated.spec.restart.condition != RestartCondition::Any {
             message.push_str(", and is restarted whenever it exits");
         }
         let own = &colocated.spec.template.first().spec;

@@ -179,8 +179,8 @@ fn service_sharing_a_network_becomes_a_colocated_container() {
     assert_eq!(
         lines,
         [
-            "warning 6:19 services.app.network_mode: service 'app' runs as a container in each replica of 'vpn' \
-             (view its logs with 'gantry logs vpn --container app')"
+            "warning 6:19 services.app.network_mode: service 'app' runs as a container in each replica of 'vpn', \
+             and is restarted whenever it exits (view its logs with 'gantry logs vpn --container app')"
         ]
     );
     assert!(

@@ -67,11 +67,20 @@ pub(crate) fn exits_first<'a>(state: &'a State, service: &'a Service) -> Option<
     })
 }
 
-/// A stopped service whose replicas must have exited before `service` stops.
+/// A dependant that is stopped and must exit before `service` stops, or through which such a one depends on it.
 pub(crate) fn stopped_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
     let runs = |replica: &Replica| replica.holds_resources() && replica.node.is_some_and(|node| state.is_ready(node));
-    goes_first(state, service, |service| {
-        is_stopped(service) && state.replicas_of(service.id).any(runs)
+    goes_first(state, service, |dependant| {
+        let mut seen = BTreeSet::from([service.id, dependant.id]);
+        let mut queue = Vec::from_iter(state.service(dependant.id));
+        while let Some(next) = queue.pop() {
+            if is_stopped(next) && state.replicas_of(next.id).any(runs) {
+                return true;
+            }
+            let further = state.dependents_of(&next.namespace, &next.name);
+            queue.extend(further.filter(|other| seen.insert(other.id)));
+        }
+        false
     })
 }
 

@@ -128,3 +128,23 @@ fn writable_layers_survive_a_stop_and_a_restart_but_not_an_update() {
     let replaced = world.state.replica(third.id).expect("its record stays");
     assert!(!keeps_writable_layers(&world.state, replaced));
 }
+
+#[test]
+fn a_service_stops_after_one_that_depends_on_it_through_an_idle_one() {
+    let (mut world, _) = World::with_nodes(1);
+    let db = world.apply_spec("db", replicated(1));
+    let migrate = world.apply_spec("migrate", after("db", DependencyCondition::Started, true));
+    let web = world.apply_spec("web", after("migrate", DependencyCondition::Started, true));
+    world.rounds(30);
+    let stop = |world: &mut World, id| world.edit_service(id, |service| service.suspension = Some(Suspension::Stopped));
+    stop(&mut world, migrate);
+    world.rounds(15);
+    stop(&mut world, db);
+    stop(&mut world, web);
+    for _ in 0..15 {
+        world.rounds(1);
+        let is_running = world.state.replicas_of(web).any(|replica| replica.holds_resources());
+        assert!(!is_running || world.endpoints(db).len() == 1);
+    }
+    assert!(world.endpoints(db).is_empty());
+}

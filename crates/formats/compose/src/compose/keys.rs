@@ -256,7 +256,7 @@ pub(crate) const MOUNT_BIND: &[Key] = &[
 pub(crate) const MOUNT_VOLUME: &[Key] = &[
     ("nocopy", Supported),
     ("subpath", Supported),
-    ("labels", Ignored("set labels on the top-level volume")),
+    ("labels", Ignored("the volumes of a project store no labels")),
 ];
 pub(crate) const MOUNT_TMPFS: &[Key] = &[("size", Supported), ("mode", Supported)];
 
@@ -322,7 +322,7 @@ pub(crate) const NETWORK: &[Key] = &[
     ("name", Supported),
     ("external", Supported),
     ("internal", Supported),
-    ("labels", Supported),
+    ("labels", Ignored("the networks of a project store no labels")),
     ("driver", Supported),
     ("driver_opts", Supported),
     ("ipam", Supported),
@@ -358,7 +358,7 @@ pub(crate) const IPAM_CONFIG: &[Key] = &[
 pub(crate) const VOLUME: &[Key] = &[
     ("name", Supported),
     ("external", Supported),
-    ("labels", Supported),
+    ("labels", Ignored("the volumes of a project store no labels")),
     ("driver", Supported),
     ("driver_opts", Supported),
 ];

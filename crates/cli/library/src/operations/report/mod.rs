@@ -128,6 +128,7 @@ impl Incident {
     fn context(&self, project: &Project, causes: &[Cause]) -> Vec<(&'static str, Vec<String>)> {
         let mut serving = Vec::new();
         let mut unready = Vec::new();
+        let mut running = Vec::new();
         for (name, member) in &project.members {
             let cause = causes.iter().find(|cause| cause.services.contains(name));
             let expected = self
@@ -139,6 +140,7 @@ impl Incident {
                 |status: &ServiceStatus| status.is_converged() || status.replicas.completed >= status.replicas.desired;
             let is_idle = member.status.as_ref().is_some_and(is_done) || member.service.deleting;
             match member.describe_serving(expected, cause.and_then(|cause| cause.culprit.as_ref())) {
+                Some(_) if project.is_migration(name) => running.push(name.to_string()),
                 Some(text) => serving.push(text),
                 None if is_explained || is_idle || member.service.spec.mode.is_job() => {}
                 None => unready.push(name.to_string()),
@@ -147,7 +149,11 @@ impl Incident {
         if serving.is_empty() && !project.members.is_empty() {
             serving.push("nothing".to_string());
         }
-        let mut lines = vec![("not ready yet", unready), ("still serving", serving)];
+        let mut lines = vec![
+            ("not ready yet", unready),
+            ("still running", running),
+            ("still serving", serving),
+        ];
         lines.retain(|(_, services)| !services.is_empty());
         lines
     }

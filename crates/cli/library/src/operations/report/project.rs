@@ -182,6 +182,15 @@ impl Project {
         roots
     }
 
+    /// Returns whether another service depends on the completion of this one, which therefore serves nothing.
+    pub fn is_migration(&self, name: &Name) -> bool {
+        let mut dependencies = self
+            .members
+            .values()
+            .filter_map(|member| member.service.spec.depends_on.get(name));
+        dependencies.any(|dependency| dependency.condition == DependencyCondition::CompletedSuccessfully)
+    }
+
     /// Returns whether another service waits for this one to complete.
     pub fn must_complete(&self, name: &Name) -> bool {
         let waiting = self.members.values().filter(|member| member.is_waiting());

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use gantry_client::Client;
+use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
-use gantry_model::object::{Service, Suspension};
+use gantry_model::object::{ConditionReason, Service, ServiceStatus, Suspension};
 use gantry_model::phase::Phase;
 use gantry_model::spec::DependencyCondition;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
@@ -216,13 +216,9 @@ pub async fn wait_or_roll_back(deployment: &mut Deployment, readiness: Readiness
         ..readiness
     };
     deployment.tracker.offers_rollback = false;
-    let mut outcome = readiness.wait_for(&mut deployment.tracker, &deployment.selected).await;
-    let Deployment {
-        client,
-        namespace,
-        selected,
-        ..
-    } = &*deployment;
+    let selected = &judged(deployment).await?;
+    let mut outcome = readiness.wait_for(&mut deployment.tracker, selected).await;
+    let Deployment { client, namespace, .. } = &*deployment;
     if outcome.is_ok() {
         let mut quietly = WaitArgs::unless_detached(false).quiet(true);
         let timeout = readiness.wait_timeout.filter(|seconds| *seconds > 0);
@@ -280,6 +276,29 @@ pub async fn wait_or_roll_back(deployment: &mut Deployment, readiness: Readiness
     }
     finish(client, namespace, &reply, readiness, progress).await?;
     outcome
+}
+
+/// Returns the services that decide on a release. One that it has not changed, and that lacks memory already, only gets a warning.
+async fn judged(deployment: &Deployment) -> Result<Names, ApiError> {
+    let mut selected = deployment.selected.clone();
+    if deployment.release == 0 || selected.is_subset(&deployment.tracker.unchanged) {
+        return Ok(selected);
+    }
+    let query = Query::namespace(deployment.namespace.as_str());
+    let listed = deployment
+        .client
+        .list::<(Service, Option<ServiceStatus>)>(&query)
+        .await?;
+    for (service, status) in listed {
+        if let Some(defect) = status.as_ref().and_then(ServiceStatus::defect)
+            && defect.reason == ConditionReason::OutOfMemory
+            && deployment.tracker.unchanged.contains(&service.name)
+            && selected.remove(&service.name)
+        {
+            output::warn(&format!("{}: {}", service.object(), defect.message));
+        }
+    }
+    Ok(selected)
 }
 
 /// Fails if a service that ran until it was replaced has now exited successfully, and no other waits for that.

@@ -129,6 +129,9 @@ pub struct Container {
     /// It is enough that `start_after` has started, whatever its health.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starts_before_ready: bool,
+    /// With `start_after`: it is not restarted after it has exited with status 0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_complete: bool,
     /// The ports that it declares. A replica without a readiness check is ready when it listens on them.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub ports: BoxedOrDefault<Vec<ContainerPort>>,
@@ -434,6 +437,7 @@ impl Container {
             keeps_unhealthy: false,
             start_after: None,
             starts_before_ready: false,
+            may_complete: false,
             ports: BoxedOrDefault::default(),
             probes: BoxedOrDefault::default(),
             hooks: BoxedOrDefault::default(),

@@ -59,8 +59,10 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
             "service '{}' runs as a container in each replica of '{host}'",
             colocated.name
         );
-        if colocated.spec.restart.condition != RestartCondition::Any {
-            message.push_str(", and is restarted whenever it exits");
+        let condition = colocated.spec.restart.condition;
+        colocated.spec.template.first_mut().may_complete = condition != RestartCondition::Any;
+        if condition == RestartCondition::None {
+            message.push_str(", and is restarted whenever it fails");
         }
         let own = &colocated.spec.template.first().spec;
         let mut without_resolver = own.clone();

@@ -217,6 +217,7 @@ impl<'a> Checker<'a> {
                 keeps_unhealthy: _,
                 start_after: _,
                 starts_before_ready: _,
+                may_complete: _,
                 // The node creates the file for the container.
                 termination_message: _,
             } = container;

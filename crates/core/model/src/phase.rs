@@ -370,7 +370,7 @@ pub struct ObservedContainer {
     /// When the OOM killer last killed one of its other processes, if that was in the current run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub child_oom_killed_at: Option<Timestamp>,
-    /// Whether a user has stopped it alone. Its replica is ready without it.
+    /// Whether it has ended alone, or a user has stopped it alone. Its replica is ready without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
     /// Result of its probes or health check.

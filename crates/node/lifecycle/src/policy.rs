@@ -214,8 +214,9 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
             policy.restart.max_attempts = Some(limit);
             policy.restart.window = DurationMs::ZERO;
         }
-    } else if container.may_complete {
-        policy.restart.condition = RestartCondition::OnFailure;
+    } else if let Some(condition) = container.restart_condition {
+        policy.restart.condition = condition;
+        policy.restart.restarts_interrupted = true;
     } else if spec.restart.is_first_immediate {
         policy.restart = RestartPolicy {
             condition: RestartCondition::Any,

@@ -22,7 +22,7 @@ message! { spec::ContainerPort => api::ContainerPort }
 message! { spec::Container => api::Container {
     name = Self::default().name,
     spec, resources, sidecar, runs_once, pulls_at_start, start_after, probes, hooks, termination_message, shared_mounts, joins, ports,
-    keeps_unhealthy, starts_before_ready, may_complete,
+    keeps_unhealthy, starts_before_ready, restart_condition,
 } }
 
 message! { spec::Join => api::Join }

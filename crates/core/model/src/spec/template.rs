@@ -123,15 +123,15 @@ pub struct Container {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_unhealthy: bool,
     /// An earlier entry of `containers` that must be ready before this one first starts. Like a sidecar, the container
-    /// is then restarted whenever it exits.
+    /// is then restarted according to `restart_condition`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_after: Option<Name>,
     /// It is enough that `start_after` has started, whatever its health.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starts_before_ready: bool,
-    /// With `start_after`: it is not restarted after it has exited with status 0.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub may_complete: bool,
+    /// With `start_after`: which of its own exits restart it; all if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_condition: Option<super::RestartCondition>,
     /// The ports that it declares. A replica without a readiness check is ready when it listens on them.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub ports: BoxedOrDefault<Vec<ContainerPort>>,
@@ -437,7 +437,7 @@ impl Container {
             keeps_unhealthy: false,
             start_after: None,
             starts_before_ready: false,
-            may_complete: false,
+            restart_condition: None,
             ports: BoxedOrDefault::default(),
             probes: BoxedOrDefault::default(),
             hooks: BoxedOrDefault::default(),

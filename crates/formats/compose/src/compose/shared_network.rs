@@ -59,11 +59,8 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
             "service '{}' runs as a container in each replica of '{host}'",
             colocated.name
         );
-        let condition = colocated.spec.restart.condition;
-        colocated.spec.template.first_mut().may_complete = condition != RestartCondition::Any;
-        if condition == RestartCondition::None {
-            message.push_str(", and is restarted whenever it fails");
-        }
+        let condition = Some(colocated.spec.restart.condition).filter(|own| *own != RestartCondition::Any);
+        colocated.spec.template.first_mut().restart_condition = condition;
         let own = &colocated.spec.template.first().spec;
         let mut without_resolver = own.clone();
         inherit_shared(&Default::default(), &mut without_resolver);

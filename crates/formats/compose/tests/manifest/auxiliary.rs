@@ -179,8 +179,8 @@ fn service_sharing_a_network_becomes_a_colocated_container() {
     assert_eq!(
         lines,
         [
-            "warning 6:19 services.app.network_mode: service 'app' runs as a container in each replica of 'vpn', \
-             and is restarted whenever it fails (view its logs with 'gantry logs vpn --container app')"
+            "warning 6:19 services.app.network_mode: service 'app' runs as a container in each replica of 'vpn' \
+             (view its logs with 'gantry logs vpn --container app')"
         ]
     );
     assert!(
@@ -207,7 +207,8 @@ fn service_sharing_a_network_becomes_a_colocated_container() {
         ("app", "vpn".parse().ok())
     );
     assert_eq!(app.spec.hostname.as_deref(), Some("out"));
-    assert!(app.may_complete && !app.starts_before_ready);
+    assert_eq!(app.restart_condition, Some(gantry_model::spec::RestartCondition::None));
+    assert!(!app.starts_before_ready);
     assert_eq!(vpn.reserved().1, ByteSize::mib(10));
     let dependencies = |name: &str| {
         service(name)

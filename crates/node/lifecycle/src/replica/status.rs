@@ -93,10 +93,17 @@ impl Machine {
         (self.has_ready_containers() && self.listening != Listening::NotYet).then_some(gate)
     }
 
+    /// Whether a dependent container stays down while the replica runs on. One that fails before the replica was ready fails the
+    /// replica instead, so that a rollout keeps its predecessor.
     fn is_stopped_alone(&self, index: usize) -> bool {
+        let container = &self.containers[index];
+        let has_ended = match container.stage() {
+            Stage::Ended(ending) => ending == Ending::Completed || self.ready_since.is_some(),
+            _ => false,
+        };
         self.state == State::Active
             && matches!(self.role(index), Role::Dependent(_))
-            && !self.containers[index].is_wanted()
+            && (has_ended || !container.is_wanted())
     }
 
     /// Whether the replica serves while a dependent container is down or starting again, as a Compose service does beside one that
@@ -299,7 +306,7 @@ impl Machine {
     pub(super) fn failure(&self) -> Option<Termination> {
         self.indexes().find_map(|index| {
             let phase = match self.containers[index].stage() {
-                _ if self.role(index) == Role::Ephemeral => return None,
+                _ if self.role(index) == Role::Ephemeral || self.is_stopped_alone(index) => return None,
                 _ if self.policy.members[index].policy.fails_alone && !self.have_ended(Role::is_main) => return None,
                 Stage::Ended(Ending::Rejected) if self.phase() < Phase::Running => Phase::Rejected,
                 Stage::Ended(Ending::Rejected | Ending::Failed) => Phase::Failed,

@@ -692,3 +692,18 @@ fn a_dependent_container_starts_beside_an_unready_one_and_stops_alone() {
     fixture.exit(1, 4);
     assert!(fixture.observed().ready, "and after it has crashed");
 }
+
+#[test]
+fn a_dependent_container_that_is_not_restarted_ends_alone() {
+    for code in [0, 4] {
+        let mut guest = policy_for(Role::Dependent(0));
+        guest.restart.condition = RestartCondition::None;
+        let mut fixture = Fixture::new(replica(vec![policy_for(Role::Service), guest]));
+        fixture.start(0);
+        fixture.start(1);
+        assert_eq!(fixture.exit(1, code), "", "the host is not stopped");
+        let observed = fixture.observed();
+        assert!(observed.ready && observed.containers[1].is_stopped, "{observed:?}");
+        assert_eq!(fixture.step(Event::Container(1, ContainerEvent::Start)), "P1");
+    }
+}

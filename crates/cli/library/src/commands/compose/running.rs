@@ -139,7 +139,7 @@ impl Member {
         members
     }
 
-    /// Returns whether a user has stopped it without its replica.
+    /// Returns whether it has ended or was stopped without its replica.
     pub fn is_stopped(&self) -> bool {
         let mut all = self.replica.observed.containers.iter();
         all.any(|container| container.name.as_str() == self.container && container.is_stopped)

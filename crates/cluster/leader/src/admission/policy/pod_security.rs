@@ -217,7 +217,7 @@ impl<'a> Checker<'a> {
                 keeps_unhealthy: _,
                 start_after: _,
                 starts_before_ready: _,
-                may_complete: _,
+                restart_condition: _,
                 // The node creates the file for the container.
                 termination_message: _,
             } = container;

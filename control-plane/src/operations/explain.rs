@@ -72,10 +72,17 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
     let explanation = gantry_reconcile::explain(state, target)
         .ok_or_else(|| ApiError::not_found(request.object.clone(), "no longer exists"))?;
     let mut reasons = explanation.reasons;
+    let mut hint = explanation.hint;
     if let Target::Service(id) = target
         && let Some(service) = state.service(id)
     {
-        reasons.extend(describe_headroom(state, service, context.env.now()));
+        match gantry_reconcile::explain_recent_restart(state, id, context.env.now()).filter(|_| hint.is_empty()) {
+            Some((reason, logs)) => {
+                reasons.push(reason);
+                hint = logs;
+            }
+            None => reasons.extend(describe_headroom(state, service, context.env.now())),
+        }
         reasons.extend(describe_missing_certificate(service, context.env.now()));
     }
     let replicas = explanation.replicas.iter().filter_map(|id| state.replica(*id));
@@ -96,7 +103,7 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
         replica_reason: explanation
             .replica_reason
             .map(|(replicas, reason)| ReplicaReason { replicas, reason }),
-        hint: explanation.hint,
+        hint,
         replicas: replicas.map(Convert::to_proto).collect(),
         ..ExplainReply::default()
     };

@@ -11,7 +11,7 @@ use gantry_model::object::{
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
 use gantry_model::volume_move::MovePhase;
-use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp, plural};
+use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp, plural};
 use gantry_scheduler::explain_removed_directory;
 use gantry_state::State;
 
@@ -54,6 +54,39 @@ pub fn explain(state: &State, target: Target) -> Option<Diagnosis> {
         Target::Service(id) => state.service(id).map(|service| explain_service(state, service)),
         Target::Replica(id) => state.replica(id).map(|replica| explain_replica(state, replica)),
     }
+}
+
+/// How long a restart remains worth mentioning: as long as the kubelet keeps a container's backoff.
+const RECENT_RESTART: DurationMs = DurationMs::secs(600);
+
+/// Describes the latest restart of a ready replica and returns a hint, if it was recent. Between two crashes, nothing else shows a
+/// crash loop.
+#[must_use]
+pub fn explain_recent_restart(state: &State, service: ServiceId, now: Timestamp) -> Option<(String, String)> {
+    let ready = state.replicas_of(service).filter(|replica| replica.is_ready());
+    let restarts = ready.filter_map(|replica| {
+        let observed = &replica.observed;
+        let container = observed.last_restarted().filter(|_| observed.containers.len() > 1);
+        let exit = match container {
+            Some(container) => container.last_exit,
+            None => observed.last_exit.filter(|_| observed.restarts > 0),
+        };
+        Some((exit?.at, replica, container))
+    });
+    let (at, replica, container) = restarts.max_by_key(|(at, ..)| *at)?;
+    if now.since(at) > RECENT_RESTART {
+        return None;
+    }
+    let name = display_name(state, replica);
+    let exit = auxiliary_exit(replica).or_else(|| last_exit(replica))?;
+    let option = container.map(|container| format!(" --container {}", container.name));
+    let hint = format!(
+        "see 'gantry logs {}/{name}{}'",
+        replica.namespace,
+        option.unwrap_or_default()
+    );
+    let ago = DurationMs::secs(now.since(at).0 / 1000);
+    Some((format!("{name}: {exit}, last {ago} ago"), hint))
 }
 
 fn explain_service(state: &State, service: &Service) -> Diagnosis {

@@ -114,7 +114,7 @@ pub use depends::{dependants, dependencies, is_migration};
 pub use drain_failure::drain_failure;
 pub use evacuate::{RemainingReplica, remaining};
 pub use exclusive::is_exclusive;
-pub use explain::{Diagnosis, Target, explain};
+pub use explain::{Diagnosis, Target, explain, explain_recent_restart};
 pub use exposure::retain_exposure;
 pub use first_consumers::{VolumeOffers, select_nodes};
 pub use host_paths::host_path_warnings;

@@ -6,7 +6,7 @@ use gantry_model::spec::{
     Container, FailureAction, Mode, PortMode, PortSpec, Probe, ProbeAction, Protocol, ServiceSpec,
 };
 use gantry_model::{DurationMs, ServiceId, Timestamp};
-use gantry_reconcile::{Target, assess, explain};
+use gantry_reconcile::{Target, assess, explain, explain_recent_restart};
 use gantry_state::{Object, Op};
 
 use crate::world::World;
@@ -272,6 +272,27 @@ fn liveness_probe_or_unprobed_container_does_not_prove_a_replica() {
         });
         assert_eq!(reason(&world, id), ConditionReason::Monitoring);
     }
+}
+
+#[test]
+fn a_crash_loop_is_explained_between_its_crashes() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    let now = world.now;
+    assert_eq!(explain_recent_restart(&world.state, id, now), None);
+    report(&mut world, id, |observed| {
+        observed.restarts = 4;
+        observed.last_exit = crashed_helper(4, now)
+            .last_exit
+            .map(|exit| Exit { code: 2, ..exit })
+            .into();
+    });
+    let after = |seconds| explain_recent_restart(&world.state, id, now.after(DurationMs::secs(seconds)));
+    let (reason, hint) = after(3).expect("it is recent");
+    assert_eq!(reason, "web.1: exited with code 2, restarted 4 times, last 3s ago");
+    assert_eq!(hint, "see 'gantry logs shop/web.1'");
+    assert_eq!(after(601), None);
 }
 
 #[test]

@@ -134,7 +134,7 @@ pub struct Manifest {
 /// # Errors
 /// Fails if a file cannot be read or the manifest is invalid. All diagnostics have already been printed.
 pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
-    read_with(global, args, false)
+    read_with(global, args, Purpose::Deploy)
 }
 
 /// Like [`read`], for commands that do not deploy the manifest: problems that only prevent deployment are warnings.
@@ -142,16 +142,31 @@ pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
 /// # Errors
 /// See [`read`].
 pub fn inspect(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
-    read_with(global, args, true)
+    read_with(global, args, Purpose::Inspect)
 }
 
-fn read_with(global: &Global, args: &ManifestArgs, lenient: bool) -> Result<Manifest, Failure> {
+/// Like [`inspect`], for commands that only need the names in the manifest: diagnostics are printed only if it cannot be loaded.
+///
+/// # Errors
+/// See [`read`].
+pub fn identify(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
+    read_with(global, args, Purpose::Identify)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Deploy,
+    Inspect,
+    Identify,
+}
+
+fn read_with(global: &Global, args: &ManifestArgs, purpose: Purpose) -> Result<Manifest, Failure> {
     let Discovered {
         mut sources,
         mut options,
         warnings,
     } = discover(global, args)?;
-    options.lenient = lenient;
+    options.lenient = purpose != Purpose::Deploy;
     // Overriding a mistyped service would define it, and hide the mistake behind other errors.
     let is_defined = |_: &String| {
         let (_, defined) = gantry_compose::outline(&sources, &options, &DiskFiles).unzip();
@@ -168,7 +183,7 @@ fn read_with(global: &Global, args: &ManifestArgs, lenient: bool) -> Result<Mani
         text,
     }));
     output::diagnostics(&warnings, &[]);
-    load_sources(global, &sources, options)
+    load_for(global, &sources, options, purpose)
 }
 
 /// Like [`read`], for documents that are already in memory.
@@ -176,8 +191,14 @@ fn read_with(global: &Global, args: &ManifestArgs, lenient: bool) -> Result<Mani
 /// # Errors
 /// See [`read`].
 pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Result<Manifest, Failure> {
+    load_for(global, sources, options, Purpose::Deploy)
+}
+
+fn load_for(global: &Global, sources: &[Source], options: Options, purpose: Purpose) -> Result<Manifest, Failure> {
     let loaded = load(sources, &options, &DiskFiles);
-    output::diagnostics(&loaded.diagnostics, &loaded.sources);
+    if purpose != Purpose::Identify || loaded.application.is_none() {
+        output::diagnostics(&loaded.diagnostics, &loaded.sources);
+    }
     if let Some(application) = loaded.application {
         let images = loaded.images;
         let (sockets, paths): (BTreeMap<_, _>, _) = loaded

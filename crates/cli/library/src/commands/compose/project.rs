@@ -34,7 +34,7 @@ impl Project {
         let (namespace, manifest) = match files.project_name().or(global.namespace.as_deref()) {
             Some(name) if !name.is_empty() && !uses_file(name) => (name.to_string(), None),
             Some(_) | None => {
-                let manifest = manifest::inspect(global, files)?;
+                let manifest = manifest::identify(global, files)?;
                 (manifest.application.namespace.to_string(), Some(manifest))
             }
         };

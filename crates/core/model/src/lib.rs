@@ -46,6 +46,7 @@ pub mod system_ports;
 mod text_serde;
 mod tunnel;
 mod units;
+pub mod url_path;
 pub mod validate;
 pub mod version;
 pub mod volume_copy;

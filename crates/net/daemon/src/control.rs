@@ -27,7 +27,7 @@ const REQUEST_BYTES_MAX: u64 = 1 << 30;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay after a failed accept, such as when out of file descriptors, to avoid spinning.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The response payload that carries the sockets.
+/// The payload of each message that carries sockets.
 const SOCKETS: &[u8] = b"sockets";
 
 /// The server that a process runs.
@@ -102,7 +102,10 @@ impl Control {
                 received = socket::receive(&stream, &mut payload);
             }
         }
-        let (_, sockets) = received?;
+        let (_, mut sockets) = received?;
+        while let Ok((1.., more)) = socket::receive(&stream, &mut payload) {
+            sockets.extend(more);
+        }
         Ok(sockets)
     }
 
@@ -189,7 +192,8 @@ impl<S: Service> Endpoint<S> {
     fn hand_over(&self, stream: &UnixStream) {
         let sockets = self.service.sockets();
         let descriptors: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
-        match socket::send(stream, SOCKETS, &descriptors) {
+        let mut batches = descriptors.chunks(socket::FDS_MAX);
+        match batches.try_for_each(|batch| socket::send(stream, SOCKETS, batch)) {
             Ok(()) => self.shutdown.cancel(),
             // The successor starts without the sockets and fails to bind them, which is better than having no listener.
             Err(error) => tracing::error!(%error, "failed to hand over the listening sockets"),

@@ -85,7 +85,7 @@ mod tests {
             message: String::new(),
             wait_seconds: Some(seconds),
         };
-        assert_eq!(waits(&limited(3600)), []);
+        assert!(waits(&limited(3600)).is_empty());
         let short = waits(&limited(2));
         assert!(short.len() == 5 && short.iter().all(|wait| *wait >= Duration::from_secs(2)));
     }
@@ -97,7 +97,7 @@ mod tests {
             message: String::new(),
             logged_in: true,
         };
-        assert_eq!(waits(&denied), []);
+        assert!(waits(&denied).is_empty());
         let refused = Cause::Connect {
             host: "h".into(),
             reason: "refused".into(),

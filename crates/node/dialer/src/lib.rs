@@ -14,6 +14,7 @@ mod http;
 mod policy;
 mod proxy;
 mod target;
+mod verifier;
 
 pub use dialer::Dialer;
 pub use error::{ConnectError, with_sources};
@@ -21,3 +22,4 @@ pub use http::{Connector, HttpClient, Stream};
 pub use policy::{AddressClass, AddressPolicy, Refusal};
 pub use proxy::Proxies;
 pub use target::{Scheme, Target};
+pub use verifier::{AltNames, ServerVerifier};

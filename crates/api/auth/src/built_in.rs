@@ -1,6 +1,7 @@
 //! The built-in cluster roles. They are compiled in, so an upgrade can extend them to new resources.
 //!
 //! **Invariant:** in the API groups of Kubernetes, each grants what the role of its name does in Kubernetes 1.34 with metrics-server.
+//! The Gateway API has no such roles: `edit` writes its routes, and only `admin` its Gateways and ReferenceGrants.
 
 use std::sync::LazyLock;
 
@@ -35,6 +36,11 @@ const KUBERNETES_READ: &[(&str, &str)] = &[
         "extensions",
         "daemonsets daemonsets/status deployments deployments/scale deployments/status ingresses ingresses/status \
          networkpolicies replicasets replicasets/scale replicasets/status replicationcontrollers/scale",
+    ),
+    (
+        "gateway.networking.k8s.io",
+        "backendtlspolicies gatewayclasses gateways grpcroutes httproutes listenersets referencegrants tcproutes tlsroutes \
+         udproutes",
     ),
     ("metrics.k8s.io", "nodes pods"),
     ("networking.k8s.io", "ingresses ingresses/status networkpolicies"),
@@ -73,6 +79,10 @@ const KUBERNETES_WRITE: &[(&str, &str)] = &[
         "extensions",
         "daemonsets deployments deployments/rollback deployments/scale ingresses networkpolicies replicasets \
          replicasets/scale replicationcontrollers/scale",
+    ),
+    (
+        "gateway.networking.k8s.io",
+        "backendtlspolicies grpcroutes httproutes listenersets tcproutes tlsroutes udproutes",
     ),
     ("networking.k8s.io", "ingresses networkpolicies"),
     ("policy", "poddisruptionbudgets"),
@@ -135,7 +145,10 @@ static ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
     ]);
     rules.extend(in_groups(
         &[GET, LIST, WATCH, CREATE, UPDATE, PATCH, DELETE, DELETE_COLLECTION],
-        &[("rbac.authorization.k8s.io", "rolebindings roles")],
+        &[
+            ("gateway.networking.k8s.io", "gateways referencegrants"),
+            ("rbac.authorization.k8s.io", "rolebindings roles"),
+        ],
     ));
     rules.extend(in_groups(
         &[CREATE],

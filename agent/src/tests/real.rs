@@ -410,6 +410,7 @@ fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         policies: Vec::new(),
         node_access: Default::default(),
         one_off_of: None,
+        floating: None,
         hosts: Vec::new(),
     }))
 }

@@ -1,11 +1,13 @@
 //! Updates of the cluster record and its settings.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::Ipv4Addr;
 
 use gantry_leader::admission::pools::PoolChanges;
 use gantry_leader::admission::unchanged;
 use gantry_model::event::EventKind;
+use gantry_model::floating_pool::{FLOATING_ADDRESSES_MAX, FloatingRange};
 use gantry_model::net::{AddressRange, Ipv4Net};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::pools::POOLS_MAX;
@@ -35,6 +37,8 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
         add_replica_pools: parse_pools(&request.add_replica_pools)?,
         add_service_pools: parse_pools(&request.add_service_pools)?,
         remove_pools: parse_pools(&request.remove_pools)?,
+        add_floating: parse_floating(&request.add_floating_pools)?,
+        remove_floating: parse_floating(&request.remove_floating_pools)?,
     };
     let servers = context.raft.members().servers;
     let addresses = servers
@@ -99,6 +103,19 @@ fn parse_pools(texts: &[String]) -> Result<Vec<Ipv4Net>, ApiError> {
         return Err(invalid(format!("a cluster has at most {POOLS_MAX} pools of each kind")));
     }
     texts.iter().map(|text| text.parse().map_err(invalid)).collect()
+}
+
+fn parse_floating(texts: &[String]) -> Result<BTreeSet<Ipv4Addr>, ApiError> {
+    let mut addresses = BTreeSet::new();
+    for text in texts {
+        addresses.extend(text.parse::<FloatingRange>().map_err(invalid)?.addresses());
+        if addresses.len() > FLOATING_ADDRESSES_MAX {
+            return Err(invalid(format!(
+                "the floating pool has at most {FLOATING_ADDRESSES_MAX} addresses"
+            )));
+        }
+    }
+    Ok(addresses)
 }
 
 fn edit_allowed_addresses(allowed: &mut Vec<AddressRange>, request: &UpdateClusterRequest) -> Result<(), ApiError> {

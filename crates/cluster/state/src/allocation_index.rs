@@ -18,7 +18,7 @@ use crate::frontends::{Claimant, Frontend, Source, set};
 /// Something that is claimed exclusively.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Claim {
-    /// A virtual IP.
+    /// A virtual IP or a floating address.
     Address(IpAddr),
     /// A port on all nodes; frontends that bind it to different addresses share it.
     Port(Protocol, u16),
@@ -83,9 +83,11 @@ fn vips(claimant: Claimant<'_>) -> impl Iterator<Item = IpAddr> + '_ {
         .frontend()
         .into_iter()
         .flat_map(|frontend| frontend.networks.values());
+    let floating = claimant.frontend().and_then(|frontend| frontend.floating_address);
     networks
         .flat_map(|attachment| [attachment.vip.map(IpAddr::V4), attachment.vip_ipv6.map(IpAddr::V6)])
         .flatten()
+        .chain(floating.map(IpAddr::V4))
 }
 
 fn ports(claimant: Claimant<'_>) -> impl Iterator<Item = (Protocol, u16, ServiceId, Option<IpAddr>)> + '_ {
@@ -134,7 +136,7 @@ impl State {
         }
     }
 
-    /// The holders of this virtual IP.
+    /// The holders of this virtual IP or floating address.
     pub fn claimants_of_vip(&self, vip: IpAddr) -> impl Iterator<Item = Claimant<'_>> {
         let range = (vip, ServiceId(0))..=(vip, ServiceId(u64::MAX));
         let holders = self.indexes.allocations.vips.range(range);

@@ -76,6 +76,10 @@ pub struct Frontend<'a> {
     pub includes_unready: bool,
     /// The name that its name on the pod network is an alias of.
     pub external_name: Option<&'a str>,
+    /// Its address of the floating pool.
+    pub floating_address: Option<std::net::Ipv4Addr>,
+    /// Whether it is that of a gateway, which leads to the ingress nodes.
+    pub is_gateway: bool,
 }
 
 /// The replicas behind a frontend.
@@ -191,6 +195,8 @@ impl<'a> Claimant<'a> {
                 loopback_ports: &service.metadata.loopback_ports,
                 includes_unready: false,
                 external_name: None,
+                floating_address: None,
+                is_gateway: false,
             }),
             Source::Frontend(spec) => Some(Frontend {
                 id,
@@ -211,6 +217,8 @@ impl<'a> Claimant<'a> {
                 loopback_ports: &spec.status.loopback_ports,
                 includes_unready: spec.includes_unready,
                 external_name: spec.external_name.as_deref(),
+                floating_address: spec.status.floating_address,
+                is_gateway: false,
             }),
             Source::Route(_) => None,
         }

@@ -11,6 +11,7 @@
 //! Out of scope: replicating and storing entries (`raft`), deciding what to write (`reconcile`, `scheduler`).
 
 mod accessors;
+mod addresses;
 mod allocation_index;
 mod apply;
 mod archive;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::container::AttachedContainer;
+use crate::floating_pool::FloatingAddress;
 use crate::net::Ipv4Net;
 use crate::object::{DataRecord, MapDiff, ServiceNetwork, Slot};
 use crate::phase::Desired;
@@ -309,6 +310,9 @@ pub struct FrontendAssignment {
     /// The exceptions to the isolation between its replicas and the nodes.
     #[serde(default, skip_serializing_if = "NodeAccess::is_default")]
     pub node_access: NodeAccess,
+    /// Its floating address, at which `ports` publishes the ports of the virtual IPs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating: Option<Arc<FloatingAddress>>,
 }
 
 /// The exceptions to the isolation between a frontend's replicas and the nodes. The default makes none.
@@ -324,6 +328,8 @@ pub struct NodeAccess {
     pub allows_link_local: bool,
     /// The published ports that also answer on a node's loopback addresses.
     pub loopback_ports: BTreeSet<u16>,
+    /// Whether it belongs to a gateway: the endpoints are the ingress nodes themselves, and replicas on every network may connect.
+    pub is_gateway: bool,
 }
 
 impl NodeAccess {
@@ -499,13 +505,14 @@ impl FrontendAssignment {
             external_name,
             policies,
             node_access,
+            floating,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
             && (&self.traffic, &self.ports, &self.ingress) == (traffic, ports, ingress)
             && (&self.vip_ports, &self.has_selector, &self.one_off_of) == (vip_ports, has_selector, one_off_of)
             && (&self.target_overrides, &self.external_name) == (target_overrides, external_name)
-            && (&self.policies, &self.node_access) == (policies, node_access)
+            && (&self.policies, &self.node_access, &self.floating) == (policies, node_access, floating)
     }
 
     /// Applies a delta.

@@ -20,6 +20,7 @@ mod engine_event;
 pub mod event;
 pub mod explain;
 pub mod fence;
+pub mod floating_pool;
 pub mod go_duration;
 pub mod id_map;
 mod ids;

@@ -455,6 +455,7 @@ mod tests {
             policies: Vec::new(),
             node_access: Default::default(),
             one_off_of: None,
+            floating: None,
             hosts: Vec::new(),
         }
     }

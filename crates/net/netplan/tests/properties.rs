@@ -168,8 +168,10 @@ prop_compose! {
                 is_routed: sticky,
                 allows_link_local: dnsrr,
                 loopback_ports: [8000, 8001].into(),
+                is_gateway: false,
             },
             one_off_of: None,
+            floating: None,
             hosts: Vec::new(),
         }
     }

@@ -27,6 +27,8 @@ message! { assignment::FrontendAssignment => internal::FrontendAssignment }
 
 message! { assignment::NodeAccess => internal::NodeAccess }
 
+message! { gantry_model::floating_pool::FloatingAddress => internal::FloatingAddress }
+
 message! { assignment::TargetOverride => internal::TargetOverride }
 
 message! { assignment::ReplicaPolicy => internal::ReplicaPolicy }

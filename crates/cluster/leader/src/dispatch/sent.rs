@@ -111,6 +111,7 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         external_name,
         policies,
         node_access,
+        floating,
     } = service;
     (id, namespace, name, members, hosts, one_off_of).hash(hasher);
     // Cluster-assigned IDs need no collision-resistant hash.
@@ -141,8 +142,8 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
     if !target_overrides.is_empty() || external_name.is_some() || !policies.is_empty() {
         hash_json(serde_json::to_vec(&(target_overrides, external_name, policies)), hasher);
     }
-    if !node_access.is_default() || !traffic.is_default() {
-        hash_json(serde_json::to_vec(&(node_access, traffic)), hasher);
+    if !node_access.is_default() || !traffic.is_default() || floating.is_some() {
+        hash_json(serde_json::to_vec(&(node_access, traffic, floating)), hasher);
     }
 }
 

@@ -40,6 +40,15 @@ fn check_address(config: &ClusterConfig, node_info: &NodeInfo) -> Result<(), Api
     let Ok(SocketAddr::V4(address)) = node_info.address.parse() else {
         return Ok(());
     };
+    if config.floating_pool.contains(address.ip()) {
+        let ip = address.ip();
+        let reason = format!("its address {ip} is in the cluster's floating pool");
+        return Err(
+            ApiError::conflict(format!("node {}", node_info.name), reason).hint(format!(
+                "give the machine another address, or run `gantry cluster update --remove-floating-pool {ip}`"
+            )),
+        );
+    }
     let Some((pool, kind)) = config.pools().find(|(pool, _)| pool.contains(*address.ip())) else {
         return Ok(());
     };

@@ -33,6 +33,7 @@ fn change(cluster: &mut Cluster, [replicas, services, removed]: [&str; 3]) -> Re
         add_replica_pools: networks(replicas),
         add_service_pools: networks(services),
         remove_pools: networks(removed),
+        ..PoolChanges::default()
     };
     let mut record = cluster.state.cluster().expect("it is initialised").clone();
     changes.apply(&mut record.config, &cluster.state, &[SERVER])?;

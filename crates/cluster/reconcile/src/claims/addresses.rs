@@ -269,6 +269,7 @@ impl<'a> AddressAllocator<'a> {
         let existing = self.state.frontend(claimant.id);
         let attachments: Vec<NetworkAttachment> = spec.networks.iter().map(FrontendNetwork::attachment).collect();
         Ok(FrontendStatus {
+            floating_address: None,
             loopback_ports: existing.map(|stored| stored.loopback_ports.clone()).unwrap_or_default(),
             published: self.ports(&object, claimant.id, &spec.published)?,
             networks: self.attach_all(

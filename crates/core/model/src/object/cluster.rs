@@ -1,5 +1,6 @@
 //! Cluster-wide state and settings.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,7 @@ use super::{ClusterKeys, IngressNodes, KeyPolicy, Recovery, RootCertificate};
 use crate::net::{AddressRange, Ipv4Net};
 use crate::spec::{Rebalance, Strategy};
 use crate::version::ClusterVersion;
-use crate::{DurationMs, Encryption, KeyEpoch, Timestamp, pools};
+use crate::{DurationMs, Encryption, KeyEpoch, Timestamp, floating_pool, pools};
 
 /// The cluster's singleton record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +84,9 @@ pub struct ClusterConfig {
     pub node_prefix: u8,
     /// The pools of service virtual IPs.
     pub service_pools: Vec<Ipv4Net>,
+    /// The addresses from which gateways and load balancers get floating ones.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub floating_pool: BTreeSet<Ipv4Addr>,
     /// How often an agent sends a heartbeat.
     pub heartbeat: DurationMs,
     /// A node without a heartbeat for this long is marked down and its replicas are rescheduled.
@@ -180,7 +184,7 @@ impl ClusterConfig {
 
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 12] {
+    pub fn changeable(&self) -> [(&'static str, String); 13] {
         let allowed: Vec<String> = self.allowed_addresses.iter().map(ToString::to_string).collect();
         let allowed = if allowed.is_empty() {
             "none".to_string()
@@ -195,6 +199,7 @@ impl ClusterConfig {
             ("allow-address", allowed),
             ("replica-pools", pools::list(&self.replica_pools)),
             ("service-pools", pools::list(&self.service_pools)),
+            ("floating-pool", floating_pool::describe(&self.floating_pool)),
             ("heartbeat", self.heartbeat.to_string()),
             ("lease", self.lease.to_string()),
             ("election-timeout", self.election_timeout().to_string()),
@@ -228,6 +233,7 @@ impl Default for ClusterConfig {
             replica_pools: vec![Self::REPLICA_POOL],
             node_prefix: 24,
             service_pools: vec![Self::SERVICE_POOL],
+            floating_pool: BTreeSet::new(),
             heartbeat: DurationMs::secs(1),
             lease: DurationMs::secs(5),
             certificate_lifetime: DurationMs::secs(90 * 24 * 3600),

@@ -117,6 +117,9 @@ pub struct NodeFacts {
     /// The destinations of the machine's routes, except default routes and those of the cluster. No address is allocated in them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routed_networks: Vec<Ipv4Net>,
+    /// The floating addresses for which the node answers ARP.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub floating_addresses: Vec<std::net::Ipv4Addr>,
     /// Ports on which the node's ingress listens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<u16>,

@@ -68,6 +68,7 @@ impl Service {
                     networks: self.networks.clone(),
                     published: self.ports.clone(),
                     loopback_ports: self.metadata.loopback_ports.clone(),
+                    floating_address: None,
                 },
                 ..FrontendSpec::default()
             };

@@ -102,6 +102,9 @@ pub struct FrontendStatus {
     /// Those that a user with host access has published. They also answer on the nodes' loopback addresses.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub loopback_ports: BTreeSet<u16>,
+    /// Its address of the floating pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating_address: Option<Ipv4Addr>,
 }
 
 /// Rules that every node's HTTP ingress applies.

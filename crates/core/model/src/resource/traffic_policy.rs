@@ -21,6 +21,12 @@ pub struct TrafficPolicy {
     pub is_external_local: bool,
     /// Addresses that are routed to the nodes. The ports of the frontend that are published answer there too.
     pub external_addresses: BTreeSet<Ipv4Addr>,
+    /// Whether the frontend gets an address of the floating pool as soon as one is free. All ports of its virtual IPs answer there.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub wants_floating_address: bool,
+    /// The floating address to get, instead of one that the server chooses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requested_floating_address: Option<Ipv4Addr>,
     /// The published ports that accept only `allowed_clients`.
     pub restricted_ports: BTreeSet<u16>,
     /// The clients of those ports.

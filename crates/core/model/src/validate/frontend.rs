@@ -82,6 +82,14 @@ fn check_traffic(at: Field<'_>, traffic: &TrafficPolicy, ports: usize) {
         .list(&addresses, addresses_max, |at, address| check_routable(at, *address));
     at.key("allowed_clients")
         .count(traffic.allowed_clients.len(), RULES_MAX);
+    if traffic.requested_floating_address.is_some() && !traffic.wants_floating_address {
+        at.key("requested_floating_address")
+            .reject("requires wants_floating_address");
+    }
+    if traffic.wants_floating_address && ports == 0 {
+        at.key("wants_floating_address")
+            .reject("requires a frontend with ports");
+    }
 }
 
 /// Rejects an address with a special meaning in a node's own network namespace, where the rules for it apply.

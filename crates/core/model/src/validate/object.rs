@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Violations;
 use super::field::{Field, collect};
+use crate::floating_pool::FLOATING_ADDRESSES_MAX;
 use crate::limits::{
     CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX,
     LABELS_MAX, MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
@@ -58,6 +59,8 @@ impl ClusterRecord {
             at.key("image_copies").within(config.image_copies, 1..=u32::MAX);
             at.key("replica_pools").count(config.replica_pools.len(), POOLS_MAX);
             at.key("service_pools").count(config.service_pools.len(), POOLS_MAX);
+            at.key("floating_pool")
+                .count(config.floating_pool.len(), FLOATING_ADDRESSES_MAX);
             at.key("allowed_addresses")
                 .list(&config.allowed_addresses, crate::limits::RULES_MAX, |_, _| {});
         })
@@ -89,6 +92,8 @@ impl NodeFacts {
             root.key("ingress").count(self.ingress.len(), RULES_MAX);
             root.key("routed_networks")
                 .count(self.routed_networks.len(), ROUTED_NETWORKS_MAX);
+            root.key("floating_addresses")
+                .count(self.floating_addresses.len(), FLOATING_ADDRESSES_MAX);
             root.key("volume_moves")
                 .list(&self.volume_moves, MOVE_REPORTS_MAX, check_move_report);
             check_copies(root.key("copies"), self);

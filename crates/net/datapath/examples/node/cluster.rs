@@ -78,6 +78,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         policies: Vec::new(),
         node_access: Default::default(),
         one_off_of: None,
+        floating: None,
         hosts: Vec::new(),
     }
 }

@@ -89,6 +89,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         policies: Vec::new(),
         node_access: Default::default(),
         one_off_of: None,
+        floating: None,
         hosts: Vec::new(),
     }
 }

@@ -1,11 +1,17 @@
 //! `gantry cluster init` without `--ssh`: creates the first server on this machine.
 
+use std::net::Ipv4Addr;
+
 use gantry_cli_library::output::{self, age};
 use gantry_cli_library::{Global, Outcome, address};
 use gantry_client::{Config, Context};
 use gantry_control_plane::{InitConfig, InitReport, SERVER_PORT, init};
 use gantry_env::System;
+use gantry_model::floating_pool::FLOATING_ADDRESSES_MAX;
+use gantry_model::net::Ipv4Net;
 use gantry_model::object::ClusterConfig;
+use gantry_model::pools::check_unreserved;
+use gantry_model::system_ports::host_of;
 use gantry_model::{ApiError, DurationMs};
 use serde_json::json;
 
@@ -61,6 +67,7 @@ fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
     if pools.replicas.overlaps(pools.services) {
         errors.push("the replica and service pools overlap".to_string());
     }
+    errors.extend(check_floating_pool(args, pools).err());
     let timing = ClusterConfig {
         heartbeat: args.heartbeat,
         lease: args.lease,
@@ -77,6 +84,29 @@ fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(ApiError::invalid("cluster settings", errors.join("; ")))
+}
+
+fn floating_pool(args: &InitArgs) -> impl Iterator<Item = Ipv4Addr> + '_ {
+    args.floating_pool.iter().flat_map(|range| range.addresses())
+}
+
+fn check_floating_pool(args: &InitArgs, pools: Pools) -> Result<(), String> {
+    if floating_pool(args).count() > FLOATING_ADDRESSES_MAX {
+        return Err(format!(
+            "the floating pool has more than {FLOATING_ADDRESSES_MAX} addresses"
+        ));
+    }
+    let own = host_of(&advertised(args)).parse::<Ipv4Addr>().ok();
+    for address in floating_pool(args) {
+        check_unreserved(Ipv4Net::new(address, 32)).map_err(|reason| format!("the floating pool {reason}"))?;
+        if pools.replicas.contains(address) || pools.services.contains(address) {
+            return Err(format!("floating address {address} is in the replica or service pool"));
+        }
+        if own == Some(address) {
+            return Err(format!("floating address {address} is this server's address"));
+        }
+    }
+    Ok(())
 }
 
 fn initialize(global: &Global, args: &InitArgs) -> Outcome {
@@ -115,6 +145,7 @@ fn initialize(global: &Global, args: &InitArgs) -> Outcome {
             replica_pools: vec![pools.replicas],
             node_prefix: args.node_prefix,
             service_pools: vec![pools.services],
+            floating_pool: floating_pool(args).collect(),
             heartbeat: args.heartbeat,
             lease: args.lease,
             certificate_lifetime: args.certificate_lifetime,

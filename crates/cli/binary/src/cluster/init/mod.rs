@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{Args, Command};
 use gantry_cli_library::{Global, Outcome, SshArgs, init_over_ssh};
+use gantry_model::floating_pool::FloatingRange;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ClusterConfig, IngressNodes};
 use gantry_model::spec::{Rebalance, Strategy};
@@ -42,6 +43,9 @@ pub struct InitArgs {
     /// Address pool for service virtual IPs [default: 10.96.0.0/12, or another range if that overlaps a local network]
     #[arg(long, value_name = "CIDR")]
     service_pool: Option<Ipv4Net>,
+    /// Unused addresses of the nodes' network, as floating addresses for gateways and load balancers: IP, FIRST-LAST or a CIDR
+    #[arg(long, value_name = "RANGE")]
+    floating_pool: Vec<FloatingRange>,
     /// Agent heartbeat interval
     #[arg(long, value_name = "DURATION", default_value_t = ClusterConfig::default().heartbeat)]
     heartbeat: DurationMs,

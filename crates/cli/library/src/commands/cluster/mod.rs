@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use gantry_client::{Client, Config, Context};
+use gantry_model::floating_pool::FloatingRange;
 use gantry_model::net::{AddressRange, Ipv4Net};
 use gantry_model::object::{ClusterConfig, IngressNodes, Role};
 use gantry_model::spec::{Rebalance, Strategy};
@@ -95,6 +96,12 @@ pub struct UpdateArgs {
     /// Remove an address pool that no node or service uses
     #[arg(long, value_name = "CIDR")]
     remove_pool: Vec<Ipv4Net>,
+    /// Add unused addresses of the nodes' network as floating addresses for gateways and load balancers: IP, FIRST-LAST or a CIDR
+    #[arg(long, value_name = "RANGE")]
+    add_floating_pool: Vec<FloatingRange>,
+    /// Remove floating addresses that are not in use
+    #[arg(long, value_name = "RANGE")]
+    remove_floating_pool: Vec<FloatingRange>,
     /// Agent heartbeat interval
     #[arg(long, value_name = "DURATION")]
     heartbeat: Option<DurationMs>,
@@ -239,6 +246,8 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         add_replica_pools: args.add_replica_pool.iter().map(ToString::to_string).collect(),
         add_service_pools: args.add_service_pool.iter().map(ToString::to_string).collect(),
         remove_pools: args.remove_pool.iter().map(ToString::to_string).collect(),
+        add_floating_pools: args.add_floating_pool.iter().map(ToString::to_string).collect(),
+        remove_floating_pools: args.remove_floating_pool.iter().map(ToString::to_string).collect(),
     };
     // A repeated removal fails.
     let idempotency = match args.disallow_address.is_empty() {

@@ -233,6 +233,9 @@ impl<'a> Finder<'a> {
             restricted_ports: _,
             allowed_clients: _,
             has_other_proxy: _,
+            // An administrator has set the pool aside for this.
+            wants_floating_address: _,
+            requested_floating_address: _,
         } = traffic;
         for address in external_addresses {
             for mapping in mappings {

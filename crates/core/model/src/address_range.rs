@@ -1,4 +1,4 @@
-//! Ranges of socket addresses, as an admin allows them.
+//! Ranges of IPv4 and IPv6 addresses, as an admin or an ingress rule allows them.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -73,7 +73,46 @@ impl fmt::Display for AddressRange {
     }
 }
 
-serde_as_text!(AddressRange);
+/// An IPv4 or IPv6 network, such as `192.0.2.0/24`, or one address. Host bits are cleared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Cidr(IpNet);
+
+/// The error for an invalid network.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid network '{text}': expected an IP address or a CIDR, such as 192.0.2.0/24")]
+pub struct CidrError {
+    text: String,
+}
+
+impl Cidr {
+    /// Returns whether the network contains the address. An IPv4-mapped address counts as IPv4.
+    #[must_use]
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.0.contains(&address.to_canonical())
+    }
+}
+
+impl FromStr for Cidr {
+    type Err = CidrError;
+
+    fn from_str(text: &str) -> Result<Self, CidrError> {
+        let single = text
+            .parse::<IpAddr>()
+            .map(|address| IpNet::from(address.to_canonical()));
+        let network = single.ok().or_else(|| text.parse().ok());
+        network
+            .map(|network| Self(network.trunc()))
+            .ok_or_else(|| CidrError { text: text.to_string() })
+    }
+}
+
+impl fmt::Display for Cidr {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.0)
+    }
+}
+
+serde_as_text!(AddressRange, Cidr);
 
 #[cfg(test)]
 mod tests {

@@ -107,6 +107,8 @@ fn bucket_and_term(key: &AssignmentKey, hash: u64) -> (usize, u64) {
         AssignmentKey::Frontend(id) => (3, id.0),
         AssignmentKey::Peer(id) => (4, id.0),
         AssignmentKey::Data(id) => (5, id.0),
+        AssignmentKey::Route(id) => (6, id.0),
+        AssignmentKey::Gateway(id) => (7, id.0),
     };
     // Peers are numerous and rarely change. They get their own buckets so that a service change does not resend them.
     let half = usize::from(matches!(key, AssignmentKey::Peer(_))) * BUCKETS / 2;

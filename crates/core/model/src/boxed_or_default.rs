@@ -40,6 +40,11 @@ impl<T: StaticDefault> BoxedOrDefault<T> {
         self.0.as_deref().is_none_or(|value| value == T::static_default())
     }
 
+    /// Returns the value if it is boxed. Unlike a mutable dereference, this never allocates.
+    pub fn as_set_mut(&mut self) -> Option<&mut T> {
+        self.0.as_deref_mut()
+    }
+
     /// Returns the wrapped value.
     #[must_use]
     pub fn into_inner(self) -> T {

@@ -9,9 +9,9 @@ use super::{Service, VolumeRecord};
 use crate::limits::truncate;
 use crate::resource::{
     CertificateStatus, ClusterVolume, FrontendNetwork, FrontendSpec, FrontendStatus, LABEL_SERVICE, ObjectMeta,
-    Resource, RouteRule, RouteSpec, Spec, VolumeStatus,
+    Resource, RouteSpec, Spec, VolumeStatus,
 };
-use crate::spec::{EndpointMode, LocalKind};
+use crate::spec::{EndpointMode, IngressRule, LocalKind};
 use crate::{LONG_NAME_LENGTH_MAX, Name, Timestamp, Uid};
 
 impl VolumeRecord {
@@ -79,14 +79,14 @@ impl Service {
     /// Returns the route that the service owns, if it has ingress rules.
     #[must_use]
     pub fn route_resource(&self) -> Option<Resource> {
-        let rules = self.spec.ingress.iter().map(|rule| RouteRule {
-            frontend: self.name.clone(),
-            rule: rule.clone(),
-        });
         (!self.spec.ingress.is_empty()).then(|| {
+            let mut rules = self.spec.ingress.clone();
+            for target in rules.iter_mut().flat_map(IngressRule::backend_refs_mut) {
+                target.frontend.get_or_insert_with(|| self.name.clone());
+            }
             let route = RouteSpec {
-                rules: rules.collect(),
-                allows_overlap: false,
+                attachments: Vec::new(),
+                rules,
                 certificates: CertificateStatus::clone(&self.certificates),
             };
             self.owned(2, Spec::Route(Box::new(route)))

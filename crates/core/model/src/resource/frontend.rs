@@ -3,6 +3,7 @@
 //! The frontend and route of a service follow its revisions, so they are stored in its record and only served as resources.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
@@ -107,28 +108,36 @@ pub struct FrontendStatus {
     pub floating_address: Option<Ipv4Addr>,
 }
 
-/// Rules that every node's HTTP ingress applies.
+/// Rules that the ingress applies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RouteSpec {
-    /// The rules.
-    pub rules: Vec<RouteRule>,
-    /// Whether it may share a host and path with other routes that allow that. The oldest one whose frontend exists gets the requests.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub allows_overlap: bool,
+    /// The listeners that serve the rules. If there are none, the nodes' default HTTP and HTTPS listeners do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attachments: Vec<Attachment>,
+    /// The rules. Their backends name frontends, and their secrets resolve to the newest version.
+    pub rules: Vec<IngressRule>,
     /// The status of ACME orders for the hosts. Set by the server.
     #[serde(default)]
     pub certificates: CertificateStatus,
 }
 
-/// Sends the requests for a host and path to a frontend.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A listener that a route is attached to. The route is served there while the listener exists.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RouteRule {
-    /// A frontend of the same namespace. The rule is served while it exists.
-    pub frontend: Name,
-    /// The host, path and options. Its port is one of the frontend, and its secrets resolve to their newest version.
-    pub rule: IngressRule,
+pub struct Attachment {
+    /// The gateway's namespace. Only a [derived](super::Resource::is_derived) route can name another than its own.
+    pub namespace: Name,
+    /// The gateway's name.
+    pub gateway: Name,
+    /// The listener's name.
+    pub listener: String,
+}
+
+impl fmt::Display for Attachment {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}:{}", self.namespace, self.gateway, self.listener)
+    }
 }
 
 impl FrontendSpec {

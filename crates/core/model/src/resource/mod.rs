@@ -6,6 +6,7 @@ mod claim;
 mod compute;
 mod data;
 mod frontend;
+mod gateway;
 mod generic;
 mod limit_range;
 pub(crate) mod map_diff;
@@ -28,7 +29,8 @@ use serde::{Deserialize, Serialize};
 pub use claim::{ClaimSettings, StaticClaim};
 pub use compute::{Setting, format_amount, resource_names};
 pub use data::{DEFAULT_DATA_KEY, DataEntries, DataObject, entries_size, single_entry};
-pub use frontend::{FrontendNetwork, FrontendSpec, FrontendStatus, ListedEndpoint, RouteRule, RouteSpec};
+pub use frontend::{Attachment, FrontendNetwork, FrontendSpec, FrontendStatus, ListedEndpoint, RouteSpec};
+pub use gateway::{ClientValidation, GatewaySpec, GatewayStatus, Listener, ListenerProtocol};
 pub use generic::{FIELD_SETTINGS, GenericObject, GenericType};
 pub use limit_range::ResourceRange;
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
@@ -38,7 +40,7 @@ pub use namespace::{
 pub use network::{ClusterNetwork, NetworkStatus};
 pub use network_policy::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule};
 pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Rule, Subject, WILDCARD};
-pub use reachability::{CertificateStatus, ServiceNetwork};
+pub use reachability::{CertificateStatus, DnsRecord, ServiceNetwork};
 pub use resource_quota::{Measure, QuotaScope, ReplicaQuota, ScopeProperty};
 pub use selector::{LABEL_SERVICE, LabelSelector};
 pub use traffic_policy::TrafficPolicy;
@@ -47,6 +49,9 @@ pub use volume::{ClusterVolume, VolumeStatus};
 
 use crate::spec::DataKind;
 use crate::{Name, ObjectRef, Text};
+
+/// The API group of the Gateway API.
+pub const GATEWAY_API_GROUP: &str = "gateway.networking.k8s.io";
 
 /// An object with common metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +91,8 @@ pub enum Spec {
     Frontend(Box<FrontendSpec>),
     /// A route.
     Route(Box<RouteSpec>),
+    /// A gateway.
+    Gateway(Box<GatewaySpec>),
 }
 
 /// The kind of a resource.
@@ -116,6 +123,8 @@ pub enum Kind {
     Frontend,
     /// [`Spec::Route`].
     Route,
+    /// [`Spec::Gateway`].
+    Gateway,
 }
 
 /// The key of a resource. Keys sort by kind, namespace, generic type and name.
@@ -159,6 +168,7 @@ impl Resource {
             Spec::Generic(_) => Kind::Generic,
             Spec::Frontend(_) => Kind::Frontend,
             Spec::Route(_) => Kind::Route,
+            Spec::Gateway(_) => Kind::Gateway,
         }
     }
 
@@ -171,6 +181,14 @@ impl Resource {
             Spec::Generic(generic) => key.with_type(Some(generic.generic_type.clone())),
             _ => key,
         }
+    }
+
+    /// Returns whether it is a route or gateway that the leader derives from an object of the Gateway API, which is its owner. No user
+    /// can write such a resource.
+    #[must_use]
+    pub fn is_derived(&self) -> bool {
+        let is_source = |owner: &OwnerReference| matches!(&owner.kind, OwnerKind::Generic(source) if source.group.as_str() == GATEWAY_API_GROUP);
+        matches!(self.kind(), Kind::Route | Kind::Gateway) && self.metadata.owners.iter().any(is_source)
     }
 
     /// Returns the content of a config or secret.
@@ -214,7 +232,7 @@ impl From<DataKind> for Kind {
 
 impl Kind {
     /// All kinds in key order.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Namespace,
         Self::User,
         Self::AccessToken,
@@ -227,6 +245,7 @@ impl Kind {
         Self::Generic,
         Self::Frontend,
         Self::Route,
+        Self::Gateway,
     ];
 
     /// Returns whether a resource of this kind may have a namespace.
@@ -257,6 +276,7 @@ impl Kind {
             Self::Generic => "generics",
             Self::Frontend => "frontends",
             Self::Route => "routes",
+            Self::Gateway => "gateways",
         }
     }
 }
@@ -276,6 +296,7 @@ impl fmt::Display for Kind {
             Self::Generic => "generic resource",
             Self::Frontend => "frontend",
             Self::Route => "route",
+            Self::Gateway => "gateway",
         })
     }
 }

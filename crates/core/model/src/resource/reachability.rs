@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::boxed_or_default::static_default;
 use crate::spec::PolicyRule;
-use crate::{SmallMap, Text, Timestamp};
+use crate::{Name, SmallMap, Text, Timestamp};
 
 /// How a service is reached on one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +51,21 @@ pub struct CertificateStatus {
     /// Earliest time of the next attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at: Option<Timestamp>,
+    /// The TXT record of the order in progress, which a new leader deletes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_record: Option<DnsRecord>,
+}
+
+/// A TXT record that answers a DNS-01 challenge.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DnsRecord {
+    /// See [`crate::spec::AcmeDns::secret`].
+    pub secret: Name,
+    /// The record's name.
+    pub name: String,
+    /// The record's value.
+    pub value: String,
 }
 
 static_default!(CertificateStatus);

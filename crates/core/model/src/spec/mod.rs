@@ -57,8 +57,12 @@ pub use image_layout::ImageLayout;
 pub use image_mount::ImageMount;
 pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};
 pub use ingress::{
-    ACME_DIRECTORY, Acme, HOST_LENGTH_MAX, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT,
-    IngressRedirect, IngressRule, IngressTls, PathPattern, PatternError, SecretRef, UpstreamProtocol,
+    ACME_DIRECTORY, Acme, AcmeDns, BACKEND_WEIGHT_MAX, BackendRef, BackendTls, BackendTrust, BasicAuth, Conditions,
+    Cors, Filters, FixedResponse, ForwardAuth, HOST_LENGTH_MAX, HeaderChanges, HostPattern, HttpRequest,
+    INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher, Mirror, Mismatch,
+    PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections, REDIRECT_STATUSES, RateLimit,
+    Redirect, RegexError, RegexScope, ResolvedBackend, RuleSource, Scheme, SecretRef, StickyCookie, SubjectAltName,
+    UpstreamProtocol, UrlRedirect, ValueMatch, WeightedBackend, compile_regex,
 };
 pub use job::{
     CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,

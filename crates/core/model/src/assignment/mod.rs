@@ -3,12 +3,16 @@
 //! A session starts with a complete assignment set, followed by deltas. Each delta names its base set and its resulting
 //! set, so an agent that missed one requests a complete set instead of drifting.
 
+mod ingress;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+pub use ingress::{FrontendIngress, GatewayAssignment, PreviousRoute, RouteAssignment, TrafficSplit};
 
 use crate::container::AttachedContainer;
 use crate::floating_pool::FloatingAddress;
@@ -17,8 +21,8 @@ use crate::object::{DataRecord, MapDiff, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::resource::TrafficPolicy;
 use crate::spec::{
-    Balance, Container, EndpointMode, IngressRule, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, Resize,
-    ServiceSpec, SharedVolume, SubmittedVolume,
+    Balance, Container, EndpointMode, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, Resize, ServiceSpec,
+    SharedVolume, SubmittedVolume,
 };
 use crate::volume_move::MoveAssignment;
 use crate::{
@@ -41,6 +45,10 @@ pub enum Assignment {
     Peer(PeerAssignment),
     /// A config or secret that this node uses.
     Data(DataRecord),
+    /// A stored route, for a node that runs the ingress.
+    Route(Arc<RouteAssignment>),
+    /// A gateway.
+    Gateway(Arc<GatewayAssignment>),
 }
 
 /// Identifies an [`Assignment`].
@@ -57,6 +65,10 @@ pub enum AssignmentKey {
     Peer(NodeId),
     /// A config or secret.
     Data(DataId),
+    /// A stored route, by its uid.
+    Route(ServiceId),
+    /// A gateway, by its uid.
+    Gateway(ServiceId),
 }
 
 impl Assignment {
@@ -69,6 +81,8 @@ impl Assignment {
             Self::Frontend(item) => AssignmentKey::Frontend(item.id),
             Self::Peer(item) => AssignmentKey::Peer(item.id),
             Self::Data(item) => AssignmentKey::Data(item.id),
+            Self::Route(item) => AssignmentKey::Route(item.id),
+            Self::Gateway(item) => AssignmentKey::Gateway(item.id),
         }
     }
 }
@@ -284,7 +298,7 @@ pub struct FrontendAssignment {
     /// The replicas whose DNS names do not follow from `endpoints`: those that are not ready or have a hostname. Sorted by id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<ReplicaHost>,
-    /// The service's HTTP ingress configuration, served by every node.
+    /// Set if the service has ingress rules, or any rule leads to the frontend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<FrontendIngress>,
     /// The ports of the virtual IPs. If there are none, every port is forwarded unchanged.
@@ -626,48 +640,6 @@ impl FrontendAssignment {
         }
         serving
     }
-}
-
-/// A frontend as seen by a node's HTTP ingress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct FrontendIngress {
-    /// The rules that route requests to the service.
-    pub rules: Vec<IngressRule>,
-    /// The traffic split during a canary rollout.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub split: Option<TrafficSplit>,
-    /// Whether to report request counts to the leader, which autoscales the service on them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_counted: bool,
-    /// Responses to ACME HTTP-01 challenges, by token (RFC 8555, 8.3).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub challenges: BTreeMap<String, String>,
-    /// Rules that target different ports in replicas of earlier revisions.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub earlier: Vec<PreviousRoute>,
-}
-
-/// The target of a rule in a replica whose revision defines the rule differently or not at all.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PreviousRoute {
-    /// Replica id.
-    pub replica: ReplicaId,
-    /// Zero-based index into the service's rules.
-    pub rule: usize,
-    /// The container port; `None` if the replica does not serve the rule.
-    pub port: Option<u16>,
-}
-
-/// Sends a percentage of requests to a subset of the endpoints, and the rest to the others.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct TrafficSplit {
-    /// The percentage (0 to 100), independent of the number of replicas.
-    pub percent: u32,
-    /// Endpoints that run the new revision.
-    pub replicas: Vec<ReplicaId>,
 }
 
 /// A peer node.

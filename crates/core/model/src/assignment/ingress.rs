@@ -1,0 +1,121 @@
+//! What a node's ingress is assigned: the rules of services, stored routes and gateways. Their references are resolved.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::resource::{Attachment, Listener};
+use crate::spec::{IngressRule, PortMapping, RuleSource, SecretRef};
+use crate::{Name, ReplicaId, ServiceId, Timestamp};
+
+/// A stored route as seen by a node's ingress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RouteAssignment {
+    /// The route's uid.
+    pub id: ServiceId,
+    /// Its namespace.
+    pub namespace: Name,
+    /// Its name.
+    pub name: Name,
+    /// Its creation time.
+    pub created_at: Timestamp,
+    /// See [`crate::resource::RouteSpec::attachments`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attachments: Vec<Attachment>,
+    /// Its rules.
+    pub rules: Vec<IngressRule>,
+    /// See [`FrontendIngress::challenges`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub challenges: BTreeMap<String, String>,
+}
+
+impl RouteAssignment {
+    /// Returns the route's part in the precedence of its rules.
+    #[must_use]
+    pub fn source(&self) -> RuleSource {
+        RuleSource {
+            created_at: self.created_at,
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+        }
+    }
+}
+
+/// A gateway as seen by a node. It contains no key material.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GatewayAssignment {
+    /// The gateway's uid.
+    pub id: ServiceId,
+    /// Its namespace.
+    pub namespace: Name,
+    /// Its name.
+    pub name: Name,
+    /// Its creation time.
+    pub created_at: Timestamp,
+    /// Its listeners.
+    pub listeners: Vec<Listener>,
+    /// See [`crate::resource::GatewaySpec::backend_client_certificate`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend_client_certificate: Option<SecretRef>,
+    /// For each port of the listeners, the local port on which the ingress accepts its traffic.
+    #[serde(default)]
+    pub ports: Vec<PortMapping>,
+    /// Whether it also has its ports on the nodes' own addresses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_node_ports: bool,
+}
+
+impl GatewayAssignment {
+    /// Iterates over the secrets that the ingress needs for the gateway.
+    pub fn secrets(&self) -> impl Iterator<Item = &SecretRef> {
+        let served = self.listeners.iter().flat_map(Listener::secrets);
+        served.chain(&self.backend_client_certificate)
+    }
+}
+
+/// A frontend as seen by a node's HTTP ingress.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FrontendIngress {
+    /// The service's own rules, which the default listeners serve. Empty if only the rules of others lead to the frontend.
+    pub rules: Vec<IngressRule>,
+    /// The service's creation time, for the precedence of its rules.
+    #[serde(default)]
+    pub created_at: Timestamp,
+    /// The traffic split during a canary rollout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split: Option<TrafficSplit>,
+    /// Whether to report request counts to the leader, which autoscales the service on them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_counted: bool,
+    /// Responses to ACME HTTP-01 challenges, by token (RFC 8555, 8.3).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub challenges: BTreeMap<String, String>,
+    /// Rules whose [own backend](IngressRule::own_backend) has another port in replicas of earlier revisions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<PreviousRoute>,
+}
+
+/// The target of a rule in a replica whose revision defines the rule differently or not at all.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PreviousRoute {
+    /// Replica id.
+    pub replica: ReplicaId,
+    /// Zero-based index into the service's rules.
+    pub rule: usize,
+    /// The container port; `None` if the replica does not serve the rule.
+    pub port: Option<u16>,
+}
+
+/// Sends a percentage of requests to a subset of the endpoints, and the rest to the others.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TrafficSplit {
+    /// The percentage (0 to 100), independent of the number of replicas.
+    pub percent: u32,
+    /// Endpoints that run the new revision.
+    pub replicas: Vec<ReplicaId>,
+}

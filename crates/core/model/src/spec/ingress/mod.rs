@@ -1,0 +1,289 @@
+//! Ingress rules: which external requests and connections are routed where, and what happens to them on the way.
+//!
+//! `x-gantry`, Ingresses and the Gateway API all translate to [`IngressRule`]. See `docs/design/ingress.md`.
+
+mod backend;
+mod filter;
+mod matcher;
+mod pattern;
+mod protection;
+mod tls;
+
+use std::cmp::Reverse;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use backend::{
+    BACKEND_WEIGHT_MAX, BackendRef, BackendTls, BackendTrust, HeaderChanges, Mirror, ResolvedBackend, SubjectAltName,
+    UpstreamProtocol, WeightedBackend,
+};
+pub use filter::{Cors, Filters, FixedResponse, PathRewrite, REDIRECT_STATUSES, Redirect, Scheme, UrlRedirect};
+pub use matcher::{Conditions, HttpRequest, Matcher, Mismatch, PlainRequest, Precedence, RuleSource, ValueMatch};
+pub use pattern::{HOST_LENGTH_MAX, HostPattern, PathPattern, PatternError, RegexError, RegexScope, compile_regex};
+pub use protection::{BasicAuth, ForwardAuth, Protections, RateLimit};
+pub use tls::{ACME_DIRECTORY, Acme, AcmeDns, IngressTls, SecretRef};
+
+use crate::{BoxedOrDefault, ByteSize, DurationMs};
+
+/// Default timeout for the start of a response, as nginx's `proxy_read_timeout`.
+pub const INGRESS_TIMEOUT: DurationMs = DurationMs::secs(60);
+/// Default number of retries against another replica.
+pub const INGRESS_RETRIES: u32 = 2;
+/// Maximum number of retries that a rule may set.
+pub const INGRESS_RETRIES_MAX: u32 = 10;
+
+/// A rule that routes matching requests, or connections, to backends.
+///
+/// A request passes these steps, each of which may answer it: the fixed response, the redirect to HTTPS, the address lists, the rate
+/// limits, a CORS preflight, authentication, the other redirects, the body limit, rewrites and header changes, mirrors, a backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IngressRule {
+    /// The hosts to match.
+    pub host: HostPattern,
+    /// The paths to match.
+    pub path: PathPattern,
+    /// What else a request must have.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub conditions: BoxedOrDefault<Conditions>,
+    /// Whether it routes the connections of TLS, TCP or UDP listeners instead of requests. It then has only a host, which is matched
+    /// against the TLS server name, address lists and backends. On the default listeners, it passes TLS through.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stream: bool,
+    /// The backends. If none has a weight, a request is answered with 500 and a connection is closed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backends: Vec<WeightedBackend>,
+    /// Which clients are admitted.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub protections: BoxedOrDefault<Protections>,
+    /// How requests and responses are changed.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub filters: BoxedOrDefault<Filters>,
+    /// If set, the rule is also served by the default HTTPS listener, with this certificate. A gateway's listeners have their own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<IngressTls>,
+    /// The cookie that keeps a client on one replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sticky: Option<StickyCookie>,
+    /// Timeout for the start of a response; zero for none.
+    #[serde(default = "timeout_default")]
+    pub timeout: DurationMs,
+    /// Timeout for a request with its whole response, including retries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_timeout: Option<DurationMs>,
+    /// Timeout for one request to a backend with its whole response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend_timeout: Option<DurationMs>,
+    /// Number of retries for requests that are safe to retry.
+    #[serde(default = "retries_default")]
+    pub retries: u32,
+    /// Maximum request body size; unlimited when absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body_max: Option<ByteSize>,
+}
+
+/// The cookie of session affinity.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StickyCookie {
+    /// Its name.
+    pub name: String,
+    /// Its path, instead of the [directory](PathPattern::directory) of the rule's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// Its lifetime; the browser's session when absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age: Option<DurationMs>,
+}
+
+impl StickyCookie {
+    /// Returns a session cookie for the rule's path.
+    pub fn named(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            path: None,
+            max_age: None,
+        }
+    }
+}
+
+const fn timeout_default() -> DurationMs {
+    INGRESS_TIMEOUT
+}
+
+const fn retries_default() -> u32 {
+    INGRESS_RETRIES
+}
+
+impl IngressRule {
+    /// Returns a rule with the defaults. With a `port`, its backend is that port of the service that has the rule; otherwise it has none.
+    #[must_use]
+    pub fn new(host: HostPattern, path: PathPattern, port: Option<u16>) -> Self {
+        Self {
+            host,
+            path,
+            conditions: BoxedOrDefault::default(),
+            is_stream: false,
+            backends: port.map_or_else(Vec::new, |port| vec![BackendRef::own(port).into()]),
+            protections: BoxedOrDefault::default(),
+            filters: BoxedOrDefault::default(),
+            tls: None,
+            sticky: None,
+            timeout: INGRESS_TIMEOUT,
+            request_timeout: None,
+            backend_timeout: None,
+            retries: INGRESS_RETRIES,
+            body_max: None,
+        }
+    }
+
+    /// Returns a rule with the defaults and one backend.
+    #[must_use]
+    pub fn to(host: HostPattern, path: PathPattern, backend: BackendRef) -> Self {
+        Self {
+            backends: vec![backend.into()],
+            ..Self::new(host, path, None)
+        }
+    }
+
+    /// Compiles the match.
+    ///
+    /// # Errors
+    /// Fails if a regular expression is invalid or too large, which validation excludes.
+    pub fn matcher(&self) -> Result<Matcher, RegexError> {
+        Matcher::new(&self.host, &self.path, &self.conditions)
+    }
+
+    /// Returns the precedence of the rule at `index` in a service or route.
+    #[must_use]
+    pub fn precedence(&self, source: RuleSource, index: usize) -> Precedence {
+        Precedence {
+            host: Reverse(self.host.specificity()),
+            path: Reverse(self.path.specificity()),
+            method: Reverse(self.conditions.method.is_some()),
+            headers: Reverse(self.conditions.headers.len()),
+            query: Reverse(self.conditions.query.len()),
+            source,
+            index,
+        }
+    }
+
+    /// Returns whether both rules are written for the same requests or connections, so that only one of them can get any.
+    #[must_use]
+    pub fn has_same_match(&self, other: &Self) -> bool {
+        (&self.host, &self.path, &self.conditions, self.is_stream)
+            == (&other.host, &other.path, &other.conditions, other.is_stream)
+    }
+
+    /// Returns the backend that is the service with this rule. A rule has at most one.
+    #[must_use]
+    pub fn own_backend(&self) -> Option<&WeightedBackend> {
+        self.backends.iter().find(|backend| backend.own_port().is_some())
+    }
+
+    /// Like [`Self::own_backend`], for changing it.
+    pub fn own_backend_mut(&mut self) -> Option<&mut WeightedBackend> {
+        self.backends.iter_mut().find(|backend| backend.own_port().is_some())
+    }
+
+    /// Returns the container port of [`Self::own_backend`].
+    #[must_use]
+    pub fn own_port(&self) -> Option<u16> {
+        self.backends.iter().find_map(WeightedBackend::own_port)
+    }
+
+    /// Iterates over the references of the backends, the mirrors and the authentication service.
+    pub fn backend_refs(&self) -> impl Iterator<Item = &BackendRef> {
+        let mirrors = self.filters.mirrors.iter().map(|mirror| &mirror.backend);
+        let backends = self.backends.iter().chain(mirrors);
+        let authentication = self.protections.forward.iter().flat_map(|forward| &forward.backend);
+        backends.chain(authentication).flat_map(|backend| &backend.target)
+    }
+
+    /// Like [`Self::backend_refs`], for resolving them.
+    pub fn backend_refs_mut(&mut self) -> impl Iterator<Item = &mut BackendRef> {
+        let filters = self.filters.as_set_mut().into_iter();
+        let mirrors = filters.flat_map(|filters| filters.mirrors.iter_mut().map(|mirror| &mut mirror.backend));
+        let forward = self.protections.as_set_mut().and_then(|set| set.forward.as_mut());
+        let authentication = forward.and_then(|forward| forward.backend.as_mut());
+        let backends = self.backends.iter_mut().chain(mirrors).chain(authentication);
+        backends.filter_map(|backend| backend.target.as_mut())
+    }
+
+    /// Iterates over the secrets that the ingress needs for the rule: certificates, keys and passwords.
+    pub fn secrets(&self) -> impl Iterator<Item = &SecretRef> {
+        let mirrors = self.filters.mirrors.iter().map(|mirror| &mirror.backend);
+        let authentication = self.protections.forward.iter().flat_map(|forward| &forward.backend);
+        let backends = self.backends.iter().chain(mirrors).chain(authentication);
+        let of_backends = backends.flat_map(|backend| &backend.tls).flat_map(|tls| tls.secrets());
+        let passwords = self.protections.basic.iter().flat_map(|basic| &basic.secret);
+        let certificate = self.tls.iter().flat_map(IngressTls::secrets);
+        certificate.chain(passwords).chain(of_backends)
+    }
+
+    /// Like [`Self::secrets`], for resolving their ids.
+    pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut SecretRef> {
+        let filters = self.filters.as_set_mut().into_iter();
+        let mirrors = filters.flat_map(|filters| filters.mirrors.iter_mut().map(|mirror| &mut mirror.backend));
+        let (basic, forward) = match self.protections.as_set_mut() {
+            Some(set) => (set.basic.as_mut(), set.forward.as_mut()),
+            None => (None, None),
+        };
+        let authentication = forward.and_then(|forward| forward.backend.as_mut());
+        let backends = self.backends.iter_mut().chain(mirrors).chain(authentication);
+        let of_backends = backends.filter_map(|backend| backend.tls.as_deref_mut());
+        let certificate = self.tls.iter_mut().flat_map(IngressTls::secrets_mut);
+        certificate
+            .chain(basic.and_then(|basic| basic.secret.as_mut()))
+            .chain(of_backends.flat_map(BackendTls::secrets_mut))
+    }
+}
+
+/// Shows what the rule matches, such as `shop.example.com/api [POST, header x-beta=1]`.
+impl fmt::Display for IngressRule {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_stream {
+            return write!(formatter, "{} [stream]", self.host);
+        }
+        write!(formatter, "{}{}", self.host, self.path)?;
+        if !self.conditions.is_default() {
+            write!(formatter, " [{}]", *self.conditions)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Name;
+
+    #[test]
+    fn every_reference_is_listed_and_a_rule_round_trips() {
+        let name = |text: &str| Name::new(text).expect("valid name");
+        let backend = |text: &str| WeightedBackend {
+            tls: Some(Box::new(BackendTls {
+                trust: BackendTrust::Secret(SecretRef::new(name(text))),
+                ..BackendTls::default()
+            })),
+            ..BackendRef::named(name(text), 80).into()
+        };
+        let mut rule = IngressRule::new(HostPattern::Any, PathPattern::all(), None);
+        rule.backends.push(backend("web"));
+        rule.filters.mirrors.push(Mirror::all(backend("shadow")));
+        rule.protections.forward = Some(ForwardAuth {
+            backend: Some(backend("auth")),
+            ..ForwardAuth::default()
+        });
+        rule.protections.basic = Some(BasicAuth {
+            secret: Some(SecretRef::new(name("users"))),
+            ..BasicAuth::default()
+        });
+        rule.tls = Some(IngressTls::from_secret(SecretRef::new(name("certificate"))));
+        assert_eq!((rule.backend_refs().count(), rule.backend_refs_mut().count()), (3, 3));
+        assert_eq!((rule.secrets().count(), rule.secrets_mut().count()), (5, 5));
+        let text = serde_json::to_string(&rule).expect("rule serializes");
+        assert_eq!(serde_json::from_str::<IngressRule>(&text).ok(), Some(rule), "{text}");
+    }
+}

@@ -92,7 +92,12 @@ fn vips(claimant: Claimant<'_>) -> impl Iterator<Item = IpAddr> + '_ {
 
 fn ports(claimant: Claimant<'_>) -> impl Iterator<Item = (Protocol, u16, ServiceId, Option<IpAddr>)> + '_ {
     let published = claimant.frontend().into_iter().flat_map(Frontend::exclusive_ports);
-    published.filter_map(move |port| Some((port.protocol, port.published?, claimant.id, port.host_ip)))
+    // The ingress nodes listen on the target ports of a gateway.
+    let gateway = claimant.frontend().filter(|frontend| frontend.is_gateway);
+    let targets = gateway.into_iter().flat_map(|frontend| frontend.vip_ports);
+    published
+        .filter_map(move |port| Some((port.protocol, port.published?, claimant.id, port.host_ip)))
+        .chain(targets.map(move |mapping| (mapping.protocol, mapping.target, claimant.id, None)))
 }
 
 fn routes(claimant: Claimant<'_>) -> impl Iterator<Item = (HostPattern, PathPattern, ServiceId)> + '_ {

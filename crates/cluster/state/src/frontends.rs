@@ -275,11 +275,17 @@ impl<'a> Frontend<'a> {
             .chain(retained.flat_map(|exposure| &exposure.ports))
     }
 
+    /// Returns whether a published port is at the frontend's floating address, where it takes no port of the nodes.
+    #[must_use]
+    pub fn is_floating(self, port: &PortSpec) -> bool {
+        port.host_ip.is_some() && port.host_ip == self.floating_address.map(Into::into)
+    }
+
     /// Returns the ports that nothing else may publish; see [`PortSpec::is_exclusive`].
     pub fn exclusive_ports(self) -> impl Iterator<Item = &'a PortSpec> {
         self.published.iter().enumerate().filter_map(move |(index, numbered)| {
             let requested = self.requested.get(index).unwrap_or(numbered);
-            requested.is_exclusive().then_some(numbered)
+            (requested.is_exclusive() && !self.is_floating(numbered)).then_some(numbered)
         })
     }
 }

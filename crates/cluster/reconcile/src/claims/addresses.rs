@@ -15,6 +15,7 @@ use gantry_model::spec::{
 use gantry_model::{ApiError, Cause, Name, ServiceId, SmallMap, pools};
 use gantry_state::{Claimant, Frontend, State};
 
+use super::floating;
 use super::reserved::ReservedPorts;
 
 type PortKey = (Protocol, u16, Option<IpAddr>);
@@ -260,7 +261,7 @@ impl<'a> AddressAllocator<'a> {
         )
     }
 
-    /// Assigns the names, VIPs and published ports of a stored frontend, like [`Self::attach`] and [`Self::ports`].
+    /// Assigns the names, VIPs, floating address and published ports of a stored frontend, like [`Self::attach`] and [`Self::ports`].
     ///
     /// # Errors
     /// As those methods.
@@ -268,10 +269,20 @@ impl<'a> AddressAllocator<'a> {
         let object = claimant.object();
         let existing = self.state.frontend(claimant.id);
         let attachments: Vec<NetworkAttachment> = spec.networks.iter().map(FrontendNetwork::attachment).collect();
+        // A frontend waits for an address that is not available, and keeps the one that it has until then.
+        let floating_address = floating::floating_address(self.state, claimant, &spec.traffic)
+            .unwrap_or_else(|_| existing.and_then(|stored| stored.floating_address));
+        let mut published = self.ports(&object, claimant.id, &spec.published)?;
+        if let Some(address) = floating_address {
+            published.extend(spec.ports.iter().map(|mapping| PortSpec {
+                host_ip: Some(address.into()),
+                ..mapping.published(mapping.port)
+            }));
+        }
         Ok(FrontendStatus {
-            floating_address: None,
+            floating_address,
             loopback_ports: existing.map(|stored| stored.loopback_ports.clone()).unwrap_or_default(),
-            published: self.ports(&object, claimant.id, &spec.published)?,
+            published,
             networks: self.attach_all(
                 &object,
                 (claimant.name, spec.endpoint_mode),
@@ -365,6 +376,9 @@ impl<'a> AddressAllocator<'a> {
             let cluster = self.state.cluster();
             if let Some(pool) = cluster.and_then(|cluster| pools::containing(&cluster.config.replica_pools, address)) {
                 return refused(address.into(), format!("it is in the replica pool {pool}"));
+            }
+            if cluster.is_some_and(|cluster| cluster.config.floating_pool.contains(&address)) {
+                return refused(address.into(), "it is in the floating pool".to_string());
             }
             // Any editor may ask for an address of the service pool, which must not take the traffic for a machine.
             let is_held = self

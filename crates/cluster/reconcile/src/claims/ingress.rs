@@ -19,7 +19,7 @@ pub(super) fn check_ingress<'a>(
         decided.into_iter().map(|claimant| (claimant.id, claimant)).collect();
     if decided
         .values()
-        .all(|claimant| published_ports(*claimant).is_empty() && !has_rules(*claimant))
+        .all(|claimant| published_ports(*claimant).next().is_none() && !has_rules(*claimant))
     {
         return Ok(());
     }
@@ -31,7 +31,6 @@ pub(super) fn check_ingress<'a>(
             port.mode == PortMode::Ingress && port.protocol == Protocol::Tcp && !is_local
         };
         let open = published_ports(claimant)
-            .iter()
             .filter(is_open)
             .filter_map(|port| port.published);
         open.filter(|port| ports.contains(port)).collect()
@@ -76,8 +75,15 @@ pub(super) fn check_ingress<'a>(
     Ok(())
 }
 
-fn published_ports(claimant: Claimant<'_>) -> &[PortSpec] {
-    claimant.frontend().map_or(&[], |frontend| frontend.published)
+/// Iterates over the ports that it takes on the nodes. A gateway shares those of the ingress.
+fn published_ports(claimant: Claimant<'_>) -> impl Iterator<Item = &PortSpec> {
+    let frontend = claimant.frontend().filter(|frontend| !frontend.is_gateway).into_iter();
+    frontend.flat_map(|frontend| {
+        frontend
+            .published
+            .iter()
+            .filter(move |port| !frontend.is_floating(port))
+    })
 }
 
 fn has_rules(claimant: Claimant<'_>) -> bool {

@@ -2,6 +2,7 @@
 //! Used by API writes and by automatic rollbacks.
 
 mod addresses;
+mod floating;
 mod ingress;
 mod reserved;
 mod routes;
@@ -10,6 +11,7 @@ use gantry_model::{ApiError, Cause, ErrorCode};
 use gantry_state::{Claim, Claimant, Precondition, State};
 
 pub use addresses::AddressAllocator;
+pub use floating::floating_address;
 pub use routes::RouteAllocator;
 
 /// Checks the conflicts that the allocators do not: names, and published ports that would take the ingress's traffic.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CertificateStatus, ServiceNetwork, TrafficPolicy};
 use crate::cluster_network::POD_NETWORK;
-use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortSpec};
+use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortMode, PortSpec};
 use crate::{BoxedOrDefault, Name, ReplicaId, SmallMap};
 
 /// A name, virtual IPs and published ports for the ready replicas that a selector matches, and for the endpoints that a client lists.
@@ -97,7 +97,7 @@ pub struct FrontendStatus {
     /// Virtual IPs and DNS names by network.
     #[serde(default)]
     pub networks: SmallMap<String, ServiceNetwork>,
-    /// The published ports, with automatically allocated numbers filled in.
+    /// The published ports, with automatically allocated numbers filled in, followed by those of the floating address.
     #[serde(default)]
     pub published: Vec<PortSpec>,
     /// Those that a user with host access has published. They also answer on the nodes' loopback addresses.
@@ -157,6 +157,23 @@ impl FrontendNetwork {
             aliases: self.aliases.clone(),
             ipv4_address: self.address,
             ..NetworkAttachment::default()
+        }
+    }
+}
+
+impl PortMapping {
+    /// Returns the port that every node publishes for this mapping under `number`.
+    #[must_use]
+    pub fn published(&self, number: u16) -> PortSpec {
+        PortSpec {
+            target: self.target,
+            published: Some(number),
+            published_last: None,
+            protocol: self.protocol,
+            mode: PortMode::Ingress,
+            host_ip: None,
+            interface: None,
+            name: self.name.clone(),
         }
     }
 }

@@ -8,9 +8,7 @@ use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::pools;
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, Spec};
-use gantry_model::spec::{
-    Balance, EndpointMode, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol,
-};
+use gantry_model::spec::{Balance, EndpointMode, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortSpec, Protocol};
 use gantry_state::{Change, State, Table};
 use serde_json::{Value, json};
 
@@ -237,7 +235,7 @@ fn translate(spec: &Value) -> FrontendSpec {
         let Some(mapping) = mapping(port) else { continue };
         frontend
             .published
-            .extend(number(&port["nodePort"]).map(|number| published(&mapping, number)));
+            .extend(number(&port["nodePort"]).map(|number| mapping.published(number)));
         frontend.ports.push(mapping);
     }
     frontend
@@ -253,19 +251,6 @@ fn mapping(port: &Value) -> Option<PortMapping> {
         target: number(&port["targetPort"]).unwrap_or(own),
         target_name: text("targetPort"),
     })
-}
-
-fn published(mapping: &PortMapping, number: u16) -> PortSpec {
-    PortSpec {
-        target: mapping.target,
-        published: Some(number),
-        published_last: None,
-        protocol: mapping.protocol,
-        mode: PortMode::Ingress,
-        host_ip: None,
-        interface: None,
-        name: mapping.name.clone(),
-    }
 }
 
 /// Checks the requested cluster IP, or chooses one and sets it in both specs.
@@ -330,7 +315,7 @@ fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String
 /// Publishes the Service's own ports on all nodes, unless one of them is in use.
 fn publish_load_balancer(write: &mut Write<'_>, part: Part<'_>, frontend: &mut FrontendSpec) {
     let mut balanced = frontend.clone();
-    let ports = frontend.ports.iter().map(|mapping| published(mapping, mapping.port));
+    let ports = frontend.ports.iter().map(|mapping| mapping.published(mapping.port));
     balanced
         .published
         .extend(ports.filter(|port| !frontend.published.contains(port)));
@@ -368,7 +353,7 @@ fn publish_written_addresses(write: &mut Write<'_>, part: Part<'_>, service: &Va
 /// Publishes the Service's own ports at its external IPs, unless they are published at every address.
 fn publish_external_addresses(frontend: &mut FrontendSpec) {
     for mapping in &frontend.ports {
-        let everywhere = published(mapping, mapping.port);
+        let everywhere = mapping.published(mapping.port);
         if frontend.published.contains(&everywhere) {
             continue;
         }

@@ -68,6 +68,13 @@ test("every list is searched, and no value of a secret or config is sent", async
       await expect(rows.filter({ hasNotText: expected })).toHaveCount(0);
       // The other lists have no elements that these lack, and axe takes most of the time.
       if (["Routes", "Secrets", "Users", "Audit log"].includes(view)) await expectAccessible(page);
+      if (view !== "Routes") return;
+      await page.getByRole("button", { name: "Explain a URL" }).click();
+      const dialog = page.getByRole("dialog");
+      await dialog.getByLabel("URL", { exact: true }).fill("http://listed.example.com/a/../b");
+      await dialog.getByRole("button", { name: "Explain" }).click();
+      await expect(dialog).toContainText(/GET http:\/\/listed\.example\.com\/b.*service listed\/keeper, rule 1/);
+      await dialog.getByRole("button", { name: "Close" }).click();
     });
   }
   await page.getByRole("button", { name: "Denied" }).click();

@@ -10,13 +10,9 @@ import { Table, type Column } from "@/components/Table";
 import { formatPublished, StatusCell } from "./cells";
 
 const ROUTES: Column<RouteSummary>[] = [
-  { header: "Host and path", cell: ({ rule }) => `${rule?.host || "*"}${rule?.path ?? "/"}` },
+  { header: "Host and path", cell: ({ matches }) => matches },
   { header: "Status", cell: ({ status }) => <StatusCell status={status} /> },
-  {
-    header: "Target",
-    optional: true,
-    cell: ({ frontend, rule }) => (rule?.port === undefined ? "Redirect" : `${frontend}:${rule.port}`),
-  },
+  { header: "Target", optional: true, cell: ({ target }) => target },
   {
     header: "Certificate",
     optional: true,

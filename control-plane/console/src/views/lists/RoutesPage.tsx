@@ -1,21 +1,28 @@
 // The rules of the HTTP ingress, with their endpoints and certificates.
 
 import { Summaries, type RouteSummary } from "@proto/summaries_pb";
-import { Globe } from "lucide-react";
+import { Globe, Signpost } from "lucide-react";
 import { useStream } from "@/api/query";
 import { StatusBadge } from "@/components/Badge";
+import { DialogButton } from "@/components/DialogButton";
 import { NamespaceSelect, Pager, ProblemsFilter, useWindow } from "@/components/Filters";
 import { formatDateTime, plural } from "@/format";
 import { useParam } from "@/paths";
 import { Detailed, ListPage, Name, NAMESPACE, type List } from "./parts";
+import { UrlDialog } from "./UrlDialog";
 
-const addressOf = ({ rule }: RouteSummary) => `${rule?.host || "*"}${rule?.path ?? "/"}`;
-
-function Target({ frontend, rule, endpoints }: RouteSummary) {
-  if (rule?.redirect) return <span className="muted">Redirect</span>;
+function Match({ matches, gateways }: RouteSummary) {
   return (
-    <Detailed detail={`${plural(endpoints?.ready ?? 0, "replica")} ready`}>
-      {rule?.port ? `${frontend}:${rule.port}` : frontend}
+    <Detailed detail={gateways.length > 0 ? `Gateway ${gateways.join(", ")}` : undefined}>
+      <Name>{matches}</Name>
+    </Detailed>
+  );
+}
+
+function Target({ target, endpoints }: RouteSummary) {
+  return (
+    <Detailed detail={endpoints && `${plural(endpoints.ready, "replica")} ready`}>
+      <span title={target}>{target}</span>
     </Detailed>
   );
 }
@@ -39,13 +46,13 @@ const LIST: List<RouteSummary> = {
   icon: Globe,
   advice: (
     <>
-      Add <code>x-gantry.ingress</code> to a Compose service, or deploy a Kubernetes Ingress.
+      Add <code>x-gantry.ingress</code> to a Compose service, or deploy an Ingress or HTTPRoute.
     </>
   ),
   isWide: true,
-  rowKey: (route) => `${route.namespace}/${route.name} ${addressOf(route)}`,
+  rowKey: (route) => `${route.namespace}/${route.name} ${route.position}`,
   columns: [
-    { header: "Host and path", cell: (route) => <Name>{addressOf(route)}</Name> },
+    { header: "Host and path", cell: Match },
     NAMESPACE,
     { header: "Target", width: "16%", optional: true, cell: Target },
     {
@@ -68,6 +75,11 @@ export default function RoutesPage() {
     <ListPage
       list={LIST}
       query={query}
+      actions={
+        <DialogButton when icon={Signpost} dialog={(props) => <UrlDialog {...props} />}>
+          Explain a URL
+        </DialogButton>
+      }
       total={query.data?.total}
       rows={({ routes }) => routes}
       pager={({ total }) => <Pager window={window} total={total} />}

@@ -1,15 +1,16 @@
 //! Generates the files injected into a container: name resolution files as in Docker, configs and secrets. This module
 //! is pure.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use gantry_lifecycle::Failure;
 use gantry_model::DataId;
 use gantry_model::object::DataRecord;
 use gantry_model::spec::{ContainerSpec, MountedSize};
 use gantry_runtime::{DataFile, HostFile, LOOPBACK_HOSTS};
+use imbl::OrdMap;
 
 /// A replica's hostname and addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +114,7 @@ pub(crate) fn file(target: &str, content: String) -> HostFile {
 ///
 /// # Errors
 /// Fails if one of them is not available on the node, or they are too large together.
-pub fn data(container: &ContainerSpec, available: &BTreeMap<DataId, DataRecord>) -> Result<Vec<DataFile>, Failure> {
+pub fn data(container: &ContainerSpec, available: &OrdMap<DataId, Arc<DataRecord>>) -> Result<Vec<DataFile>, Failure> {
     let configs = container.configs.iter().map(|mount| ("config", mount));
     let secrets = container.secrets.iter().map(|mount| ("secret", mount));
     let mut size = MountedSize::default();
@@ -243,10 +244,10 @@ mod tests {
             secrets: vec![mount(id)],
             ..ContainerSpec::default()
         };
-        let error = data(&with(Some(DataId(1))), &BTreeMap::new()).expect_err("not received");
+        let error = data(&with(Some(DataId(1))), &OrdMap::new()).expect_err("not received");
         assert_eq!(error.reason, "secret 'cert' has not reached this node yet");
         assert!(error.retryable);
-        let error = data(&with(None), &BTreeMap::new()).expect_err("no version");
+        let error = data(&with(None), &OrdMap::new()).expect_err("no version");
         assert_eq!(error.reason, "secret 'cert' has no version: reapply its manifest");
         assert!(!error.retryable);
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment};
+use gantry_model::assignment::{FrontendAssignment, GatewayAssignment, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment, RouteAssignment};
 use gantry_model::object::DataRecord;
 use gantry_model::phase::Desired;
 use gantry_model::{DataId, Name, NodeId, ReplicaId, ServiceId};
@@ -18,13 +18,17 @@ pub struct ClusterView {
     /// This node, or `None` before the first full set.
     pub node: Option<NodeAssignment>,
     /// Configs and secrets.
-    pub data: Arc<BTreeMap<DataId, DataRecord>>,
+    pub data: OrdMap<DataId, Arc<DataRecord>>,
     /// All assigned replicas, including those that are stopping.
     pub replicas: OrdMap<ReplicaId, Arc<ReplicaAssignment>>,
     /// Services that this node can route to.
     pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// The other nodes.
     pub peers: OrdMap<NodeId, Arc<PeerAssignment>>,
+    /// The stored routes, if this node runs the ingress.
+    pub routes: OrdMap<ServiceId, Arc<RouteAssignment>>,
+    /// The gateways.
+    pub gateways: OrdMap<ServiceId, Arc<GatewayAssignment>>,
 }
 
 impl ClusterView {
@@ -33,10 +37,12 @@ impl ClusterView {
     pub fn of(set: &AssignmentSet) -> Self {
         Self {
             node: set.node().cloned(),
-            data: Arc::clone(set.data()),
+            data: set.data().clone(),
             replicas: set.replicas_by_id().clone(),
             services: set.services().clone(),
             peers: set.peers().clone(),
+            routes: set.routes().clone(),
+            gateways: set.gateways().clone(),
         }
     }
 
@@ -62,7 +68,7 @@ impl ClusterView {
     #[must_use]
     pub fn changes_pods_of(&self, before: &Self) -> bool {
         let mut changes = before.replicas.diff(&self.replicas);
-        !Arc::ptr_eq(&self.data, &before.data)
+        before.data.diff(&self.data).next().is_some()
             || changes.any(|item| matches!(item, DiffItem::Update { old, new } if old.1.pod != new.1.pod))
     }
 

@@ -225,7 +225,7 @@ impl<'a> Values<'a> {
 
     /// Returns the newest version of a config or secret. The node has older ones if other replicas are pinned to them.
     fn record(&self, source: &DataReference) -> Result<Option<&DataRecord>, String> {
-        let versions = self.view.data.values().filter(|record| {
+        let versions = self.view.data.values().map(Arc::as_ref).filter(|record| {
             record.kind == source.kind && record.name.as_str() == source.name && record.namespace == self.item.namespace
         });
         match versions.max_by_key(|record| record.version) {

@@ -34,7 +34,7 @@ fn with_values<T>(knows_secrets: bool, run: impl FnOnce(Values<'_>) -> T) -> T {
         config(4, "other", "foreign", &[]),
     ];
     let view = ClusterView {
-        data: Arc::new(records.into_iter().map(|record| (record.id, record)).collect()),
+        data: records.into_iter().map(|record| (record.id, Arc::new(record))).collect(),
         ..ClusterView::default()
     };
     run(Values {
@@ -140,7 +140,7 @@ fn the_size_limit_covers_all_volumes_of_a_pod_and_their_directories() {
     let content = vec![0; 1_000_000];
     let record = config(1, "shop", "large", &[("full", content.as_slice()), ("empty", b"")]);
     let view = Arc::new(ClusterView {
-        data: Arc::new([(record.id, record)].into_iter().collect()),
+        data: imbl::OrdMap::unit(record.id, Arc::new(record)),
         ..ClusterView::default()
     });
     let fits = |volumes: usize, key: &str, path: &str| {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_model::assignment::{
-    Assignment, AssignmentKey, FrontendAssignment, FrontendDelta, NodeAssignment, PeerAssignment, ReplicaAssignment,
+    Assignment, AssignmentKey, FrontendAssignment, FrontendDelta, GatewayAssignment, NodeAssignment, PeerAssignment, ReplicaAssignment, RouteAssignment,
 };
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_model::object::DataRecord;
@@ -24,7 +24,9 @@ pub struct AssignmentSet {
     replicas: OrdMap<ReplicaId, Arc<ReplicaAssignment>>,
     services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     peers: OrdMap<NodeId, Arc<PeerAssignment>>,
-    data: Arc<BTreeMap<DataId, DataRecord>>,
+    data: OrdMap<DataId, Arc<DataRecord>>,
+    routes: OrdMap<ServiceId, Arc<RouteAssignment>>,
+    gateways: OrdMap<ServiceId, Arc<GatewayAssignment>>,
     /// Item hashes from the leader, which distinguish versions of an item. Unknown for items loaded from disk.
     hashes: BTreeMap<AssignmentKey, u64>,
 }
@@ -176,7 +178,9 @@ impl AssignmentSet {
             Assignment::Replica(replica) => drop(self.replicas.insert(replica.id, Arc::new(replica))),
             Assignment::Frontend(service) => drop(self.services.insert(service.id, service)),
             Assignment::Peer(peer) => drop(self.peers.insert(peer.id, Arc::new(peer))),
-            Assignment::Data(record) => drop(Arc::make_mut(&mut self.data).insert(record.id, record)),
+            Assignment::Data(record) => drop(self.data.insert(record.id, Arc::new(record))),
+            Assignment::Route(route) => drop(self.routes.insert(route.id, route)),
+            Assignment::Gateway(gateway) => drop(self.gateways.insert(gateway.id, gateway)),
         }
     }
 
@@ -188,7 +192,9 @@ impl AssignmentSet {
             AssignmentKey::Replica(id) => self.replicas.remove(id).is_some(),
             AssignmentKey::Frontend(id) => self.services.remove(id).is_some(),
             AssignmentKey::Peer(id) => self.peers.remove(id).is_some(),
-            AssignmentKey::Data(id) => self.data.contains_key(id) && Arc::make_mut(&mut self.data).remove(id).is_some(),
+            AssignmentKey::Data(id) => self.data.remove(id).is_some(),
+            AssignmentKey::Route(id) => self.routes.remove(id).is_some(),
+            AssignmentKey::Gateway(id) => self.gateways.remove(id).is_some(),
         }
     }
 
@@ -199,6 +205,8 @@ impl AssignmentSet {
             AssignmentKey::Frontend(id) => self.services.contains_key(id),
             AssignmentKey::Peer(id) => self.peers.contains_key(id),
             AssignmentKey::Data(id) => self.data.contains_key(id),
+            AssignmentKey::Route(id) => self.routes.contains_key(id),
+            AssignmentKey::Gateway(id) => self.gateways.contains_key(id),
         }
     }
 
@@ -208,7 +216,10 @@ impl AssignmentSet {
         let services = self.services.keys().map(|id| AssignmentKey::Frontend(*id));
         let peers = self.peers.keys().map(|id| AssignmentKey::Peer(*id));
         let data = self.data.keys().map(|id| AssignmentKey::Data(*id));
-        node.chain(replicas).chain(services).chain(peers).chain(data)
+        let routes = self.routes.keys().map(|id| AssignmentKey::Route(*id));
+        let gateways = self.gateways.keys().map(|id| AssignmentKey::Gateway(*id));
+        let ingress = routes.chain(gateways);
+        node.chain(replicas).chain(services).chain(peers).chain(data).chain(ingress)
     }
 
     /// Returns all items, for persisting.
@@ -221,8 +232,11 @@ impl AssignmentSet {
             .peers
             .values()
             .map(|peer| Assignment::Peer(PeerAssignment::clone(peer)));
-        let data = self.data.values().cloned().map(Assignment::Data);
-        node.chain(replicas).chain(services).chain(peers).chain(data).collect()
+        let data = self.data.values().map(|record| Assignment::Data(DataRecord::clone(record)));
+        let routes = self.routes.values().cloned().map(Assignment::Route);
+        let gateways = self.gateways.values().cloned().map(Assignment::Gateway);
+        let ingress = routes.chain(gateways);
+        node.chain(replicas).chain(services).chain(peers).chain(data).chain(ingress).collect()
     }
 
     /// Returns the node's own assignment, or `None` before the first full set.
@@ -250,7 +264,7 @@ impl AssignmentSet {
 
     /// Returns the configs and secrets.
     #[must_use]
-    pub const fn data(&self) -> &Arc<BTreeMap<DataId, DataRecord>> {
+    pub const fn data(&self) -> &OrdMap<DataId, Arc<DataRecord>> {
         &self.data
     }
 
@@ -258,6 +272,18 @@ impl AssignmentSet {
     #[must_use]
     pub const fn services(&self) -> &OrdMap<ServiceId, Arc<FrontendAssignment>> {
         &self.services
+    }
+
+    /// Returns the stored routes. Only an ingress node has any.
+    #[must_use]
+    pub const fn routes(&self) -> &OrdMap<ServiceId, Arc<RouteAssignment>> {
+        &self.routes
+    }
+
+    /// Returns the gateways.
+    #[must_use]
+    pub const fn gateways(&self) -> &OrdMap<ServiceId, Arc<GatewayAssignment>> {
+        &self.gateways
     }
 
     /// Returns the other nodes.
@@ -270,7 +296,7 @@ impl AssignmentSet {
 fn replica_of(key: AssignmentKey) -> Option<ReplicaId> {
     match key {
         AssignmentKey::Replica(id) => Some(id),
-        AssignmentKey::Node | AssignmentKey::Frontend(_) | AssignmentKey::Peer(_) | AssignmentKey::Data(_) => None,
+        AssignmentKey::Node | AssignmentKey::Frontend(_) | AssignmentKey::Peer(_) | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => None,
     }
 }
 

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gantry_model::assignment::{FrontendAssignment, GatewayAssignment, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment, RouteAssignment};
+use gantry_model::assignment::{
+    FrontendAssignment, GatewayAssignment, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment,
+    RouteAssignment,
+};
 use gantry_model::object::DataRecord;
 use gantry_model::phase::Desired;
 use gantry_model::{DataId, Name, NodeId, ReplicaId, ServiceId};

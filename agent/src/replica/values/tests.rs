@@ -34,7 +34,10 @@ fn with_values<T>(knows_secrets: bool, run: impl FnOnce(Values<'_>) -> T) -> T {
         config(4, "other", "foreign", &[]),
     ];
     let view = ClusterView {
-        data: records.into_iter().map(|record| (record.id, Arc::new(record))).collect(),
+        data: records
+            .into_iter()
+            .map(|record| (record.id, Arc::new(record)))
+            .collect(),
         ..ClusterView::default()
     };
     run(Values {

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_model::assignment::{
-    Assignment, AssignmentKey, FrontendAssignment, FrontendDelta, GatewayAssignment, NodeAssignment, PeerAssignment, ReplicaAssignment, RouteAssignment,
+    Assignment, AssignmentKey, FrontendAssignment, FrontendDelta, GatewayAssignment, NodeAssignment, PeerAssignment,
+    ReplicaAssignment, RouteAssignment,
 };
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_model::object::DataRecord;
@@ -219,7 +220,11 @@ impl AssignmentSet {
         let routes = self.routes.keys().map(|id| AssignmentKey::Route(*id));
         let gateways = self.gateways.keys().map(|id| AssignmentKey::Gateway(*id));
         let ingress = routes.chain(gateways);
-        node.chain(replicas).chain(services).chain(peers).chain(data).chain(ingress)
+        node.chain(replicas)
+            .chain(services)
+            .chain(peers)
+            .chain(data)
+            .chain(ingress)
     }
 
     /// Returns all items, for persisting.
@@ -232,11 +237,19 @@ impl AssignmentSet {
             .peers
             .values()
             .map(|peer| Assignment::Peer(PeerAssignment::clone(peer)));
-        let data = self.data.values().map(|record| Assignment::Data(DataRecord::clone(record)));
+        let data = self
+            .data
+            .values()
+            .map(|record| Assignment::Data(DataRecord::clone(record)));
         let routes = self.routes.values().cloned().map(Assignment::Route);
         let gateways = self.gateways.values().cloned().map(Assignment::Gateway);
         let ingress = routes.chain(gateways);
-        node.chain(replicas).chain(services).chain(peers).chain(data).chain(ingress).collect()
+        node.chain(replicas)
+            .chain(services)
+            .chain(peers)
+            .chain(data)
+            .chain(ingress)
+            .collect()
     }
 
     /// Returns the node's own assignment, or `None` before the first full set.
@@ -296,7 +309,12 @@ impl AssignmentSet {
 fn replica_of(key: AssignmentKey) -> Option<ReplicaId> {
     match key {
         AssignmentKey::Replica(id) => Some(id),
-        AssignmentKey::Node | AssignmentKey::Frontend(_) | AssignmentKey::Peer(_) | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => None,
+        AssignmentKey::Node
+        | AssignmentKey::Frontend(_)
+        | AssignmentKey::Peer(_)
+        | AssignmentKey::Data(_)
+        | AssignmentKey::Route(_)
+        | AssignmentKey::Gateway(_) => None,
     }
 }
 

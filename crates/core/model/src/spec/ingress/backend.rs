@@ -64,6 +64,16 @@ impl WeightedBackend {
         let own = self.target.as_ref().filter(|target| target.frontend.is_none());
         own.map(|target| target.port)
     }
+
+    /// Returns its frontend and port, such as `web:80`. `owner` is the name of the service or route that has the rule.
+    #[must_use]
+    pub fn describe(&self, owner: &Name) -> String {
+        match (&self.target, self.own_port()) {
+            (_, Some(port)) => format!("{owner}:{port}"),
+            (Some(target), None) => target.to_string(),
+            (None, None) => "invalid reference".to_string(),
+        }
+    }
 }
 
 impl From<BackendRef> for WeightedBackend {

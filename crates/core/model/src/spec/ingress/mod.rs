@@ -24,7 +24,7 @@ pub use pattern::{HOST_LENGTH_MAX, HostPattern, PathPattern, PatternError, Regex
 pub use protection::{BasicAuth, ForwardAuth, Protections, RateLimit};
 pub use tls::{ACME_DIRECTORY, Acme, AcmeDns, IngressTls, SecretRef};
 
-use crate::{BoxedOrDefault, ByteSize, DurationMs};
+use crate::{BoxedOrDefault, ByteSize, DurationMs, Name};
 
 /// Default timeout for the start of a response, as nginx's `proxy_read_timeout`.
 pub const INGRESS_TIMEOUT: DurationMs = DurationMs::secs(60);
@@ -193,6 +193,31 @@ impl IngressRule {
         self.backends.iter().find_map(WeightedBackend::own_port)
     }
 
+    /// Describes in one line what the rule does with a request, such as `web:80`. `owner` is the name of its service or route.
+    #[must_use]
+    pub fn action(&self, owner: &Name) -> String {
+        let describe = |backend: &WeightedBackend| match self.backends.len() {
+            1 => backend.describe(owner),
+            _ => format!("{} (weight {})", backend.describe(owner), backend.weight),
+        };
+        let mut parts: Vec<String> = match (&self.filters.fixed_response, &self.filters.redirect) {
+            (Some(response), _) => return format!("status {}", response.status),
+            (None, Some(redirect)) => vec![match (redirect.scheme, &redirect.host) {
+                (Some(scheme), Some(host)) => format!("redirect to {}", redirect.origin(scheme, host, 0)),
+                (None, Some(host)) => format!("redirect to {host}"),
+                (Some(scheme), None) => format!("redirect to {scheme}"),
+                (None, None) => "redirect".to_string(),
+            }],
+            (None, None) => self.backends.iter().map(describe).collect(),
+        };
+        if parts.is_empty() {
+            let redirects = !self.filters.url_redirects.is_empty() || self.filters.requires_https;
+            return if redirects { "redirect" } else { "no backend" }.to_string();
+        }
+        parts.extend(self.filters.requires_https.then(|| "HTTPS only".to_string()));
+        parts.join(", ")
+    }
+
     /// Iterates over the references of the backends, the mirrors and the authentication service.
     pub fn backend_refs(&self) -> impl Iterator<Item = &BackendRef> {
         let mirrors = self.filters.mirrors.iter().map(|mirror| &mirror.backend);
@@ -257,7 +282,6 @@ impl fmt::Display for IngressRule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Name;
 
     #[test]
     fn every_reference_is_listed_and_a_rule_round_trips() {
@@ -281,6 +305,9 @@ mod tests {
             ..BasicAuth::default()
         });
         rule.tls = Some(IngressTls::from_secret(SecretRef::new(name("certificate"))));
+        rule.backends.push(BackendRef::own(8080).into());
+        assert_eq!(rule.action(&name("own")), "web:80 (weight 1), own:8080 (weight 1)");
+        rule.backends.pop();
         assert_eq!((rule.backend_refs().count(), rule.backend_refs_mut().count()), (3, 3));
         assert_eq!((rule.secrets().count(), rule.secrets_mut().count()), (5, 5));
         let text = serde_json::to_string(&rule).expect("rule serializes");

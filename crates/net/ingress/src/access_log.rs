@@ -1,4 +1,4 @@
-//! The access log: one JSON line per request, written by a dedicated thread.
+//! The access log: one JSON line per request, relayed connection or UDP session, written by a dedicated thread.
 //!
 //! **Invariant:** a slow or full disk never delays a request. Lines that do not fit in the queue are dropped and
 //! counted.
@@ -14,11 +14,14 @@ use serde::Serialize;
 
 use crate::limits::{LOG_BYTES_MAX, LOG_QUEUE_LEN};
 
-/// An access log entry.
+/// The entry of a request.
 #[derive(Debug, Serialize)]
 pub(crate) struct LogEntry<'a> {
     pub(crate) time_ms: u64,
     pub(crate) client: std::net::IpAddr,
+    pub(crate) port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) gateway: Option<&'a str>,
     pub(crate) method: &'a str,
     pub(crate) scheme: &'a str,
     pub(crate) host: &'a str,
@@ -33,6 +36,28 @@ pub(crate) struct LogEntry<'a> {
     pub(crate) service: &'a str,
     pub(crate) replica: Option<String>,
     pub(crate) attempts: u32,
+}
+
+/// The entry of a relayed connection or a UDP session.
+#[derive(Debug, Serialize)]
+pub(crate) struct StreamEntry {
+    pub(crate) time_ms: u64,
+    pub(crate) client: std::net::IpAddr,
+    pub(crate) port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) gateway: Option<String>,
+    pub(crate) scheme: &'static str,
+    /// The TLS server name.
+    pub(crate) host: String,
+    /// Sent to the client.
+    pub(crate) bytes: u64,
+    /// Received from the client.
+    pub(crate) received_bytes: u64,
+    pub(crate) duration_us: u64,
+    pub(crate) service: String,
+    pub(crate) replica: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) error: Option<String>,
 }
 
 /// The handle through which workers write to the log.
@@ -61,7 +86,7 @@ impl AccessLog {
         })
     }
 
-    pub(crate) fn write(&self, line: &LogEntry<'_>) {
+    pub(crate) fn write(&self, line: &impl Serialize) {
         let mut text = serde_json::to_vec(line).expect("log entries are always serializable");
         text.push(b'\n');
         if self.lines.try_send(text).is_err() {

@@ -9,6 +9,7 @@ use hyper::{Method, Uri, Version};
 use crate::access_log::LogEntry;
 use crate::client::Client;
 use crate::context::Shared;
+use crate::port::Port;
 use crate::stats::RouteStats;
 use crate::target;
 
@@ -16,6 +17,7 @@ use crate::target;
 pub(crate) struct AccessRecord {
     common: Arc<Shared>,
     client: std::net::IpAddr,
+    port: Arc<Port>,
     scheme: &'static str,
     method: Method,
     host: String,
@@ -41,6 +43,7 @@ impl AccessRecord {
         Self {
             common: Arc::clone(common),
             client: client.origin.address,
+            port: client.entrance.port(),
             scheme: client.origin.scheme(),
             method: request.method.clone(),
             host: host.unwrap_or_default().into_owned(),
@@ -61,6 +64,8 @@ impl AccessRecord {
         log.write(&LogEntry {
             time_ms: self.common.env.now().0,
             client: self.client,
+            port: self.port.number,
+            gateway: self.port.gateway.as_deref(),
             method: self.method.as_str(),
             scheme: self.scheme,
             host: &self.host,

@@ -1,20 +1,26 @@
-//! TLS certificates by host, selected by SNI (RFC 6066).
+//! The certificates of the default rules and of gateways, selected by SNI (RFC 6066).
 //!
 //! **Invariant:** a client that sends no server name, or one without a certificate, never receives another host's
 //! certificate.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
-use gantry_model::spec::HostPattern;
-use rustls::ServerConfig;
+use gantry_dialer::AltNames;
+use gantry_model::DataId;
+use gantry_model::object::DataRecord;
+use gantry_model::resource::ClientValidation;
+use gantry_model::spec::{HostPattern, IngressTls, SecretRef};
+use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs;
-use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::server_tls::ClientPolicy;
+use crate::snapshot::IngressSnapshot;
 
 /// An error in a certificate secret.
 #[derive(Debug, thiserror::Error)]
@@ -33,85 +39,186 @@ pub enum CertificateError {
     Unusable(#[source] rustls::Error),
 }
 
+/// A certificate chain and its key.
+pub(crate) struct Certificate {
+    pub(crate) key: Arc<CertifiedKey>,
+    names: AltNames,
+}
+
+impl Certificate {
+    fn parse(chain: &[u8], key: &[u8]) -> Result<Self, CertificateError> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
+        let chain = chain.map_err(CertificateError::Certificates)?;
+        let names = AltNames::of(chain.first().ok_or(CertificateError::NoCertificate)?);
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(CertificateError::Key)?;
+        let key = CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider());
+        let key = Arc::new(key.map_err(CertificateError::Unusable)?);
+        Ok(Self { key, names })
+    }
+
+    /// Loads a certificate from its secret, which also has the key unless `key` is set. An error is the reason.
+    pub(crate) fn load(snapshot: &IngressSnapshot, chain: &SecretRef, key: Option<&SecretRef>) -> Result<Self, String> {
+        let pem = |reference: &SecretRef| {
+            secret(snapshot, reference).map(|record| {
+                // A Kubernetes secret may also have `ca.crt`, which is not the start of the chain.
+                match (record.data.get("tls.crt"), record.data.get("tls.key")) {
+                    (Some(chain), Some(key)) => [chain.0.as_slice(), key.0.as_slice()].join(&b'\n'),
+                    _ => record.bundle(),
+                }
+            })
+        };
+        Self::parse(&pem(chain)?, &pem(key.unwrap_or(chain))?).map_err(|error| crate::with_source(&error))
+    }
+
+    /// Returns the best of a listener's certificates for a client: one that it supports, with its exact server name or else a
+    /// wildcard for it, and of those the first.
+    pub(crate) fn choose<'a>(all: &'a [Arc<Self>], name: &str, schemes: &[SignatureScheme]) -> Option<&'a Arc<Self>> {
+        all.iter().min_by_key(|certificate| {
+            let is_supported = certificate.key.key.choose_scheme(schemes).is_some();
+            let is_exact = certificate.names.hosts.iter().any(|host| host == name);
+            Reverse((is_supported, is_exact, certificate.names.covers(name)))
+        })
+    }
+}
+
+/// Returns the content of a secret. An error is the reason.
+pub(crate) fn secret<'a>(snapshot: &'a IngressSnapshot, reference: &SecretRef) -> Result<&'a Arc<DataRecord>, String> {
+    let record = reference.id.and_then(|id| snapshot.secrets.get(&id));
+    record.ok_or_else(|| "not available on this node".to_string())
+}
+
+/// The versions of the secrets of a chain and its key.
+type Versions = (Option<DataId>, Option<DataId>);
+
+fn versions(tls: &IngressTls) -> Versions {
+    (tls.secret.id, tls.key.as_ref().unwrap_or(&tls.secret).id)
+}
+
 /// The certificates of a table.
 #[derive(Default, Clone)]
 pub struct Certificates {
-    exact: HashMap<String, Arc<CertifiedKey>>,
-    wildcard: HashMap<String, Arc<CertifiedKey>>,
-    any: Option<Arc<CertifiedKey>>,
+    /// For the default rules. The hosts without a certificate pass TLS through.
+    by_host: HashMap<HostPattern, Option<Arc<Certificate>>>,
+    loaded: HashMap<Versions, Arc<Certificate>>,
+    policies: HashMap<ClientValidation, Arc<ClientPolicy>>,
 }
 
 impl fmt::Debug for Certificates {
     /// Omits the keys.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Certificates({})", self.exact.len() + self.wildcard.len())
+        write!(formatter, "Certificates({})", self.loaded.len())
     }
 }
 
 impl Certificates {
-    /// Adds a host's PEM certificate chain and key. The first certificate added for a host wins.
+    /// Returns the certificates of a snapshot, and an error message for each unusable one. Only new versions are parsed.
+    #[must_use]
+    pub fn updated(&self, snapshot: &IngressSnapshot) -> (Self, Vec<String>) {
+        let mut next = Self::default();
+        let mut problems = Vec::new();
+        next.load_defaults(self, snapshot, &mut problems);
+        for gateway in snapshot.gateways.values() {
+            for listener in &gateway.listeners {
+                let owner = || {
+                    format!(
+                        "listener {} of gateway {}/{}",
+                        listener.name, gateway.namespace, gateway.name
+                    )
+                };
+                for tls in &listener.certificates {
+                    if let Err(reason) = next.load(self, snapshot, tls) {
+                        problems.push(format!("secret {} of {}: {reason}", tls.secret.source, owner()));
+                    }
+                }
+                let Some(validation) = &listener.client_validation else {
+                    continue;
+                };
+                let policy = next.policies.entry(validation.clone());
+                if policy.or_insert_with(|| self.policy(validation)).is_unusable {
+                    problems.push(format!(
+                        "{} admits no client: its CA bundle has no valid certificate",
+                        owner()
+                    ));
+                }
+            }
+        }
+        problems.dedup();
+        (next, problems)
+    }
+
+    /// Gives each host of the default rules the certificate of its oldest rule, unless a rule passes it through.
+    fn load_defaults(&mut self, previous: &Self, snapshot: &IngressSnapshot, problems: &mut Vec<String>) {
+        let of_services = snapshot.frontends.values().filter_map(|service| {
+            let ingress = service.ingress.as_ref()?;
+            Some(((ingress.created_at, &service.namespace, &service.name), &ingress.rules))
+        });
+        let routes = snapshot.routes.values().filter(|route| route.attachments.is_empty());
+        let of_routes = routes.map(|route| ((route.created_at, &route.namespace, &route.name), &route.rules));
+        let mut rules = Vec::new();
+        for (source, of_source) in of_services.chain(of_routes) {
+            let with_tls = of_source.iter().filter(|rule| rule.is_stream || rule.tls.is_some());
+            rules.extend(with_tls.map(|rule| (source, rule)));
+        }
+        rules.sort_by_key(|(source, _)| *source);
+        for ((_, namespace, name), rule) in rules {
+            let Some(tls) = rule.tls.as_ref().filter(|_| !rule.is_stream) else {
+                self.by_host.insert(rule.host.clone(), None);
+                continue;
+            };
+            match self.load(previous, snapshot, tls) {
+                Ok(None) => {}
+                Ok(certificate) => {
+                    self.by_host.entry(rule.host.clone()).or_insert(certificate);
+                }
+                Err(reason) => problems.push(format!(
+                    "secret {} of {namespace}/{name} for {}: {reason}",
+                    tls.secret.source, rule.host
+                )),
+            }
+        }
+    }
+
+    /// Returns `None` while the cluster obtains the certificate, whose status `explain` shows.
+    fn load(
+        &mut self,
+        previous: &Self,
+        snapshot: &IngressSnapshot,
+        tls: &IngressTls,
+    ) -> Result<Option<Arc<Certificate>>, String> {
+        if tls.acme.is_some() && tls.secret.id.is_none() {
+            return Ok(None);
+        }
+        let certificate = match self.of(tls).or_else(|| previous.of(tls)) {
+            Some(certificate) => Arc::clone(certificate),
+            None => Arc::new(Certificate::load(snapshot, &tls.secret, tls.key.as_ref())?),
+        };
+        self.loaded.insert(versions(tls), Arc::clone(&certificate));
+        Ok(Some(certificate))
+    }
+
+    /// Adds a PEM certificate chain and key for a host of the default rules. The first certificate added for a host wins.
     ///
     /// # Errors
     /// Fails if the certificate or key is unusable.
     pub fn add(&mut self, host: &HostPattern, chain: &[u8], key: &[u8]) -> Result<(), CertificateError> {
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
-        let chain = chain.map_err(CertificateError::Certificates)?;
-        if chain.is_empty() {
-            return Err(CertificateError::NoCertificate);
-        }
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(CertificateError::Key)?;
-        let usable = CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider());
-        let usable = Arc::new(usable.map_err(CertificateError::Unusable)?);
-        match host {
-            HostPattern::Exact(host) => {
-                self.exact.entry(host.clone()).or_insert(usable);
-            }
-            HostPattern::Wildcard(parent) => {
-                self.wildcard.entry(parent.clone()).or_insert(usable);
-            }
-            HostPattern::Any => {
-                self.any.get_or_insert(usable);
-            }
-        }
+        let certificate = Arc::new(Certificate::parse(chain, key)?);
+        self.by_host.entry(host.clone()).or_insert(Some(certificate));
         Ok(())
     }
 
-    fn find(&self, host: &str) -> Option<(HostPattern, &Arc<CertifiedKey>)> {
-        if let Some(certificate) = self.exact.get(host) {
-            return Some((HostPattern::Exact(host.to_string()), certificate));
-        }
-        if let Some((_, parent)) = host.split_once('.')
-            && let Some(certificate) = self.wildcard.get(parent)
-        {
-            return Some((HostPattern::Wildcard(parent.to_string()), certificate));
-        }
-        self.any.as_ref().map(|certificate| (HostPattern::Any, certificate))
+    /// Returns the most specific hosts of the default rules for a server name, and their certificate unless they pass TLS through.
+    pub(crate) fn find(&self, name: &str) -> Option<(&HostPattern, Option<&Arc<Certificate>>)> {
+        let patterns = HostPattern::all_matching(name);
+        let (pattern, certificate) = patterns.iter().find_map(|host| self.by_host.get_key_value(host))?;
+        Some((pattern, certificate.as_ref()))
     }
 
-    /// Returns the pattern of the certificate that covers a host. A request for a host with a different certificate
-    /// than its connection is misdirected (RFC 9110, 15.5.20).
-    pub(crate) fn pattern(&self, host: &str) -> Option<HostPattern> {
-        self.find(host).map(|(pattern, _)| pattern)
+    pub(crate) fn of(&self, tls: &IngressTls) -> Option<&Arc<Certificate>> {
+        self.loaded.get(&versions(tls))
     }
-}
 
-/// The active certificates.
-#[derive(Debug, Default)]
-pub(crate) struct CertificateResolver(pub(crate) ArcSwap<Certificates>);
-
-impl ResolvesServerCert for CertificateResolver {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let certificates = self.0.load();
-        let name = hello.server_name().unwrap_or_default().to_ascii_lowercase();
-        certificates.find(&name).map(|(_, certificate)| Arc::clone(certificate))
+    pub(crate) fn policy(&self, validation: &ClientValidation) -> Arc<ClientPolicy> {
+        let known = self.policies.get(validation).cloned();
+        known.unwrap_or_else(|| Arc::new(ClientPolicy::new(Some(validation))))
     }
-}
-
-/// Returns the TLS configuration: TLS 1.2 and 1.3, with HTTP/2 preferred.
-pub(crate) fn tls_config(resolver: Arc<CertificateResolver>) -> Result<ServerConfig, rustls::Error> {
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let mut config = builder.with_no_client_auth().with_cert_resolver(resolver);
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(config)
 }

@@ -3,26 +3,70 @@
 //! Pings cannot do that: a client that reads a response slowly finds the ping only after the data that was sent before it, and would be
 //! disconnected while it is still reading.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::spec::HostPattern;
+use rustls_pki_types::CertificateDer;
 
 use crate::headers::Origin;
 use crate::limits::{BUFFERED_BYTES_MAX, READ_BYTES_PER_SECOND_MIN};
+use crate::port::{Entrance, Responder};
+use crate::scope::Scope;
+use crate::server_tls::ClientPolicy;
 use crate::slots::Slot;
 use crate::socket::CloseState;
 
 /// State shared by the requests of one connection.
 pub(crate) struct Client {
     pub(crate) origin: Origin,
-    /// The pattern of the certificate presented to the client, or `None` without TLS.
-    pub(crate) certificate: Option<HostPattern>,
+    pub(crate) entrance: Rc<Entrance>,
+    pub(crate) tls: Option<Box<TlsClient>>,
     pub(crate) slot: Slot,
     pub(crate) activity: Activity,
     pub(crate) close_state: Arc<CloseState>,
+}
+
+/// What a client has sent in its TLS handshake.
+#[derive(Default)]
+pub(crate) struct TlsClient {
+    /// In lower case; empty if there was none.
+    pub(crate) server_name: String,
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    /// The policy that has last admitted the chain.
+    pub(crate) admitted_by: RefCell<Option<Arc<ClientPolicy>>>,
+}
+
+impl Client {
+    /// Returns the routes that may get a request for a host. It uses the current listeners, so a connection survives their changes
+    /// unless a new handshake would have another outcome.
+    pub(crate) fn scope(&self, host: &str) -> Scope {
+        let port = self.entrance.port.borrow();
+        let listener = port.listener(host).filter(|listener| !listener.protocol.is_stream());
+        let mut scope = port.scope(listener);
+        if let Some(tls) = &self.tls {
+            scope.is_misdirected = port.is_misdirected(&tls.server_name, host);
+            let policy = listener.and_then(|listener| listener.policy.as_ref());
+            if policy.is_some_and(|policy| !tls.is_admitted_by(policy)) {
+                scope.listener = None;
+                // A default rule's handshake does not ask for a certificate.
+                scope.is_misdirected |= matches!(port.responder(host), Some(Responder::Gateway(_)));
+            }
+        }
+        scope
+    }
+}
+
+impl TlsClient {
+    fn is_admitted_by(&self, policy: &Arc<ClientPolicy>) -> bool {
+        let mut admitted_by = self.admitted_by.borrow_mut();
+        if admitted_by.as_ref().is_some_and(|last| Arc::ptr_eq(last, policy)) {
+            return true;
+        }
+        *admitted_by = policy.admits(&self.chain).then(|| Arc::clone(policy));
+        admitted_by.is_some()
+    }
 }
 
 /// What the requests of a connection have done.

@@ -1,29 +1,38 @@
-//! Serves a client connection: optional TLS, HTTP version detection, and shutdown.
+//! Serves a client connection: the PROXY protocol, TLS, the choice between HTTP and a relay, and shutdown.
 //!
 //! The TLS and HTTP/2 futures are boxed, because their kilobytes of state would otherwise be part of every connection's
 //! task and be copied with it.
 
 use std::convert::Infallible;
 use std::io;
-use std::net::TcpStream;
+use std::net::{IpAddr, TcpStream};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use gantry_model::resource::ListenerProtocol;
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsAcceptor;
+use rustls::server::Accepted;
+use rustls::sign::SingleCertAndKey;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
+use tokio_rustls::server::{StartHandshake, TlsStream};
 
-use crate::client::{Activity, Client};
+use crate::certificates::Certificate;
+use crate::client::{Activity, Client, TlsClient};
 use crate::headers::{self, Origin};
 use crate::limits::SHUTDOWN_READ_TIMEOUT;
 use crate::peek::Peeked;
+use crate::port::{Entrance, Listener, Mode, Responder};
+use crate::proxy_protocol;
+use crate::relay::Relay;
 use crate::request;
 use crate::response_body::ServerBody;
+use crate::server_tls::{self, UNRECOGNIZED_NAME};
 use crate::slots::Slot;
 use crate::socket::Socket;
 use crate::upstream::LocalExecutor;
@@ -34,42 +43,120 @@ const WINDOWS_BYTES: (u32, u32) = (256 << 10, 1 << 20);
 /// Hyper's default header limit. Setting any limit explicitly makes it copy 6 KiB per request.
 const HYPER_HEADERS_MAX: usize = 100;
 
+/// An accepted connection.
+pub(crate) struct Arrival {
+    pub(crate) stream: TcpStream,
+    pub(crate) peer: IpAddr,
+    pub(crate) entrance: Rc<Entrance>,
+    pub(crate) slot: Slot,
+}
+
 /// Serves a connection until the client or the worker closes it.
-pub(crate) async fn serve(worker: Rc<Worker>, stream: TcpStream, slot: Slot, is_https: bool) {
-    let client = Client {
-        origin: Origin::new(slot.client, is_https, &worker.common.trusted),
-        certificate: None,
-        slot,
-        activity: Activity::default(),
-        close_state: Arc::default(),
-    };
-    let socket = Socket::new(stream, Arc::clone(&client.close_state));
-    let result = if is_https {
-        Box::pin(serve_tls(&worker, socket, client)).await
-    } else {
-        serve_plain(&worker, socket, client).await
-    };
-    if let Err(error) = result {
+pub(crate) async fn serve(worker: Rc<Worker>, arrival: Arrival) {
+    if let Err(error) = identify_and_serve(&worker, arrival).await {
         tracing::debug!(%error, "client connection failed");
     }
 }
 
-async fn serve_plain(worker: &Rc<Worker>, socket: Socket, client: Client) -> io::Result<()> {
-    match read_preface(worker, socket).await? {
-        (stream, true) => Box::pin(serve_http2(worker, stream, Rc::new(client))).await,
-        (stream, false) => serve_http1(worker, stream, &Rc::new(client)).await,
+async fn identify_and_serve(worker: &Rc<Worker>, mut arrival: Arrival) -> io::Result<()> {
+    let common = &worker.common;
+    let close_state = Arc::default();
+    let mut stream = Peeked::new(Socket::new(arrival.stream, Arc::clone(&close_state)));
+    let mut address = arrival.peer.to_canonical();
+    let mut trusted = common.trusted.as_slice();
+    if common.proxy_protocol.iter().any(|peers| peers.contains(address)) {
+        match Box::pin(first_bytes(
+            worker,
+            &arrival.entrance,
+            proxy_protocol::read(&mut stream),
+        ))
+        .await?
+        {
+            Some(client) => address = client.to_canonical(),
+            // The headers are those of an unknown client, not of the load balancer.
+            None => trusted = &[],
+        }
+    }
+    if !arrival.slot.admit(address) {
+        return Ok(());
+    }
+    let mode = arrival.entrance.port.borrow().mode;
+    let client = Client {
+        origin: Origin::new(address, mode == Mode::Tls, trusted),
+        entrance: arrival.entrance,
+        tls: None,
+        slot: arrival.slot,
+        activity: Activity::default(),
+        close_state,
+    };
+    match mode {
+        Mode::Http => {
+            let is_http2 = first_bytes(worker, &client.entrance, stream.is_http2()).await?;
+            if is_http2 {
+                Box::pin(serve_http2(worker, stream, Rc::new(client))).await
+            } else {
+                serve_http1(worker, stream, &Rc::new(client)).await
+            }
+        }
+        Mode::Tls => Box::pin(serve_tls(worker, stream, client)).await,
+        Mode::Tcp | Mode::Udp => {
+            let port = client.entrance.port();
+            Box::pin(Relay::new(worker, &client, &port, port.listener("")).run(stream)).await
+        }
     }
 }
 
-async fn serve_tls(worker: &Rc<Worker>, socket: Socket, mut client: Client) -> io::Result<()> {
-    let common = &worker.common;
-    let acceptor = TlsAcceptor::from(Arc::clone(&common.tls));
-    let stream = tokio::time::timeout(common.limits.head_timeout, acceptor.accept(socket)).await??;
+/// Chooses by the server name whether to pass TLS through, or to terminate it for requests or a relay.
+async fn serve_tls(worker: &Rc<Worker>, mut stream: Peeked<Socket>, mut client: Client) -> io::Result<()> {
+    let head_timeout = worker.common.limits.head_timeout;
+    let (hello, length) = timeout(head_timeout, server_tls::read_hello(&mut stream)).await??;
+    let name = hello
+        .client_hello()
+        .server_name()
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    client.tls = Some(Box::new(TlsClient {
+        server_name: name.clone(),
+        ..TlsClient::default()
+    }));
+    let port = client.entrance.port();
+    let (certificates, listener) = match port.responder(&name) {
+        Some(Responder::Default(_, Some(certificate))) => (std::slice::from_ref(certificate), None),
+        Some(Responder::Default(_, None)) => return Relay::new(worker, &client, &port, None).run(stream).await,
+        Some(Responder::Gateway(listener)) => (listener.certificates.as_slice(), Some(listener)),
+        // The clients of a TLSRoute expect an unknown name to close the connection.
+        None if port.has_streams() => return Relay::new(worker, &client, &port, None).run(stream).await,
+        None => (Default::default(), None),
+    };
+    let protocol = listener.map_or(ListenerProtocol::Https, |listener| listener.protocol);
+    if protocol.is_stream() {
+        let relay = Relay::new(worker, &client, &port, listener);
+        if !protocol.terminates_tls() {
+            return relay.run(stream).await;
+        }
+        relay.check()?;
+    }
+    let Some(certificate) = Certificate::choose(certificates, &name, hello.client_hello().signature_schemes()) else {
+        return stream.write_all(UNRECOGNIZED_NAME).await;
+    };
+    stream.consume(length);
+    let stream = handshake(worker, (hello, stream), certificate, listener).await?;
+    if protocol.is_stream() {
+        return Relay::new(worker, &client, &port, listener)
+            .run(Peeked::new(stream))
+            .await;
+    }
     let (_, session) = stream.get_ref();
     let is_http2 = session.alpn_protocol() == Some(b"h2");
-    let name = session.server_name().unwrap_or_default().to_ascii_lowercase();
-    client.certificate = common.certificates.0.load().pattern(&name);
-    let (stream, _) = read_preface(worker, Box::new(stream)).await?;
+    client.tls = Some(Box::new(TlsClient {
+        server_name: name,
+        chain: session.peer_certificates().unwrap_or_default().to_vec(),
+        admitted_by: listener.and_then(|listener| listener.policy.clone()).into(),
+    }));
+    // A long connection must not keep old certificates in memory.
+    drop(port);
+    let mut stream = Peeked::new(stream);
+    first_bytes(worker, &client.entrance, stream.fill()).await?;
     if is_http2 {
         serve_http2(worker, stream, Rc::new(client)).await
     } else {
@@ -77,16 +164,35 @@ async fn serve_tls(worker: &Rc<Worker>, socket: Socket, mut client: Client) -> i
     }
 }
 
-/// Waits for the client's first bytes. A client that connects during worker shutdown is still served if it sends
-/// promptly.
-async fn read_preface<T: AsyncRead + Unpin>(worker: &Worker, stream: T) -> io::Result<(Peeked<T>, bool)> {
+async fn handshake(
+    worker: &Worker,
+    (hello, stream): (Accepted, Peeked<Socket>),
+    certificate: &Certificate,
+    listener: Option<&Listener>,
+) -> io::Result<Box<TlsStream<Peeked<Socket>>>> {
+    let policy = listener.and_then(|listener| listener.policy.as_deref());
+    let mut config = policy.unwrap_or(&worker.common.any_client).config.clone();
+    config.cert_resolver = Arc::new(SingleCertAndKey::from(Arc::clone(&certificate.key)));
+    if listener.is_none_or(|listener| !listener.protocol.is_stream()) {
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    }
+    let accepting = StartHandshake::from_parts(hello, stream).into_stream(Arc::new(config));
+    Ok(Box::new(timeout(worker.common.limits.head_timeout, accepting).await??))
+}
+
+/// Waits for the client's first bytes. A client that connects while its listener closes is still served if it sends promptly.
+async fn first_bytes<T>(
+    worker: &Worker,
+    entrance: &Entrance,
+    read: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     let shutdown_deadline = async {
-        worker.closing.cancelled().await;
+        entrance.closing.cancelled().await;
         tokio::time::sleep(SHUTDOWN_READ_TIMEOUT).await;
     };
     tokio::select! {
         biased;
-        peeked = tokio::time::timeout(worker.common.limits.head_timeout, Peeked::read(stream)) => peeked?,
+        read = timeout(worker.common.limits.head_timeout, read) => read?,
         () = shutdown_deadline => Err(io::ErrorKind::TimedOut.into()),
     }
 }
@@ -126,7 +232,7 @@ where
     tokio::select! {
         biased;
         result = connection.as_mut() => return result.map_err(io::Error::other),
-        () = worker.closing.cancelled() => connection.as_mut().graceful_shutdown(),
+        () = client.entrance.closing.cancelled() => connection.as_mut().graceful_shutdown(),
     }
     connection.await.map_err(io::Error::other)
 }
@@ -160,7 +266,7 @@ where
     tokio::select! {
         biased;
         result = connection.as_mut() => return result.map_err(io::Error::other),
-        () = worker.closing.cancelled() => {}
+        () = client.entrance.closing.cancelled() => {}
         () = activity.until_idle(|| limits.head_timeout) => {}
     }
     // This completes only once the client has acknowledged it.

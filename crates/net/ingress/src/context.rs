@@ -6,21 +6,23 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use gantry_env::Env;
-use gantry_model::net::Ipv4Net;
-use rustls::ServerConfig;
+use gantry_model::net::Cidr;
 
 use crate::access_log::AccessLog;
-use crate::certificates::CertificateResolver;
 use crate::limits::Limits;
+use crate::server_tls::ClientPolicy;
 
 /// State shared by all workers.
 pub(crate) struct Shared {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) limits: Limits,
-    pub(crate) trusted: Vec<Ipv4Net>,
-    pub(crate) certificates: Arc<CertificateResolver>,
-    pub(crate) tls: Arc<ServerConfig>,
+    pub(crate) trusted: Vec<Cidr>,
+    /// The peers whose connections start with a PROXY protocol header.
+    pub(crate) proxy_protocol: Vec<Cidr>,
+    /// The policy of the listeners that do not ask for a client certificate.
+    pub(crate) any_client: ClientPolicy,
     pub(crate) log: Option<AccessLog>,
+    /// Open connections and UDP sessions.
     pub(crate) connections: AtomicU64,
     /// Number of connections per client address, across all workers.
     pub(crate) by_client: Mutex<HashMap<IpAddr, usize>>,

@@ -7,6 +7,7 @@ use socket2::TcpKeepalive;
 
 /// Limits of an ingress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Limits {
     /// Maximum concurrent connections across all workers. Further connections wait in the accept queue.
     pub connections: usize,
@@ -32,6 +33,10 @@ pub struct Limits {
     pub non_retryable_idle_max: Duration,
     /// How long a replica that refused a connection is avoided while others are available.
     pub failure_cooldown: Duration,
+    /// Maximum UDP sessions, each of which holds a local port. The listeners get equal shares, and replace their least recently used.
+    pub udp_sessions: usize,
+    /// How long a UDP session lasts without a datagram in either direction, as for a stream in Linux's connection tracking.
+    pub udp_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -50,12 +55,14 @@ impl Default for Limits {
             idle_timeout: Duration::from_millis(4_500),
             non_retryable_idle_max: Duration::from_millis(500),
             failure_cooldown: Duration::from_secs(1),
+            udp_sessions: 8_192,
+            udp_timeout: Duration::from_secs(120),
         }
     }
 }
 
 /// Listen backlog. The kernel caps it at `net.core.somaxconn` (4096).
-pub const BACKLOG: u32 = 4_096;
+pub const BACKLOG: i32 = 4_096;
 /// Ends the idle streams of a client or a replica whose machine is gone, after two minutes. Go's servers take about as long.
 pub const TCP_KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
@@ -69,6 +76,12 @@ pub const READ_BYTES_PER_SECOND_MIN: u64 = 4_000;
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a connected client may take to send its first bytes during shutdown.
 pub const SHUTDOWN_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a TLS handshake with a replica, as in Go's HTTP client.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Size of the buffer for each direction of a relayed connection: one TLS record.
+pub const RELAY_BYTES: usize = 16 << 10;
+/// How long a process that has handed over its sockets still relays the replies of its UDP sessions.
+pub const UDP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between sweeps of idle upstream connections.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a disconnect after a client's last request may go unnoticed. A timer that fires before the next sweep would

@@ -45,23 +45,15 @@ impl Slots {
         }
     }
 
-    /// Reserves a connection slot, unless the client has reached its limit.
-    pub(crate) fn reserve(self: &Rc<Self>, client: IpAddr) -> Option<Slot> {
-        let client = client.to_canonical();
-        let mut by_client = self.by_client();
-        let count = by_client.entry(client).or_default();
-        if *count >= self.common.limits.connections_per_client {
-            return None;
-        }
-        *count += 1;
-        drop(by_client);
+    /// Reserves a connection slot.
+    pub(crate) fn reserve(self: &Rc<Self>) -> Slot {
         self.connections.set(self.connections.get() + 1);
         self.common.connections.fetch_add(1, Relaxed);
-        Some(Slot {
+        Slot {
             slots: Rc::clone(self),
-            client,
+            client: None,
             is_upgraded: Cell::new(false),
-        })
+        }
     }
 
     fn by_client(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
@@ -72,12 +64,26 @@ impl Slots {
 /// A connection slot, released on drop.
 pub(crate) struct Slot {
     slots: Rc<Slots>,
-    pub(crate) client: IpAddr,
+    client: Option<IpAddr>,
     is_upgraded: Cell<bool>,
 }
 
 impl Slot {
-    /// Marks the connection as upgraded, so that it carries no more requests.
+    /// Counts the connection for its client. Returns `false` if the client has reached its limit.
+    pub(crate) fn admit(&mut self, client: IpAddr) -> bool {
+        let common = &self.slots.common;
+        let mut by_client = self.slots.by_client();
+        let count = by_client.entry(client).or_default();
+        if *count >= common.limits.connections_per_client {
+            common.rejected_connections.fetch_add(1, Relaxed);
+            return false;
+        }
+        *count += 1;
+        self.client = Some(client);
+        true
+    }
+
+    /// Marks the connection as upgraded or relayed, so that it needs no more routing.
     pub(crate) fn upgraded(&self) {
         if !self.is_upgraded.replace(true) {
             self.slots.upgraded.set(self.slots.upgraded.get() + 1);
@@ -90,10 +96,12 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let slots = &self.slots;
         let mut by_client = slots.by_client();
-        if let Some(count) = by_client.get_mut(&self.client) {
+        if let Some(client) = &self.client
+            && let Some(count) = by_client.get_mut(client)
+        {
             *count -= 1;
             if *count == 0 {
-                by_client.remove(&self.client);
+                by_client.remove(client);
             }
         }
         drop(by_client);

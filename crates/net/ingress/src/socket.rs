@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -42,6 +43,7 @@ enum Stream {
 pub(crate) struct CloseState {
     is_all_read: AtomicBool,
     is_last_write: AtomicBool,
+    is_aborted: AtomicBool,
 }
 
 impl CloseState {
@@ -53,6 +55,11 @@ impl CloseState {
     /// Marks the last response. The socket is shut down right after the next write.
     pub(crate) fn last_response(&self) {
         self.is_last_write.store(true, Relaxed);
+    }
+
+    /// Makes the connection end with a reset, so that the client does not take what it has received for complete.
+    pub(crate) fn abort(&self) {
+        self.is_aborted.store(true, Relaxed);
     }
 }
 
@@ -93,6 +100,15 @@ impl Socket {
             }
         }
         Pin::new(self.stream.register()?).poll_read(context, into)
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if self.close_state.is_aborted.load(Relaxed) {
+            // This fails only if the connection has ended already.
+            let _ = self.stream.raw().and_then(|raw| raw.set_linger(Some(Duration::ZERO)));
+        }
     }
 }
 
@@ -198,7 +214,7 @@ mod tests {
     async fn connect_and_read(first: &str) -> io::Result<(TcpStream, Socket)> {
         let bound = listener::bind(([127, 0, 0, 1], 0).into())?;
         let listener = Listener::share(&bound)?;
-        let mut client = TcpStream::connect(bound.local_addr()?).await?;
+        let mut client = TcpStream::connect(std::net::TcpListener::from(bound).local_addr()?).await?;
         let (stream, _) = listener.accept().await?;
         assert!(
             stream.nodelay()? && SockRef::from(&stream).keepalive()? && !SockRef::from(&stream).tcp_quickack()?,

@@ -4,7 +4,10 @@
 //! is closed unused.
 
 use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_dialer::{Dialer, Refusal, Scheme, Target};
@@ -16,10 +19,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
+use crate::backend_tls::BackendTls;
 use crate::http1::{Connection, ResponseBody};
-use crate::limits::TCP_KEEPALIVE;
+use crate::limits::{HANDSHAKE_TIMEOUT, TCP_KEEPALIVE};
 use crate::request_body::ClientBody;
-use crate::table::Backend;
+use crate::transport::Stream;
 
 /// A multiplexed HTTP/2 request sender.
 pub(crate) type Http2 = http2::SendRequest<ClientBody>;
@@ -45,19 +49,29 @@ pub(crate) enum ConnectError {
     #[error("connection timed out")]
     TimedOut,
     #[error("failed to connect")]
-    Refused(#[source] std::io::Error),
+    Refused(#[source] io::Error),
     #[error("{0}")]
     Forbidden(Refusal),
     #[error("failed to connect to the external name")]
     External(#[source] gantry_dialer::ConnectError),
+    #[error("TLS handshake failed: {0}")]
+    Tls(io::Error),
     #[error("HTTP/2 handshake failed")]
     Handshake(#[source] hyper::Error),
 }
 
+/// A replica and its listen address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Address {
+    pub(crate) replica: ReplicaId,
+    pub(crate) address: SocketAddr,
+}
+
 /// The connection pool and status of one backend.
 pub(crate) struct Upstream {
-    pub(crate) backend: Backend,
+    pub(crate) address: Address,
     pub(crate) protocol: UpstreamProtocol,
+    tls: Option<Arc<BackendTls>>,
     /// Replaces the address of the backend.
     external: RefCell<Option<(Target, Dialer)>>,
     idle: RefCell<Vec<Idle>>,
@@ -73,10 +87,11 @@ struct Idle {
 }
 
 impl Upstream {
-    pub(crate) fn new(backend: Backend, protocol: UpstreamProtocol) -> Self {
+    pub(crate) fn new(address: Address, protocol: UpstreamProtocol, tls: Option<Arc<BackendTls>>) -> Self {
         Self {
-            backend,
+            address,
             protocol,
+            tls,
             external: RefCell::default(),
             idle: RefCell::default(),
             shared: RefCell::default(),
@@ -88,12 +103,17 @@ impl Upstream {
 
     /// Makes new connections go to a host outside the cluster, as far as `dialer` allows.
     pub(crate) fn set_external(&self, name: &str, dialer: Dialer) {
-        let target = Target::new(Scheme::Other, name, self.backend.address.port());
+        let target = Target::new(Scheme::Other, name, self.address.address.port());
         *self.external.borrow_mut() = Some((target, dialer));
     }
 
     pub(crate) const fn replica(&self) -> ReplicaId {
-        self.backend.replica
+        self.address.replica
+    }
+
+    /// Returns the scheme of requests to the replica.
+    pub(crate) const fn scheme(&self) -> &'static str {
+        if self.tls.is_some() { "https" } else { "http" }
     }
 
     pub(crate) const fn in_flight(&self) -> u32 {
@@ -147,7 +167,7 @@ impl Upstream {
 
     /// Opens a new connection.
     pub(crate) async fn connect(&self, within: Duration) -> Result<Connection, ConnectError> {
-        self.open(within).await.map(Connection::new)
+        self.open(within, Some(b"http/1.1")).await.map(Connection::new)
     }
 
     /// Returns the shared HTTP/2 connection, establishing it if necessary.
@@ -155,12 +175,12 @@ impl Upstream {
         if let Some(sender) = self.shared.borrow().as_ref().filter(|sender| !sender.is_closed()) {
             return Ok(sender.clone());
         }
-        let stream = self.open(within).await?;
+        let (reader, writer) = self.open(within, Some(b"h2")).await?.split();
         let handshake = http2::Builder::new(LocalExecutor)
             .timer(TokioTimer::new())
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(4 * WINDOW_BYTES)
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(tokio::io::join(reader, writer)))
             .await;
         let (sender, connection) = handshake.map_err(ConnectError::Handshake)?;
         tokio::task::spawn_local(async move {
@@ -172,11 +192,35 @@ impl Upstream {
         Ok(sender)
     }
 
-    async fn open(&self, within: Duration) -> Result<TcpStream, ConnectError> {
+    /// Opens a new connection, with TLS if the backend has it, offering the protocol `alpn`.
+    pub(crate) async fn open(&self, within: Duration, alpn: Option<&[u8]>) -> Result<Stream, ConnectError> {
+        let stream = self.open_tcp(within).await?;
+        let Some(tls) = &self.tls else {
+            return Ok(Stream::Tcp(stream));
+        };
+        let handshake = Box::pin(tls.connect(stream, self.address.address.ip(), alpn));
+        let secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+        let secured = secured.map_err(|_| ConnectError::TimedOut)?;
+        Ok(Stream::Tls(Box::new(secured.map_err(ConnectError::Tls)?)))
+    }
+
+    /// Opens a non-blocking socket that exchanges datagrams only with the replica.
+    pub(crate) fn open_udp(&self) -> io::Result<UdpSocket> {
+        if self.external.borrow().is_some() {
+            return Err(io::Error::other("UDP cannot be forwarded to an external name"));
+        }
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        socket.set_nonblocking(true)?;
+        socket.connect(self.address.address)?;
+        Ok(socket)
+    }
+
+    /// Opens a new connection without TLS.
+    pub(crate) async fn open_tcp(&self, within: Duration) -> Result<TcpStream, ConnectError> {
         let external = self.external.borrow().clone();
         let connecting = async {
             let Some((target, dialer)) = external else {
-                return TcpStream::connect(self.backend.address)
+                return TcpStream::connect(self.address.address)
                     .await
                     .map_err(ConnectError::Refused);
             };

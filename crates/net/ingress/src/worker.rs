@@ -1,26 +1,25 @@
 //! The state of a worker thread: its routing table, upstreams and connections.
 
-use std::cell::RefCell;
-use std::collections::HashMap;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Shared;
-use crate::routing::{Routing, TableWithStats, UpstreamKey};
+use crate::routing::Routing;
 use crate::slots::Slots;
-use crate::upstream::Upstream;
 
 /// The state of one worker thread.
 pub(crate) struct Worker {
     pub(crate) common: Arc<Shared>,
-    pub(crate) routing: RefCell<Rc<Routing>>,
+    pub(crate) routing: Routing,
     pub(crate) clock: Rc<dyn Fn() -> u64>,
     /// Cancelled to shut connections down gracefully.
     pub(crate) closing: CancellationToken,
-    upstreams: RefCell<HashMap<UpstreamKey, Rc<Upstream>>>,
     pub(crate) slots: Rc<Slots>,
+    /// Maximum sessions of each UDP listener.
+    pub(crate) udp_sessions_max: Cell<usize>,
 }
 
 impl Worker {
@@ -29,22 +28,14 @@ impl Worker {
         Self {
             slots: Rc::new(Slots::new(Arc::clone(&common), connections_max)),
             common,
-            routing: RefCell::default(),
+            routing: Routing::default(),
             clock: Rc::new(move || env.monotonic_us()),
             closing: CancellationToken::new(),
-            upstreams: RefCell::default(),
+            udp_sessions_max: Cell::new(0),
         }
-    }
-
-    pub(crate) fn set_table(&self, table: TableWithStats) {
-        let routing = Routing::new(table, &mut self.upstreams.borrow_mut());
-        *self.routing.borrow_mut() = Rc::new(routing);
     }
 
     pub(crate) fn sweep(&self) {
-        let now_us = (self.clock)();
-        for upstream in self.upstreams.borrow().values() {
-            upstream.sweep(now_us, self.common.limits.idle_timeout);
-        }
+        self.routing.sweep((self.clock)(), self.common.limits.idle_timeout);
     }
 }

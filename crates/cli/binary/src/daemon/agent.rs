@@ -9,7 +9,7 @@ use gantry_cli_library::{Outcome, address};
 use gantry_client::AGENT_RUN_DIR;
 use gantry_control_plane::SERVER_PORT;
 use gantry_model::limits::{NODE_REPLICAS_MAX, PIDS_DEFAULT, PIDS_UNLIMITED};
-use gantry_model::net::Ipv4Net;
+use gantry_model::net::{Cidr, Ipv4Net};
 use gantry_model::spec::{GenericResource, UserNamespace};
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu};
 
@@ -101,7 +101,10 @@ pub struct NodeArgs {
     ingress_log: Option<PathBuf>,
     /// Trust X-Forwarded headers from proxies in this CIDR
     #[arg(long, value_name = "NETWORK/PREFIX")]
-    ingress_trusted: Vec<Ipv4Net>,
+    ingress_trusted: Vec<Cidr>,
+    /// Require a PROXY protocol header from load balancers in this CIDR
+    #[arg(long, value_name = "NETWORK/PREFIX")]
+    ingress_proxy_protocol: Vec<Cidr>,
 }
 
 /// A listen address, or `off`.
@@ -171,6 +174,7 @@ impl NodeArgs {
                 https: self.ingress_https.0,
                 access_log: self.ingress_log,
                 trusted: self.ingress_trusted,
+                proxy_protocol: self.ingress_proxy_protocol,
                 ..IngressConfig::default()
             },
             ..AgentConfig::default()

@@ -2,26 +2,23 @@
 //! to its replica.
 
 use std::io;
-use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use hyper::Method;
 use hyper::body::Frame;
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::net::tcp::OwnedReadHalf;
 
 use super::ExchangeError;
 use super::decode::{Decoder, SectionScanner};
 use super::head::Head;
 use crate::limits::{READ_BYTES_MAX, READ_BYTES_MIN};
-use crate::socket::unless_blocked;
+use crate::transport::Reader;
 
 /// The read half of a connection and its unconsumed bytes.
 pub(super) struct ReadBuffer {
-    reader: OwnedReadHalf,
+    pub(super) reader: Reader,
     bytes: BytesMut,
     /// Scan state of the incomplete head.
     scanner: SectionScanner,
@@ -30,7 +27,7 @@ pub(super) struct ReadBuffer {
 }
 
 impl ReadBuffer {
-    pub(super) fn new(reader: OwnedReadHalf) -> Self {
+    pub(super) fn new(reader: Reader) -> Self {
         Self {
             reader,
             bytes: BytesMut::new(),
@@ -105,16 +102,6 @@ impl ReadBuffer {
         self.bytes
             .is_empty()
             .then(|| if is_small { self } else { Self::new(self.reader) })
-    }
-
-    /// Returns whether the reactor has seen neither data nor EOF. Needs no system call in that case.
-    pub(super) fn seems_idle(&self) -> bool {
-        unless_blocked(self.reader.try_read(&mut [0])).is_none()
-    }
-
-    /// Returns whether the kernel has neither data nor EOF.
-    pub(super) fn is_idle(&self) -> bool {
-        unless_blocked(SockRef::from(self.reader.as_ref()).peek(&mut [MaybeUninit::uninit()])).is_none()
     }
 
     /// Returns a reader over the buffered bytes and the rest of the connection.

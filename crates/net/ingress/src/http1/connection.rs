@@ -8,8 +8,6 @@ use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use hyper::{Method, Response};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::timeout;
 
 use super::buffer::ReadBuffer;
@@ -19,11 +17,12 @@ use super::upload::Upload;
 use super::{ExchangeError, encode};
 use crate::headers::Outgoing;
 use crate::request_body::ClientBody;
+use crate::transport::{Stream, Writer};
 
 /// An idle HTTP/1.1 connection to a replica.
 pub(crate) struct Connection {
     buffer: ReadBuffer,
-    writer: OwnedWriteHalf,
+    writer: Writer,
 }
 
 /// The timeouts of a request to a replica.
@@ -36,8 +35,8 @@ pub(crate) struct Timeouts {
 }
 
 impl Connection {
-    pub(crate) fn new(stream: TcpStream) -> Self {
-        let (reader, writer) = stream.into_split();
+    pub(crate) fn new(stream: Stream) -> Self {
+        let (reader, writer) = stream.split();
         Self {
             buffer: ReadBuffer::new(reader),
             writer,
@@ -46,12 +45,12 @@ impl Connection {
 
     /// Returns whether the replica is not known to have closed the connection or sent unsolicited data.
     pub(crate) fn is_reusable(&self) -> bool {
-        self.buffer.seems_idle()
+        self.buffer.reader.seems_idle()
     }
 
     /// Like `is_reusable`, but checks the socket at the cost of a system call.
     pub(crate) fn is_usable(&self) -> bool {
-        self.buffer.is_idle()
+        self.buffer.reader.is_idle()
     }
 
     /// Sends a request and waits for the response head.
@@ -76,6 +75,7 @@ impl Connection {
         }
         let exchange = async {
             writer.write_all(&pending).await?;
+            writer.flush().await?;
             drop(pending);
             poll_fn(|context| buffer.poll_head(context, method)).await
         };
@@ -102,7 +102,7 @@ async fn send_with_body(
             let head = head?;
             // Continue the upload in its own task, because a client may send everything before it reads. The replica
             // observes how the upload ends.
-            tokio::task::spawn_local(async move { upload.await.map(OwnedWriteHalf::forget) });
+            tokio::task::spawn_local(async move { upload.await.map(Writer::forget) });
             return Ok(ResponseBody::from_head(head, buffer, None));
         }
     };
@@ -122,13 +122,13 @@ async fn send_with_body(
 pub(crate) struct ResponseBody {
     buffer: ReadBuffer,
     /// `None` if the response started before the request was complete.
-    writer: Option<OwnedWriteHalf>,
+    writer: Option<Writer>,
     decoder: Decoder,
     keep_alive: bool,
 }
 
 impl ResponseBody {
-    fn from_head(head: Head, buffer: ReadBuffer, writer: Option<OwnedWriteHalf>) -> Response<Self> {
+    fn from_head(head: Head, buffer: ReadBuffer, writer: Option<Writer>) -> Response<Self> {
         head.response.map(|()| Self {
             buffer,
             writer,

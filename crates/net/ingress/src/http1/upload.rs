@@ -12,15 +12,15 @@ use std::time::Duration;
 use bytes::Buf;
 use hyper::body::{Body, Frame};
 use tokio::io::AsyncWriteExt;
-use tokio::net::tcp::OwnedWriteHalf;
 
 use super::ExchangeError;
 use super::encode::Encoder;
 use crate::request_body::ClientBody;
+use crate::transport::Writer;
 
 /// An in-progress request with a body.
 pub(super) struct Upload {
-    pub(super) writer: OwnedWriteHalf,
+    pub(super) writer: Writer,
     /// Bytes to write before the next body chunk, initially the head.
     pub(super) pending: Vec<u8>,
     pub(super) encoder: Encoder,
@@ -31,7 +31,7 @@ pub(super) struct Upload {
 
 impl Upload {
     /// Writes the whole request and returns the write half.
-    pub(super) async fn run(mut self) -> Result<OwnedWriteHalf, ExchangeError> {
+    pub(super) async fn run(mut self) -> Result<Writer, ExchangeError> {
         while !self.encoder.is_done() {
             // Send the head in the same packet as any available body data, but do not wait for the body.
             let frame = match poll_fn(|context| Poll::Ready(Pin::new(&mut self.body).poll_frame(context))).await {
@@ -66,6 +66,11 @@ impl Upload {
             }
         }
         self.pending.clear();
-        Ok(())
+        loop {
+            match tokio::time::timeout(self.stall_timeout, self.writer.flush()).await {
+                Err(_) if self.body.is_response_open() => {}
+                flushed => return Ok(flushed.map_err(|_| ExchangeError::TimedOut)??),
+            }
+        }
     }
 }

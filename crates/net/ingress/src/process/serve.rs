@@ -1,6 +1,5 @@
 //! The ingress process: an ingress controlled by the local agent.
 
-use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use super::NAME;
 use super::wire::{Request, Response};
 use crate::certificates::Certificates;
 use crate::ingress::{Config, Ingress};
-use crate::snapshot::{IngressSnapshot, SnapshotDelta};
+use crate::snapshot::SnapshotDelta;
 use crate::table::Table;
 use crate::with_source;
 
@@ -34,10 +33,10 @@ pub async fn run(env: Arc<dyn Env>) -> Result<(), ProcessError> {
     let failed = |detail: String| ProcessError::Start { name: NAME, detail };
     let (control, config, ()) = Control::from_stdin::<Config, ()>().map_err(|error| failed(error.to_string()))?;
     let ingress = Ingress::new(config, env).map_err(|error| failed(with_source(&error)))?;
-    ingress.adopt(control.take_over().into_iter().map(TcpListener::from).collect());
+    ingress.adopt(control.take_over());
     let server = Arc::new(Server {
         ingress,
-        snapshot: Mutex::default(),
+        certificates: Mutex::default(),
         shutdown: CancellationToken::new(),
     });
     let served = control.serve(Arc::clone(&server), &server.shutdown).await;
@@ -48,7 +47,8 @@ pub async fn run(env: Arc<dyn Env>) -> Result<(), ProcessError> {
 
 struct Server {
     ingress: Ingress,
-    snapshot: Mutex<IngressSnapshot>,
+    /// Locked while a delta is applied.
+    certificates: Mutex<Certificates>,
     shutdown: CancellationToken,
 }
 
@@ -69,19 +69,19 @@ impl Service for Server {
     }
 
     fn sockets(&self) -> Vec<OwnedFd> {
-        self.ingress.sockets().into_iter().map(OwnedFd::from).collect()
+        self.ingress.sockets()
     }
 }
 
 impl Server {
     async fn apply_delta(&self, change: SnapshotDelta) -> Result<Response, String> {
-        let mut snapshot = self.snapshot.lock().await;
-        snapshot.apply(change);
-        self.ingress.avoid_ports(snapshot.host_ports.clone());
-        let (certificates, mut problems) = snapshot.certificates();
-        match self.ingress.apply(snapshot.table(), certificates).await {
+        let mut current = self.certificates.lock().await;
+        let table = self.ingress.table().updated(change);
+        let (certificates, mut problems) = current.updated(table.snapshot());
+        current.clone_from(&certificates);
+        match self.ingress.apply(table, certificates).await {
             Ok(()) => {
-                problems.extend(self.ingress.report().problems);
+                problems.extend(self.ingress.problems());
                 Ok(Response::Changed(problems))
             }
             Err(error) => Err(with_source(&error)),
@@ -95,7 +95,7 @@ impl Server {
             tracing::warn!(%error, "failed to remove the routes");
             return;
         }
-        while self.ingress.report().connections > 0 {
+        while self.ingress.connections() > 0 {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }

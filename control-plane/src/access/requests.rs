@@ -14,8 +14,8 @@ use gantry_auth::{Attributes, Principal, Scope};
 use gantry_leader::admission::data_references;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
-use gantry_model::resource::{Kind, ResourceKey, RouteSpec, image_namespace};
-use gantry_model::spec::{DataKind, IngressRule, ReplicaTemplate, ServiceSpec};
+use gantry_model::resource::{GatewaySpec, Kind, ResourceKey, RouteSpec, image_namespace};
+use gantry_model::spec::{DataKind, IngressRule, IngressTls, ReplicaTemplate, ServiceSpec};
 use gantry_model::{ApiError, ImageReference, Name, ReplicaId, ServiceId};
 use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
@@ -215,6 +215,7 @@ pub fn delete(request: api::DeleteServicesRequest) -> Derived {
     if !request.of_manifest && request.services.is_empty() {
         requirement.add(DELETE, Kind::Frontend.plural(), Scope::of(&request.namespace));
         requirement.add(DELETE, Kind::Route.plural(), Scope::of(&request.namespace));
+        requirement.add(DELETE, Kind::Gateway.plural(), Scope::of(&request.namespace));
     }
     if request.volumes {
         requirement.add(DELETE, Kind::Volume.plural(), Scope::of(&request.namespace));
@@ -509,6 +510,7 @@ fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
         Some(Spec::Frontend(_)) => on_kind(Kind::Frontend),
         Some(Spec::Service(service)) => write_service(verb, &metadata, service)?,
         Some(Spec::Route(route)) => write_route(verb, &metadata, route)?,
+        Some(Spec::Gateway(gateway)) => write_gateway(verb, &metadata, gateway)?,
         Some(Spec::Generic(generic)) => on_generic(verb, generic.generic_type.as_ref(), namespace, name)?,
         Some(Spec::Replica(_)) if verb == UPDATE => {
             Requirement::new(verb, REPLICAS, Scope::of(namespace)).targeting(name)
@@ -555,21 +557,36 @@ fn add_references(requirement: &mut Requirement, namespace: &str, template: &Rep
 fn write_route(verb: &str, metadata: &api::ObjectMeta, route: api::Route) -> Derived {
     let spec = RouteSpec::from_proto(route).map_err(|error| error.within("route"))?;
     let mut requirement = on_resource(verb, Kind::Route, &metadata.namespace, &metadata.name);
-    add_certificates(
-        &mut requirement,
-        &metadata.namespace,
-        spec.rules.iter().map(|frontend_rule| &frontend_rule.rule),
-    );
+    add_certificates(&mut requirement, &metadata.namespace, spec.rules.iter());
     Ok(requirement)
 }
 
-/// Adds the permissions on the secrets that rules serve as certificates. With ACME, the cluster also writes them.
-fn add_certificates<'a>(requirement: &mut Requirement, namespace: &str, rules: impl Iterator<Item = &'a IngressRule>) {
-    let certificates: Vec<_> = rules.filter_map(|rule| rule.tls.as_ref()).collect();
-    if !certificates.is_empty() {
-        requirement.add(GET, SECRETS, Scope::of(namespace));
+fn write_gateway(verb: &str, metadata: &api::ObjectMeta, gateway: api::Gateway) -> Derived {
+    let spec = GatewaySpec::from_proto(gateway).map_err(|error| error.within("gateway"))?;
+    let mut requirement = on_resource(verb, Kind::Gateway, &metadata.namespace, &metadata.name);
+    if spec.secrets().next().is_some() {
+        let certificates = spec.listeners.iter().flat_map(|listener| &listener.certificates);
+        add_secrets(&mut requirement, &metadata.namespace, certificates);
     }
-    if certificates.iter().any(|tls| tls.acme.is_some()) {
+    Ok(requirement)
+}
+
+/// Adds the permissions on the secrets that rules use as certificates and passwords.
+fn add_certificates<'a>(requirement: &mut Requirement, namespace: &str, rules: impl Iterator<Item = &'a IngressRule>) {
+    let users: Vec<_> = rules.filter(|rule| rule.secrets().next().is_some()).collect();
+    if !users.is_empty() {
+        add_secrets(requirement, namespace, users.into_iter().flat_map(|rule| &rule.tls));
+    }
+}
+
+/// Adds the permission to read secrets. With ACME, the cluster also writes them.
+fn add_secrets<'a>(
+    requirement: &mut Requirement,
+    namespace: &str,
+    mut certificates: impl Iterator<Item = &'a IngressTls>,
+) {
+    requirement.add(GET, SECRETS, Scope::of(namespace));
+    if certificates.any(|tls| tls.acme.is_some()) {
         requirement.add(CREATE, SECRETS, Scope::of(namespace));
         requirement.add(UPDATE, SECRETS, Scope::of(namespace));
     }
@@ -590,8 +607,7 @@ pub fn delete_resource(request: api::DeleteRequest) -> Derived {
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::resource::RouteRule;
-    use gantry_model::spec::{Acme, HostPattern, IngressTls, PathPattern, SecretRef};
+    use gantry_model::spec::{Acme, HostPattern, PathPattern, SecretRef};
 
     use super::*;
 
@@ -673,16 +689,14 @@ mod tests {
     fn a_certificate_needs_permissions_on_secrets() {
         let name = Name::new("web").expect("valid name");
         let tls = |acme: Option<Acme>| IngressTls {
-            secret: SecretRef {
-                source: name.clone(),
-                id: None,
-            },
+            secret: SecretRef::new(name.clone()),
             key: None,
             acme,
         };
         let acme = Acme {
             directory: "https://ca.example.org/directory".to_string(),
             email: None,
+            dns: None,
         };
         for (tls, verbs) in [
             (None, &[][..]),
@@ -700,10 +714,7 @@ mod tests {
                 ..api::Service::default()
             };
             let route = RouteSpec {
-                rules: vec![RouteRule {
-                    frontend: name.clone(),
-                    rule,
-                }],
+                rules: vec![rule],
                 ..RouteSpec::default()
             };
             let expected: Vec<String> = verbs

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{ConditionKind, ReplicaCounts, RolloutState, Service, ServiceStatus};
 use gantry_model::resource::Kind;
+use gantry_model::spec::DataKind;
 use gantry_model::{DataId, Name, Timestamp};
 use gantry_pki::Validity;
 use gantry_state::{Claimant, State};
@@ -22,7 +23,9 @@ pub fn describe(scrape: &mut Scrape, state: &State, visibility: &Visibility) {
     describe_services(scrape, state, &services);
 
     let routes = state.resources(Kind::Route).filter_map(Claimant::of_resource);
-    let routes = routes.filter(|route| visibility.includes(route.namespace.as_str()));
+    let routes = routes
+        .chain(state.gateways())
+        .filter(|route| visibility.includes(route.namespace.as_str()));
     let claimants = services.iter().copied().map(Claimant::from).chain(routes);
     describe_certificates(scrape, state, claimants);
 }
@@ -109,9 +112,11 @@ fn holds(status: &ServiceStatus, kind: ConditionKind) -> f64 {
 fn describe_certificates<'a>(scrape: &mut Scrape, state: &State, claimants: impl Iterator<Item = Claimant<'a>>) {
     let mut secrets: BTreeMap<(&Name, &Name), BTreeSet<DataId>> = BTreeMap::new();
     for claimant in claimants {
-        for tls in claimant.routed().filter_map(|(_, rule)| rule.tls.as_ref()) {
-            let versions = secrets.entry((claimant.namespace, &tls.secret.source)).or_default();
-            versions.extend(tls.secret.id);
+        for tls in claimant.served_certificates() {
+            let namespace = tls.secret.namespace_or(claimant.namespace);
+            let newest = || state.data_named(DataKind::Secret, namespace, &tls.secret.source);
+            let versions = secrets.entry((namespace, &tls.secret.source)).or_default();
+            versions.extend(tls.secret.id.or_else(|| Some(newest()?.id)));
         }
     }
     let rows = scrape.rows(secrets.into_iter().map(|((namespace, secret), versions)| {

@@ -134,7 +134,7 @@ fn authorize(state: &State, call: &Call, namespace: &Name, decision: &Decision) 
         if !spec.template.tokens().is_empty() {
             needed.insert((verb::GET, resource::SECRETS));
         }
-        if spec.ingress.iter().any(|rule| rule.tls.is_some()) {
+        if spec.ingress.iter().any(|rule| rule.secrets().next().is_some()) {
             needed.extend(declared(Kind::Secret));
         }
     }

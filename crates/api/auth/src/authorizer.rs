@@ -12,7 +12,7 @@ use crate::principal::GROUP_TASKS;
 use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, default_role, resource, verb};
 
 /// The resources whose commands take a namespace.
-const NAMESPACED: [&str; 10] = [
+const NAMESPACED: [&str; 11] = [
     resource::SERVICES,
     resource::REPLICAS,
     resource::CONFIGS,
@@ -23,6 +23,7 @@ const NAMESPACED: [&str; 10] = [
     Kind::RoleBinding.plural(),
     Kind::Frontend.plural(),
     Kind::Route.plural(),
+    Kind::Gateway.plural(),
 ];
 
 /// A view of the roles and bindings. Creating one takes time linear in their number.

@@ -101,6 +101,7 @@ static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {
         Kind::Volume.plural(),
         Kind::Frontend.plural(),
         Kind::Route.plural(),
+        Kind::Gateway.plural(),
     ];
     let mut rules = vec![
         Rule::new(&[GET, LIST, WATCH], &namespaced),
@@ -116,7 +117,7 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
         Rule::new(&[CREATE, UPDATE, DELETE], &[SERVICES, CONFIGS, SECRETS, IMAGES]),
         Rule::new(
             &[CREATE, UPDATE, DELETE],
-            &[Kind::Frontend.plural(), Kind::Route.plural()],
+            &[Kind::Frontend.plural(), Kind::Route.plural(), Kind::Gateway.plural()],
         ),
         Rule::new(&[GET, LIST, WATCH], &[SECRETS]),
         Rule::new(&[GET], &[IMAGES_CONTENT]),

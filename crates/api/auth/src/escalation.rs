@@ -53,7 +53,8 @@ impl Authorizer<'_> {
             | Spec::Volume(_)
             | Spec::Generic(_)
             | Spec::Frontend(_)
-            | Spec::Route(_) => Ok(()),
+            | Spec::Route(_)
+            | Spec::Gateway(_) => Ok(()),
         }
     }
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gantry_model::assignment::{
-    Assignment, FrontendAssignment, FrontendDelta, PeerAssignment, PodAssignment, ReplicaAssignment,
+    Assignment, FrontendAssignment, FrontendDelta, GatewayAssignment, PeerAssignment, PodAssignment, ReplicaAssignment,
+    RouteAssignment,
 };
 use gantry_model::object::NodeFacts;
 use gantry_model::phase::Observed;
@@ -17,8 +18,8 @@ use prost::Message;
 
 use crate::convert::field;
 use crate::internal::{
-    AssignedReplica, AssignedRevision, Assignments, HashedData, HashedFrontend, HashedNode, HashedPeers, Hello,
-    ReplicaGroup, Status,
+    AssignedReplica, AssignedRevision, Assignments, HashedData, HashedFrontend, HashedGateway, HashedNode, HashedPeers,
+    HashedRoute, Hello, ReplicaGroup, Status,
 };
 use crate::{Convert, DecodeError, api, internal};
 
@@ -45,6 +46,18 @@ pub fn encode_facts(facts: &NodeFacts) -> Bytes {
 pub fn encode_peer(peer: &PeerAssignment) -> Bytes {
     let items = vec![Convert::to_proto(peer)];
     internal::PeerList { items }.encode_to_vec().into()
+}
+
+/// Encodes [`HashedRoute::route`].
+#[must_use]
+pub fn encode_route(route: &RouteAssignment) -> Bytes {
+    encode::<internal::RouteAssignment, _>(route)
+}
+
+/// Encodes [`HashedGateway::gateway`].
+#[must_use]
+pub fn encode_gateway(gateway: &GatewayAssignment) -> Bytes {
+    encode::<internal::GatewayAssignment, _>(gateway)
 }
 
 /// Encodes [`HashedFrontend::service`].
@@ -182,6 +195,14 @@ impl Assignments {
                 hash,
                 service: encode_service(service),
             }),
+            Assignment::Route(route) => self.routes.push(HashedRoute {
+                hash,
+                route: encode_route(route),
+            }),
+            Assignment::Gateway(gateway) => self.gateways.push(HashedGateway {
+                hash,
+                gateway: encode_gateway(gateway),
+            }),
             Assignment::Data(record) => self.data.push(HashedData {
                 hash,
                 record: Convert::to_proto(record),
@@ -212,6 +233,14 @@ impl Assignments {
         for HashedFrontend { hash, service } in &self.services {
             let service = decode::<internal::FrontendAssignment, FrontendAssignment>("service", service)?;
             put.push((Assignment::Frontend(Arc::new(service)), *hash));
+        }
+        for HashedRoute { hash, route } in &self.routes {
+            let route = decode::<internal::RouteAssignment, RouteAssignment>("route", route)?;
+            put.push((Assignment::Route(Arc::new(route)), *hash));
+        }
+        for HashedGateway { hash, gateway } in &self.gateways {
+            let gateway = decode::<internal::GatewayAssignment, GatewayAssignment>("gateway", gateway)?;
+            put.push((Assignment::Gateway(Arc::new(gateway)), *hash));
         }
         for HashedData { hash, record } in &self.data {
             put.push((Assignment::Data(field("record", record.clone())?), *hash));
@@ -261,6 +290,23 @@ mod tests {
                     { "replica": 1, "node": 2, "address": "10.1.2.3", "slot": { "index": 4 }, "earlier_ports": [] },
                     { "replica": u64::MAX, "node": 6, "address": "10.1.3.7", "slot": { "node": 8 }, "earlier_ports": moved },
                 ],
+            }),
+            json!({
+                "item": "route", "id": 10, "namespace": "shop", "name": "r".repeat(253), "created_at": 1,
+                "attachments": [{ "namespace": "edge", "gateway": "g".repeat(253), "listener": "https" }],
+                "rules": [{
+                    "host": "**.example.com", "path": "~*/a(.*)", "conditions": { "method": "GET" },
+                    "backends": [{ "weight": 0 }, { "target": { "frontend": "web", "port": 80 }, "tls": { "trust": "unverified" } }],
+                    "protections": { "allow": ["2001:db8::/32"] },
+                    "filters": { "rewrite_path": { "regex": { "pattern": "a", "replacement": "b" } } },
+                }],
+            }),
+            json!({
+                "item": "gateway", "id": 11, "namespace": "edge", "name": "g".repeat(253), "created_at": 1,
+                "listeners": [{
+                    "name": "https", "port": 443, "protocol": "https", "host": "*",
+                    "certificates": [{ "secret": { "source": "s".repeat(253), "namespace": "shop" } }],
+                }],
             }),
             json!({
                 "item": "replica", "id": 5, "service": 9, "namespace": "shop", "service_name": "web", "slot": { "index": 2 },

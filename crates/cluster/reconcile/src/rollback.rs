@@ -36,7 +36,7 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
     let mut addresses = AddressAllocator::of(state);
     spec.validate()
         .map_err(|violations| violations.into_error(format!("revision {} of {object}", to.number)))?;
-    RouteAllocator::of(state).claim(&object, service.id, &spec.ingress)?;
+    RouteAllocator::of(state).claim(&object, &service.namespace, service.id, &spec.ingress)?;
     // Start after all existing replicas were created, so that the revision's earlier replicas do not count towards this
     // rollout.
     let created = state
@@ -64,7 +64,7 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
     Ok(back)
 }
 
-/// Uses the newest certificates: they are renewed in place, so those of an earlier revision may have expired.
+/// Uses the newest certificates and passwords, because those of an earlier revision may have expired or been revoked.
 fn keep_certificates(state: &State, service: &Service, spec: &mut ServiceSpec) {
     for secret in spec.ingress.iter_mut().flat_map(IngressRule::secrets_mut) {
         let name = secret

@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use gantry_model::resource::Kind;
-use gantry_model::spec::{EndpointMode, HostPattern, PathPattern, Protocol};
+use gantry_model::spec::{EndpointMode, HostPattern, IngressRule, PathPattern, Protocol};
 use gantry_model::{Name, ServiceId};
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
@@ -22,9 +22,9 @@ pub enum Claim {
     Address(IpAddr),
     /// A port on all nodes; frontends that bind it to different addresses share it.
     Port(Protocol, u16),
-    /// A host and path of the ingress.
+    /// A host and path of the ingress's default listeners; see [`Claimant::may_overlap`].
     Route(HostPattern, PathPattern),
-    /// The namespace and name of a frontend or route, whether it is stored or owned by a service.
+    /// The namespace and name of a frontend, route or gateway, whether it is stored or owned by a service.
     Name(Kind, Name, Name),
 }
 
@@ -60,7 +60,10 @@ pub(crate) struct AllocationIndex {
     vips: OrdSet<(IpAddr, ServiceId)>,
     /// See [`Frontend::exclusive_ports`].
     ports: OrdSet<(Protocol, u16, ServiceId, Option<IpAddr>)>,
+    /// The rules of the default listeners.
     routes: OrdSet<(HostPattern, PathPattern, ServiceId)>,
+    /// The hosts of all [live rules](Claimant::live_rules).
+    hosts: OrdSet<(HostPattern, ServiceId)>,
 }
 
 impl AllocationIndex {
@@ -74,6 +77,9 @@ impl AllocationIndex {
         }
         for route in routes(claimant) {
             set(&mut self.routes, route, is_present);
+        }
+        for rule in claimant.live_rules() {
+            set(&mut self.hosts, (rule.host.clone(), claimant.id), is_present);
         }
     }
 }
@@ -101,22 +107,22 @@ fn ports(claimant: Claimant<'_>) -> impl Iterator<Item = (Protocol, u16, Service
 }
 
 fn routes(claimant: Claimant<'_>) -> impl Iterator<Item = (HostPattern, PathPattern, ServiceId)> + '_ {
-    let rules = claimant.rules();
+    let rules = claimant.default_rules();
     rules.map(move |rule| (rule.host.clone(), rule.path.clone(), claimant.id))
 }
 
 /// Returns the kinds under which the claimant's name is listed.
 fn kinds(claimant: Claimant<'_>) -> impl Iterator<Item = Kind> + use<> {
-    let (has_frontend, has_route) = match claimant.source {
-        Source::Service(service) => (
-            service.spec.endpoint_mode != EndpointMode::None,
-            !service.spec.ingress.is_empty(),
-        ),
-        Source::Frontend(_) => (true, false),
-        Source::Route(_) => (false, true),
+    let kinds = match claimant.source {
+        Source::Service(service) => [
+            (service.spec.endpoint_mode != EndpointMode::None).then_some(Kind::Frontend),
+            (!service.spec.ingress.is_empty()).then_some(Kind::Route),
+        ],
+        Source::Frontend(_) => [Some(Kind::Frontend), None],
+        Source::Route(_) => [Some(Kind::Route), None],
+        Source::Gateway(_) => [Some(Kind::Gateway), None],
     };
-    let frontend = has_frontend.then_some(Kind::Frontend);
-    frontend.into_iter().chain(has_route.then_some(Kind::Route))
+    kinds.into_iter().flatten()
 }
 
 impl State {
@@ -129,7 +135,7 @@ impl State {
                 .publishers(*protocol, *port)
                 .map(|(claimant, _)| claimant)
                 .collect(),
-            Claim::Route(host, path) => self.claimants_of_route(host, path).collect(),
+            Claim::Route(host, path) => self.claimants_of_path(host, path).collect(),
             Claim::Name(kind, namespace, name) => {
                 let service = self.service_named(namespace, name).map(Claimant::from);
                 let owner = service.filter(|claimant| kinds(*claimant).any(|owned| owned == *kind));
@@ -157,14 +163,34 @@ impl State {
             .filter_map(|(_, _, id, address)| Some((self.claimant(*id)?, *address)))
     }
 
-    /// The claimants that have ingress rules, in order of id.
+    /// The services and stored routes that have ingress rules, in order of id.
     pub fn claimants_with_routes(&self) -> impl Iterator<Item = Claimant<'_>> {
-        let owners: BTreeSet<ServiceId> = self.indexes.allocations.routes.iter().map(|(_, _, id)| *id).collect();
-        owners.into_iter().filter_map(|id| self.claimant(id))
+        let owners: BTreeSet<ServiceId> = self.indexes.allocations.hosts.iter().map(|(_, id)| *id).collect();
+        let owners = owners.into_iter().filter_map(|id| self.claimant(id));
+        owners.filter(|claimant| claimant.rules().next().is_some())
     }
 
-    /// The claimants that have an ingress rule for a host and path.
-    pub fn claimants_of_route<'a>(
+    /// Whether the default listeners have any rule.
+    #[must_use]
+    pub fn has_ingress_rules(&self) -> bool {
+        !self.indexes.allocations.routes.is_empty()
+    }
+
+    /// The claimants with a [live rule](Claimant::live_rules) that has this host pattern, on any listener, in order of id.
+    pub fn claimants_of_host<'a>(&'a self, host: &HostPattern) -> impl Iterator<Item = Claimant<'a>> + use<'a> {
+        let range = (host.clone(), ServiceId(0))..=(host.clone(), ServiceId(u64::MAX));
+        let owners = self.indexes.allocations.hosts.range(range);
+        owners.filter_map(|(_, id)| self.claimant(*id))
+    }
+
+    /// The claimants that have a rule with the [same match](IngressRule::has_same_match) on the default listeners, in order of id.
+    pub fn claimants_of_route<'a>(&'a self, rule: &IngressRule) -> impl Iterator<Item = Claimant<'a>> + use<'a> {
+        let candidates = self.claimants_of_path(&rule.host, &rule.path);
+        let same = candidates.filter(|claimant| claimant.rules().any(|other| other.has_same_match(rule)));
+        same.collect::<Vec<_>>().into_iter()
+    }
+
+    fn claimants_of_path<'a>(
         &'a self,
         host: &HostPattern,
         path: &PathPattern,

@@ -1,6 +1,6 @@
 //! One view of the frontends and routes that services own and of those that are resources, and the indexes of their references.
 //!
-//! **Invariant:** services, stored frontends and stored routes share one id space. A resource's id is its uid.
+//! **Invariant:** services, stored frontends, stored routes and gateways share one id space. A resource's id is its uid.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,11 +9,13 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use gantry_model::cluster_network::FrontendName;
 use gantry_model::object::{CertificateStatus, Replica, Service, ServiceNetwork};
 use gantry_model::resource::{
-    FrontendSpec, Kind, LABEL_SERVICE, LabelSelector, ListedEndpoint, Resource, ResourceKey, RouteSpec, Spec,
-    TrafficPolicy,
+    Attachment, FrontendSpec, GatewaySpec, Kind, LABEL_SERVICE, LabelSelector, ListedEndpoint, Resource, ResourceKey,
+    RouteSpec, Spec, TrafficPolicy,
 };
-use gantry_model::spec::{Balance, EndpointMode, IngressRule, PortMapping, PortSpec};
-use gantry_model::{Name, ObjectRef, ReplicaId, ServiceId, SmallMap, StaticDefault};
+use gantry_model::spec::{
+    Balance, EndpointMode, IngressRule, IngressTls, PortMapping, PortSpec, RuleSource, SecretRef,
+};
+use gantry_model::{Name, ObjectRef, ReplicaId, ServiceId, SmallMap, StaticDefault, Timestamp};
 use imbl::OrdSet;
 
 use crate::{Key, Object, State};
@@ -27,6 +29,8 @@ pub struct Claimant<'a> {
     pub namespace: &'a Name,
     /// Its name.
     pub name: &'a Name,
+    /// Its creation time.
+    pub created_at: Timestamp,
     /// Its content.
     pub source: Source<'a>,
 }
@@ -40,6 +44,8 @@ pub enum Source<'a> {
     Frontend(&'a FrontendSpec),
     /// A stored route.
     Route(&'a RouteSpec),
+    /// A gateway.
+    Gateway(&'a GatewaySpec),
 }
 
 /// A frontend, wherever it is stored. That of a service with [`EndpointMode::None`] has no names or addresses, and only carries the
@@ -99,6 +105,7 @@ impl<'a> From<&'a Service> for Claimant<'a> {
             id: service.id,
             namespace: &service.namespace,
             name: &service.name,
+            created_at: service.created_at,
             source: Source::Service(service),
         }
     }
@@ -118,18 +125,20 @@ impl<'a> Claimant<'a> {
         }
     }
 
-    /// Returns the resource as a claimant, if it is a frontend or a route.
+    /// Returns the resource as a claimant, if it is a frontend, a route or a gateway.
     #[must_use]
     pub fn of_resource(resource: &'a Resource) -> Option<Self> {
         let source = match &resource.spec {
             Spec::Frontend(spec) => Source::Frontend(spec),
             Spec::Route(spec) => Source::Route(spec),
+            Spec::Gateway(spec) => Source::Gateway(spec),
             _ => return None,
         };
         Some(Self {
             id: ServiceId(resource.metadata.uid.0),
             namespace: resource.metadata.namespace.as_ref()?,
             name: &resource.metadata.name,
+            created_at: resource.metadata.created_at,
             source,
         })
     }
@@ -142,6 +151,7 @@ impl<'a> Claimant<'a> {
             Source::Service(_) => Key::Service(self.id),
             Source::Frontend(_) => resource(Kind::Frontend),
             Source::Route(_) => resource(Kind::Route),
+            Source::Gateway(_) => resource(Kind::Gateway),
         }
     }
 
@@ -151,7 +161,7 @@ impl<'a> Claimant<'a> {
         self.reference().to_string()
     }
 
-    /// Returns a reference to the service, frontend or route.
+    /// Returns a reference to the service, frontend, route or gateway.
     #[must_use]
     pub fn reference(self) -> ObjectRef {
         match self.key() {
@@ -166,10 +176,15 @@ impl<'a> Claimant<'a> {
         matches!(self.source, Source::Service(service) if service.deleting)
     }
 
-    /// Returns whether it is a route that may share a host and path; see [`RouteSpec::allows_overlap`].
+    /// Returns whether it and another claimant may have rules with the same match, of which the older gets the requests. The services of
+    /// a namespace come from one manifest, in which that is a mistake.
     #[must_use]
-    pub const fn allows_overlap(self) -> bool {
-        matches!(self.source, Source::Route(route) if route.allows_overlap)
+    pub fn may_overlap(self, other: Claimant<'_>) -> bool {
+        match (self.source, other.source) {
+            (Source::Service(_), Source::Service(_)) => false,
+            (Source::Service(_), _) | (_, Source::Service(_)) => self.namespace == other.namespace,
+            (_, _) => true,
+        }
     }
 
     /// Returns its frontend; `None` for a route.
@@ -198,55 +213,114 @@ impl<'a> Claimant<'a> {
                 floating_address: None,
                 is_gateway: false,
             }),
-            Source::Frontend(spec) => Some(Frontend {
-                id,
-                namespace,
-                name,
-                backend: match spec.selector.is_empty() {
-                    true => Backend::Listed,
-                    false => Backend::Selector(&spec.selector),
-                },
-                listed: &spec.endpoints,
-                endpoint_mode: spec.endpoint_mode,
-                balance: spec.balance,
-                traffic: &spec.traffic,
-                networks: &spec.status.networks,
-                vip_ports: &spec.ports,
-                requested: &spec.published,
-                published: &spec.status.published,
-                loopback_ports: &spec.status.loopback_ports,
-                includes_unready: spec.includes_unready,
-                external_name: spec.external_name.as_deref(),
-                floating_address: spec.status.floating_address,
-                is_gateway: false,
-            }),
+            Source::Frontend(spec) => Some(self.stored_frontend(spec)),
+            Source::Gateway(spec) => Some(self.stored_frontend(&spec.status.frontend)),
             Source::Route(_) => None,
         }
     }
 
-    /// Returns its ingress rules, each with the name of its frontend.
-    pub fn routed(self) -> impl Iterator<Item = (&'a Name, &'a IngressRule)> {
-        let (own, stored) = match self.source {
-            Source::Service(service) => (&service.spec.ingress[..], &[][..]),
-            Source::Frontend(_) => (&[][..], &[][..]),
-            Source::Route(spec) => (&[][..], &spec.rules[..]),
+    fn stored_frontend(self, spec: &'a FrontendSpec) -> Frontend<'a> {
+        Frontend {
+            id: self.id,
+            namespace: self.namespace,
+            name: self.name,
+            backend: match spec.selector.is_empty() {
+                true => Backend::Listed,
+                false => Backend::Selector(&spec.selector),
+            },
+            listed: &spec.endpoints,
+            endpoint_mode: spec.endpoint_mode,
+            balance: spec.balance,
+            traffic: &spec.traffic,
+            networks: &spec.status.networks,
+            vip_ports: &spec.ports,
+            requested: &spec.published,
+            published: &spec.status.published,
+            loopback_ports: &spec.status.loopback_ports,
+            includes_unready: spec.includes_unready,
+            external_name: spec.external_name.as_deref(),
+            floating_address: spec.status.floating_address,
+            is_gateway: matches!(self.source, Source::Gateway(_)),
+        }
+    }
+
+    /// Iterates over its ingress rules.
+    pub fn rules(self) -> std::slice::Iter<'a, IngressRule> {
+        match self.source {
+            Source::Service(service) => service.spec.ingress.iter(),
+            Source::Route(spec) => spec.rules.iter(),
+            Source::Frontend(_) | Source::Gateway(_) => std::slice::Iter::default(),
+        }
+    }
+
+    /// Iterates over its rules, and over those that the rollout of a service retains for outgoing revisions.
+    pub fn live_rules(self) -> impl Iterator<Item = &'a IngressRule> {
+        let retained = match self.source {
+            Source::Service(service) => service.retained(),
+            Source::Frontend(_) | Source::Route(_) | Source::Gateway(_) => &[],
         };
-        let own = own.iter().map(move |rule| (self.name, rule));
-        own.chain(stored.iter().map(|entry| (&entry.frontend, &entry.rule)))
+        self.rules()
+            .chain(retained.iter().flat_map(|exposure| &exposure.ingress))
     }
 
-    /// Returns its ingress rules.
-    pub fn rules(self) -> impl Iterator<Item = &'a IngressRule> {
-        self.routed().map(|(_, rule)| rule)
+    /// Returns the listeners that serve its rules; empty if the default listeners do.
+    #[must_use]
+    pub fn attachments(self) -> &'a [Attachment] {
+        match self.source {
+            Source::Route(spec) => &spec.attachments,
+            Source::Service(_) | Source::Frontend(_) | Source::Gateway(_) => &[],
+        }
     }
 
-    /// Returns the status of the ACME orders for its rules; `None` for a stored frontend.
+    /// Iterates over its rules if the default listeners serve them.
+    pub fn default_rules(self) -> impl Iterator<Item = &'a IngressRule> {
+        self.rules().filter(move |_| self.attachments().is_empty())
+    }
+
+    /// Returns its part in the precedence of its rules.
+    #[must_use]
+    pub fn rule_source(self) -> RuleSource {
+        RuleSource {
+            created_at: self.created_at,
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+        }
+    }
+
+    /// Iterates over the namespaces and names of the frontends that its [live rules](Self::live_rules) name, with repetitions.
+    pub fn named_frontends(self) -> impl Iterator<Item = (&'a Name, &'a Name)> {
+        let targets = self.live_rules().flat_map(IngressRule::backend_refs);
+        targets.filter_map(move |target| Some((target.namespace_or(self.namespace), target.frontend.as_ref()?)))
+    }
+
+    const fn gateway(self) -> Option<&'a GatewaySpec> {
+        match self.source {
+            Source::Gateway(spec) => Some(spec),
+            Source::Service(_) | Source::Frontend(_) | Source::Route(_) => None,
+        }
+    }
+
+    /// Iterates over the certificates of its rules or listeners.
+    pub fn served_certificates(self) -> impl Iterator<Item = &'a IngressTls> {
+        let listeners = self.gateway().into_iter().flat_map(|spec| &spec.listeners);
+        let of_rules = self.rules().flat_map(|rule| &rule.tls);
+        of_rules.chain(listeners.flat_map(|listener| &listener.certificates))
+    }
+
+    /// Iterates over the secrets that the ingress needs for its rules or listeners.
+    pub fn secrets(self) -> impl Iterator<Item = &'a SecretRef> {
+        let of_gateway = self.gateway().into_iter().flat_map(GatewaySpec::secrets);
+        self.rules().flat_map(IngressRule::secrets).chain(of_gateway)
+    }
+
+    /// Returns the status of the ACME orders for its rules or listeners; `None` for a stored frontend.
     #[must_use]
     pub fn certificates(self) -> Option<&'a CertificateStatus> {
         match self.source {
             Source::Service(service) => Some(&*service.certificates),
             Source::Frontend(_) => None,
             Source::Route(spec) => Some(&spec.certificates),
+            Source::Gateway(spec) => Some(&spec.certificates),
         }
     }
 }
@@ -259,6 +333,11 @@ impl<'a> Frontend<'a> {
             Backend::Service(service) => Some(service),
             Backend::Selector(_) | Backend::Listed => None,
         }
+    }
+
+    /// Returns whether a rule with its name leads to it.
+    fn can_be_named(self) -> bool {
+        self.endpoint_mode != EndpointMode::None && !self.is_gateway
     }
 
     /// Returns its external name if that is the name of a frontend of its own namespace.
@@ -293,14 +372,16 @@ impl<'a> Frontend<'a> {
 /// The references between frontends, routes and revisions. Entries are keyed by a hash to stay small, so readers verify them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FrontendIndex {
-    /// Stored frontends and routes by id.
+    /// Stored frontends, routes and gateways by id.
     keys: OrdSet<(ServiceId, ResourceKey)>,
     /// Stored frontends by namespace and one label of their selector.
     selectors: OrdSet<(u64, ServiceId)>,
     /// Stored frontends by the replicas that they list.
     listed: OrdSet<(u64, ServiceId)>,
-    /// Stored routes by namespace and the names of their frontends.
+    /// Services and stored routes by the namespaces and names of the frontends that they name.
     routes: OrdSet<(u64, ServiceId)>,
+    /// Stored routes by the namespaces and names of their gateways.
+    attached: OrdSet<(u64, ServiceId)>,
     /// Stored frontends by namespace and the name of the frontend that they are an alias of.
     aliases: OrdSet<(u64, ServiceId)>,
     /// Revisions by the labels of their template.
@@ -310,6 +391,16 @@ pub(crate) struct FrontendIndex {
 impl FrontendIndex {
     /// Inserts the entries of an object, or removes them.
     pub(crate) fn set(&mut self, object: &Object, is_present: bool) {
+        if let Some(claimant) = Claimant::of(object) {
+            for (namespace, frontend) in claimant.named_frontends() {
+                let entry = (hash(&[namespace.as_str(), frontend.as_str()]), claimant.id);
+                set(&mut self.routes, entry, is_present);
+            }
+            for attachment in claimant.attachments() {
+                let gateway = hash(&[attachment.namespace.as_str(), attachment.gateway.as_str()]);
+                set(&mut self.attached, (gateway, claimant.id), is_present);
+            }
+        }
         if let Object::Revision(revision) = object {
             for (key, value) in &revision.spec.template.labels {
                 let entry = (hash(&[key, value]), revision.service, revision.number);
@@ -332,13 +423,6 @@ impl FrontendIndex {
             if let Some(target) = claimant.frontend().and_then(Frontend::alias_of) {
                 set(&mut self.aliases, (hash(&[namespace, target.frontend]), id), is_present);
             }
-            for (frontend, _) in claimant.routed() {
-                set(
-                    &mut self.routes,
-                    (hash(&[namespace, frontend.as_str()]), id),
-                    is_present,
-                );
-            }
         }
     }
 }
@@ -349,6 +433,10 @@ pub(crate) fn set<T: Ord + Clone>(index: &mut OrdSet<T>, entry: T, is_present: b
     } else {
         index.remove(&entry);
     }
+}
+
+fn names(route: Claimant<'_>, namespace: &Name, name: &Name) -> bool {
+    route.named_frontends().any(|named| named == (namespace, name))
 }
 
 fn hash(parts: &[&str]) -> u64 {
@@ -366,7 +454,7 @@ fn ids(index: &OrdSet<(u64, ServiceId)>, hash: u64) -> impl Iterator<Item = Serv
 }
 
 impl State {
-    /// A service, stored frontend or stored route.
+    /// A service, stored frontend, stored route or gateway.
     #[must_use]
     pub fn claimant(&self, id: ServiceId) -> Option<Claimant<'_>> {
         self.service(id).map(Claimant::from).or_else(|| {
@@ -376,14 +464,21 @@ impl State {
         })
     }
 
-    /// All services, stored frontends and stored routes.
+    /// All services, stored frontends, stored routes and gateways.
     pub fn all_claimants(&self) -> impl Iterator<Item = Claimant<'_>> {
         let stored = self.resources(Kind::Frontend).chain(self.resources(Kind::Route));
         let services = self.services().map(Claimant::from);
-        services.chain(stored.filter_map(Claimant::of_resource))
+        services
+            .chain(stored.filter_map(Claimant::of_resource))
+            .chain(self.gateways())
     }
 
-    /// The stored frontend or route with this name.
+    /// All gateways in order of namespace and name.
+    pub fn gateways(&self) -> impl Iterator<Item = Claimant<'_>> {
+        self.resources(Kind::Gateway).filter_map(Claimant::of_resource)
+    }
+
+    /// The stored frontend, route or gateway with this name.
     #[must_use]
     pub fn stored_claimant(&self, kind: Kind, namespace: &Name, name: &Name) -> Option<Claimant<'_>> {
         if self.indexes.frontends.keys.is_empty() {
@@ -392,7 +487,7 @@ impl State {
         Claimant::of_resource(self.resource(&ResourceKey::new(kind, namespace.as_str(), name.as_str()))?)
     }
 
-    /// The stored frontends or routes of a namespace in order of name.
+    /// The stored frontends, routes or gateways of a namespace in order of name.
     #[must_use]
     pub fn stored_claimants(&self, kind: Kind, namespace: &Name) -> Vec<Claimant<'_>> {
         if self.indexes.frontends.keys.is_empty() {
@@ -418,19 +513,48 @@ impl State {
         owner.map(Claimant::from).or_else(stored)?.frontend()
     }
 
-    /// The stored routes that have a rule for the frontend, in order of id.
+    /// The stored routes and services with a [live rule](Claimant::live_rules) that names the frontend, in order of id.
     #[must_use]
     pub fn routes_to(&self, frontend: Frontend<'_>) -> Vec<Claimant<'_>> {
-        let index = &self.indexes.frontends.routes;
-        let namespace = frontend.namespace;
-        let name = frontend.name;
-        if index.is_empty() || frontend.endpoint_mode == EndpointMode::None {
+        if !frontend.can_be_named() {
             return Vec::new();
         }
-        let candidates = ids(index, hash(&[namespace.as_str(), name.as_str()])).filter_map(|id| self.claimant(id));
+        self.routes_naming(frontend.namespace, frontend.name)
+    }
+
+    /// Like [`Self::routes_to`], for a frontend that need not exist.
+    #[must_use]
+    pub fn routes_naming(&self, namespace: &Name, name: &Name) -> Vec<Claimant<'_>> {
+        let candidates = self.candidates(&self.indexes.frontends.routes, namespace, name);
+        candidates.filter(|route| names(*route, namespace, name)).collect()
+    }
+
+    /// Whether [`Self::routes_to`] has any entry.
+    #[must_use]
+    pub fn is_named_by_rule(&self, frontend: Frontend<'_>) -> bool {
+        let mut candidates = self.candidates(&self.indexes.frontends.routes, frontend.namespace, frontend.name);
+        frontend.can_be_named() && candidates.any(|route| names(route, frontend.namespace, frontend.name))
+    }
+
+    /// The routes that are attached to a listener of the named gateway, which need not exist, in order of id.
+    #[must_use]
+    pub fn routes_attached_to(&self, namespace: &Name, gateway: &Name) -> Vec<Claimant<'_>> {
+        let is_match = |attachment: &Attachment| attachment.namespace == *namespace && attachment.gateway == *gateway;
+        let candidates = self.candidates(&self.indexes.frontends.attached, namespace, gateway);
         candidates
-            .filter(|route| route.namespace == namespace && route.routed().any(|(target, _)| target == name))
+            .filter(|route| route.attachments().iter().any(is_match))
             .collect()
+    }
+
+    /// The claimants that an index lists under the hash of a namespace and name.
+    fn candidates<'a>(
+        &'a self,
+        index: &'a OrdSet<(u64, ServiceId)>,
+        namespace: &Name,
+        name: &Name,
+    ) -> impl Iterator<Item = Claimant<'a>> + use<'a> {
+        let found = (!index.is_empty()).then(|| ids(index, hash(&[namespace.as_str(), name.as_str()])));
+        found.into_iter().flatten().filter_map(move |id| self.claimant(id))
     }
 
     /// The frontend of the same namespace that the external name of `alias` stands for, unless it has an external name too.

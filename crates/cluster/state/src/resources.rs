@@ -6,7 +6,7 @@ use gantry_model::resource::{
 };
 use gantry_model::{DataId, Name, ServiceId, Timestamp, TokenId};
 
-use crate::{Key, State, Stored};
+use crate::{Claimant, Key, State, Stored};
 
 impl State {
     /// The namespaces that always exist.
@@ -68,6 +68,17 @@ impl State {
         self.indexes.network_users.iter().map(|(name, _)| name.as_str())
     }
 
+    /// The stored routes and gateways that keep a secret from being deleted. A derived one does not: its source reports the loss.
+    pub fn ingress_users<'a>(&'a self, namespace: &'a Name, secret: &'a str) -> impl Iterator<Item = Claimant<'a>> {
+        let stored = [Kind::Route, Kind::Gateway]
+            .into_iter()
+            .flat_map(move |kind| self.resources_in(kind, namespace.as_str()));
+        let written = stored.filter(|resource| !resource.is_derived());
+        written
+            .filter_map(Claimant::of_resource)
+            .filter(move |user| user.secrets().any(|used| used.source.as_str() == secret))
+    }
+
     /// See [`crate::Precondition::Unused`].
     pub(crate) fn is_used(&self, key: &ResourceKey) -> bool {
         if key.kind == Kind::Network {
@@ -78,12 +89,8 @@ impl State {
         let Ok(namespace) = Name::new(key.namespace.as_str()) else {
             return false;
         };
-        if key.kind == Kind::Secret {
-            let routes = self.stored_claimants(Kind::Route, &namespace).into_iter();
-            let mut secrets = routes.flat_map(|route| route.rules()).flat_map(|rule| rule.secrets());
-            if secrets.any(|secret| secret.source.as_str() == key.name.as_str()) {
-                return true;
-            }
+        if key.kind == Kind::Secret && self.ingress_users(&namespace, &key.name).next().is_some() {
+            return true;
         }
         let is_version = |id: DataId| {
             let record = self.data(id);

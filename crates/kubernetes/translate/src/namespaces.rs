@@ -27,9 +27,10 @@ use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write
 const BUILT_IN: [&str; 3] = State::BUILT_IN_NAMESPACES;
 
 /// The kinds of the resources that belong to a namespace, in the order in which they are deleted with it.
-pub(crate) const CONTENTS: [Kind; 7] = [
+pub(crate) const CONTENTS: [Kind; 8] = [
     Kind::Generic,
     Kind::Route,
+    Kind::Gateway,
     Kind::Frontend,
     Kind::Config,
     Kind::Secret,
@@ -50,6 +51,7 @@ pub(crate) const SOURCES: &[Source] = &[
     Source::Resources(Kind::Namespace),
     Source::Resources(Kind::Generic),
     Source::Resources(Kind::Route),
+    Source::Resources(Kind::Gateway),
     Source::Resources(Kind::Frontend),
     Source::Resources(Kind::Config),
     Source::Resources(Kind::Secret),

@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use bytes::Bytes;
 use gantry_model::net::Ipv4Net;
-use gantry_model::{KeyEpoch, Name, assignment, object, spec};
+use gantry_model::{KeyEpoch, assignment, object, spec};
 
-use super::{Convert, DecodeError, field};
+use super::{Convert, DecodeError, field, long_name};
 use crate::internal;
 
 oneof! { assignment::AssignmentKey => internal::AssignmentKey, kind: internal::assignment_key::Kind {
-    Node, Replica(replica), Frontend(frontend), Peer(peer), Data(data),
+    Node, Replica(replica), Frontend(frontend), Peer(peer), Data(data), Route(route), Gateway(gateway),
 } }
 
 message! { assignment::NodeAssignment => internal::NodeAssignment }
@@ -41,6 +41,14 @@ list!(Ipv4Addr => internal::AddressList);
 
 message! { assignment::FrontendIngress => internal::FrontendIngress }
 
+message! { assignment::RouteAssignment => internal::RouteAssignment {
+    id, namespace, name => long_name, created_at as created_at_ms, attachments, rules, challenges,
+} }
+
+message! { assignment::GatewayAssignment => internal::GatewayAssignment {
+    id, namespace, name => long_name, created_at as created_at_ms, listeners, backend_client_certificate, ports, node_ports,
+} }
+
 message! { assignment::TrafficSplit => internal::TrafficSplit }
 
 message! { assignment::FrontendDelta => internal::FrontendDelta }
@@ -55,38 +63,9 @@ message! { assignment::PodAssignment => internal::PodAssignment }
 
 message! { gantry_model::spec::Resize => internal::Resize }
 
-/// Not declared with `message!`, because the name may be longer than others.
-impl Convert<internal::DataRecord> for object::DataRecord {
-    fn to_proto(&self) -> internal::DataRecord {
-        internal::DataRecord {
-            id: self.id.0,
-            kind: Convert::to_proto(&self.kind),
-            namespace: self.namespace.to_string(),
-            name: self.name.to_string(),
-            version: self.version,
-            data: Convert::to_proto(&self.data),
-            binary_keys: self.binary_keys.clone(),
-            labels: self.labels.clone(),
-            created_at_ms: self.created_at.0,
-        }
-    }
-
-    fn from_proto(record: internal::DataRecord) -> Result<Self, DecodeError> {
-        Ok(Self {
-            id: field("id", record.id)?,
-            kind: field("kind", record.kind)?,
-            namespace: field("namespace", record.namespace)?,
-            name: Name::long(record.name).map_err(|error| DecodeError::new(error).within("name"))?,
-            version: record.version,
-            data: field("data", record.data)?,
-            binary_keys: record.binary_keys,
-            labels: record.labels,
-            created_at: field("created_at_ms", record.created_at_ms)?,
-        })
-    }
-}
-
-nested!(object::DataRecord => internal::DataRecord);
+message! { object::DataRecord => internal::DataRecord {
+    id, kind, namespace, name => long_name, version, data, binary_keys, labels, created_at as created_at_ms,
+} }
 
 enumeration! { spec::DataKind => internal::DataKind { Config, Secret } }
 

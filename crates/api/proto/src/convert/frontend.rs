@@ -1,9 +1,12 @@
-//! Conversions of frontends and routes.
+//! Conversions of frontends, routes and gateways.
 
 use gantry_model::resource::{
-    FrontendNetwork, FrontendSpec, FrontendStatus, ListedEndpoint, RouteRule, RouteSpec, TrafficPolicy,
+    Attachment, ClientValidation, FrontendNetwork, FrontendSpec, FrontendStatus, GatewaySpec, GatewayStatus,
+    ListedEndpoint, Listener, ListenerProtocol, RouteSpec, TrafficPolicy,
 };
+use gantry_model::spec::HostPattern;
 
+use super::long_name;
 use crate::api;
 
 message! { FrontendSpec => api::Frontend }
@@ -12,4 +15,11 @@ message! { ListedEndpoint => api::ListedEndpoint }
 message! { FrontendNetwork => api::FrontendNetwork }
 message! { FrontendStatus => api::FrontendStatus }
 message! { RouteSpec => api::Route }
-message! { RouteRule => api::RouteRule }
+message! { Attachment => api::RouteAttachment { namespace, gateway => long_name, listener } }
+message! { GatewaySpec => api::Gateway }
+message! { GatewayStatus => api::GatewayStatus }
+message! { Listener => api::GatewayListener {
+    name, port, protocol, host = HostPattern::Any, certificates, client_validation,
+} }
+message! { ClientValidation => api::ClientValidation }
+enumeration! { ListenerProtocol => api::ListenerProtocol { Http, Https, TlsPassthrough, TlsTerminate, Tcp, Udp } }

@@ -13,15 +13,16 @@ include!(concat!(env!("OUT_DIR"), "/message_fields.rs"));
 ///     test,                                   // the same name on both sides
 ///     timeout as timeout_ms,                  // another name in the message
 ///     retries = 3,                            // `optional` in the message, with this default
+///     source => long_name,                    // decoded by this function
 /// } except { digest: Digest::default() } }    // never encoded, and decoded as this value
 /// ```
 macro_rules! message {
     ($model:ty => $package:ident::$name:ident) => { message_with_all_fields! { $package $name $model } };
-    ($model:ty => $message:ty { $($field:ident $(as $wire:ident)? $(= $default:expr)?),* $(,)? }
+    ($model:ty => $message:ty { $($field:ident $(as $wire:ident)? $(= $default:expr)? $(=> $decode:ident)?),* $(,)? }
         $(except { $($skipped:ident: $value:expr),* $(,)? })?) => {
-        message!(@named $model, $message, { $([$($wire)? $field] $field ($($default)?))* } { $($($skipped: $value,)*)? });
+        message!(@named $model, $message, { $([$($wire)? $field] $field ($($default)?) ($($decode)?))* } { $($($skipped: $value,)*)? });
     };
-    (@named $model:ty, $message:ty, { $([$wire:ident $($renamed:ident)?] $field:ident ($($default:expr)?))* }
+    (@named $model:ty, $message:ty, { $([$wire:ident $($renamed:ident)?] $field:ident ($($default:expr)?) ($($decode:ident)?))* }
         { $($skipped:ident: $value:expr,)* }) => {
         impl $crate::Convert<$message> for $model {
             fn to_proto(&self) -> $message {
@@ -33,7 +34,7 @@ macro_rules! message {
             fn from_proto(message: $message) -> Result<Self, $crate::DecodeError> {
                 type Message = $message;
                 let Message { $($wire,)* } = message;
-                Ok(Self { $($field: message!(@decode $wire $(, $default)?),)* $($skipped: $value,)* })
+                Ok(Self { $($field: message!(@decode $wire $(, $default)? $(=> $decode)?),)* $($skipped: $value,)* })
             }
         }
         nested!($model => $message);
@@ -41,6 +42,7 @@ macro_rules! message {
     (@encode $field:ident) => { $crate::Convert::to_proto($field) };
     (@encode $field:ident, $default:expr) => { Some($crate::Convert::to_proto($field)) };
     (@decode $wire:ident) => { $crate::convert::field(stringify!($wire), $wire)? };
+    (@decode $wire:ident => $decode:ident) => { $decode(stringify!($wire), &$wire)? };
     (@decode $wire:ident, $default:expr) => {
         match $wire {
             Some(value) => $crate::convert::field(stringify!($wire), value)?,

@@ -14,6 +14,7 @@ mod build;
 mod container;
 mod environment;
 mod frontend;
+mod ingress;
 mod node;
 mod objects;
 mod records;
@@ -33,7 +34,7 @@ mod volume_move;
 use std::fmt::{self, Display};
 
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, Name};
 
 /// A model type with the wire form `P`. A type that converts to a message also converts to an `Option` of it, which is how
 /// messages contain each other; `None` is decoded like an empty message.
@@ -108,4 +109,9 @@ pub fn parse_id<T: Convert<String>>(what: &str, text: &str) -> Result<T, ApiErro
 /// Decodes the field `name` of a message.
 pub(crate) fn field<M: Convert<P>, P>(name: &str, proto: P) -> Result<M, DecodeError> {
     M::from_proto(proto).map_err(|error| error.within(name))
+}
+
+/// Decodes the field `name` of a message as a name of up to 253 characters.
+fn long_name(name: &str, text: &str) -> Result<Name, DecodeError> {
+    Name::long(text).map_err(|error| DecodeError::new(error).within(name))
 }

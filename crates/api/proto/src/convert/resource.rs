@@ -83,6 +83,7 @@ impl From<Kind> for api::Kind {
             Kind::Generic => Self::Generic,
             Kind::Frontend => Self::Frontend,
             Kind::Route => Self::Route,
+            Kind::Gateway => Self::Gateway,
         }
     }
 }
@@ -188,6 +189,7 @@ fn encode_spec(spec: &Spec) -> api::resource::Spec {
         Spec::Generic(generic) => api::resource::Spec::Generic(Convert::to_proto(generic)),
         Spec::Frontend(frontend) => api::resource::Spec::Frontend(Convert::to_proto(frontend.as_ref())),
         Spec::Route(route) => api::resource::Spec::Route(Convert::to_proto(route.as_ref())),
+        Spec::Gateway(gateway) => api::resource::Spec::Gateway(Convert::to_proto(gateway.as_ref())),
     }
 }
 
@@ -217,6 +219,7 @@ fn decode_spec(message: api::resource::Spec) -> Result<Spec, ApiError> {
         api::resource::Spec::Generic(generic) => Spec::Generic(field("generic", generic)?),
         api::resource::Spec::Frontend(frontend) => Spec::Frontend(Box::new(field("frontend", frontend)?)),
         api::resource::Spec::Route(route) => Spec::Route(Box::new(field("route", route)?)),
+        api::resource::Spec::Gateway(gateway) => Spec::Gateway(Box::new(field("gateway", gateway)?)),
     })
 }
 

@@ -2,7 +2,7 @@
 
 use gantry_model::{explain, object, phase};
 
-use super::{Convert, DecodeError};
+use super::{Convert, DecodeError, long_name};
 use crate::api;
 
 message! { object::Service => api::Service {
@@ -19,6 +19,8 @@ message! { object::Rollout => api::Rollout }
 message! { object::JobStatus => api::JobStatus }
 
 message! { object::CertificateStatus => api::CertificateStatus }
+
+message! { gantry_model::resource::DnsRecord => api::DnsRecord { secret => long_name, name, value } }
 
 enumeration! { object::RolloutKind => api::RolloutKind { Update, Rollback } }
 

@@ -86,15 +86,6 @@ message! { spec::ScalingPolicy => api::ScalingPolicy }
 
 message! { spec::Stateful => api::Stateful }
 
-message! { spec::IngressRule => api::IngressRule {
-    host,
-    path = spec::PathPattern::Prefix("/".to_string()),
-    port, protocol, tls, sticky,
-    timeout as timeout_ms = spec::INGRESS_TIMEOUT,
-    retries = spec::INGRESS_RETRIES,
-    redirect, body_max as body_max_bytes,
-} }
-
 oneof! { spec::Preference => api::Preference, kind: api::preference::Kind {
     Spread(spread),
     Even { by, max_skew } in api::preference::Even,
@@ -142,12 +133,6 @@ message! { spec::ScheduledBounds => api::ScheduledBounds }
 
 enumeration! { spec::StartOrder => api::StartOrder { Ordered, Parallel } default Ordered }
 
-enumeration! { spec::UpstreamProtocol => api::UpstreamProtocol { Http, H2c } default Http }
-
-message! { spec::IngressTls => api::IngressTls }
-
-oneof! { spec::IngressRedirect => api::IngressRedirect, kind: api::ingress_redirect::Kind { Https, To(to) } }
-
 oneof! { spec::ServiceAffinityRule => api::ServiceAffinityRule, kind: api::service_affinity_rule::Kind {
     Affinity, AntiAffinity, Weight(weight),
 } }
@@ -155,10 +140,6 @@ oneof! { spec::ServiceAffinityRule => api::ServiceAffinityRule, kind: api::servi
 enumeration! { spec::TaintEffect => api::TaintEffect { PreferNoSchedule, NoSchedule, NoExecute } }
 
 message! { spec::CanaryStep => api::CanaryStep }
-
-message! { spec::SecretRef => api::SecretRef }
-
-message! { spec::Acme => api::Acme }
 
 message! { spec::Application => api::Application }
 

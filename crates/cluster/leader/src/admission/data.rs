@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::event::EventKind;
 use gantry_model::object::{DataRecord, Service};
-use gantry_model::resource::{DataEntries, DataObject, Kind, Resource, ResourceKey, Spec, single_entry};
+use gantry_model::resource::{DataEntries, DataObject, Resource, ResourceKey, Spec, single_entry};
 use gantry_model::spec::{Application, DataKind, DataSpec, MountedSize, ServiceSpec};
 use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, Timestamp};
 use gantry_reconcile::live_specs;
@@ -226,14 +226,17 @@ pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
     services.chain(routes.into_iter().map(Claimant::object)).collect()
 }
 
-/// Returns the stored routes that have the secret as a certificate or key.
-pub(super) fn routes_serving<'a>(state: &'a State, kind: DataKind, namespace: &Name, name: &Name) -> Vec<Claimant<'a>> {
-    let mut routes = state.stored_claimants(Kind::Route, namespace);
-    routes.retain(|route| {
-        let mut secrets = route.rules().flat_map(|rule| rule.secrets());
-        kind == DataKind::Secret && secrets.any(|secret| secret.source == *name)
-    });
-    routes
+/// Returns the stored routes and gateways that keep a config or secret from being deleted.
+pub(super) fn routes_serving<'a>(
+    state: &'a State,
+    kind: DataKind,
+    namespace: &'a Name,
+    name: &'a Name,
+) -> Vec<Claimant<'a>> {
+    match kind {
+        DataKind::Secret => state.ingress_users(namespace, name.as_str()).collect(),
+        DataKind::Config => Vec::new(),
+    }
 }
 
 /// Returns the configs and secrets that the transaction gives new content, with their new versions.

@@ -124,11 +124,16 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
     Ok(is_emptied)
 }
 
-/// Deletes the stored routes and frontends of a namespace.
+/// Deletes the stored routes, gateways and frontends of a namespace. Derived ones follow their sources.
 fn delete_frontends(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
     let state = builder.state;
-    for (kind, kind_name) in [(Kind::Route, "route"), (Kind::Frontend, "frontend")] {
-        for resource in state.resources_in(kind, namespace.as_str()) {
+    for (kind, kind_name) in [
+        (Kind::Route, "route"),
+        (Kind::Gateway, "gateway"),
+        (Kind::Frontend, "frontend"),
+    ] {
+        let stored = state.resources_in(kind, namespace.as_str());
+        for resource in stored.filter(|resource| !resource.is_derived()) {
             let Some(op) = lifecycle::deletion(&mut resource.clone(), builder.env.now()) else {
                 continue;
             };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use gantry_model::resource::{FrontendSpec, Kind, ListedEndpoint, Resource, ResourceKey, RouteSpec, Spec};
-use gantry_model::spec::Protocol;
+use gantry_model::spec::{IngressRule, Protocol};
 use gantry_model::system_ports::{self, SERVER_USE};
 use gantry_model::{ApiError, Name, ReplicaId, pools};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, check_conflicts};
@@ -24,17 +24,14 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
         RouteAllocator::of(state).claim_route(requested)?;
         let stored = state.claimant(requested.id);
         // A rule that the frontend no longer matches must not block changes of the metadata.
-        if !stored.is_some_and(|stored| stored.routed().eq(requested.routed())) {
+        if !resource.is_derived() && !stored.is_some_and(|stored| stored.rules().eq(requested.rules())) {
             check_ports(state, requested)?;
         }
         let RouteSpec {
             rules, certificates, ..
         } = route.as_mut();
         *certificates = stored.and_then(Claimant::certificates).cloned().unwrap_or_default();
-        for secret in rules
-            .iter_mut()
-            .flat_map(|frontend_rule| frontend_rule.rule.secrets_mut())
-        {
+        for secret in rules.iter_mut().flat_map(IngressRule::secrets_mut) {
             secret.id = None;
         }
     }
@@ -105,22 +102,39 @@ fn bind_endpoints(state: &State, frontend: Claimant<'_>, endpoints: &mut [Listed
 
 /// Checks that the frontends that exist have the ports that the route names.
 fn check_ports(state: &State, route: Claimant<'_>) -> Result<(), ApiError> {
-    for (name, rule) in route.routed() {
+    let has_udp = |rule: &IngressRule| rule.is_stream && !route.attachments().is_empty();
+    for (rule, target) in route
+        .rules()
+        .flat_map(|rule| rule.backend_refs().map(move |target| (rule, target)))
+    {
+        // The ports of another namespace are not revealed.
+        let (None, Some(name)) = (&target.namespace, &target.frontend) else {
+            continue;
+        };
         let frontend = state.frontend_named(route.namespace, name);
         let mappings = frontend.map_or(&[][..], |frontend| frontend.vip_ports);
-        if let Some(port) = rule.port
-            && !mappings.is_empty()
-            && !mappings
-                .iter()
-                .any(|mapping| (mapping.protocol, mapping.port) == (Protocol::Tcp, port))
-        {
-            let reason = format!("frontend {}/{name} has no TCP port {port}", route.namespace);
+        let port = target.port;
+        let mut usable = mappings
+            .iter()
+            .filter(|mapping| mapping.protocol == Protocol::Tcp || has_udp(rule));
+        if !mappings.is_empty() && !usable.any(|mapping| mapping.port == port) {
+            let protocol = if has_udp(rule) { "" } else { "TCP " };
+            let reason = format!("frontend {}/{name} has no {protocol}port {port}", route.namespace);
             return Err(
                 ApiError::invalid(route.object(), reason).hint("name a port of the frontend, not its target port")
             );
         }
     }
     Ok(())
+}
+
+/// Fails if a resource is derived from an object of the Gateway API. Its references are checked only there.
+pub(super) fn reject_derived(resource: &Resource) -> Result<(), ApiError> {
+    if !resource.is_derived() {
+        return Ok(());
+    }
+    let error = ApiError::conflict(resource.key().to_string(), "is owned by an object of the Gateway API");
+    Err(error.hint("change or delete that object with kubectl"))
 }
 
 /// Fails if `key` names the frontend or route of a service.

@@ -3,7 +3,7 @@
 //! Out of scope: who may change owners (`gantry-auth`).
 
 use gantry_model::object::{Replica, Service};
-use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, ResourceKey};
+use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource, ResourceKey};
 use gantry_model::{ApiError, Name, NodeId, ServiceId, Timestamp, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
@@ -144,9 +144,10 @@ fn is_visible(state: &State, namespace: Option<&Name>, owner: &OwnerReference) -
     })
 }
 
-/// Removes `owner` from its dependents, so that they outlive it.
+/// Removes `owner` from its dependents, so that they outlive it. A derived resource does not, because no grant would limit its references.
 pub fn orphan_dependents(state: &State, owner: Uid, transaction: &mut Transaction) {
     let dependents = state.owned_by(owner).filter_map(|key| state.get(key));
+    let dependents = dependents.filter(|stored| !stored.object.as_resource().is_some_and(Resource::is_derived));
     // An object may list itself, and its deletion must not be undone.
     for stored in dependents.filter(|stored| metadata(&stored.object).is_none_or(|own| own.uid != owner)) {
         transaction.require.push(unchanged(state, stored.object.key()));

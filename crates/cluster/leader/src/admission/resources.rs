@@ -6,7 +6,8 @@
 use gantry_env::Env;
 use gantry_model::object::TokenRecord;
 use gantry_model::resource::{
-    AccessTokenSpec, BUILT_IN_ROLES, Kind, OwnerKind, Resource, ResourceKey, Spec, Subject, UserRef, entries_size,
+    AccessTokenSpec, BUILT_IN_ROLES, Kind, OwnerKind, OwnerReference, Resource, ResourceKey, Spec, Subject, UserRef,
+    entries_size,
 };
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, Timestamp, TokenId, Uid};
 use gantry_reconcile::claims::unclaimed;
@@ -15,7 +16,7 @@ use gantry_state::{Claimant, Key, Object, Op, Precondition, State, Transaction};
 use super::lifecycle::{deletion, succeeding};
 use super::{TransactionBuilder, data, frontends, network_policies, networks, owners, unchanged, volume_deletion};
 
-/// Maximum number of cluster-scoped resources of one kind, and of generic resources in a namespace.
+/// Maximum number of cluster-scoped resources of one kind, and of generic resources or routes in a namespace.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;
 
 /// Maximum number of resources of one kind in a namespace. Authorizing a call visits every role and binding.
@@ -23,6 +24,9 @@ const NAMESPACE_RESOURCES_MAX: usize = 1000;
 
 /// Maximum total size, as JSON, of the resources of one kind in a namespace, so that its admin cannot fill the store.
 const NAMESPACE_BYTES_MAX: usize = 2 << 20;
+
+/// The same for routes, which every ingress node holds.
+const ROUTE_BYTES_MAX: usize = 8 << 20;
 
 /// The same for generic resources, whose types share the limits; also of those without a namespace.
 const GENERIC_BYTES_MAX: usize = 32 << 20;
@@ -60,6 +64,7 @@ pub fn create_with_uid(state: &State, env: &dyn Env, requested: &Resource) -> Re
 
 fn create_as(state: &State, env: &dyn Env, requested: &Resource, uid: Uid) -> Result<Admitted, ApiError> {
     let key = requested.key();
+    frontends::reject_derived(requested)?;
     validate(requested)?;
     let is_declared = key.kind == Kind::Network && !networks::members(state, &key.name).is_empty();
     if state.resource(&key).is_some() || is_declared {
@@ -87,6 +92,8 @@ pub fn update(state: &State, env: &dyn Env, requested: &Resource, version: u64) 
     frontends::reject_owned(state, &key)?;
     validate(requested)?;
     let stored = find_version(state, &key, version)?;
+    frontends::reject_derived(stored)?;
+    frontends::reject_derived(requested)?;
     if ![Uid(0), stored.metadata.uid].contains(&requested.metadata.uid) {
         return Err(modified(&key));
     }
@@ -100,6 +107,30 @@ pub fn update(state: &State, env: &dyn Env, requested: &Resource, version: u64) 
     }
     if resource.metadata.deleted_at.is_some() && resource.metadata.finalizers.is_empty() {
         return remove_unused(state, env, resource);
+    }
+    write(state, env, resource)
+}
+
+/// Creates or replaces a [derived](Resource::is_derived) route or gateway. It keeps the requested creation time, which is that of its
+/// source and decides the precedence of rules. The limits of the namespace apply to the source instead.
+///
+/// # Errors
+/// Fails if the resource is invalid, a user's resource has its name, or its addresses cannot be allocated.
+pub fn put_derived(state: &State, env: &dyn Env, requested: Resource) -> Result<Admitted, ApiError> {
+    let key = requested.key();
+    validate(&requested)?;
+    let stored = state.resource(&key);
+    if stored.is_some_and(|stored| !stored.is_derived()) {
+        let error = ApiError::new(ErrorCode::AlreadyExists, key.to_string(), "already exists");
+        return Err(error.hint("delete it with gantry, or choose another name"));
+    }
+    let created_at = requested.metadata.created_at;
+    let mut resource = succeeding(stored, requested, env);
+    resource.metadata.created_at = created_at;
+    let resource = frontends::allocate(state, resource)?;
+    if stored == Some(&resource) {
+        let transaction = Transaction::new(env.now(), Vec::new());
+        return Ok(Admitted { resource, transaction });
     }
     write(state, env, resource)
 }
@@ -122,12 +153,26 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
         return Err(networks::not_deletable(state, &key.name));
     }
     frontends::reject_owned(state, key)?;
-    let mut admitted = remove_unused(state, env, find_version(state, key, version)?.clone())?;
+    let stored = find_version(state, key, version)?;
+    if stored.is_derived() && stored.metadata.owners.iter().any(|owner| is_live(state, key, owner)) {
+        frontends::reject_derived(stored)?;
+    }
+    let mut admitted = remove_unused(state, env, stored.clone())?;
     if key.kind == Kind::User {
         revoke_credentials(state, &user_ref(&admitted.resource), &mut admitted.transaction);
         remove_from_bindings(state, &admitted.resource.metadata.name, &mut admitted.transaction);
     }
     Ok(admitted)
+}
+
+/// Returns whether the generic resource that owns `dependent` exists and is not being deleted.
+fn is_live(state: &State, dependent: &ResourceKey, owner: &OwnerReference) -> bool {
+    let OwnerKind::Generic(generic_type) = &owner.kind else {
+        return false;
+    };
+    let key = ResourceKey::new(Kind::Generic, &dependent.namespace, owner.name.as_str());
+    let source = state.resource(&key.with_type(Some(generic_type.clone())));
+    source.is_some_and(|source| source.metadata.uid == owner.uid && source.metadata.deleted_at.is_none())
 }
 
 /// Deletes a resource like [`delete`], and keeps the objects that it owns.
@@ -283,6 +328,8 @@ fn check_capacity(state: &State, written: &Resource) -> Result<(), ApiError> {
     let (scope, count_max, bytes_max) = match (key.kind, key.namespace.is_empty()) {
         // The policy limits their size together with their versions.
         (Kind::Config | Kind::Secret, _) => return Ok(()),
+        _ if written.is_derived() => return Ok(()),
+        (Kind::Route, _) => ("namespace", CLUSTER_RESOURCES_MAX, Some(ROUTE_BYTES_MAX)),
         (Kind::Generic, true) => ("cluster", CLUSTER_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),
         (Kind::Generic, false) => ("namespace", CLUSTER_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),
         (_, true) => ("cluster", CLUSTER_RESOURCES_MAX, None),
@@ -291,7 +338,7 @@ fn check_capacity(state: &State, written: &Resource) -> Result<(), ApiError> {
     let others = || {
         state
             .resources_in(key.kind, &key.namespace)
-            .filter(|other| other.metadata.uid != written.metadata.uid)
+            .filter(|other| other.metadata.uid != written.metadata.uid && !other.is_derived())
     };
     let is_exceeded = |max: &usize| size(written) + others().map(size).sum::<usize>() > *max;
     let limit = match bytes_max.filter(is_exceeded) {

@@ -191,7 +191,7 @@ fn create_pinned(
     validate::grow(builder, &object, None, spec.mode)?;
     let ports = builder.network.ports(&object, id, &spec.ports)?;
     let networks = builder.network.attach(&object, name, &spec, None)?;
-    builder.ingress.claim(&object, id, &spec.ingress)?;
+    builder.ingress.claim(&object, namespace, id, &spec.ingress)?;
     builder.require.push(Precondition::ServiceNameFree(QualifiedName {
         namespace: namespace.clone(),
         name: name.clone(),
@@ -341,7 +341,9 @@ impl<'a> Update<'a> {
         service.networks = builder
             .network
             .attach(&object, &existing.name, &self.spec, Some(existing))?;
-        builder.ingress.claim(&object, existing.id, &self.spec.ingress)?;
+        builder
+            .ingress
+            .claim(&object, &existing.namespace, existing.id, &self.spec.ingress)?;
         if self.spec.mode != existing.spec.mode {
             mark_scaled(&mut service, self.cause);
         }

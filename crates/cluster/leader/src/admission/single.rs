@@ -13,9 +13,11 @@ pub fn data_references(spec: &ServiceSpec) -> impl Iterator<Item = (DataKind, &N
         configs.chain(container.secrets.iter().map(|mount| (DataKind::Secret, mount)))
     });
     // The cluster obtains ACME certificates itself.
-    let rules = spec.ingress.iter();
-    let supplied = rules.filter(|rule| rule.tls.as_ref().is_some_and(|tls| tls.acme.is_none()));
-    let certificates = supplied.flat_map(|rule| rule.secrets());
+    let certificates = spec.ingress.iter().flat_map(|rule| {
+        let issued = rule.tls.as_ref().filter(|tls| tls.acme.is_some());
+        rule.secrets()
+            .filter(move |secret| issued.is_none_or(|tls| tls.secret != **secret))
+    });
     let mounts = mounts.map(|(kind, mount)| (kind, &mount.source, mount.id));
     let certificates = certificates.map(|secret| (DataKind::Secret, &secret.source, secret.id));
     let of_backups = super::volume_policies::secrets(spec).map(|name| (DataKind::Secret, name, None));

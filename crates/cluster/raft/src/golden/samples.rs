@@ -16,11 +16,13 @@ use gantry_model::object::{
 };
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::resource::{
-    AccessTokenSpec, DataObject, FrontendNetwork, FrontendSpec, GenericObject, GenericType, Resource, RoleBindingSpec,
-    RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, single_entry,
+    AccessTokenSpec, Attachment, DataObject, FrontendNetwork, FrontendSpec, GatewaySpec, GenericObject, GenericType,
+    Listener, ListenerProtocol, Resource, RoleBindingSpec, RoleRef, RoleSpec, RouteSpec, Rule, Spec, Subject, UserRef,
+    single_entry,
 };
 use gantry_model::spec::{
-    Application, DataKind, ExecHook, Hook, LocalKind, Probe, ProbeAction, ServiceSpec, SharedMount, SharedVolume,
+    Application, BackendRef, DataKind, ExecHook, Hook, HostPattern, IngressRule, LocalKind, PathPattern, Probe,
+    ProbeAction, ServiceSpec, SharedMount, SharedVolume,
 };
 use gantry_model::{
     ByteSize, Bytes64, DataId, Digest, DurationMs, MoveId, Name, NodeId, ObjectRef, QualifiedName, ReplicaId, ServerId,
@@ -229,7 +231,23 @@ fn resources() -> Vec<Resource> {
             external_name: Some("example.com".to_string()),
             ..FrontendSpec::default()
         })),
-        Spec::Route(Default::default()),
+        Spec::Route(Box::new(RouteSpec {
+            attachments: vec![Attachment {
+                namespace: name("shop"),
+                gateway: name("edge"),
+                listener: "http".to_string(),
+            }],
+            rules: vec![IngressRule::to(
+                HostPattern::Any,
+                PathPattern::all(),
+                BackendRef::named(name("web"), 80),
+            )],
+            ..RouteSpec::default()
+        })),
+        Spec::Gateway(Box::new(GatewaySpec {
+            listeners: vec![Listener::new("http", 80, ListenerProtocol::Http)],
+            ..GatewaySpec::default()
+        })),
         Spec::Config(data()),
         Spec::Secret(data()),
         Spec::Generic(GenericObject {

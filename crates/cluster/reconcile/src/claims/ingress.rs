@@ -40,8 +40,16 @@ pub(super) fn check_ingress<'a>(
     if !decided.values().any(is_relevant) {
         return Ok(());
     }
-    let others = state
-        .all_claimants()
+    // Only a claimant that publishes an ingress port conflicts with all rules.
+    let mut others: Vec<Claimant<'_>> = Vec::new();
+    if decided.values().any(|claimant| !published(*claimant).is_empty()) {
+        others.extend(state.claimants_with_routes());
+    }
+    for port in &ports {
+        others.extend(state.publishers(Protocol::Tcp, *port).map(|(publisher, _)| publisher));
+    }
+    let others = others
+        .into_iter()
         .filter(|claimant| !decided.contains_key(&claimant.id));
     let relevant: Vec<Claimant<'_>> = decided.values().copied().chain(others).filter(is_relevant).collect();
     let all_routed: Vec<Claimant<'_>> = relevant
@@ -87,5 +95,5 @@ fn published_ports(claimant: Claimant<'_>) -> impl Iterator<Item = &PortSpec> {
 }
 
 fn has_rules(claimant: Claimant<'_>) -> bool {
-    claimant.rules().next().is_some()
+    claimant.default_rules().next().is_some()
 }

@@ -1,21 +1,22 @@
-//! Hosts and paths of the HTTP ingress: each belongs to one service or route of the cluster, or to several routes that allow an overlap.
+//! The matches of the ingress's default listeners. Each belongs to one service or route, or to several that
+//! [may overlap](Claimant::may_overlap).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::spec::{HostPattern, IngressRule, PathPattern};
-use gantry_model::{ApiError, ServiceId};
-use gantry_state::{Claimant, State};
+use gantry_model::spec::IngressRule;
+use gantry_model::{ApiError, Name, ServiceId};
+use gantry_state::{Claimant, Source, State};
 
-/// Maximum number of routes with one host and path. A change of one of them resends the frontends of all.
+/// Maximum number of services and routes with one match. A change of one of them resends all.
 const OVERLAPPING_MAX: usize = 16;
 
-/// Tracks the ingress routes of stored services and of services being admitted.
+/// Tracks the ingress rules of stored services and of services being admitted.
 pub struct RouteAllocator<'a> {
     state: &'a State,
-    /// Routes of the services being admitted.
-    rules: BTreeMap<(HostPattern, PathPattern), String>,
+    /// The services being admitted, by what their rules match.
+    rules: BTreeMap<String, String>,
     /// The keys of `rules` by service.
-    claimed: BTreeMap<ServiceId, Vec<(HostPattern, PathPattern)>>,
+    claimed: BTreeMap<ServiceId, Vec<String>>,
     /// Services whose stored rules no longer count.
     released: BTreeSet<ServiceId>,
 }
@@ -37,31 +38,29 @@ impl<'a> RouteAllocator<'a> {
         self.released.extend(services);
     }
 
-    /// Claims the routes of a service's rules, replacing its previous routes.
+    /// Claims the matches of a service's rules, replacing its previous ones.
     ///
     /// # Errors
-    /// Fails if another service has the same host and path.
-    pub fn claim<'b>(
+    /// Fails if another service, or a route of another namespace, has the same match.
+    pub fn claim(
         &mut self,
         object: &str,
+        namespace: &Name,
         id: ServiceId,
-        rules: impl IntoIterator<Item = &'b IngressRule>,
+        rules: &[IngressRule],
     ) -> Result<(), ApiError> {
         for key in self.claimed.remove(&id).unwrap_or_default() {
             self.rules.remove(&key);
         }
         self.released.insert(id);
+        let may_overlap =
+            |other: Claimant<'_>| matches!(other.source, Source::Route(_)) && other.namespace == namespace;
         for rule in rules {
-            if let Some(owner) = self.owner(rule) {
-                let reason = if owner == object {
-                    format!("has two ingress rules for {rule}")
-                } else {
-                    format!("requests for {rule} are already routed to {owner}")
-                };
-                let hint = "give it another host or path, or remove the rule of that service";
-                return Err(ApiError::conflict(object, reason).hint(hint));
+            let key = rule.to_string();
+            if let Some(owner) = self.rules.get(&key) {
+                return Err(taken(object, owner, rule));
             }
-            let key = (rule.host.clone(), rule.path.clone());
+            self.check(object, rule, &may_overlap)?;
             self.claimed.entry(id).or_default().push(key.clone());
             self.rules.insert(key, object.to_string());
         }
@@ -71,28 +70,39 @@ impl<'a> RouteAllocator<'a> {
     /// Checks the rules of a stored route.
     ///
     /// # Errors
-    /// Fails if a host and path has another claimant, unless both allow an overlap.
+    /// Fails if a service of another namespace has the same match.
     pub fn claim_route(&mut self, route: Claimant<'_>) -> Result<(), ApiError> {
-        let state = self.state;
-        let is_shared = |rule: &IngressRule| {
-            let claimants = state.claimants_of_route(&rule.host, &rule.path);
-            let others: Vec<Claimant<'_>> = claimants.filter(|other| other.id != route.id).collect();
-            others.len() < OVERLAPPING_MAX && others.iter().all(|other| other.allows_overlap() || other.is_deleting())
-        };
-        let exclusive = route
-            .rules()
-            .filter(|rule| !(route.allows_overlap() && is_shared(rule)));
-        self.claim(&route.object(), route.id, exclusive)
+        self.released.insert(route.id);
+        let object = route.object();
+        for rule in route.default_rules() {
+            self.check(&object, rule, &|other| route.may_overlap(other))?;
+        }
+        Ok(())
     }
 
-    fn owner(&self, rule: &IngressRule) -> Option<String> {
-        let pending = self.rules.get(&(rule.host.clone(), rule.path.clone()));
+    fn check(
+        &self,
+        object: &str,
+        rule: &IngressRule,
+        may_overlap: &dyn Fn(Claimant<'_>) -> bool,
+    ) -> Result<(), ApiError> {
         let holds = |holder: &Claimant<'_>| !holder.is_deleting() && !self.released.contains(&holder.id);
-        pending.cloned().or_else(|| {
-            let mut stored = self.state.claimants_of_route(&rule.host, &rule.path);
-            stored.find(holds).map(Claimant::object)
-        })
+        for (index, holder) in self.state.claimants_of_route(rule).filter(holds).enumerate() {
+            if index + 1 >= OVERLAPPING_MAX || !may_overlap(holder) {
+                return Err(taken(object, &holder.object(), rule));
+            }
+        }
+        Ok(())
     }
+}
+
+fn taken(object: &str, owner: &str, rule: &IngressRule) -> ApiError {
+    let reason = if owner == object {
+        format!("has two ingress rules for {rule}")
+    } else {
+        format!("requests for {rule} are already routed to {owner}")
+    };
+    ApiError::conflict(object, reason).hint("give it another host or path, or remove the rule of that service")
 }
 
 #[cfg(test)]
@@ -109,28 +119,29 @@ mod tests {
     fn a_host_and_path_belong_to_one_service() {
         let state = State::default();
         let mut taken = RouteAllocator::of(&state);
+        let shop = Name::new("shop").expect("a name");
         let web = "service shop/web";
         let api = "service shop/api";
         assert_eq!(
-            taken.claim(web, ServiceId(1), &[rule("a", "/"), rule("b", "/")]),
+            taken.claim(web, &shop, ServiceId(1), &[rule("a", "/"), rule("b", "/")]),
             Ok(())
         );
-        assert_eq!(taken.claim(api, ServiceId(2), &[rule("a", "/api")]), Ok(()));
+        assert_eq!(taken.claim(api, &shop, ServiceId(2), &[rule("a", "/api")]), Ok(()));
         let refused = taken
-            .claim(api, ServiceId(2), &[rule("A", "/")])
+            .claim(api, &shop, ServiceId(2), &[rule("A", "/")])
             .expect_err("web has it");
         assert!(refused.reason.contains(web) && refused.object == api, "{refused}");
         assert_eq!(
-            taken.claim(web, ServiceId(1), &[rule("b", "/")]),
+            taken.claim(web, &shop, ServiceId(1), &[rule("b", "/")]),
             Ok(()),
             "a service keeps its own route"
         );
         assert_eq!(
-            taken.claim(api, ServiceId(2), &[rule("a", "/")]),
+            taken.claim(api, &shop, ServiceId(2), &[rule("a", "/")]),
             Ok(()),
             "the route was released"
         );
-        let twice = taken.claim(web, ServiceId(1), &[rule("c", "/"), rule("c", "/")]);
+        let twice = taken.claim(web, &shop, ServiceId(1), &[rule("c", "/"), rule("c", "/")]);
         assert!(twice.is_err_and(|error| error.reason.contains("two")));
     }
 }

@@ -1,4 +1,4 @@
-//! Each virtual IP, routing-mesh port, and ingress host and path belongs to one claimant, unless all of its routes allow an overlap.
+//! Each virtual IP, routing-mesh port, and ingress host and path belongs to one claimant, unless its claimants may overlap.
 
 use super::Findings;
 use crate::{Claim, Claimant, State};
@@ -22,9 +22,10 @@ pub(super) fn check(state: &State, claimant: Claimant<'_>, findings: &mut Findin
 fn conflicts(state: &State, claim: &Claim, [claimant, other]: [Claimant<'_>; 2]) -> bool {
     match claim {
         Claim::Address(_) | Claim::Name(..) => true,
-        Claim::Route(..) => {
-            let is_shared = claimant.allows_overlap() && other.allows_overlap();
-            !(is_shared || claimant.is_deleting() || other.is_deleting())
+        Claim::Route(host, path) => {
+            let mut claimed = claimant.rules().filter(|rule| rule.host == *host && rule.path == *path);
+            !(claimant.may_overlap(other) || claimant.is_deleting() || other.is_deleting())
+                && claimed.any(|rule| other.rules().any(|rival| rival.has_same_match(rule)))
         }
         Claim::Port(protocol, port) => {
             let bound = |id| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use gantry_model::object::{ImageRecord, NodeStatus, Service};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{DataKind, Mode, PathPattern, Protocol};
+use gantry_model::spec::{DataKind, IngressRule, Mode, PathPattern, Protocol};
 use gantry_model::{Digest, Name, NodeId, ServiceId};
 use gantry_state::{Claimant, Key, Object, State, Table};
 use proptest::prelude::*;
@@ -159,7 +159,8 @@ fn check_allocations(state: &State) -> Result<(), TestCaseError> {
             .map(|(service, port)| (Claimant::from(service), port.host_ip))
             .collect();
         prop_assert_eq!(publishers, assert_equivalent);
-        let routed: Vec<_> = state.claimants_of_route(&host(number), &PathPattern::all()).collect();
+        let rule = IngressRule::new(host(number), PathPattern::all(), None);
+        let routed: Vec<_> = state.claimants_of_route(&rule).collect();
         let ruled = |service: &&Service| service.spec.ingress.iter().any(|rule| rule.host == host(number));
         prop_assert_eq!(
             routed,

@@ -1,6 +1,6 @@
 //! What a node's ingress is assigned: the rules of services, stored routes and gateways. Their references are resolved.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -62,9 +62,9 @@ pub struct GatewayAssignment {
     /// For each port of the listeners, the local port on which the ingress accepts its traffic.
     #[serde(default)]
     pub ports: Vec<PortMapping>,
-    /// Whether it also has its ports on the nodes' own addresses.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_node_ports: bool,
+    /// The TCP ports that it also has on the nodes' own addresses.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub node_ports: BTreeSet<u16>,
 }
 
 impl GatewayAssignment {

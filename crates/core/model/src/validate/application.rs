@@ -109,11 +109,11 @@ fn references(at: Field<'_>, spec: &ServiceSpec, application: &Application) {
         }
     }
     for (index, rule) in spec.ingress.iter().enumerate() {
-        let is_issued = rule.tls.as_ref().is_some_and(|tls| tls.acme.is_some());
+        let issued = rule.tls.as_ref().filter(|tls| tls.acme.is_some());
         for secret in rule.secrets() {
-            if !is_issued && !application.secrets.contains_key(&secret.source) {
+            if issued.is_none_or(|tls| tls.secret != *secret) && !application.secrets.contains_key(&secret.source) {
                 let reason = format!("secret '{}' is not declared", secret.source);
-                at.key("ingress").index(index).key("tls").reject(reason);
+                at.key("ingress").index(index).reject(reason);
             }
         }
     }

@@ -1,15 +1,15 @@
-//! Rules for frontends and routes.
+//! Rules for frontends.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use super::field::Field;
 use super::object::check_labels;
-use super::service::{IngressRoutes, attachment, ingress_rule, port};
+use super::service::{attachment, port};
 use crate::DurationMs;
 use crate::limits::{ITEMS_MAX, PORTS_PER_SERVICE_MAX, RULES_MAX};
 use crate::net::METADATA_ADDRESSES;
-use crate::resource::{FrontendSpec, RouteSpec, TrafficPolicy};
+use crate::resource::{FrontendSpec, TrafficPolicy};
 use crate::spec::{EndpointMode, HostPattern, PortMapping, PortMode};
 
 /// Maximum timeout of session affinity, as in Kubernetes.
@@ -119,15 +119,5 @@ fn check_endpoints(at: Field<'_>, spec: &FrontendSpec) {
         if let Some(hostname) = &endpoint.hostname {
             at.key("hostname").identifier(hostname);
         }
-    });
-}
-
-pub(super) fn check_route(at: Field<'_>, spec: &RouteSpec) {
-    if spec.rules.is_empty() {
-        at.key("rules").reject("must not be empty");
-    }
-    let mut routes = IngressRoutes::default();
-    at.key("rules").list(&spec.rules, ITEMS_MAX, |at, entry| {
-        ingress_rule(at.key("rule"), &entry.rule, &mut routes);
     });
 }

@@ -9,6 +9,7 @@ mod container;
 mod expansion;
 mod field;
 mod frontend;
+mod ingress;
 mod object;
 mod projection;
 mod resource;
@@ -25,8 +26,8 @@ use std::fmt;
 use crate::ApiError;
 pub use application::dependency_cycle;
 pub use container::{MountTargets, ulimit, volume_subpath};
+pub use ingress::IngressRoutes;
 pub use object::labels;
-pub use service::IngressRoutes;
 
 /// One step of a field path.
 #[derive(Debug, Clone, PartialEq, Eq)]

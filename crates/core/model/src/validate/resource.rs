@@ -2,7 +2,8 @@
 
 use super::Violations;
 use super::field::{Field, collect};
-use super::frontend::{check_frontend, check_route};
+use super::frontend::check_frontend;
+use super::ingress::{check_gateway, check_route};
 use super::object::{check_data_key, check_labels};
 use crate::limits::{CPU_MAX, IDENTIFIER_BYTES_MAX, RULES_MAX};
 use crate::resource::{
@@ -68,7 +69,7 @@ impl Resource {
         let at = root.key("metadata");
         let metadata = &self.metadata;
         check_metadata(at, metadata);
-        check_for_kind(at, metadata, self.kind());
+        check_for_kind(at, self);
         match &self.spec {
             Spec::Namespace(namespace) => {
                 let at = root.key("namespace");
@@ -111,7 +112,8 @@ impl Resource {
                 }
             }
             Spec::Frontend(frontend) => check_frontend(root.key("frontend"), frontend),
-            Spec::Route(route) => check_route(root.key("route"), route),
+            Spec::Route(route) => check_route(root.key("route"), self, route),
+            Spec::Gateway(gateway) => check_gateway(root.key("gateway"), self, gateway),
             Spec::Volume(_) => {
                 let hint = "declare the volume in a service; it is created when a replica is placed";
                 root.key("volume").reject_with("cannot be written directly", hint);
@@ -127,6 +129,8 @@ impl Resource {
         let bytes_max = RESOURCE_BYTES_MAX + metadata.document.0.len().div_ceil(3) * 4;
         match self.kind() {
             Kind::Config | Kind::Secret | Kind::Generic => at.encoded(metadata, bytes_max),
+            // It repeats the backends and filters of its source for each host and match.
+            _ if self.is_derived() => root.encoded(self, BODY_BYTES_MAX),
             _ => root.encoded(self, bytes_max),
         }
     }
@@ -172,7 +176,9 @@ fn check_metadata(at: Field<'_>, metadata: &ObjectMeta) {
         .list(&metadata.finalizers, RULES_MAX, |at, text| at.identifier(text));
 }
 
-fn check_for_kind(at: Field<'_>, metadata: &ObjectMeta, kind: Kind) {
+fn check_for_kind(at: Field<'_>, resource: &Resource) {
+    let metadata = &resource.metadata;
+    let kind = resource.kind();
     match metadata.namespace {
         Some(_) if !kind.is_namespaced() => at.key("namespace").reject("must be empty for this kind"),
         None if kind.requires_namespace() => at.key("namespace").reject("is required for this kind"),
@@ -182,7 +188,8 @@ fn check_for_kind(at: Field<'_>, metadata: &ObjectMeta, kind: Kind) {
     if !matches!(
         kind,
         Kind::Config | Kind::Secret | Kind::Generic | Kind::Role | Kind::RoleBinding
-    ) {
+    ) && !resource.is_derived()
+    {
         at.key("name").length(metadata.name.as_str().len(), NAME_LENGTH_MAX);
     }
     // No user may delay the revocation of a credential.

@@ -1,10 +1,11 @@
-//! Rules for one service: counts, ports, networks, placement, rollouts, jobs, autoscaling and ingress.
+//! Rules for one service: counts, ports, networks, placement, rollouts, jobs and autoscaling.
 
 use std::collections::BTreeSet;
 
 use super::Violations;
 use super::expansion::check_expansion;
 use super::field::{Field, collect};
+use super::ingress::check_service_rules;
 use super::template::check_template;
 use super::volume_policy::check_volume_policies;
 use crate::limits::{
@@ -14,14 +15,10 @@ use crate::limits::{
 use crate::resource::LabelSelector;
 use crate::slot::Slot;
 use crate::spec::{
-    Amount, Autoscale, EndpointMode, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, LabelAffinity, Mode,
-    NetworkAttachment, PREFERENCES_MAX, Placement, PortSpec, RestartCondition, RolloutStrategy, ScaleTarget,
-    ServiceAffinityRule, ServiceSpec, UpdateConfig, WEIGHT_MAX,
+    Amount, Autoscale, EndpointMode, LabelAffinity, Mode, NetworkAttachment, PREFERENCES_MAX, Placement, PortSpec,
+    RestartCondition, RolloutStrategy, ScaleTarget, ServiceAffinityRule, ServiceSpec, UpdateConfig, WEIGHT_MAX,
 };
 use crate::{ByteSize, MilliCpu, Name, system_ports};
-
-/// Longest name of a sticky-session cookie, in bytes: room for the default, `gantry-SERVICE`.
-const COOKIE_BYTES_MAX: usize = 128;
 
 /// Longest window or period of an autoscaler, as in Kubernetes. The leader keeps its decisions in memory for that long.
 const SCALING_PERIOD_MAX: crate::DurationMs = crate::DurationMs::secs(3600);
@@ -56,7 +53,7 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     if let Some(scaling) = &spec.autoscale {
         autoscale(at.key("autoscale"), scaling, spec.mode);
     }
-    ingress(at.key("ingress"), &spec.ingress);
+    check_service_rules(at.key("ingress"), &spec.ingress);
     check_volume_policies(at.key("volume_policies"), spec);
     at.key("restart_generation")
         .at_most(spec.restart_generation, u64::from(u32::MAX));
@@ -408,60 +405,4 @@ where
         Some(ScaleTarget::Each(amount)) => at.key("each").within::<T>(amount, range),
         None => {}
     }
-}
-
-/// The hosts and paths of the ingress rules of one service.
-#[derive(Debug, Default)]
-pub struct IngressRoutes(BTreeSet<String>);
-
-impl IngressRoutes {
-    /// Adds the host and path of a rule.
-    ///
-    /// # Errors
-    /// When an earlier rule has the same ones.
-    pub fn add(&mut self, rule: &IngressRule) -> Result<(), Violations> {
-        collect(|root| self.check(root, rule))
-    }
-
-    fn check(&mut self, at: Field<'_>, rule: &IngressRule) {
-        if !self.0.insert(rule.to_string()) {
-            at.reject(format_args!("duplicate ingress rule for {rule}"));
-        }
-    }
-}
-
-fn ingress(at: Field<'_>, rules: &[IngressRule]) {
-    let mut routes = IngressRoutes::default();
-    at.list(rules, ITEMS_MAX, |at, rule| ingress_rule(at, rule, &mut routes));
-}
-
-pub(super) fn ingress_rule(at: Field<'_>, rule: &IngressRule, routes: &mut IngressRoutes) {
-    at.key("path").length(rule.to_string().len(), PATH_BYTES_MAX);
-    routes.check(at, rule);
-    at.key("port").port(rule.port);
-    match &rule.redirect {
-        Some(IngressRedirect::To(origin)) if !is_origin(origin) => {
-            let reason = format!("invalid redirect '{origin}': expected an origin such as https://example.com");
-            at.key("redirect").reject(reason);
-        }
-        Some(IngressRedirect::Https) | None if rule.port.is_none() => {
-            at.key("port").reject("is required unless the rule redirects elsewhere");
-        }
-        Some(IngressRedirect::To(_) | IngressRedirect::Https) | None => {}
-    }
-    at.key("timeout").duration(rule.timeout);
-    at.key("retries").at_most(rule.retries, INGRESS_RETRIES_MAX);
-    at.key("body_max").size(rule.body_max);
-    if let Some(cookie) = &rule.sticky
-        && (cookie.is_empty() || cookie.len() > COOKIE_BYTES_MAX || !is_token(cookie))
-    {
-        at.key("sticky").reject(format_args!(
-                "invalid cookie name '{cookie}': expected 1 to {COOKIE_BYTES_MAX} characters of a-z, A-Z, 0-9, '_', '.', '-'"
-            ));
-    }
-}
-
-fn is_origin(text: &str) -> bool {
-    let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    host.is_some_and(|host| !host.is_empty() && host.split(':').all(is_token))
 }

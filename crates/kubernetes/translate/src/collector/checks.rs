@@ -92,6 +92,7 @@ fn names(state: &State, key: &Key) -> Option<Vec<(ResourceType, ObjectKey)>> {
             all.dedup_by(|left, right| left.0.kind == right.0.kind && left.1 == right.1);
             all
         }
+        Key::Resource(part) if part.kind == Kind::Gateway || state.resource(part)?.is_derived() => return None,
         Key::Resource(part) if matches!(part.kind, Kind::Frontend | Kind::Route) => {
             let metadata = &state.resource(part)?.metadata;
             let owner = metadata

@@ -2,7 +2,7 @@
 
 use gantry_model::Name;
 use gantry_model::object::{Node, Service, VolumeRecord};
-use gantry_model::resource::Kind;
+use gantry_model::resource::{Attachment, Kind, Listener};
 use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec, VOLUME_SLOT};
 use gantry_reconcile::live_specs;
 use gantry_state::{Claimant, Source, State};
@@ -164,17 +164,34 @@ fn exists(state: &State, namespace: &Name) -> bool {
     state.namespace(namespace).is_some() || state.services_in(namespace).next().is_some()
 }
 
-/// Returns whether another namespace routes `host`, if only for the outgoing revisions of a rollout. A rule without a host is a fallback and claims none.
+/// Returns whether another namespace serves `host` on the nodes' ingress ports, if only for the outgoing revisions of a rollout. A rule
+/// without a host is a fallback and claims none. A gateway on those ports claims the hosts of its listeners, and the exact hosts of its
+/// routes: any editor may give such a route a wildcard.
 pub(super) fn is_routed_elsewhere(state: &State, namespace: &Name, host: &str) -> bool {
-    let others = state.all_claimants().filter(|other| other.namespace != namespace);
-    let mut rules = others.flat_map(|other| {
-        let retained = match other.source {
-            Source::Service(service) => service.retained(),
-            Source::Frontend(_) | Source::Route(_) => &[],
-        };
-        other
-            .rules()
-            .chain(retained.iter().flat_map(|exposure| &exposure.ingress))
-    });
-    rules.any(|rule| rule.host != HostPattern::Any && rule.host.matches(host))
+    let is_ingress_port = |port: u16| state.nodes().any(|node| node.facts.ingress.contains(&port));
+    let has_ingress_port = |gateway: &Claimant<'_>| {
+        let published = gateway.frontend().map_or(&[][..], |frontend| frontend.published);
+        let mut on_nodes = published.iter().filter(|port| port.host_ip.is_none());
+        on_nodes.any(|port| port.published.is_some_and(is_ingress_port))
+    };
+    let gateways: Vec<Claimant<'_>> = state.gateways().filter(has_ingress_port).collect();
+    let is_listened = |gateway: &Claimant<'_>| {
+        let is_match = |listener: &Listener| listener.host != HostPattern::Any && listener.host.matches(host);
+        gateway.namespace != namespace
+            && matches!(gateway.source, Source::Gateway(spec) if spec.listeners.iter().any(is_match))
+    };
+    let is_on_nodes = |attachment: &Attachment| {
+        let mut known = gateways.iter();
+        known.any(|gateway| *gateway.namespace == attachment.namespace && *gateway.name == attachment.gateway)
+    };
+    let is_routed = |pattern: &HostPattern| {
+        let mut others = state
+            .claimants_of_host(pattern)
+            .filter(|other| other.namespace != namespace);
+        others.any(|other| match other.attachments() {
+            [] => *pattern != HostPattern::Any,
+            attachments => matches!(pattern, HostPattern::Exact(_)) && attachments.iter().any(is_on_nodes),
+        })
+    };
+    gateways.iter().any(is_listened) || HostPattern::all_matching(host).iter().any(is_routed)
 }

@@ -162,19 +162,25 @@ fn check_stopping(
         .hint("wait until they have stopped, or ask an administrator to raise the quota"))
 }
 
-/// Limits the stored frontends of a namespace, each of which takes virtual IPs and ports like a service, to its number of services.
+/// Limits the stored frontends of a namespace, and its gateways, each of which takes virtual IPs and ports like a service, to its number of services.
 pub(super) fn check_frontends(state: &State, written: Claimant<'_>, quota: &Quota) -> Result<(), ApiError> {
     let namespace = written.namespace;
     let is_new = state.claimant(written.id).is_none();
-    let Some(limit) = quota.services.filter(|_| is_new && written.frontend().is_some()) else {
+    let (Some(limit), Some(frontend)) = (quota.services.filter(|_| is_new), written.frontend()) else {
         return Ok(());
     };
-    if (state.stored_claimants(Kind::Frontend, namespace).len() as u64) < limit {
+    let kind = if frontend.is_gateway {
+        Kind::Gateway
+    } else {
+        Kind::Frontend
+    };
+    if (state.stored_claimants(kind, namespace).len() as u64) < limit {
         return Ok(());
     }
-    let reason = format!("exceeded quota for frontends: limited to {limit}, like services");
+    let plural = kind.plural();
+    let reason = format!("exceeded quota for {plural}: limited to {limit}, like services");
     Err(ApiError::exhausted(format!("namespace {namespace}"), reason)
-        .hint("delete frontends, or ask an administrator to raise the quota"))
+        .hint(format!("delete {plural}, or ask an administrator to raise the quota")))
 }
 
 /// Checks the size of a namespace's configs and secrets after `ops`, which store `written`.

@@ -1,4 +1,4 @@
-//! Finds the ports, networks, endpoints, ingress hosts, file shares, existing volumes, priorities and process limits that affect other namespaces, which
+//! Finds the ports, networks, endpoints, ingress hosts, authentication services, file shares, existing volumes, priorities and process limits that affect other namespaces, which
 //! only an administrator assigns.
 //!
 //! They give no access to a node, so as in Kubernetes no Pod Security level forbids them, and an editor keeps what an object has.
@@ -14,8 +14,8 @@ use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
 use gantry_model::object::Node;
 use gantry_model::resource::{FrontendSpec, ListedEndpoint, TrafficPolicy};
 use gantry_model::spec::{
-    Acme, HostPattern, IngressRule, IngressTls, LabelAffinity, Mount, MountKind, NetworkAttachment, PortMapping,
-    PortMode, PortSpec, SecretRef, ServiceAffinityRule, ServiceSpec, VolumeDevice,
+    ForwardAuth, HostPattern, IngressRule, LabelAffinity, Mount, MountKind, NetworkAttachment, PathPattern,
+    PortMapping, PortMode, PortSpec, Protections, ServiceAffinityRule, ServiceSpec, VolumeDevice,
 };
 use gantry_state::{Claimant, Source, State};
 
@@ -95,7 +95,7 @@ pub(super) fn of_service(state: &State, namespace: &Name, spec: &ServiceSpec) ->
         finder.network(key, attachment);
     }
     for rule in &spec.ingress {
-        finder.ingress(rule);
+        finder.ingress(rule, true);
     }
     finder.found
 }
@@ -146,7 +146,9 @@ pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> 
             finder.network(claimant.name, &network.attachment());
         }
     }
-    claimant.rules().for_each(|rule| finder.ingress(rule));
+    for rule in claimant.rules() {
+        finder.ingress(rule, claimant.attachments().is_empty());
+    }
     finder.found
 }
 
@@ -309,23 +311,66 @@ impl<'a> Finder<'a> {
         }
     }
 
-    fn ingress(&mut self, rule: &IngressRule) {
+    /// The host of a rule that is attached to a gateway affects only that gateway.
+    fn ingress(&mut self, rule: &IngressRule, is_on_default_listeners: bool) {
         let IngressRule {
             host,
             path,
-            tls,
+            protections,
+            // Validation keeps their frontends and secrets within the namespace.
+            backends: _,
+            filters: _,
+            tls: _,
             // These affect only requests for the host and path.
-            port: _,
-            protocol: _,
+            conditions: _,
+            is_stream: _,
             sticky: _,
             timeout: _,
+            request_timeout: _,
+            backend_timeout: _,
             retries: _,
-            redirect: _,
             body_max: _,
         } = rule;
+        if is_on_default_listeners {
+            self.host(host, path);
+        }
+        let Protections {
+            forward,
+            deny: _,
+            allow: _,
+            rate_limits: _,
+            basic: _,
+        } = &**protections;
+        if let Some(forward) = forward {
+            self.authentication(forward);
+        }
+    }
+
+    /// The node sends the request from its own address, past network isolation and policies, and the client may see the response.
+    fn authentication(&mut self, forward: &ForwardAuth) {
+        let ForwardAuth {
+            url,
+            backend,
+            method,
+            sign_in: _,
+            request_headers: _,
+            response_headers: _,
+            relays_denial: _,
+        } = forward;
+        let place = match backend.as_ref().map(|backend| &backend.target) {
+            None => "outside the cluster".to_string(),
+            Some(Some(target)) if target.namespace_or(self.namespace) != self.namespace => format!("at {target}"),
+            Some(_) => return,
+        };
+        let method = method.as_deref().unwrap_or("GET");
+        self.found
+            .push(format!("authentication service {place} ({method} {url})"));
+    }
+
+    fn host(&mut self, host: &HostPattern, path: &PathPattern) {
         let setting = match host {
             HostPattern::Any => Some("ingress rule without a host".to_string()),
-            HostPattern::Wildcard(_) => Some(format!("wildcard ingress host '{host}'")),
+            HostPattern::Wildcard(_) | HostPattern::Suffix(_) => Some(format!("wildcard ingress host '{host}'")),
             HostPattern::Exact(name) if is_machine_host(self.state, name) => {
                 Some(format!("ingress host '{name}' of a machine"))
             }
@@ -334,15 +379,6 @@ impl<'a> Finder<'a> {
         };
         self.found
             .extend(setting.map(|setting| format!("{setting} for path {path}")));
-        // Admission resolves secrets within the namespace.
-        if let Some(IngressTls {
-            secret: SecretRef { source: _, id: _ },
-            key: _,
-            acme,
-        }) = tls
-        {
-            let (None | Some(Acme { directory: _, email: _ })) = acme;
-        }
     }
 }
 

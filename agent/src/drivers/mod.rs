@@ -429,6 +429,11 @@ pub trait Network: Send + Sync + 'static {
         None
     }
 
+    /// Returns the task that answers ARP for floating addresses, if the network is a real one.
+    fn floating_announcer(&self) -> Option<gantry_datapath::FloatingAnnouncer> {
+        None
+    }
+
     /// Returns why the DNS server does not serve the current names, if that is so.
     fn dns_error(&self) -> Option<ApiError> {
         None

@@ -155,6 +155,10 @@ impl Network for ServiceNetwork {
         Some(self.datapath.prober())
     }
 
+    fn floating_announcer(&self) -> Option<gantry_datapath::FloatingAnnouncer> {
+        Some(self.datapath.floating_announcer())
+    }
+
     fn dns_error(&self) -> Option<ApiError> {
         self.served.borrow().error.clone()
     }

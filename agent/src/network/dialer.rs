@@ -26,6 +26,7 @@ pub(crate) fn address_policy(view: &ClusterView, servers: &ServerPool, local_run
             virtual_ips.extend(network.vip_ipv6.map(IpAddr::V6));
         }
         virtual_ips.extend(service.traffic.external_addresses.iter().copied().map(IpAddr::V4));
+        virtual_ips.extend(service.floating.iter().map(|floating| IpAddr::V4(floating.address)));
     }
     let mut pools = node.pools();
     pools.extend(LocalNetwork::chosen_pool(local_run_dir));

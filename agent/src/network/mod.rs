@@ -3,5 +3,6 @@
 pub(crate) mod applier;
 pub(crate) mod builder;
 pub(crate) mod dialer;
+pub(crate) mod floating;
 pub(crate) mod host_ports;
 pub(crate) mod probes;

@@ -2,7 +2,7 @@
 //! containers on cluster networks. The session reports every change to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_datapath::TunnelStatus;
 use gantry_model::container::AttachedContainer;
@@ -38,6 +38,8 @@ pub struct NodeDynamicInfo {
     pub devices: Vec<String>,
     /// The destinations of the machine's own routes.
     pub routed_networks: Vec<Ipv4Net>,
+    /// The floating addresses that the node holds.
+    pub floating_addresses: Vec<Ipv4Addr>,
     /// Current problems of the host.
     pub conditions: BTreeSet<NodeCondition>,
 }
@@ -83,6 +85,7 @@ impl NodeDynamicInfo {
             reclaimed_copies: self.reclaimed_copies.clone(),
             volume_moves: self.volume_moves.values().take(MOVE_REPORTS_MAX).cloned().collect(),
             routed_networks: self.routed_networks.clone(),
+            floating_addresses: self.floating_addresses.clone(),
             devices: Some(self.devices.clone()),
             conditions: self.conditions.iter().copied().take(NODE_CONDITIONS_MAX).collect(),
             ..facts.clone()

@@ -18,7 +18,7 @@ use gantry_netplan::{
     render_flows, render_ipv6, render_known_clients, render_nft,
 };
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, Notify, RwLock};
+use tokio::sync::{Mutex, Notify, RwLock, watch};
 use tokio::time::timeout;
 
 use crate::config::Config;
@@ -27,6 +27,7 @@ use crate::conntrack_cleaner::ConntrackCleaner;
 use crate::encrypted::TunnelStatus;
 use crate::endpoint::{self, Endpoint, HostEntries};
 use crate::firewall::{Anchor, Firewall, FirewallReport, Requirements, poll_legacy};
+use crate::floating::{self, Assigned, FloatingAnnouncer};
 use crate::inventory::Inventory;
 use crate::link_events::LinkFilter;
 use crate::links::{Links, SERVICE_PROTOCOL};
@@ -81,6 +82,7 @@ pub struct NodeDatapath {
     firewall: Firewall,
     anchor: Anchor,
     prober: Arc<Prober>,
+    floating: watch::Sender<Assigned>,
     udp_endpoints: UdpEndpoints,
     tcp_endpoints: TcpEndpoints,
     /// Deletes unreplied connections shortly after their endpoint is removed.
@@ -124,6 +126,7 @@ impl NodeDatapath {
             firewall: Firewall::new(&names.table),
             anchor: Anchor::new(anchor_dir, &names),
             prober: Arc::new(Prober::new(&names)),
+            floating: watch::Sender::default(),
             udp_endpoints: UdpEndpoints::default(),
             tcp_endpoints: TcpEndpoints::default(),
             conntrack_cleaner: ConntrackCleaner::default(),
@@ -173,6 +176,17 @@ impl NodeDatapath {
         Arc::clone(&self.prober)
     }
 
+    /// Returns the task that answers ARP for the floating addresses of the applied plans.
+    pub fn floating_announcer(&self) -> FloatingAnnouncer {
+        FloatingAnnouncer::new(self.floating.subscribe(), floating::table(&self.names.table))
+    }
+
+    fn set_floating(&self, plan: &Plan) {
+        if *self.floating.borrow() != plan.floating {
+            self.floating.send_replace(plan.floating.clone());
+        }
+    }
+
     /// Applies the plan to the kernel, changing only what differs from the previously applied plan.
     ///
     /// # Errors
@@ -184,6 +198,7 @@ impl NodeDatapath {
             Some(before) => self.apply_change(&before, plan).await?,
         };
         self.anchor.ensure(&self.watch, plan).await;
+        self.set_floating(plan);
         let plan = Arc::new(plan.clone());
         self.prober.set_plan(Arc::clone(&plan));
         *applied = Some(AppliedPlan {
@@ -217,6 +232,7 @@ impl NodeDatapath {
                 self.ensure_links(plan).await?;
                 // The firewall may have been reloaded while no agent ran.
                 self.firewall.allow(Requirements::of_plan(plan)).await;
+                self.set_floating(plan);
                 return Ok(Report::default());
             }
         }
@@ -703,6 +719,7 @@ impl NodeDatapath {
         self.watch.tracked(nft::delete_table(&self.names.table)).await?;
         let flows = flows::table(&self.names.table);
         self.watch.tracked(nft::delete_table(&flows)).await?;
+        nft::delete_table(&floating::table(&self.names.table)).await?;
         self.watch.tracked(self.tunnels.teardown(&self.links)).await?;
         self.firewall.remove_rules().await?;
         self.anchor.remove().await;

@@ -41,6 +41,8 @@ pub struct Host {
     pub listeners: BTreeSet<HostListener>,
     /// TCP ports on which the HTTP ingress listens. It is not a host program: a published port takes precedence.
     pub ingress_ports: BTreeSet<u16>,
+    /// Whether the node runs the ingress, and thus serves the gateways itself.
+    pub runs_ingress: bool,
     /// Addresses of servers and agents with a non-default port. An unspecified address stands for every address of this node.
     pub control: BTreeSet<SocketAddr>,
     /// The server that the API address leads to. `None` on a node without pods.

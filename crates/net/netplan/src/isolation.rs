@@ -28,7 +28,7 @@ use crate::addresses::{SUBNETS, any_of, arrived_by_tunnel};
 use crate::network::{LocalReplica, members, workloads};
 use crate::policy::{DIRECT, PeerSets, Policies, Side, fingerprint};
 use crate::table::{ADDRESSES, CONFINED, FIXED, FROM, INGRESS_NODES, LIMITED, NODES, POLICED, TO, Table, members_set};
-use crate::{Key, NodeNetwork, SetKind, probes};
+use crate::{Key, NodeNetwork, SetKind, gateways, probes};
 
 /// The start of the names of the chains that check the connections of local replicas.
 pub(crate) const ISOLATION_CHAIN: &str = "isolate_";
@@ -103,6 +103,7 @@ pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>);
     let outside = network.outside_subnets();
     let published = published(network);
     let egress = vec![
+        gateways::allow_clients(),
         format!("ip saddr vmap @{FROM}"),
         probes::allow_client(network),
         format!("ip saddr {subnet} goto ignore"),

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use gantry_model::floating_pool::FloatingAddress;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
 use gantry_model::{Encryption, KeyEpoch, ReplicaId, TunnelKey};
 
 use crate::address_counts::AddressRefCounts;
+use crate::gateways::GATEWAY_PORTS;
 use crate::host::INGRESS_PORTS;
 use crate::policy::PeerSets;
 use crate::rules::Rules;
@@ -38,6 +40,8 @@ pub struct Plan {
     pub key_epoch: KeyEpoch,
     /// Virtual IPs outside `vip_ranges`, routed like those.
     pub fixed: BTreeSet<Ipv4Addr>,
+    /// The floating addresses that the rules translate.
+    pub floating: Vec<Arc<FloatingAddress>>,
     /// Addresses of the replicas that have a link on this node.
     pub replicas: BTreeMap<ReplicaId, Ipv4Addr>,
     /// Packet rules.
@@ -99,6 +103,7 @@ impl NodeNetwork {
             encryption: self.encryption,
             key_epoch: self.key_epoch,
             fixed: rules.fixed,
+            floating: rules.floating,
             routes,
             replicas,
             ruleset: rules.ruleset,
@@ -177,16 +182,24 @@ impl Plan {
     /// Returns [`Host::ingress_ports`](crate::Host::ingress_ports).
     #[must_use]
     pub fn ingress_ports(&self) -> BTreeSet<u16> {
-        let set = self.ruleset.sets.get(INGRESS_PORTS);
-        let keys = set.into_iter().flat_map(|set| set.elements.keys());
+        self.ports_in(INGRESS_PORTS).map(|(_, port)| port).collect()
+    }
+
+    /// Returns the ports on which an ingress node listens for the gateways, at the address of [`Self::gateway`].
+    #[must_use]
+    pub fn gateway_ports(&self) -> BTreeSet<(Protocol, u16)> {
+        self.ports_in(GATEWAY_PORTS).collect()
+    }
+
+    fn ports_in(&self, set: &'static str) -> impl Iterator<Item = (Protocol, u16)> + '_ {
+        let keys = self.ruleset.sets.get(set).into_iter().flat_map(|set| set.elements.keys());
         keys.filter_map(|key| {
-            if let Key::Port(_, port) = key {
-                Some(*port)
+            if let Key::Port(protocol, port) = key {
+                Some((*protocol, *port))
             } else {
                 None
             }
         })
-        .collect()
     }
 
     /// Returns the published ports that have a ready replica.

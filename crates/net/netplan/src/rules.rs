@@ -15,6 +15,7 @@ use std::sync::Arc;
 use gantry_model::NodeId;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::cluster_network::{API_ADDRESS, DNS_ADDRESS};
+use gantry_model::floating_pool::FloatingAddress;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::pools;
@@ -22,6 +23,7 @@ use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
 use imbl::OrdMap;
 
 use crate::addresses::{any_of, unmarked};
+use crate::gateways::{self, FLOATING, GATEWAY_PORTS};
 use crate::host::{self, HAS_SOCKET};
 use crate::isolation::{self, BASE_SETS};
 use crate::network::members;
@@ -57,6 +59,7 @@ pub(crate) struct Rules {
     pub(crate) warnings: Vec<Warning>,
     /// Virtual IPs outside `vip_ranges`.
     pub(crate) fixed: BTreeSet<Ipv4Addr>,
+    pub(crate) floating: Vec<Arc<FloatingAddress>>,
     pub(crate) policy_peers: PeerSets,
     family: Family,
     node: NodeId,
@@ -80,6 +83,7 @@ impl Rules {
             loopback_ports: false,
             warnings: Vec::new(),
             fixed: BTreeSet::new(),
+            floating: Vec::new(),
             policy_peers: PeerSets::new(),
             family,
             node: network.node,
@@ -104,6 +108,7 @@ impl Rules {
         }
         let all = network.services.values();
         for service in all.filter(|service| !service.traffic.has_other_proxy) {
+            let service = &*gateways::localized(network, service);
             rules.add_virtual_addresses(service);
             rules.add_external_addresses(service);
             for endpoint in service.endpoints.iter().filter(|endpoint| endpoint.is_external()) {
@@ -221,10 +226,18 @@ impl Rules {
         self.ruleset.lb_table.insert(key, Arc::new(entry));
     }
 
-    /// Lets the published ports of a frontend answer at its external addresses, even if those are not the node's own.
+    /// Lets the published ports of a frontend answer at its external and floating addresses, even if those are not the node's own, and
+    /// opens the target ports of a gateway.
     fn add_external_addresses(&mut self, service: &FrontendAssignment) {
         if self.family == Family::Ipv6 {
             return;
+        }
+        if let Some(floating) = &service.floating {
+            self.add_element(FLOATING, Key::Address(floating.address), None);
+            self.floating.push(Arc::clone(floating));
+        }
+        for mapping in service.vip_ports.iter().filter(|_| service.node_access.is_gateway) {
+            self.add_element(GATEWAY_PORTS, Key::Port(mapping.protocol, mapping.target), None);
         }
         for address in &service.traffic.external_addresses {
             for mapping in &service.vip_ports {
@@ -421,6 +434,8 @@ fn empty_sets() -> OrdMap<String, Arc<Set>> {
         (CLOSED_BY, SetKind::Keys("ifname . inet_proto . inet_service")),
         (LOOPBACK, SetKind::Keys("inet_proto . inet_service")),
         (EXTERNAL, SetKind::Keys("ipv4_addr")),
+        (FLOATING, SetKind::Keys("ipv4_addr")),
+        (GATEWAY_PORTS, SetKind::Keys("inet_proto . inet_service")),
         (ROUTED_PORTS, SetKind::Keys("ipv4_addr . inet_proto . inet_service")),
         (HAIRPIN, SetKind::Keys("ipv4_addr . ipv4_addr")),
     ];
@@ -468,6 +483,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
                 lookup(MatchKey::Address),
                 format!("ip daddr {vips} {}", lookup(MatchKey::AddressPort)),
                 format!("ip daddr @{FIXED} {}", lookup(MatchKey::AddressPort)),
+                format!("ip daddr @{FLOATING} goto floating_address"),
                 // The DNS server stays reachable for replicas when a service publishes port 53.
                 format!("ip daddr {gateway} meta l4proto {{ {tcp}, {udp} }} th dport 53 return"),
                 host::skip_wildcard_listeners(),
@@ -482,6 +498,12 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             ],
         ),
         chain("routed", None, &[lookup(MatchKey::AddressPort), lookup(MatchKey::Port)]),
+        chain(
+            "floating_address",
+            None,
+            &[lookup(MatchKey::AddressPort), format!("icmp type echo-request dnat to {gateway}")],
+        ),
+        chain("gateway_target", None, &gateways::target_rules(network)),
         chain(
             "post_nat",
             Some("type nat hook postrouting priority 100"),
@@ -538,6 +560,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
                 format!("ip saddr @{CONFINED} goto confine"),
                 text("ct state new iifname \"gv*\" jump control"),
                 text("ct state new iifname \"gl*\" jump control"),
+                format!("ct state new ip daddr {gateway} meta l4proto . th dport @{GATEWAY_PORTS} jump gateway_target"),
                 text("ct state new ip daddr . meta l4proto . th dport @closed_at goto closed_port"),
                 text("ct state new iifname . meta l4proto . th dport @closed_by goto closed_port"),
                 text("ct state new meta l4proto . th dport @closed goto closed_port"),
@@ -562,6 +585,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
                 format!("ip daddr @{FIXED} goto refuse"),
                 text("ct state established,related accept"),
                 text(SET_CHECKED),
+                format!("ip daddr @{FLOATING} goto refuse"),
                 // Standalone containers that are only on the node-local network may use published ports, like any
                 // external client.
                 format!("iifname \"gl*\" ct original ip daddr {inside} goto refuse"),
@@ -581,6 +605,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             &[
                 format!("ip daddr {vips} goto refuse"),
                 format!("ip daddr @{FIXED} goto refuse"),
+                format!("ct state new ip daddr @{FLOATING} goto refuse"),
                 // A published port may forward straight back out to another node. The client must not learn that
                 // shortcut, which would bypass NAT.
                 text("icmp type redirect ct status dnat drop"),

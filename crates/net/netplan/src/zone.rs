@@ -315,7 +315,8 @@ impl Zone {
             };
             zone.clients.insert(replica.address, client);
         }
-        for service in network.services.values() {
+        // A gateway may have the name of a service.
+        for service in network.services.values().filter(|service| !service.node_access.is_gateway) {
             for (name, attached) in &service.networks {
                 zone.add_service(name, service, attached);
             }

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use gantry_model::spec::Protocol;
 use gantry_model::system_ports::KUBELET_PORT;
 use gantry_netplan::VXLAN_PORT;
 use ipnet::IpNet;
@@ -187,6 +188,17 @@ fn wanted(table: &Table, hook: Hook, requirements: &Requirements, managed: &Mana
             transport: Some(Transport::Tcp),
             port: Some(port),
             ..Accept::default()
+        }));
+    }
+    if hook == Hook::Input && table.has_family(Family::Ipv4) {
+        accepts.extend(requirements.gateway_ports.iter().map(|(protocol, port)| Accept {
+            source: None,
+            destination: Some(IpAddr::V4(requirements.gateway).into()),
+            transport: Some(match protocol {
+                Protocol::Tcp => Transport::Tcp,
+                Protocol::Udp => Transport::Udp,
+            }),
+            port: Some(*port),
         }));
     }
     accepts

@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-use ipnet::IpNet;
-
+use super::Requirements;
 use super::rule::{Condition, Family, Field, Rule, Transport, Verdict};
 use super::table::{Hook, ManagedPorts, Table};
 
-/// The hook of the base chains. They precede those of the network's own table.
-const HOOK: &str = "{ type filter hook forward priority -12; }";
+/// The priority of the base chains. They precede those of the network's own table.
+const PRIORITY: i32 = -12;
 /// The chain that rejects a connection. A TCP client can miss an ICMP error, but not a reset.
 const REFUSE_CHAIN: &str = "refuse";
 /// The chain that Docker sends the packets for each of its bridges to.
@@ -31,10 +30,10 @@ struct ChainCopier<'a> {
     has_deny: bool,
 }
 
-/// Returns the commands that fill the table `name`, or an empty string if there is nothing to enforce. `subnets` are the
-/// addresses of containers.
-pub(super) fn render(tables: &[Table], managed: &ManagedPorts, subnets: &[IpNet], name: &str) -> String {
-    let mut base_chains = BTreeMap::<String, Vec<String>>::new();
+/// Returns the commands that fill the table `name`, or an empty string if there is nothing to enforce.
+pub(super) fn render(tables: &[Table], managed: &ManagedPorts, requirements: &Requirements, name: &str) -> String {
+    let subnets = &requirements.subnets;
+    let mut base_chains = BTreeMap::<(String, &str), Vec<String>>::new();
     let mut chains: Vec<(String, Vec<String>)> = Vec::new();
     let bridges = docker_bridges(tables);
     let in_family = |family: Family| {
@@ -47,7 +46,7 @@ pub(super) fn render(tables: &[Table], managed: &ManagedPorts, subnets: &[IpNet]
         let header = family.header();
         let links = list(bridges.iter().map(|bridge| format!("\"{bridge}\"")));
         let rule = format!("ct state new ct status & dnat == 0 {header} saddr {subnets} oifname {links} drop");
-        base_chains.entry("docker".to_string()).or_default().push(rule);
+        base_chains.entry(("docker".to_string(), "forward")).or_default().push(rule);
     }
     for (index, table) in tables.iter().enumerate() {
         let table = table.for_published_ports(managed);
@@ -65,7 +64,12 @@ pub(super) fn render(tables: &[Table], managed: &ManagedPorts, subnets: &[IpNet]
                 let jump = copier.copy(base).map(|copy| format!("{published} jump {copy}"));
                 let policy = chain.drops_by_policy.then(|| format!("{published} drop"));
                 if copier.has_deny {
-                    base_chains.insert(copier.prefix, jump.into_iter().chain(policy).collect());
+                    let rules: Vec<String> = jump.into_iter().chain(policy).collect();
+                    // A connection to a gateway ends on the node, but the input chains see only its target port.
+                    if !requirements.gateway_ports.is_empty() {
+                        base_chains.insert((format!("{}_gateways", copier.prefix), "input"), rules.clone());
+                    }
+                    base_chains.insert((copier.prefix, "forward"), rules);
                     chains.extend(copier.copies.into_values().filter(|(_, rules)| !rules.is_empty()));
                 }
             }
@@ -84,8 +88,9 @@ pub(super) fn render(tables: &[Table], managed: &ManagedPorts, subnets: &[IpNet]
     commands.extend(
         base_chains
             .keys()
-            .map(|chain| format!("add chain inet {name} {chain} {HOOK}\n")),
+            .map(|(chain, hook)| format!("add chain inet {name} {chain} {{ type filter hook {hook} priority {PRIORITY}; }}\n")),
     );
+    let base_chains = base_chains.into_iter().map(|((chain, _), rules)| (chain, rules));
     for (chain, rules) in chains.into_iter().chain(base_chains) {
         commands.extend(
             rules

@@ -63,6 +63,8 @@ pub(crate) struct Requirements {
     peer: Option<IpAddr>,
     /// The TCP ports on which the ingress listens.
     ingress_ports: BTreeSet<u16>,
+    /// The ports of `gateway` on which it listens for gateways.
+    gateway_ports: BTreeSet<(Protocol, u16)>,
     /// The UDP ports to which other nodes send.
     tunnel_ports: Vec<u16>,
     /// Whether the node has a pod, which may scrape the kubelet's port.
@@ -87,6 +89,7 @@ impl Requirements {
             gateway: pool.address(1).unwrap_or_else(|| pool.base()),
             peer: None,
             ingress_ports: BTreeSet::new(),
+            gateway_ports: BTreeSet::new(),
             tunnel_ports: Vec::new(),
             has_pods: false,
         }
@@ -108,6 +111,7 @@ impl Requirements {
             gateway: plan.gateway.address,
             peer: plan.routes.values().next().copied(),
             ingress_ports: plan.ingress_ports(),
+            gateway_ports: plan.gateway_ports(),
             tunnel_ports: std::iter::once(VXLAN_PORT).chain(wireguard).collect(),
             has_pods: plan.fixed.contains(&API_ADDRESS),
         }
@@ -154,7 +158,7 @@ impl Firewall {
         let tables = read_tables(&self.name).await?;
         let managed = ManagedPorts::of(&tables);
         // The denies come first, so that no packet is accepted without them.
-        match self.ensure_mirror(&tables, &managed, &requirements.subnets).await {
+        match self.ensure_mirror(&tables, &managed, requirements).await {
             Err(NetworkError::Rules { message, .. }) => report.blocking_rules.push(format!(
                 "its input rules cannot be applied to published ports ({message}): deny those clients in the forward chain"
             )),
@@ -193,10 +197,10 @@ impl Firewall {
         &self,
         tables: &[Table],
         managed: &ManagedPorts,
-        subnets: &[IpNet],
+        requirements: &Requirements,
     ) -> Result<(), NetworkError> {
         let name = format!("{}{MIRROR_SUFFIX}", self.name);
-        let commands = mirror::render(tables, managed, subnets, &name);
+        let commands = mirror::render(tables, managed, requirements, &name);
         if nftables::ensure_table(&name, &commands).await? {
             let rules = tables.iter().flat_map(|table| table.reachable_rules(Hook::Input));
             let skipped = rules.filter(|rule| rule.has_unknown_condition && !rule.transports.is_empty());

@@ -282,7 +282,7 @@ fn dockers_chains_are_left_alone_and_its_bridges_are_protected() {
     )];
     assert_eq!(positions(&tables[0], Hook::Forward), [("FORWARD", 3)]);
     assert!(blocked(&tables[0], PacketPath::Forward, CLIENT, 80).contains("`-j DROP` in chain iptables DOCKER-USER"));
-    let commands = mirror::render(&tables, &ManagedPorts::default(), &requirements().subnets, "t");
+    let commands = mirror::render(&tables, &ManagedPorts::default(), &requirements(), "t");
     assert!(commands.contains("oifname \"docker0\" drop"), "{commands}");
 }
 
@@ -406,7 +406,7 @@ fn concatenations_apply_to_published_ports() {
             (CLIENT, 71, ""),
         ],
     );
-    let commands = mirror::render(&tables, &ManagedPorts::default(), &requirements().subnets, "t");
+    let commands = mirror::render(&tables, &ManagedPorts::default(), &requirements(), "t");
     let copy = "meta l4proto tcp ip saddr { 192.0.2.66, 192.0.2.67 } ct original proto-dst 8082 drop";
     assert!(commands.contains(copy), "{commands}");
 }

@@ -264,7 +264,7 @@ impl Drop for Replica {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, name: &str) {
+pub async fn serve_tcp(listener: TcpListener, name: &str) {
     loop {
         let Ok((mut stream, from)) = listener.accept().await else {
             continue;
@@ -281,7 +281,7 @@ async fn serve_tcp(listener: TcpListener, name: &str) {
     }
 }
 
-async fn serve_udp(socket: UdpSocket, name: &str) {
+pub async fn serve_udp(socket: UdpSocket, name: &str) {
     let mut buffer = [0; 16];
     loop {
         if let Ok((_, from)) = socket.recv_from(&mut buffer).await {

@@ -11,6 +11,7 @@ mod datapath;
 mod faults;
 mod firewall;
 mod flows;
+mod gateways;
 mod ipv6;
 mod isolation;
 mod local;

@@ -16,7 +16,7 @@ use crate::collectors::{collect_garbage, complete_deletions};
 use crate::context::Context;
 use crate::leader_state::TermHandle;
 use crate::leader_tasks::{
-    Standby, back_up_volumes, collect_watches, expire_previous_lease, fan_out_changes, lead, publish_servers,
+    Standby, allocate_addresses, back_up_volumes, collect_watches, expire_previous_lease, fan_out_changes, lead, publish_servers,
     pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
 use crate::recovery;
@@ -171,6 +171,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     handle.spawn(crate::kubernetes::poll_autoscalers(context.clone()));
     handle.spawn(crate::kubernetes::collect_aggregated(context.clone()));
     handle.spawn(expire_previous_lease(context.clone()));
+    handle.spawn(allocate_addresses(context.clone()));
     handle.spawn(back_up_volumes(context.clone()));
     handle.spawn(remove_volumes(context.clone()));
     handle.spawn(rotate_tunnel_keys(context.clone(), handle.clone()));

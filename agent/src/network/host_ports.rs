@@ -13,7 +13,7 @@ use gantry_env::{Env, System};
 use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::cluster_network::POD_NETWORK;
-use gantry_model::object::{NodeCondition, PortConflict};
+use gantry_model::object::{LABEL_INGRESS, NodeCondition, PortConflict};
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_model::system_ports::pod_port;
 use gantry_netplan::{Host, HostListener, NodeNetwork};
@@ -94,6 +94,7 @@ impl HostPorts {
             self.check(shared, network).await;
         }
         self.host.api_server = self.api_server(shared, network);
+        self.host.runs_ingress = runs_ingress(shared);
         let mut network = Arc::clone(network);
         if network.host != self.host {
             Arc::make_mut(&mut network).host = self.host.clone();
@@ -119,6 +120,7 @@ impl HostPorts {
                 .map(|socket| socket.listener.address.port())
                 .collect(),
             control: self.custom_control_addresses(shared),
+            runs_ingress: runs_ingress(shared),
             api_server: self.api_server(shared, network),
             routed_networks: shared.dynamic_info.borrow().routed_networks.clone(),
         };
@@ -236,6 +238,13 @@ impl Claim {
     }
 }
 
+/// Returns whether the agent has the ingress enabled, and the operator has not excluded the node from it.
+fn runs_ingress(shared: &Shared) -> bool {
+    let view = shared.cluster_view.load();
+    let label = view.node.as_ref().and_then(|node| node.labels.get(LABEL_INGRESS));
+    shared.ingress.addresses() != [None; 2] && label.is_none_or(|value| value == "true")
+}
+
 /// Returns the ports in host mode of this node's replicas, so that a conflict is reported before they are ready.
 fn local_ports(view: &ClusterView) -> BTreeSet<(Protocol, u16)> {
     let ports = view.running().flat_map(|replica| replica.spec.ports.iter());
@@ -253,6 +262,10 @@ fn claims(shared: &Shared, network: &NodeNetwork) -> Vec<Claim> {
     for service in network.services.values() {
         let is_here = || service.endpoints.iter().any(|endpoint| endpoint.node == network.node);
         let ports = service.ports.iter().chain(service.retained_ports());
+        // No host program can have a floating address.
+        let floating = service.floating.as_ref().map(|floating| IpAddr::V4(floating.address));
+        let ports = ports.filter(|port| floating.is_none() || port.host_ip != floating);
+        let ports = ports.filter(|_| !service.node_access.is_gateway || runs_ingress(shared));
         claims.extend(ports.filter_map(|port| {
             Some(Claim {
                 service: Some(service.id),

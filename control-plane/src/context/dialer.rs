@@ -16,7 +16,7 @@ impl Context {
             let servers = raft.members().servers.into_iter().map(|server| server.address);
             Some(AddressPolicy {
                 pools: config.pools().map(|(pool, _)| pool).collect(),
-                virtual_ips: Vec::new(),
+                virtual_ips: config.floating_pool.iter().copied().map(Into::into).collect(),
                 nodes: nodes.collect(),
                 servers: servers.collect(),
                 allowed: config.allowed_addresses.clone(),

@@ -2,6 +2,7 @@
 //! state that they share with the sessions is in `leader_state`, whose `TermHandle::spawn` ends them with the term.
 
 mod acme_client;
+mod addresses;
 mod announcement;
 mod certificates;
 mod controller;
@@ -16,6 +17,7 @@ mod volume_backups;
 mod volumes;
 mod watches;
 
+pub use addresses::allocate_addresses;
 pub use certificates::renew_certificates;
 pub use controller::lead;
 pub use fanout::fan_out_changes;

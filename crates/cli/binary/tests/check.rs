@@ -257,7 +257,7 @@ fn kubernetes_directory_with_a_list_is_valid_despite_warnings() {
     let list = r#"{"apiVersion": "v1", "kind": "List", "items": [
 {"apiVersion": "example.com/v1", "kind": "Price", "metadata": {"name": "tea"}},
 {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}],
-  "type": "LoadBalancer", "loadBalancerIP": "192.0.2.1"}}]}"#;
+  "type": "LoadBalancer", "healthCheckNodePort": 31000, "externalTrafficPolicy": "Local"}}]}"#;
     let dir = tempfile::tempdir().expect("temporary directory");
     let pod = format!("{POD}      image: web:v2\n");
     for (name, text) in [("list.json", list), ("pod.yml", &pod), ("README.md", "{")] {
@@ -269,7 +269,7 @@ fn kubernetes_directory_with_a_list_is_valid_despite_warnings() {
     for expected in [
         "list.json:4:27",
         "pod.yml:9:7",
-        "spec.loadBalancerIP is stored, but",
+        "spec.healthCheckNodePort is stored, but",
         "Price tea: not checked",
     ] {
         assert!(warnings.contains(expected), "{warnings}");

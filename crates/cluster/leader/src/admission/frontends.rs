@@ -1,4 +1,4 @@
-//! Admission of stored frontends and routes, with the allocators that services use.
+//! Admission of stored frontends, routes and gateways, with the allocators that services use.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -10,8 +10,10 @@ use gantry_model::{ApiError, Name, ReplicaId, pools};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, check_conflicts};
 use gantry_state::{Claim, Claimant, Source, State};
 
-/// Sets the status of a frontend or route that has its uid. Other kinds are returned unchanged.
-pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource, ApiError> {
+use super::addresses;
+
+/// Sets the status of a frontend, route or gateway that has its uid. Other kinds are returned unchanged.
+pub(crate) fn allocate(state: &State, mut resource: Resource) -> Result<Resource, ApiError> {
     let Some(requested) = Claimant::of_resource(&resource) else {
         return Ok(resource);
     };
@@ -32,6 +34,13 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
         } = route.as_mut();
         *certificates = stored.and_then(Claimant::certificates).cloned().unwrap_or_default();
         for secret in rules.iter_mut().flat_map(IngressRule::secrets_mut) {
+            secret.id = None;
+        }
+    } else if let Spec::Gateway(gateway) = &mut spec {
+        gateway.status.frontend = addresses::gateway_frontend(state, requested, gateway)?;
+        let stored = state.claimant(requested.id).and_then(Claimant::certificates);
+        gateway.certificates = stored.cloned().unwrap_or_default();
+        for secret in gateway.secrets_mut() {
             secret.id = None;
         }
     }
@@ -56,6 +65,10 @@ fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -
         if let Some(pool) = pools::containing(&all_pools, *address) {
             let reason = format!("external address {address} is in the cluster's pool {pool}");
             return Err(ApiError::invalid(frontend.object(), reason).hint("name an address that is routed to a node"));
+        }
+        if config.floating_pool.contains(address) {
+            let reason = format!("external address {address} is in the floating pool");
+            return Err(ApiError::invalid(frontend.object(), reason).hint("request it as the floating address"));
         }
     }
     let mut requested = spec.networks.iter().filter_map(|attachment| attachment.address);

@@ -14,7 +14,7 @@ use gantry_reconcile::claims::unclaimed;
 use gantry_state::{Claimant, Key, Object, Op, Precondition, State, Transaction};
 
 use super::lifecycle::{deletion, succeeding};
-use super::{TransactionBuilder, data, frontends, network_policies, networks, owners, unchanged, volume_deletion};
+use super::{TransactionBuilder, addresses, data, frontends, network_policies, networks, owners, unchanged, volume_deletion};
 
 /// Maximum number of cluster-scoped resources of one kind, and of generic resources or routes in a namespace.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;
@@ -209,7 +209,9 @@ fn write(state: &State, env: &dyn Env, resource: Resource) -> Result<Admitted, A
         builder
             .require
             .extend(claimant.flat_map(|claimant| unclaimed(state, claimant)));
+        let warning = Claimant::of_resource(&resource).and_then(|written| addresses::warning(state, written));
         builder.ops.push(Op::put(resource.clone()));
+        builder.ops.extend(warning);
     }
     let transaction = builder.finish().transaction;
     Ok(Admitted { resource, transaction })

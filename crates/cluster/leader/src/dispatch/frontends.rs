@@ -15,7 +15,7 @@ use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Frontend, State};
 
 use super::targets::{Target, mappings, targets};
-use super::{ingress, network_policy, node_access};
+use super::{addresses, ingress, network_policy, node_access};
 
 /// Returns what a node's data path needs to know of a frontend, whose owner has `policies`.
 pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPolicy>) -> FrontendAssignment {
@@ -58,7 +58,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
             network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|attachment| attachment.ipv6));
         }
     }
-    FrontendAssignment {
+    let mut assignment = FrontendAssignment {
         hosts: match owner {
             Some(service) => hosts(state, service, &replicas),
             None => served
@@ -85,7 +85,9 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
         has_selector: owner.is_none(),
         one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
         floating: None,
-    }
+    };
+    addresses::complete(state, frontend, &mut assignment);
+    assignment
 }
 
 /// Returns the addresses of the replicas, by network. While a rollout changes the networks of a service, all its replicas
@@ -184,7 +186,7 @@ fn hostname(spec: &ServiceSpec, replica: &Replica, node: &Node) -> Option<String
 pub fn is_routed_everywhere(state: &State, frontend: Frontend<'_>) -> bool {
     let is_policed_everywhere =
         |service: &Service| may_be_policed(service) && state.frontends_selecting(service.id).into_iter().any(publishes);
-    publishes(frontend) || ingress::has_rules(state, frontend) || frontend.owner().is_some_and(is_policed_everywhere)
+    frontend.is_gateway || publishes(frontend) || ingress::has_rules(state, frontend) || frontend.owner().is_some_and(is_policed_everywhere)
 }
 
 /// Whether the service has a policy, or can get one without being changed.

@@ -3,6 +3,7 @@
 //! **Invariant:** this module is pure. The session task feeds it states and acknowledgements and sends the results.
 
 mod acks;
+mod addresses;
 mod assignments;
 mod cache;
 mod endpoint_status;

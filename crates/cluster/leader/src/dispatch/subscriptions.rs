@@ -20,6 +20,7 @@ use gantry_model::spec::DataKind;
 use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_state::{Change, Claimant, NewEvent, Object, Op, State};
 
+use super::addresses;
 use super::assignments::{changes_set, changes_status, data_keys};
 use super::frontends::may_be_policed;
 use super::ingress;
@@ -213,6 +214,7 @@ impl Subscriptions {
             self.note(&state, change, &mut fanout);
             note_credentials(&state, change, &mut fanout);
             note_node_access(&state, change, &mut fanout);
+            fanout.frontends.extend(addresses::affected(&state, change));
         }
         let before = std::mem::replace(&mut self.state, state);
         self.reconfigure(&before, &mut fanout);

@@ -175,6 +175,10 @@ pub(super) fn mappings(
 ) -> (Vec<PortMapping>, Vec<TargetOverride>) {
     let mut mappings = frontend.vip_ports.to_vec();
     let mut overrides = Vec::new();
+    // The ports of a gateway have no names to distinguish them, and the same targets on every node.
+    if frontend.is_gateway {
+        return (mappings, overrides);
+    }
     let mut seen = BTreeSet::new();
     for (mapping, declared) in mappings.iter_mut().zip(frontend.vip_ports) {
         // Each listed endpoint has a port of its own for each mapping.

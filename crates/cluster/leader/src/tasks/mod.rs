@@ -2,6 +2,7 @@
 //!
 //! A task that changes a service or a resource does so through `admission`, like a user.
 
+pub mod addresses;
 pub(crate) mod autoscale;
 pub mod certificate;
 pub mod garbage;

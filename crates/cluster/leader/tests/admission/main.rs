@@ -1,5 +1,6 @@
 //! Admission tests for rollouts, cron jobs, configs and secrets.
 
+mod addresses;
 mod certificates;
 mod claims;
 mod empty_volumes;

@@ -105,7 +105,9 @@ fn service_key(claimant: Claimant<'_>) -> ObjectKey {
 /// Returns the frontend or native service of the Service that has an address.
 fn holder<'a>(state: &'a State, address: &str) -> Option<Claimant<'a>> {
     let mut claimants = state.claimants_of_vip(address.parse::<IpAddr>().ok()?);
-    claimants.find(|claimant| Origin::of(state, &service_key(*claimant)).is_some())
+    // Neither the address of a gateway nor a floating one is a cluster IP.
+    let is_cluster_ip = |key: &ObjectKey| Origin::of(state, key).is_some() && addresses_of(state, key).contains(address);
+    claimants.find(|claimant| is_cluster_ip(&service_key(*claimant)))
 }
 
 fn addresses_of(state: &State, service: &ObjectKey) -> BTreeSet<String> {

@@ -5,17 +5,21 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_env::FreshIds;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_leader::admission::addresses::pending_reason;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::pools;
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, Spec};
 use gantry_model::spec::{Balance, EndpointMode, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortSpec, Protocol};
-use gantry_state::{Change, State, Table};
+use gantry_state::{Change, Claimant, State, Table};
 use serde_json::{Value, json};
 
 use super::part::{Part, frontend_of};
 use super::service_view::{self, Origin};
 use super::{changes_addresses, entry, ingress, keep_written_addresses, listed, number, protocol_of, traffic};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
+
+/// The annotations with which users of MetalLB request an address, since `spec.loadBalancerIP` is deprecated.
+const ANNOTATIONS_ADDRESS: [&str; 2] = ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs"];
 
 pub(crate) struct Services;
 
@@ -81,6 +85,7 @@ impl Handler for Services {
         listed::fill(write, key, &mut frontend);
         allocate_address(write, part, &mut frontend, &mut service["spec"])?;
         if service.text("spec.type") == "LoadBalancer" && !service.has("spec.loadBalancerClass") {
+            request_floating_address(write, part, &service, &mut frontend);
             publish_load_balancer(write, part, &mut frontend);
         }
         publish_external_addresses(&mut frontend);
@@ -312,8 +317,36 @@ fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String
     Ok(())
 }
 
-/// Publishes the Service's own ports on all nodes, unless one of them is in use.
+/// Has the frontend of a load balancer get a floating address, now or once one is free.
+fn request_floating_address(write: &mut Write<'_>, part: Part<'_>, service: &Value, frontend: &mut FrontendSpec) {
+    if frontend.ports.is_empty() || frontend.traffic.has_other_proxy {
+        return;
+    }
+    let annotations = service.at("metadata.annotations");
+    let annotated = ANNOTATIONS_ADDRESS.iter().map(|key| annotations[*key].text(""));
+    let requested = annotated.chain([service.text("spec.loadBalancerIP")]).find(|text| !text.is_empty());
+    let address = requested.and_then(|text| text.trim().parse::<Ipv4Addr>().ok());
+    if let Some(text) = requested.filter(|_| address.is_none()) {
+        write.warn(format!("the load balancer does not get the address {text:?}, which is not one IPv4 address"));
+    }
+    frontend.traffic.wants_floating_address = true;
+    frontend.traffic.requested_floating_address = address;
+    if let Ok(admitted) = part.admit(write, Spec::Frontend(Box::new(frontend.clone())), None)
+        && let Some(claimant) = Claimant::of_resource(&admitted.resource)
+        && let Some(reason) = pending_reason(write.state(), claimant)
+    {
+        write.warn(format!("the load balancer {reason}"));
+    }
+}
+
+/// Publishes the Service's own ports on all nodes, unless one of them is in use. With a floating pool, only a Service that already has
+/// them there keeps them.
 fn publish_load_balancer(write: &mut Write<'_>, part: Part<'_>, frontend: &mut FrontendSpec) {
+    let state = write.state();
+    let has_pool = state.cluster().is_some_and(|cluster| !cluster.config.floating_pool.is_empty());
+    if has_pool && !service_view::frontend(state, part.key).is_some_and(service_view::is_balanced) {
+        return;
+    }
     let mut balanced = frontend.clone();
     let ports = frontend.ports.iter().map(|mapping| mapping.published(mapping.port));
     balanced

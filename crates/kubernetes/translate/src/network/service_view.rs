@@ -93,8 +93,11 @@ pub(super) fn render(state: &State, key: &ObjectKey) -> Option<Object> {
     };
     object.value.set_default("status.loadBalancer", json!({}));
     let needs_addresses = object.value.text("spec.type") == "LoadBalancer" && !has_written_addresses(&object.value);
-    if needs_addresses && frontend(state, key).is_some_and(is_balanced) {
-        let (status, version) = load_balancer_status(state, |_| true);
+    let status = |frontend: Frontend<'_>| match frontend.floating_address {
+        Some(address) => Some((json!({"ingress": [{"ip": address.to_string(), "ipMode": "VIP"}]}), 0)),
+        None => is_balanced(frontend).then(|| load_balancer_status(state, |_| true)),
+    };
+    if needs_addresses && let Some((status, version)) = frontend(state, key).and_then(status) {
         object.value.set("status.loadBalancer", status);
         let published_at = state.modified(&Key::Resource(frontend_of(key).resource_key()));
         object.version = object.version.max(version).max(published_at);
@@ -103,7 +106,7 @@ pub(super) fn render(state: &State, key: &ObjectKey) -> Option<Object> {
 }
 
 /// Returns whether the nodes publish the frontend's own ports.
-fn is_balanced(frontend: Frontend<'_>) -> bool {
+pub(super) fn is_balanced(frontend: Frontend<'_>) -> bool {
     frontend.vip_ports.iter().all(|mapping| {
         let mut published = frontend.published.iter().filter(|port| port.host_ip.is_none());
         published.any(|port| (port.protocol, port.published) == (mapping.protocol, Some(mapping.port)))

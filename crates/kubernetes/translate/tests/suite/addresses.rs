@@ -67,3 +67,22 @@ fn a_load_balancer_of_another_class_gets_the_address_that_its_controller_writes(
     let address = std::net::Ipv4Addr::new(198, 51, 100, 7);
     assert!(frontends.any(|frontend| frontend.traffic.external_addresses.contains(&address)));
 }
+
+#[test]
+fn load_balancers_share_a_port_at_floating_addresses_until_the_pool_is_exhausted() {
+    let mut cluster = Cluster::new();
+    let mut record = cluster.state().cluster().expect("it is initialised").clone();
+    record.config.floating_pool = [[192, 0, 2, 200].into(), [192, 0, 2, 201].into()].into();
+    cluster.store([gantry_state::Object::from(record)]);
+    let spec = |more: &str| format!("spec: {{type: LoadBalancer, ports: [{{port: 8080}}], {more}}}");
+    cluster.apply("Service/fixed", &spec("loadBalancerIP: 192.0.2.201"));
+    cluster.apply("Service/any", &spec("externalTrafficPolicy: Local"));
+    cluster.apply("Service/late", &spec("externalTrafficPolicy: Cluster"));
+    cluster.assert_warned("the floating pool (192.0.2.200-192.0.2.201) is exhausted");
+    assert!(!cluster.get("Service/late").has("status.loadBalancer.ingress"));
+    cluster.apply("Service/any", &spec("loadBalancerIP: 192.0.2.201"));
+    cluster.assert_warned("192.0.2.201 belongs to");
+    for (object, address) in [("Service/fixed", "192.0.2.201"), ("Service/any", "192.0.2.200")] {
+        assert_eq!(cluster.get(object).items("status.loadBalancer.ingress")[0]["ip"], address);
+    }
+}

@@ -117,7 +117,7 @@ fn describe_anti_affinity(affinity: &LabelAffinity) -> String {
     format!("anti-affinity to labels {selector:?}{domain} in other namespaces ({reached})")
 }
 
-/// Describes each reserved setting of a stored frontend or route.
+/// Describes each reserved setting of a stored frontend, route or gateway.
 pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> {
     let mut finder = Finder::new(state, claimant.namespace);
     if let Source::Frontend(FrontendSpec {
@@ -144,6 +144,17 @@ pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> 
         }
         for network in networks {
             finder.network(claimant.name, &network.attachment());
+        }
+    }
+    // Also the ports that are taken now, because the gateway gets them once they are free.
+    if let Source::Gateway(gateway) = claimant.source
+        && gateway.allows_node_ports
+    {
+        for mapping in &gateway.status.frontend.ports {
+            finder.port(&PortSpec {
+                target: mapping.port,
+                ..mapping.published(mapping.port)
+            });
         }
     }
     for rule in claimant.rules() {

@@ -4,6 +4,8 @@
 //! requests the service by name from inside a container. A server may close a keep-alive connection between requests,
 //! in which case clients retry (see `load`). Such retries are printed but are not failures.
 
+mod floating;
+
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -1,10 +1,12 @@
 //! `gantry frontend`: manages frontends, which give a name and ports to the replicas that have certain labels.
 
+use std::net::Ipv4Addr;
+
 use clap::{Args, Subcommand};
 use gantry_client::Client;
 use gantry_model::Name;
-use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, Resource, Spec};
-use gantry_model::spec::{Balance, EndpointMode, PortMapping, PortMode, PortSpec, Protocol};
+use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, Resource, Spec, TrafficPolicy};
+use gantry_model::spec::{Balance, EndpointMode, PortMapping, PortSpec, Protocol};
 
 use crate::args::Global;
 use crate::failure::Outcome;
@@ -59,6 +61,9 @@ pub struct CreateArgs {
     /// Port to publish on every node; 0 allocates one
     #[arg(short, long = "publish", value_name = "PORT[:TARGET][/udp]", value_parser = parse_port)]
     published: Vec<PortMapping>,
+    /// Serve each --port at an address of the floating pool [default: the first free one]
+    #[arg(long, value_name = "IP", require_equals = true, requires = "ports")]
+    floating_address: Option<Option<Ipv4Addr>>,
     /// Resolve the name to the addresses of the replicas instead of a virtual IP
     #[arg(long)]
     dnsrr: bool,
@@ -102,14 +107,8 @@ impl CreateArgs {
             address: None,
         });
         let published = self.published.into_iter().map(|mapping| PortSpec {
-            target: mapping.target,
             published: Some(mapping.port).filter(|port| *port != 0),
-            published_last: None,
-            protocol: mapping.protocol,
-            mode: PortMode::Ingress,
-            host_ip: None,
-            interface: None,
-            name: None,
+            ..mapping.published(mapping.port)
         });
         FrontendSpec {
             selector: self.selector.into_iter().collect(),
@@ -123,6 +122,12 @@ impl CreateArgs {
                 sticky: self.sticky,
                 ..Balance::default()
             },
+            traffic: TrafficPolicy {
+                wants_floating_address: self.floating_address.is_some(),
+                requested_floating_address: self.floating_address.flatten(),
+                ..TrafficPolicy::default()
+            }
+            .into(),
             ports: self.ports,
             published: published.collect(),
             ..FrontendSpec::default()

@@ -1,5 +1,6 @@
 //! `gantry cluster`: creates and joins clusters, and manages servers and tokens.
 
+mod addresses;
 mod ca;
 mod encryption;
 mod identity;
@@ -39,6 +40,8 @@ pub enum Command {
     Status,
     /// Update cluster settings and print the result
     Update(UpdateArgs),
+    /// List the floating addresses, and the nodes that hold them
+    Addresses,
     /// Upgrade all servers and then all agents, one at a time
     Upgrade(upgrade::UpgradeArgs),
     /// Resume scheduling after a recovery, stopping the replicas that the recovered state lacks
@@ -160,6 +163,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Join(args) => join(global, &args).await,
         Command::Status => status(global).await,
         Command::Update(args) => update(global, &args).await,
+        Command::Addresses => addresses::list(global).await,
         Command::Upgrade(args) => upgrade::run(global, &args).await,
         Command::Resume => resume::resume(global).await,
         Command::Token(command) => token::run(global, command).await,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use gantry_client::Client;
+use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, DurationMs, ErrorCode, plural};
 use gantry_proto::api::{ExplainReply, ExplainRequest};
 
@@ -17,10 +18,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout when `--wait` is given without `--timeout`.
 const TIMEOUT_DEFAULT: DurationMs = DurationMs::secs(600);
 
+/// Number of polls after which a floating address is assumed to have no other node. A move takes one or two.
+const FLOATING_POLLS_MAX: usize = 20;
+
 // Wait options.
 #[derive(Debug, Clone, Args)]
 pub struct WaitArgs {
-    /// Wait until all replicas and volumes that can move have left
+    /// Wait until all replicas, volumes and floating addresses that can move have left
     #[arg(long)]
     wait: bool,
     /// Maximum time to wait before reporting the remaining replicas (implies --wait) [default: 10m without progress of a volume]
@@ -42,7 +46,8 @@ pub async fn wait(client: &Client, args: &WaitArgs, nodes: &[String]) -> Outcome
         let before = last.clone();
         let polled = tokio::time::timeout(timeout.to_std(), poll_until_drained(client, nodes, &mut last));
         if let Ok(outcome) = polled.await {
-            return outcome;
+            outcome?;
+            return wait_for_floating_addresses(client, nodes).await;
         }
         let is_copying = last != before && last.iter().any(|reply| reply.moving_volumes > 0);
         if args.timeout.is_some() || !is_copying {
@@ -82,6 +87,25 @@ async fn poll_until_drained(client: &Client, nodes: &[String], last: &mut Vec<Ex
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Waits until other nodes hold the floating addresses of `nodes`, and warns of those that stay.
+async fn wait_for_floating_addresses(client: &Client, nodes: &[String]) -> Outcome {
+    for name in nodes {
+        let mut node = client.node(name).await?;
+        let mut polls = 0..FLOATING_POLLS_MAX;
+        let is_holder = |node: &Node| node.status == NodeStatus::Ready && !node.facts.floating_addresses.is_empty();
+        while is_holder(&node) && polls.next().is_some() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            node = client.node(name).await?;
+        }
+        if is_holder(&node) {
+            for address in &node.facts.floating_addresses {
+                output::note(&format!("warning: node {name} keeps the floating address {address}: no other node can serve it"));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn is_drained(reply: &ExplainReply) -> bool {

@@ -521,7 +521,10 @@ impl Agent {
         let pressure = self.pressure.clone();
         let recorder = Arc::clone(&service.usage);
         tasks.spawn_until_cancelled(async move { recorder.run().await });
-        tasks.spawn_until_cancelled(network::floating::announce(Arc::clone(&service.shared), service.diagnostics.node));
+        tasks.spawn_until_cancelled(network::floating::announce(
+            Arc::clone(&service.shared),
+            service.diagnostics.node,
+        ));
         tasks.spawn_until_cancelled(async move {
             let shared = &service.shared;
             let bridge = &service.engine.context().bridge;

@@ -16,8 +16,8 @@ use crate::collectors::{collect_garbage, complete_deletions};
 use crate::context::Context;
 use crate::leader_state::TermHandle;
 use crate::leader_tasks::{
-    Standby, allocate_addresses, back_up_volumes, collect_watches, expire_previous_lease, fan_out_changes, lead, publish_servers,
-    pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
+    Standby, allocate_addresses, back_up_volumes, collect_watches, expire_previous_lease, fan_out_changes, lead,
+    publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
 use crate::recovery;
 use crate::registry::replicate_images;

@@ -21,7 +21,9 @@ pub(crate) async fn announce(shared: Arc<Shared>, node: NodeId) {
         });
     };
     if let Some(announcer) = shared.drivers.network.floating_announcer() {
-        announcer.run(node, || shared.has_session.load(Ordering::Relaxed), report).await;
+        announcer
+            .run(node, || shared.has_session.load(Ordering::Relaxed), report)
+            .await;
     }
     std::future::pending::<()>().await;
 }

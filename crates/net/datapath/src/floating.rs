@@ -91,7 +91,12 @@ impl FloatingAnnouncer {
     }
 
     /// Runs for `node` until the datapath is dropped. `report` is called regularly with the addresses that the node holds.
-    pub async fn run(mut self, node: NodeId, has_session: impl Fn() -> bool + Send, report: impl Fn(Vec<Ipv4Addr>) + Send) {
+    pub async fn run(
+        mut self,
+        node: NodeId,
+        has_session: impl Fn() -> bool + Send,
+        report: impl Fn(Vec<Ipv4Addr>) + Send,
+    ) {
         let mut scan_at = Duration::ZERO;
         let mut tick_at = Duration::ZERO;
         loop {
@@ -104,7 +109,12 @@ impl FloatingAnnouncer {
                 tick_at = now() + TICK_INTERVAL;
                 let has_session = has_session();
                 self.tick(has_session).await;
-                report(self.segments.iter().flat_map(|segment| segment.election.held()).collect());
+                report(
+                    self.segments
+                        .iter()
+                        .flat_map(|segment| segment.election.held())
+                        .collect(),
+                );
             }
             let is_idle = self.segments.is_empty() && self.unreachable.is_empty();
             if is_idle {
@@ -155,7 +165,9 @@ impl FloatingAnnouncer {
         }
         remaining.retain(|floating| is_candidate(floating));
         let unreachable: BTreeSet<Ipv4Addr> = remaining.iter().map(|floating| floating.address).collect();
-        let reason = failure.as_deref().unwrap_or("no Ethernet link with carrier is on its network");
+        let reason = failure
+            .as_deref()
+            .unwrap_or("no Ethernet link with carrier is on its network");
         for address in unreachable.difference(&self.unreachable) {
             tracing::warn!(%address, reason, "this node cannot hold a floating address");
         }
@@ -165,7 +177,9 @@ impl FloatingAnnouncer {
     async fn tick(&mut self, has_session: bool) {
         let now = now();
         let segments = self.segments.iter_mut();
-        let messages: Vec<Messages> = segments.map(|segment| segment.election.tick(now, has_session)).collect();
+        let messages: Vec<Messages> = segments
+            .map(|segment| segment.election.tick(now, has_session))
+            .collect();
         self.hand_over().await;
         for (segment, messages) in self.segments.iter().zip(messages) {
             segment.send(messages);
@@ -223,14 +237,20 @@ impl Segment {
         let now = now();
         let mut buffer = [0; FRAME_BYTES];
         for _ in 0..FRAMES_PER_WAKE {
-            let Ok(length) = self.heartbeats.try_recv(&mut buffer) else { break };
+            let Ok(length) = self.heartbeats.try_recv(&mut buffer) else {
+                break;
+            };
             if let Some(heartbeat) = Heartbeat::parse(&buffer[..length], &self.key) {
                 self.election.hear(&heartbeat, now);
             }
         }
         for _ in 0..FRAMES_PER_WAKE {
-            let Ok(length) = self.arp.try_recv(&mut buffer) else { break };
-            let Some(packet) = Arp::parse(&buffer[..length]) else { continue };
+            let Ok(length) = self.arp.try_recv(&mut buffer) else {
+                break;
+            };
+            let Some(packet) = Arp::parse(&buffer[..length]) else {
+                continue;
+            };
             self.election.see(packet.sender, now);
             // A gratuitous request may be that of a successor whose heartbeat has not been read yet.
             if packet.is_request && packet.sender != packet.target && self.election.holds(packet.target) {
@@ -241,7 +261,11 @@ impl Segment {
 
     fn send(&self, messages: Messages) {
         let Attachment { mac, source, .. } = self.attachment;
-        for frame in messages.heartbeat.iter().flat_map(|heartbeat| heartbeat.frames(mac, &self.key)) {
+        for frame in messages
+            .heartbeat
+            .iter()
+            .flat_map(|heartbeat| heartbeat.frames(mac, &self.key))
+        {
             transmit(&self.heartbeats, &frame);
         }
         for address in messages.announced {
@@ -277,7 +301,9 @@ async fn readable(segments: &[Segment]) {
 /// Lists the networks of the Ethernet links that have carrier, the smallest first.
 fn attachments() -> nix::Result<Vec<Attachment>> {
     let is_usable = |entry: &InterfaceAddress| {
-        entry.flags.contains(InterfaceFlags::IFF_RUNNING | InterfaceFlags::IFF_BROADCAST)
+        entry
+            .flags
+            .contains(InterfaceFlags::IFF_RUNNING | InterfaceFlags::IFF_BROADCAST)
             && !entry.flags.contains(InterfaceFlags::IFF_NOARP)
     };
     let entries: Vec<InterfaceAddress> = getifaddrs()?.filter(is_usable).collect();

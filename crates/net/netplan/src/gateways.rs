@@ -32,7 +32,10 @@ pub(crate) fn localized<'a>(network: &NodeNetwork, frontend: &'a FrontendAssignm
     let host = &network.host;
     let mut gateway = frontend.clone();
     gateway.ports.retain(|port| {
-        let is_default = port.protocol == Protocol::Tcp && port.published.is_some_and(|number| host.ingress_ports.contains(&number));
+        let is_default = port.protocol == Protocol::Tcp
+            && port
+                .published
+                .is_some_and(|number| host.ingress_ports.contains(&number));
         port.host_ip.is_some() || (host.runs_ingress && !is_default)
     });
     if gateway.vip_ports.is_empty() {
@@ -52,7 +55,9 @@ pub(crate) fn localized<'a>(network: &NodeNetwork, frontend: &'a FrontendAssignm
 
 /// Returns the rule that lets a local replica with external access use a gateway through another node.
 pub(crate) fn allow_clients() -> String {
-    format!("ct status dnat ip daddr @{INGRESS_NODES} meta l4proto . th dport @{GATEWAY_PORTS} ip saddr != @{CONFINED} return")
+    format!(
+        "ct status dnat ip daddr @{INGRESS_NODES} meta l4proto . th dport @{GATEWAY_PORTS} ip saddr != @{CONFINED} return"
+    )
 }
 
 /// Returns the rules for new connections to this node's target ports.

@@ -192,7 +192,12 @@ impl Plan {
     }
 
     fn ports_in(&self, set: &'static str) -> impl Iterator<Item = (Protocol, u16)> + '_ {
-        let keys = self.ruleset.sets.get(set).into_iter().flat_map(|set| set.elements.keys());
+        let keys = self
+            .ruleset
+            .sets
+            .get(set)
+            .into_iter()
+            .flat_map(|set| set.elements.keys());
         keys.filter_map(|key| {
             if let Key::Port(protocol, port) = key {
                 Some((*protocol, *port))

@@ -501,7 +501,10 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
         chain(
             "floating_address",
             None,
-            &[lookup(MatchKey::AddressPort), format!("icmp type echo-request dnat to {gateway}")],
+            &[
+                lookup(MatchKey::AddressPort),
+                format!("icmp type echo-request dnat to {gateway}"),
+            ],
         ),
         chain("gateway_target", None, &gateways::target_rules(network)),
         chain(

@@ -316,7 +316,11 @@ impl Zone {
             zone.clients.insert(replica.address, client);
         }
         // A gateway may have the name of a service.
-        for service in network.services.values().filter(|service| !service.node_access.is_gateway) {
+        for service in network
+            .services
+            .values()
+            .filter(|service| !service.node_access.is_gateway)
+        {
             for (name, attached) in &service.networks {
                 zone.add_service(name, service, attached);
             }

@@ -20,7 +20,11 @@ fn holder(cluster: &Cluster, previous: &str) -> String {
 /// Returns the Ethernet address to which the client's host sends.
 fn neighbor(cluster: &Cluster) -> Option<String> {
     let entry = cluster.lab.exec("h1", &["ip", "neighbor", "show", ADDRESS]).ok();
-    entry.split_whitespace().skip_while(|word| *word != "lladdr").nth(1).map(String::from)
+    entry
+        .split_whitespace()
+        .skip_while(|word| *word != "lladdr")
+        .nth(1)
+        .map(String::from)
 }
 
 #[test]
@@ -49,7 +53,9 @@ fn a_floating_address_moves_without_dropping_requests_and_without_a_leader() {
         let _ = site.gantry(&["node", "activate", &drained]);
         let before = neighbor(cluster);
         cluster.process("agent", &second).kill();
-        until("the address has moved", || (neighbor(cluster) != before).then_some(()).ok_or_else(String::new));
+        until("the address has moved", || {
+            (neighbor(cluster) != before).then_some(()).ok_or_else(String::new)
+        });
         cluster.start_agent(&second);
         site.until_settled(REPLICAS);
     });
@@ -65,12 +71,17 @@ fn a_floating_address_moves_without_dropping_requests_and_without_a_leader() {
     let watch = Stopwatch::start();
     cluster.lab.disconnect(&current);
     until("another node has announced the address", || {
-        neighbor(cluster).filter(|mac| Some(mac) != before.as_ref()).ok_or_else(String::new)
+        neighbor(cluster)
+            .filter(|mac| Some(mac) != before.as_ref())
+            .ok_or_else(String::new)
     });
     println!("FIGURE floating: failover without a leader: {} ms", watch.ms());
     let url = format!("http://{ADDRESS}/");
     until("the address is served", || {
-        let page = cluster.lab.exec("h1", &["curl", "--silent", "--max-time", "1", &url]).out;
+        let page = cluster
+            .lab
+            .exec("h1", &["curl", "--silent", "--max-time", "1", &url])
+            .out;
         if page.trim() == "served" { Ok(()) } else { Err(page) }
     });
 

@@ -21,7 +21,11 @@ const TARGET_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 ///
 /// # Errors
 /// Fails if a requested address cannot be used, or if no virtual IP or target port is free.
-pub(super) fn gateway_frontend(state: &State, gateway: Claimant<'_>, spec: &GatewaySpec) -> Result<FrontendSpec, ApiError> {
+pub(super) fn gateway_frontend(
+    state: &State,
+    gateway: Claimant<'_>,
+    spec: &GatewaySpec,
+) -> Result<FrontendSpec, ApiError> {
     let [vip, floating] = requested_addresses(state, gateway, spec)?;
     let traffic = TrafficPolicy {
         // One that requests only a virtual IP is internal.
@@ -45,7 +49,9 @@ pub(super) fn gateway_frontend(state: &State, gateway: Claimant<'_>, spec: &Gate
         ..FrontendSpec::default()
     };
     // Clients may still use the nodes' addresses after the cluster has got a floating pool.
-    let is_on_nodes = state.frontend(gateway.id).is_some_and(|stored| !stored.requested.is_empty());
+    let is_on_nodes = state
+        .frontend(gateway.id)
+        .is_some_and(|stored| !stored.requested.is_empty());
     if spec.allows_node_ports && (is_on_nodes || !has_floating_address) {
         let (free, refusal) = node_ports(state, gateway, &frontend.ports);
         if is_on_nodes || refusal.is_none() {
@@ -57,7 +63,11 @@ pub(super) fn gateway_frontend(state: &State, gateway: Claimant<'_>, spec: &Gate
 }
 
 /// Returns the requested virtual IP and floating address.
-fn requested_addresses(state: &State, gateway: Claimant<'_>, spec: &GatewaySpec) -> Result<[Option<Ipv4Addr>; 2], ApiError> {
+fn requested_addresses(
+    state: &State,
+    gateway: Claimant<'_>,
+    spec: &GatewaySpec,
+) -> Result<[Option<Ipv4Addr>; 2], ApiError> {
     let service_pools = state.cluster().map_or(&[][..], |cluster| &cluster.config.service_pools);
     let is_virtual = |address: &Ipv4Addr| pools::containing(service_pools, *address).is_some();
     let (vips, floating): (Vec<Ipv4Addr>, Vec<Ipv4Addr>) = spec.addresses.iter().copied().partition(is_virtual);
@@ -73,19 +83,35 @@ fn requested_addresses(state: &State, gateway: Claimant<'_>, spec: &GatewaySpec)
 
 /// Maps each port of the listeners to its target port.
 fn mappings(state: &State, gateway: Claimant<'_>, spec: &GatewaySpec) -> Result<Vec<PortMapping>, ApiError> {
-    let stored = state.frontend(gateway.id).into_iter().flat_map(|stored| stored.vip_ports);
-    let kept: BTreeMap<(Protocol, u16), u16> = stored.map(|mapping| ((mapping.protocol, mapping.port), mapping.target)).collect();
+    let stored = state
+        .frontend(gateway.id)
+        .into_iter()
+        .flat_map(|stored| stored.vip_ports);
+    let kept: BTreeMap<(Protocol, u16), u16> = stored
+        .map(|mapping| ((mapping.protocol, mapping.port), mapping.target))
+        .collect();
     let listeners = spec.listeners.iter();
-    let ports: BTreeSet<(Protocol, u16)> = listeners.map(|listener| (listener.protocol.transport(), listener.port)).collect();
+    let ports: BTreeSet<(Protocol, u16)> = listeners
+        .map(|listener| (listener.protocol.transport(), listener.port))
+        .collect();
     // From an offset, so that concurrent writes rarely collide, and a node with outdated rules rarely reaches another gateway.
     let start = TARGET_PORTS.start() + (gateway.id.0 % TARGET_PORTS.len() as u64) as u16;
     let mut candidates = (start..=*TARGET_PORTS.end()).chain(*TARGET_PORTS.start()..start);
     let mapping = |(protocol, port): &(Protocol, u16)| {
-        let is_free = |target: &u16| !ports.contains(&(*protocol, *target)) && state.publishers(*protocol, *target).next().is_none();
-        let target = kept.get(&(*protocol, *port)).copied().or_else(|| candidates.find(is_free));
+        let is_free = |target: &u16| {
+            !ports.contains(&(*protocol, *target)) && state.publishers(*protocol, *target).next().is_none()
+        };
+        let target = kept
+            .get(&(*protocol, *port))
+            .copied()
+            .or_else(|| candidates.find(is_free));
         let exhausted = || {
-            let reason = format!("the gateways of the cluster have {} ports, which is the limit", TARGET_PORTS.len());
-            ApiError::exhausted(gateway.object(), reason).hint("let listeners share ports by host name, or delete gateways")
+            let reason = format!(
+                "the gateways of the cluster have {} ports, which is the limit",
+                TARGET_PORTS.len()
+            );
+            ApiError::exhausted(gateway.object(), reason)
+                .hint("let listeners share ports by host name, or delete gateways")
         };
         Ok(PortMapping {
             name: None,
@@ -117,7 +143,10 @@ fn node_ports(state: &State, gateway: Claimant<'_>, mappings: &[PortMapping]) ->
 pub fn pending_reason(state: &State, claimant: Claimant<'_>) -> Option<String> {
     let frontend = claimant.frontend()?;
     if let Err(error) = floating_address(state, claimant, frontend.traffic) {
-        return Some(format!("waits for a floating address: {}; {}", error.reason, error.hint));
+        return Some(format!(
+            "waits for a floating address: {}; {}",
+            error.reason, error.hint
+        ));
     }
     let wants_node_ports = matches!(claimant.source, Source::Gateway(spec) if spec.allows_node_ports)
         && frontend.floating_address.is_none()
@@ -133,6 +162,9 @@ pub fn pending_reason(state: &State, claimant: Claimant<'_>) -> Option<String> {
 /// Returns the operation that records why a written frontend or gateway waits, unless it already did for that reason.
 pub(super) fn warning(state: &State, written: Claimant<'_>) -> Option<Op> {
     let reason = pending_reason(state, written)?;
-    let known = state.claimant(written.id).and_then(|stored| pending_reason(state, stored));
-    (known.as_ref() != Some(&reason)).then(|| Op::Record(NewEvent::new(written.reference(), EventKind::Warning, reason)))
+    let known = state
+        .claimant(written.id)
+        .and_then(|stored| pending_reason(state, stored));
+    (known.as_ref() != Some(&reason))
+        .then(|| Op::Record(NewEvent::new(written.reference(), EventKind::Warning, reason)))
 }

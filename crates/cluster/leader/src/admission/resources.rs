@@ -14,7 +14,9 @@ use gantry_reconcile::claims::unclaimed;
 use gantry_state::{Claimant, Key, Object, Op, Precondition, State, Transaction};
 
 use super::lifecycle::{deletion, succeeding};
-use super::{TransactionBuilder, addresses, data, frontends, network_policies, networks, owners, unchanged, volume_deletion};
+use super::{
+    TransactionBuilder, addresses, data, frontends, network_policies, networks, owners, unchanged, volume_deletion,
+};
 
 /// Maximum number of cluster-scoped resources of one kind, and of generic resources or routes in a namespace.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;

@@ -61,7 +61,11 @@ fn candidates(state: &State, address: Ipv4Addr, assignment: &FrontendAssignment)
         false => assignment.endpoints.iter().map(|endpoint| endpoint.node).collect(),
     };
     let rank = |node: &Node| {
-        let networks = node.facts.routed_networks.iter().filter(|network| network.contains(address));
+        let networks = node
+            .facts
+            .routed_networks
+            .iter()
+            .filter(|network| network.contains(address));
         let network = networks.max_by_key(|network| network.prefix())?;
         let is_remote = !serving.contains(&node.id);
         let drawbacks = [
@@ -74,7 +78,10 @@ fn candidates(state: &State, address: Ipv4Addr, assignment: &FrontendAssignment)
         ];
         let is_holder = node.facts.floating_addresses.contains(&address);
         // Another node may only have a route to the network.
-        let is_on_link = node.address.parse::<SocketAddrV4>().is_ok_and(|own| network.contains(*own.ip()));
+        let is_on_link = node
+            .address
+            .parse::<SocketAddrV4>()
+            .is_ok_and(|own| network.contains(*own.ip()));
         let spread = mix(node.id.0 ^ u64::from(address.to_bits()));
         Some((drawbacks, !is_holder, !is_on_link, spread, node.id))
     };
@@ -89,7 +96,9 @@ fn candidates(state: &State, address: Ipv4Addr, assignment: &FrontendAssignment)
 /// Derives the key from that of the cluster's CA, so that it needs no storage and changes with a rotation.
 fn heartbeat_key(state: &State) -> String {
     let secret = state.cluster().map_or("", |cluster| &cluster.root.key_pem);
-    let digest = Sha256::new().chain_update("floating address heartbeats").chain_update(secret);
+    let digest = Sha256::new()
+        .chain_update("floating address heartbeats")
+        .chain_update(secret);
     format!("{:x}", digest.finalize())
 }
 
@@ -98,7 +107,11 @@ pub(super) fn affected(state: &State, change: &Change) -> Vec<ServiceId> {
     let [before, after] = [&change.before, &change.after].map(|object| match object.as_deref() {
         Some(Object::Node(node)) => Some((
             (node.status, node.availability, node.subnet, &node.address, &node.labels),
-            (&node.facts.ingress, &node.facts.routed_networks, &node.facts.floating_addresses),
+            (
+                &node.facts.ingress,
+                &node.facts.routed_networks,
+                &node.facts.floating_addresses,
+            ),
             node.facts.conditions.contains(&NodeCondition::NetworkUnavailable),
         )),
         _ => None,

@@ -186,7 +186,10 @@ fn hostname(spec: &ServiceSpec, replica: &Replica, node: &Node) -> Option<String
 pub fn is_routed_everywhere(state: &State, frontend: Frontend<'_>) -> bool {
     let is_policed_everywhere =
         |service: &Service| may_be_policed(service) && state.frontends_selecting(service.id).into_iter().any(publishes);
-    frontend.is_gateway || publishes(frontend) || ingress::has_rules(state, frontend) || frontend.owner().is_some_and(is_policed_everywhere)
+    frontend.is_gateway
+        || publishes(frontend)
+        || ingress::has_rules(state, frontend)
+        || frontend.owner().is_some_and(is_policed_everywhere)
 }
 
 /// Whether the service has a policy, or can get one without being changed.

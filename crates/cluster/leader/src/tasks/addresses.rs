@@ -23,7 +23,9 @@ pub fn frees_addresses(change: &Change) -> bool {
 /// request a particular address come first, and then the oldest.
 #[must_use]
 pub fn next_step(state: &State, now: Timestamp) -> Transaction {
-    let has_pool = state.cluster().is_some_and(|cluster| !cluster.config.floating_pool.is_empty());
+    let has_pool = state
+        .cluster()
+        .is_some_and(|cluster| !cluster.config.floating_pool.is_empty());
     let frontends = has_pool.then(|| state.resources(Kind::Frontend)).into_iter().flatten();
     let mut waiting = Vec::new();
     for resource in frontends.chain(state.resources(Kind::Gateway)) {
@@ -36,18 +38,23 @@ pub fn next_step(state: &State, now: Timestamp) -> Transaction {
         }
     }
     waiting.sort_by_key(|(order, _)| *order);
-    let step = waiting.into_iter().find_map(|(_, resource)| grant(state, now, resource));
+    let step = waiting
+        .into_iter()
+        .find_map(|(_, resource)| grant(state, now, resource));
     step.unwrap_or_else(|| Transaction::new(now, Vec::new()))
 }
 
 fn lacks_floating_address(frontend: Frontend<'_>) -> bool {
     let requested = frontend.traffic.requested_floating_address;
     frontend.traffic.wants_floating_address
-        && frontend.floating_address.is_none_or(|address| requested.is_some_and(|requested| requested != address))
+        && frontend
+            .floating_address
+            .is_none_or(|address| requested.is_some_and(|requested| requested != address))
 }
 
 fn lacks_node_ports(claimant: Claimant<'_>, frontend: Frontend<'_>) -> bool {
-    matches!(claimant.source, Source::Gateway(spec) if spec.allows_node_ports) && frontend.requested.len() < frontend.vip_ports.len()
+    matches!(claimant.source, Source::Gateway(spec) if spec.allows_node_ports)
+        && frontend.requested.len() < frontend.vip_ports.len()
 }
 
 fn grant(state: &State, now: Timestamp, stored: &Resource) -> Option<Transaction> {
@@ -55,7 +62,10 @@ fn grant(state: &State, now: Timestamp, stored: &Resource) -> Option<Transaction
     let claimant = Claimant::of_resource(&resource)?;
     let before = Claimant::of_resource(stored)?.frontend()?;
     let after = claimant.frontend()?;
-    let message = match after.floating_address.filter(|address| before.floating_address != Some(*address)) {
+    let message = match after
+        .floating_address
+        .filter(|address| before.floating_address != Some(*address))
+    {
         Some(address) => format!("got the floating address {address}"),
         None if after.requested.len() > before.requested.len() => "got its ports on the nodes".to_string(),
         None => return None,

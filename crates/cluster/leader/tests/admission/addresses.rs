@@ -40,7 +40,8 @@ impl Cluster {
     }
 
     fn add_gateway(&mut self, own: &str, ports: &[u16]) -> ServiceId {
-        self.store(&gateway(own, ports, &[]), true).expect("the gateway is valid")
+        self.store(&gateway(own, ports, &[]), true)
+            .expect("the gateway is valid")
     }
 
     fn change_floating_pool(&mut self, range: &str, is_added: bool) -> Result<(), ApiError> {
@@ -86,7 +87,9 @@ impl Cluster {
 #[test]
 fn one_gateway_has_a_port_on_the_nodes_and_the_next_inherits_it() {
     let mut cluster = Cluster::with_ingress_node();
-    let refused = cluster.store(&gateway("first", &[80], &[]), false).expect_err("an editor");
+    let refused = cluster
+        .store(&gateway("first", &[80], &[]), false)
+        .expect_err("an editor");
     assert_eq!(refused.code, ErrorCode::Denied, "{refused}");
     let first = cluster.add_gateway("first", &[80]);
     let second = cluster.add_gateway("second", &[80, 8080]);
@@ -106,7 +109,10 @@ fn one_gateway_has_a_port_on_the_nodes_and_the_next_inherits_it() {
     cluster.add_gateway("third", &[9000]);
     cluster.add_gateway("second", &[80, 8080, 9000]);
     let after = cluster.assigned(second);
-    assert_eq!((&after.networks, &after.vip_ports[..2]), (&before[1].networks, &before[1].vip_ports[..]));
+    assert_eq!(
+        (&after.networks, &after.vip_ports[..2]),
+        (&before[1].networks, &before[1].vip_ports[..])
+    );
     assert_eq!(after.ports.len(), 2);
 }
 
@@ -114,7 +120,9 @@ fn one_gateway_has_a_port_on_the_nodes_and_the_next_inherits_it() {
 fn floating_addresses_go_to_those_that_wait_and_stay_with_them() {
     let mut cluster = Cluster::with_ingress_node();
     let early = cluster.add_gateway("early", &[80]);
-    cluster.change_floating_pool("192.0.2.200-192.0.2.201", true).expect("they are free");
+    cluster
+        .change_floating_pool("192.0.2.200-192.0.2.201", true)
+        .expect("they are free");
     cluster.grant_addresses();
     let second = cluster.add_gateway("second", &[80]);
     let third = cluster.add_gateway("third", &[80]);
@@ -182,5 +190,9 @@ fn a_holder_is_the_first_candidate_until_it_is_drained() {
         node.availability = Availability::Drain;
     };
     assert_eq!(store(2, &drain_holder), [1]);
-    assert_eq!(store(2, &|node| node.availability = Availability::Drain), [1, 2], "it is a last resort");
+    assert_eq!(
+        store(2, &|node| node.availability = Availability::Drain),
+        [1, 2],
+        "it is a last resort"
+    );
 }

@@ -106,7 +106,8 @@ fn service_key(claimant: Claimant<'_>) -> ObjectKey {
 fn holder<'a>(state: &'a State, address: &str) -> Option<Claimant<'a>> {
     let mut claimants = state.claimants_of_vip(address.parse::<IpAddr>().ok()?);
     // Neither the address of a gateway nor a floating one is a cluster IP.
-    let is_cluster_ip = |key: &ObjectKey| Origin::of(state, key).is_some() && addresses_of(state, key).contains(address);
+    let is_cluster_ip =
+        |key: &ObjectKey| Origin::of(state, key).is_some() && addresses_of(state, key).contains(address);
     claimants.find(|claimant| is_cluster_ip(&service_key(*claimant)))
 }
 

@@ -324,10 +324,14 @@ fn request_floating_address(write: &mut Write<'_>, part: Part<'_>, service: &Val
     }
     let annotations = service.at("metadata.annotations");
     let annotated = ANNOTATIONS_ADDRESS.iter().map(|key| annotations[*key].text(""));
-    let requested = annotated.chain([service.text("spec.loadBalancerIP")]).find(|text| !text.is_empty());
+    let requested = annotated
+        .chain([service.text("spec.loadBalancerIP")])
+        .find(|text| !text.is_empty());
     let address = requested.and_then(|text| text.trim().parse::<Ipv4Addr>().ok());
     if let Some(text) = requested.filter(|_| address.is_none()) {
-        write.warn(format!("the load balancer does not get the address {text:?}, which is not one IPv4 address"));
+        write.warn(format!(
+            "the load balancer does not get the address {text:?}, which is not one IPv4 address"
+        ));
     }
     frontend.traffic.wants_floating_address = true;
     frontend.traffic.requested_floating_address = address;
@@ -343,7 +347,9 @@ fn request_floating_address(write: &mut Write<'_>, part: Part<'_>, service: &Val
 /// them there keeps them.
 fn publish_load_balancer(write: &mut Write<'_>, part: Part<'_>, frontend: &mut FrontendSpec) {
     let state = write.state();
-    let has_pool = state.cluster().is_some_and(|cluster| !cluster.config.floating_pool.is_empty());
+    let has_pool = state
+        .cluster()
+        .is_some_and(|cluster| !cluster.config.floating_pool.is_empty());
     if has_pool && !service_view::frontend(state, part.key).is_some_and(service_view::is_balanced) {
         return;
     }

@@ -83,6 +83,9 @@ fn load_balancers_share_a_port_at_floating_addresses_until_the_pool_is_exhausted
     cluster.apply("Service/any", &spec("loadBalancerIP: 192.0.2.201"));
     cluster.assert_warned("192.0.2.201 belongs to");
     for (object, address) in [("Service/fixed", "192.0.2.201"), ("Service/any", "192.0.2.200")] {
-        assert_eq!(cluster.get(object).items("status.loadBalancer.ingress")[0]["ip"], address);
+        assert_eq!(
+            cluster.get(object).items("status.loadBalancer.ingress")[0]["ip"],
+            address
+        );
     }
 }

@@ -46,7 +46,10 @@ pub(super) fn render(tables: &[Table], managed: &ManagedPorts, requirements: &Re
         let header = family.header();
         let links = list(bridges.iter().map(|bridge| format!("\"{bridge}\"")));
         let rule = format!("ct state new ct status & dnat == 0 {header} saddr {subnets} oifname {links} drop");
-        base_chains.entry(("docker".to_string(), "forward")).or_default().push(rule);
+        base_chains
+            .entry(("docker".to_string(), "forward"))
+            .or_default()
+            .push(rule);
     }
     for (index, table) in tables.iter().enumerate() {
         let table = table.for_published_ports(managed);
@@ -85,11 +88,9 @@ pub(super) fn render(tables: &[Table], managed: &ManagedPorts, requirements: &Re
             .iter()
             .map(|(chain, _)| format!("add chain inet {name} {chain}\n")),
     );
-    commands.extend(
-        base_chains
-            .keys()
-            .map(|(chain, hook)| format!("add chain inet {name} {chain} {{ type filter hook {hook} priority {PRIORITY}; }}\n")),
-    );
+    commands.extend(base_chains.keys().map(|(chain, hook)| {
+        format!("add chain inet {name} {chain} {{ type filter hook {hook} priority {PRIORITY}; }}\n")
+    }));
     let base_chains = base_chains.into_iter().map(|((chain, _), rules)| (chain, rules));
     for (chain, rules) in chains.into_iter().chain(base_chains) {
         commands.extend(

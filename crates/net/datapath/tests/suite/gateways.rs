@@ -12,7 +12,9 @@ use gantry_model::{NodeId, ReplicaId};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 
-use crate::lab::{Lab, OUTSIDE, eventually, request_tcp, request_udp, serve_tcp, serve_udp, service, underlay_address, vip};
+use crate::lab::{
+    Lab, OUTSIDE, eventually, request_tcp, request_udp, serve_tcp, serve_udp, service, underlay_address, vip,
+};
 
 const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const PORT: u16 = 22;
@@ -60,8 +62,12 @@ fn start_gateway(lab: &mut Lab, count: u8) -> FrontendAssignment {
         node.machine.run(move || async move {
             let tcp = TcpListener::bind((address, TARGET)).await.expect("the port is free");
             let udp = UdpSocket::bind((address, TARGET)).await.expect("the port is free");
-            let host = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await.expect("the port is free");
-            tokio::spawn(async move { tokio::join!(serve_tcp(tcp, &name), serve_udp(udp, &name), serve_tcp(host, "host")) });
+            let host = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))
+                .await
+                .expect("the port is free");
+            tokio::spawn(
+                async move { tokio::join!(serve_tcp(tcp, &name), serve_udp(udp, &name), serve_tcp(host, "host")) },
+            );
         });
     }
     gateway
@@ -113,7 +119,10 @@ fn a_gateway_answers_every_node_and_replica_and_sees_their_addresses() {
     let outside = |address: Ipv4Addr, port: u16| lab.outside.run(move || request_tcp((address, port).into())).ok();
     assert_eq!(outside(FLOATING, PORT), Some(("1".to_string(), OUTSIDE.into())));
     assert_eq!(outside(FLOATING, PORT + 1), None);
-    assert_eq!(outside(underlay_address(1), PORT), Some(("host".to_string(), OUTSIDE.into())));
+    assert_eq!(
+        outside(underlay_address(1), PORT),
+        Some(("host".to_string(), OUTSIDE.into()))
+    );
     let own = lab.nodes[0].network.gateway;
     lab.outside.ip(&format!("route add {own} via {}", underlay_address(1)));
     assert_eq!(outside(own, TARGET), None);
@@ -136,16 +145,30 @@ fn a_floating_address_moves_and_its_connections_stay() {
     let holders = announce(&lab);
     eventually("the first node holds the address", || *holders[0].borrow());
     let to = SocketAddr::from((FLOATING, PORT));
-    let mut stream = lab.outside.run(move || async move { TcpStream::connect(to) }).expect("the gateway accepts");
+    let mut stream = lab
+        .outside
+        .run(move || async move { TcpStream::connect(to) })
+        .expect("the gateway accepts");
     let expected = format!("1 {OUTSIDE}");
     let mut response = vec![0; expected.len()];
     stream.read_exact(&mut response).expect("the gateway greets");
 
     gateway.floating = floating(&[2]);
     lab.publish(&gateway);
-    eventually("only the second node holds the address", || !*holders[0].borrow() && *holders[1].borrow());
-    eventually("new connections reach it", || lab.outside.run(move || request_tcp(to)).is_ok_and(|(name, _)| name == "2"));
-    eventually("it knows its predecessor", || lab.nodes[1].machine.command("nft list tables").contains("gantry_floating"));
+    eventually("only the second node holds the address", || {
+        !*holders[0].borrow() && *holders[1].borrow()
+    });
+    eventually("new connections reach it", || {
+        lab.outside
+            .run(move || request_tcp(to))
+            .is_ok_and(|(name, _)| name == "2")
+    });
+    eventually("it knows its predecessor", || {
+        lab.nodes[1]
+            .machine
+            .command("nft list tables")
+            .contains("gantry_floating")
+    });
     stream.write_all(b"?").expect("the connection is open");
     stream.read_exact(&mut response).expect("the first node responds");
     assert_eq!(response, expected.as_bytes());

@@ -74,7 +74,16 @@ impl Arp {
     #[must_use]
     pub fn request(mac: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
         let header = header(BROADCAST, mac, ARP_ETHER_TYPE);
-        [&header[..], &ARP_PREFIX, &ARP_REQUEST, &mac, &sender.octets(), &[0; 6], &target.octets()].concat()
+        [
+            &header[..],
+            &ARP_PREFIX,
+            &ARP_REQUEST,
+            &mac,
+            &sender.octets(),
+            &[0; 6],
+            &target.octets(),
+        ]
+        .concat()
     }
 
     /// Returns the frame that answers this request with `mac`.
@@ -82,7 +91,16 @@ impl Arp {
     pub fn reply(&self, mac: Mac) -> Vec<u8> {
         let header = header(self.sender_mac, mac, ARP_ETHER_TYPE);
         let answered = self.target.octets();
-        [&header[..], &ARP_PREFIX, &ARP_REPLY, &mac, &answered, &self.sender_mac, &self.sender.octets()].concat()
+        [
+            &header[..],
+            &ARP_PREFIX,
+            &ARP_REPLY,
+            &mac,
+            &answered,
+            &self.sender_mac,
+            &self.sender.octets(),
+        ]
+        .concat()
     }
 }
 
@@ -97,7 +115,12 @@ impl Heartbeat {
         authenticator(key, body).verify_slice(&tag).ok()?;
         let node = NodeId(u64::from_be_bytes(take(&mut body)?));
         let source = Ipv4Addr::from(take::<4>(&mut body)?);
-        let entry = || Some((Ipv4Addr::from(take::<4>(&mut body)?), u32::from_be_bytes(take(&mut body)?)));
+        let entry = || {
+            Some((
+                Ipv4Addr::from(take::<4>(&mut body)?),
+                u32::from_be_bytes(take(&mut body)?),
+            ))
+        };
         let held = std::iter::from_fn(entry).collect();
         Some(Self { node, source, held })
     }

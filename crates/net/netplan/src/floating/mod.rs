@@ -169,7 +169,8 @@ impl Election {
                 Role::Holder { .. } | Role::Backup { .. } => {
                     contest.role = Role::backup(Some((heartbeat.node, heartbeat.source)), now);
                     // The two would pass unknown packets back and forth.
-                    self.predecessors.retain(|other, predecessor| other != address || predecessor.source != heartbeat.source);
+                    self.predecessors
+                        .retain(|other, predecessor| other != address || predecessor.source != heartbeat.source);
                 }
             }
         }
@@ -177,7 +178,11 @@ impl Election {
 
     /// Records that the machine with this address has sent an ARP packet.
     pub fn see(&mut self, source: Ipv4Addr, now: Duration) {
-        for predecessor in self.predecessors.values_mut().filter(|predecessor| predecessor.source == source) {
+        for predecessor in self
+            .predecessors
+            .values_mut()
+            .filter(|predecessor| predecessor.source == source)
+        {
             predecessor.seen_at = now;
         }
     }
@@ -204,7 +209,10 @@ impl Election {
             source: self.source,
             held,
         });
-        let silent = self.predecessors.values().filter(|predecessor| now >= predecessor.seen_at + PROBE_AFTER);
+        let silent = self
+            .predecessors
+            .values()
+            .filter(|predecessor| now >= predecessor.seen_at + PROBE_AFTER);
         messages.probed = silent.map(|predecessor| predecessor.source).collect();
         messages
     }
@@ -236,7 +244,14 @@ impl Election {
             if let Some((_, source)) = *holder {
                 // A holder that has timed out is probed at once.
                 let seen_at = now.saturating_sub(PROBE_AFTER).max(*heard_at);
-                self.predecessors.insert(*address, Predecessor { source, since: now, seen_at });
+                self.predecessors.insert(
+                    *address,
+                    Predecessor {
+                        source,
+                        since: now,
+                        seen_at,
+                    },
+                );
             }
             contest.epoch = contest.epoch.saturating_add(1);
             contest.role = Role::Holder {
@@ -258,7 +273,9 @@ impl Election {
 
     /// Iterates over the floating addresses whose unknown connections belong to another node, each with that node's address.
     pub fn predecessors(&self) -> impl Iterator<Item = (Ipv4Addr, Ipv4Addr)> + '_ {
-        self.predecessors.iter().map(|(address, predecessor)| (*address, predecessor.source))
+        self.predecessors
+            .iter()
+            .map(|(address, predecessor)| (*address, predecessor.source))
     }
 
     /// Returns whether the node has no part in any address.
@@ -277,7 +294,9 @@ pub fn render_handover(predecessors: &BTreeMap<Ipv4Addr, Ipv4Addr>, table: &str)
         return removal;
     }
     let timeout_s = FORWARDING_MAX.as_secs();
-    let elements = predecessors.iter().map(|(address, source)| format!("{address} timeout {timeout_s}s : {source}"));
+    let elements = predecessors
+        .iter()
+        .map(|(address, source)| format!("{address} timeout {timeout_s}s : {source}"));
     let elements = elements.collect::<Vec<_>>().join(", ");
     // The chain is between conntrack and NAT. `dup` decrements the TTL without checking it.
     format!(

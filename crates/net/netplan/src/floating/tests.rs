@@ -64,7 +64,11 @@ impl Network {
                     }
                 }
             }
-            for (_, agent) in self.agents.iter_mut().filter(|(node, _)| !self.isolated.contains(*node)) {
+            for (_, agent) in self
+                .agents
+                .iter_mut()
+                .filter(|(node, _)| !self.isolated.contains(*node))
+            {
                 heartbeats.iter().for_each(|heartbeat| agent.hear(heartbeat, self.now));
             }
         }
@@ -88,7 +92,10 @@ fn a_dead_holder_is_replaced_within_two_seconds_without_a_leader() {
         network.agents.retain(|node, _| !dead.contains(node));
         network.isolated.extend(dead);
         network.run(within_ms);
-        assert_eq!((network.holders(), network.announced), (vec![successor], Some(successor)));
+        assert_eq!(
+            (network.holders(), network.announced),
+            (vec![successor], Some(successor))
+        );
         network.run(1000);
         assert_eq!(network.predecessor(successor), None, "its connections are reset");
     }

@@ -25,9 +25,17 @@ pub(super) async fn list(global: &Global) -> Outcome {
         };
         let address = frontend.status.floating_address;
         // Without a pool, a load balancer has its ports on the nodes instead.
-        let has_other_address = kind == "gateway" || frontend.ports.iter().all(|mapping| frontend.published.contains(&mapping.published(mapping.port)));
+        let has_other_address = kind == "gateway"
+            || frontend
+                .ports
+                .iter()
+                .all(|mapping| frontend.published.contains(&mapping.published(mapping.port)));
         if address.is_some() || (frontend.traffic.wants_floating_address && !has_other_address) {
-            rows.push((address, format!("{kind} {}/{}", namespace_of(resource), resource.metadata.name), frontend));
+            rows.push((
+                address,
+                format!("{kind} {}/{}", namespace_of(resource), resource.metadata.name),
+                frontend,
+            ));
         }
     }
     rows.sort_by_key(|(address, ..)| (address.is_none(), *address));
@@ -35,17 +43,28 @@ pub(super) async fn list(global: &Global) -> Outcome {
     let mut table = Table::new(&["ADDRESS", "OWNER", "PORTS", "NODE"]);
     for (address, owner, frontend) in rows {
         let ready = nodes.iter().filter(|node| node.status == NodeStatus::Ready);
-        let holders = ready.filter(|node| address.is_some_and(|address| node.facts.floating_addresses.contains(&address)));
+        let holders =
+            ready.filter(|node| address.is_some_and(|address| node.facts.floating_addresses.contains(&address)));
         let holders: Vec<&str> = holders.map(|node| node.name.as_str()).collect();
-        let ports: Vec<String> = frontend.ports.iter().map(|mapping| format!("{}/{}", mapping.port, mapping.protocol)).collect();
+        let ports: Vec<String> = frontend
+            .ports
+            .iter()
+            .map(|mapping| format!("{}/{}", mapping.port, mapping.protocol))
+            .collect();
         let json = json!({ "address": address, "owner": owner, "ports": ports, "nodes": holders });
         let shown = address.map_or_else(|| "pending".to_string(), |address| address.to_string());
-        let node = if holders.is_empty() { "none".to_string() } else { holders.join(",") };
+        let node = if holders.is_empty() {
+            "none".to_string()
+        } else {
+            holders.join(",")
+        };
         table.push(shown.clone(), [shown, owner, ports.join(","), node], json);
     }
     global.print_list(&table, "no floating addresses found")?;
     if has_pending {
-        output::note("note: `gantry events` shows why an address is pending; add some with `gantry cluster update --add-floating-pool RANGE`");
+        output::note(
+            "note: `gantry events` shows why an address is pending; add some with `gantry cluster update --add-floating-pool RANGE`",
+        );
     }
     Ok(())
 }

@@ -101,7 +101,9 @@ async fn wait_for_floating_addresses(client: &Client, nodes: &[String]) -> Outco
         }
         if is_holder(&node) {
             for address in &node.facts.floating_addresses {
-                output::note(&format!("warning: node {name} keeps the floating address {address}: no other node can serve it"));
+                output::note(&format!(
+                    "warning: node {name} keeps the floating address {address}: no other node can serve it"
+                ));
             }
         }
     }

@@ -140,7 +140,9 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
                 // headers.
                 format!("udp dport {VXLAN_PORT} iifname \"gv*\" @th,96,24 {VXLAN_VNI} drop"),
                 format!("udp dport {VXLAN_PORT} iifname \"gl*\" @th,96,24 {VXLAN_VNI} drop"),
-                format!("iifname \"{link}\" ip saddr != @subnets ct original zone set @ll,72,16"),
+                // The probes of a node that is not known yet get no zone. Its later ones would clash with that entry, for which the
+                // kernel gives them the status `dnat`, and their replies would bypass the tunnel for ever.
+                format!("iifname \"{link}\" ip daddr != {gateway} ip saddr != @subnets ct original zone set @ll,72,16"),
                 format!("ip saddr @nodes udp dport {VXLAN_PORT} notrack"),
             ],
         ),

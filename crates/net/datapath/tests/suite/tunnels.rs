@@ -116,6 +116,24 @@ fn tunnel_works_after_probes_have_arrived_before_the_rules() {
     eventually("the tunnel works again", || sender.reached() == 1);
 }
 
+#[test]
+fn tunnel_works_after_probes_have_arrived_from_an_unknown_node() {
+    let mut lab = Lab::start(3);
+    let sender = lab.nodes[0].id;
+    let peer = lab.nodes[1].network.peers.remove(&sender).expect("a peer");
+    lab.nodes[1].apply();
+    lab.nodes[1].machine.command("conntrack -F");
+    let repairing = lab.nodes[0].repair_drift();
+    eventually("a probe arrives, and gets no reply", || {
+        let probes = lab.nodes[1].machine.command("conntrack -L -p icmp -s 10.128.1.1");
+        probes.contains("id=26484") && lab.nodes[0].reached() == 1
+    });
+    drop(repairing);
+    lab.nodes[1].network.peers.insert(sender, peer);
+    lab.nodes[1].apply();
+    lab.connect_tunnels();
+}
+
 /// Connects to the published port of node 1 and reads the replica's greeting.
 fn connect(lab: &Lab) -> std::net::TcpStream {
     let connected = lab.outside.run(|| async {

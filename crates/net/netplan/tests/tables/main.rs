@@ -496,7 +496,7 @@ fn tunnels_cover_all_nodes_but_mark_only_reachable_ones() {
     for line in [
         "add element ip t reached { 10.128.3.0/24 }\n",
         "add element ip t nodes { 10.77.0.2, 10.77.0.3, 10.128.2.1, 10.128.3.1, 10.128.4.1 }\n",
-        "iifname \"link\" ip saddr != @subnets ct original zone set",
+        "iifname \"link\" ip daddr != 10.128.1.1 ip saddr != @subnets ct original zone set",
         "add element ip t subnets { 10.128.1.0/24, 10.128.2.0/23, 10.128.4.0/24 }\n",
     ] {
         assert!(rules.contains(line), "{line}\nis not in\n{rules}");

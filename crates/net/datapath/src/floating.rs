@@ -241,7 +241,7 @@ impl Segment {
                 break;
             };
             if let Some(heartbeat) = Heartbeat::parse(&buffer[..length], &self.key) {
-                self.election.hear(&heartbeat, now);
+                self.election.receive(&heartbeat, now);
             }
         }
         for _ in 0..FRAMES_PER_WAKE {

@@ -42,7 +42,7 @@ pub struct Arp {
     pub target: Ipv4Addr,
 }
 
-/// What a holder tells the candidates.
+/// What a holder sends to the candidates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The holder.

@@ -4,9 +4,9 @@
 //! that the leader has given them. Each takeover increments the address's epoch, and of two holders the one with the lower epoch yields.
 //! The new holder passes the packets of connections that it does not know to its predecessor, for as long as that machine answers.
 //!
-//! **Invariant:** a node listens for [`HOLDER_TIMEOUT`] before it takes an address whose holder it has not heard, so one that returns
+//! **Invariant:** a node listens for [`HOLDER_TIMEOUT`] before it takes an address without a known holder, so one that returns
 //! takes nothing back.
-//! **Invariant:** a holder that is no longer a candidate keeps the address until it hears its successor.
+//! **Invariant:** a holder that is no longer a candidate keeps the address until it receives its successor's heartbeat.
 
 mod frames;
 #[cfg(test)]
@@ -25,7 +25,7 @@ pub use frames::{ARP_ETHER_TYPE, Arp, HEARTBEAT_ETHER_TYPE, Heartbeat, Mac};
 pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// The silence after which the first candidate takes over. It spans several heartbeats, because broadcasts get lost.
 pub const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much longer each further candidate waits. It exceeds a tick, so that the one before is heard in time.
+/// How much longer each further candidate waits. It exceeds a tick, so that the heartbeat of the one before arrives in time.
 const RANK_DELAY: Duration = Duration::from_millis(300);
 /// How long a session must have lasted before the candidates count as current. Its first assignments take time to arrive and apply.
 const SESSION_AGE_MIN: Duration = Duration::from_secs(2);
@@ -67,10 +67,10 @@ enum Role {
         announcements: u8,
     },
     Backup {
-        /// The last holder that was heard, with its own address.
+        /// The sender of the last heartbeat, with its own address.
         holder: Option<(NodeId, Ipv4Addr)>,
-        /// When it was heard, or when listening began.
-        heard_at: Duration,
+        /// When that arrived, or when listening began.
+        received_at: Duration,
         /// Since when that holder has not been a candidate.
         replaceable_since: Option<Duration>,
     },
@@ -98,7 +98,7 @@ impl Role {
     const fn backup(holder: Option<(NodeId, Ipv4Addr)>, now: Duration) -> Self {
         Self::Backup {
             holder,
-            heard_at: now,
+            received_at: now,
             replaceable_since: None,
         }
     }
@@ -143,7 +143,7 @@ impl Election {
     }
 
     /// Processes an authenticated heartbeat.
-    pub fn hear(&mut self, heartbeat: &Heartbeat, now: Duration) {
+    pub fn receive(&mut self, heartbeat: &Heartbeat, now: Duration) {
         if heartbeat.node == self.node {
             return;
         }
@@ -154,7 +154,7 @@ impl Election {
             let is_outranked = (*epoch, heartbeat.node) > (contest.epoch, self.node);
             contest.epoch = contest.epoch.max(*epoch);
             match &mut contest.role {
-                // Some clients may have heard the rival last, and some may have connected to it.
+                // Some clients may have resolved the address to the rival, and some may have connected to it.
                 Role::Holder { announcements } if !is_outranked => {
                     *announcements = ANNOUNCEMENTS;
                     self.predecessors.entry(*address).or_insert(Predecessor {
@@ -163,8 +163,10 @@ impl Election {
                         seen_at: now,
                     });
                 }
-                Role::Backup { holder, heard_at, .. } if *holder == Some((heartbeat.node, heartbeat.source)) => {
-                    *heard_at = now;
+                Role::Backup {
+                    holder, received_at, ..
+                } if *holder == Some((heartbeat.node, heartbeat.source)) => {
+                    *received_at = now;
                 }
                 Role::Holder { .. } | Role::Backup { .. } => {
                     contest.role = Role::backup(Some((heartbeat.node, heartbeat.source)), now);
@@ -223,7 +225,7 @@ impl Election {
         for (address, contest) in &mut self.addresses {
             let Role::Backup {
                 holder,
-                heard_at,
+                received_at,
                 replaceable_since,
             } = &mut contest.role
             else {
@@ -236,14 +238,14 @@ impl Election {
             };
             let is_replaceable = is_current && current.is_some_and(|id| !contest.candidates.contains(&id));
             *replaceable_since = is_replaceable.then_some(replaceable_since.unwrap_or(now));
-            let timeout_at = *heard_at + HOLDER_TIMEOUT;
+            let timeout_at = *received_at + HOLDER_TIMEOUT;
             let due_at = replaceable_since.map_or(timeout_at, |since| since.min(timeout_at));
             if now < due_at + RANK_DELAY * rank as u32 {
                 continue;
             }
             if let Some((_, source)) = *holder {
                 // A holder that has timed out is probed at once.
-                let seen_at = now.saturating_sub(PROBE_AFTER).max(*heard_at);
+                let seen_at = now.saturating_sub(PROBE_AFTER).max(*received_at);
                 self.predecessors.insert(
                     *address,
                     Predecessor {

@@ -16,7 +16,7 @@ struct Network {
     /// The machines whose frames reach no other.
     isolated: BTreeSet<u64>,
     without_session: BTreeSet<u64>,
-    /// The node that clients have heard last.
+    /// The sender of the last gratuitous ARP request.
     announced: Option<u64>,
 }
 
@@ -69,7 +69,9 @@ impl Network {
                 .iter_mut()
                 .filter(|(node, _)| !self.isolated.contains(*node))
             {
-                heartbeats.iter().for_each(|heartbeat| agent.hear(heartbeat, self.now));
+                heartbeats
+                    .iter()
+                    .for_each(|heartbeat| agent.receive(heartbeat, self.now));
             }
         }
     }

@@ -21,7 +21,8 @@ pub(crate) use definition::default_definition;
 pub use definition::{name_conflicts, prepare_definition};
 pub use versions::Versions;
 
-use crate::schema::version_of;
+use crate::normalize::normalize;
+use crate::schema::{Schema, compile, version_of};
 use crate::types::Access;
 use crate::{FieldError, Json, ResourceType};
 
@@ -72,6 +73,16 @@ pub fn deprecation(resource: &ResourceType) -> Option<String> {
             "" => format!("{} {} is deprecated", resource.api_version(), resource.kind),
             text => text.to_string(),
         })
+}
+
+/// Returns the status of a new custom resource: the schema's default, with the defaults of its fields.
+pub(crate) fn default_status(resource: &ResourceType) -> Option<Value> {
+    let version = version_of(resource.definition.as_deref()?, &resource.version);
+    let schema = version.at("schema.openAPIV3Schema.properties.status");
+    let mut status = schema.get("default")?.clone();
+    // A definition is accepted only if this succeeds for each of its defaults.
+    normalize(Schema(&compile(schema, false)), &mut status).ok()?;
+    Some(status)
 }
 
 /// Validates a normalized custom resource against its schema and its rules. A value that an update leaves unchanged is accepted

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::defaults::{self, JOB_LABELS, set_key};
 use crate::json::is_empty;
 use crate::quantity::Quantity;
-use crate::{Json, ResourceType, convert};
+use crate::{Json, ResourceType, convert, custom};
 
 /// Prepares an object for creation or, with `old`, for an update of it or of its `status` subresource. Returns warnings for the client.
 ///
@@ -160,7 +160,10 @@ fn keep_rest_of_pod(subresource: &str, old: &Value, new: &mut Value) {
 
 fn reset_status(resource: &ResourceType, new: &mut Value) {
     let status = match resource.built_in_kind() {
-        "" => return drop(new.remove_at("status")),
+        "" => match custom::default_status(resource) {
+            Some(status) => status,
+            None => return drop(new.remove_at("status")),
+        },
         "Node" | "CustomResourceDefinition" => return,
         "Pod" => json!({"phase": "Pending", "qosClass": qos_class(&new["spec"])}),
         "Namespace" => json!({"phase": "Active"}),

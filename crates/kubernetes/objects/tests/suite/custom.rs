@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{FieldError, Json, ResourceType, custom};
+use gantry_kube_objects::{FieldError, Json, ResourceType, custom, strategy};
 use serde_json::{Value, json};
 
 fn define(schema: &Value) -> Result<ResourceType, Vec<FieldError>> {
@@ -150,4 +150,23 @@ fn a_deeply_nested_rule_is_rejected() {
     ] {
         assert!(with_rule(&rule).unwrap_err()[0].message.contains("compilation failed"));
     }
+}
+
+#[test]
+fn a_new_object_has_the_default_status_instead_of_its_own() {
+    let created = |status: Value| {
+        let root = json!({"openAPIV3Schema": {"type": "object", "properties": {"status": status}}});
+        let definition = json!({"spec": {"group": "example.com", "names": {"kind": "Thing"}, "versions": [
+            {"name": "v1", "served": true, "storage": true, "schema": root, "subresources": {"status": {}}},
+        ]}});
+        let mut new = json!({"metadata": {"name": "a"}, "status": {"phase": "Forged"}});
+        strategy::prepare(&custom::types_of(&Arc::new(definition))[0], "", None, &mut new);
+        new.get("status").cloned()
+    };
+    let fields = json!({"phase": {"type": "string"}, "count": {"type": "integer", "default": 0}});
+    assert_eq!(created(json!({"type": "object", "properties": fields})), None);
+    assert_eq!(
+        created(json!({"type": "object", "properties": fields, "default": {"phase": "Pending"}})),
+        Some(json!({"phase": "Pending", "count": 0}))
+    );
 }

@@ -1,0 +1,243 @@
+//! The Gateway API on real clusters, with definitions that have no schema.
+
+use std::path::Path;
+
+use gantry_tests::{ClusterSpec, Kubernetes, Lab, Stream, under_load, until};
+use serde_json::{Value, json};
+
+const GROUP: &str = "gateway.networking.k8s.io";
+
+/// Responds with the name of its namespace.
+const BACKEND: &str = r#"
+apiVersion: apps/v1
+kind: Deployment
+metadata: { name: web, namespace: NAMESPACE }
+spec:
+  replicas: REPLICAS
+  selector: { matchLabels: { app: web } }
+  template:
+    metadata: { labels: { app: web } }
+    spec:
+      terminationGracePeriodSeconds: 2
+      containers:
+        - name: web
+          image: busybox:1
+          command: [sh, -c, "printf NAMESPACE >/tmp/index.html; exec httpd -f -p 8080 -h /tmp"]
+          readinessProbe: { tcpSocket: { port: 8080 }, periodSeconds: 1 }
+---
+apiVersion: v1
+kind: Service
+metadata: { name: web, namespace: NAMESPACE }
+spec: { selector: { app: web }, ports: [{ port: 80, targetPort: 8080 }] }
+"#;
+
+/// A cluster with `gateways.yaml`, which is in effect.
+struct Fixture {
+    cluster: Kubernetes,
+    /// The virtual IP of the Gateway `default/front`.
+    front: String,
+    /// The virtual IP of the Gateway `team/inner`.
+    inner: String,
+}
+
+impl Fixture {
+    fn start(servers: usize, agents: usize) -> Option<Self> {
+        let cluster = Kubernetes::start_as(ClusterSpec {
+            servers,
+            agents,
+            lease_s: 60,
+        })?;
+        cluster.import_busybox(&["busybox:1"]);
+        let backend = BACKEND.replace("REPLICAS", &agents.to_string());
+        let mut objects = vec![json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "team"}}).to_string()];
+        objects.extend(["default", "team"].map(|namespace| backend.replace("NAMESPACE", namespace)));
+        objects.extend(["GatewayClass", "Gateway", "HTTPRoute", "TCPRoute", "ReferenceGrant"].map(definition));
+        let _ = cluster.apply(&format!("---\n{}", objects.join("\n---\n"))).ok();
+        let _ = cluster.apply(include_str!("gateways.yaml")).ok();
+        let fixture = Self {
+            front: virtual_ip(&cluster, "default", "front"),
+            inner: virtual_ip(&cluster, "team", "inner"),
+            cluster,
+        };
+        fixture.until_served();
+        Some(fixture)
+    }
+
+    fn until_served(&self) {
+        for node in self.cluster.agents() {
+            self.until_response(&node, &self.front, "default 200");
+            self.until_response(&node, &format!("{}/team", self.front), "team 200");
+            self.until_response(&node, &self.inner, "team 200");
+            self.until_response(&node, &format!("{}:9000", self.inner), "team 200");
+            // Only the older Gateway has the nodes' port 80.
+            self.until_response("h1", &Lab::address(&node), "default 200");
+        }
+    }
+
+    /// Waits until the body, a space and the status of a response end with `expected`.
+    fn until_response(&self, client: &str, url: &str, expected: &str) {
+        until(&format!("{url} responds to {client} with {expected}"), || {
+            let command = ["curl", "-sSm5", "--noproxy", "*", "-w", " %{http_code}", url];
+            let page = self.cluster.lab.exec(client, &command);
+            page.out.ends_with(expected).then_some(()).ok_or(page.out + &page.err)
+        });
+    }
+
+    /// Waits for the reasons of the conditions `Accepted` and `ResolvedRefs` of an HTTPRoute's current generation.
+    fn until_reasons(&self, namespace: &str, route: &str, expected: [&str; 2]) {
+        let what = format!("route {namespace}/{route} has the reasons {expected:?}");
+        let _ = self.cluster.until_get(&what, &["-n", namespace, "httproute", route], |route| {
+            let status = &route["status"]["parents"][0];
+            ["Accepted", "ResolvedRefs"].map(|kind| reason(route, status, kind)) == expected
+        });
+    }
+
+    fn revoke_grant(&self) {
+        let _ = self.cluster.kubectl(&["delete", "-nteam", "referencegrant", "site"]).ok();
+        self.until_reasons("default", "site", ["Accepted", "RefNotPermitted"]);
+        let node = &self.cluster.agents()[0];
+        self.until_response(node, &format!("{}/team", self.front), " 500");
+        self.until_response(node, &self.front, "default 200");
+    }
+}
+
+fn definition(kind: &str) -> String {
+    let (suffix, scope) = match kind {
+        "GatewayClass" => ("es", "Cluster"),
+        _ => ("s", "Namespaced"),
+    };
+    let plural = kind.to_lowercase() + suffix;
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": format!("{plural}.{GROUP}"), "annotations": {"api-approved.kubernetes.io": "unapproved"}},
+        "spec": {
+            "group": GROUP,
+            "scope": scope,
+            "names": {"kind": kind, "plural": plural},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema, "subresources": {"status": {}}}],
+        },
+    });
+    definition.to_string()
+}
+
+/// Returns the reason of a condition in `status`, or an empty string if it is missing or outdated.
+fn reason<'a>(object: &Value, status: &'a Value, kind: &str) -> &'a str {
+    let mut conditions = status["conditions"].as_array().into_iter().flatten();
+    let generation = &object["metadata"]["generation"];
+    let found = conditions.find(|condition| condition["type"] == kind && condition["observedGeneration"] == *generation);
+    found.and_then(|condition| condition["reason"].as_str()).unwrap_or_default()
+}
+
+/// Waits until a Gateway is programmed, and returns its last address.
+fn virtual_ip(cluster: &Kubernetes, namespace: &str, name: &str) -> String {
+    let is_programmed = |gateway: &Value| reason(gateway, &gateway["status"], "Programmed") == "Programmed";
+    let gateway = cluster.until_get("it is programmed", &["-n", namespace, "gateway", name], is_programmed);
+    let last = gateway["status"]["addresses"].as_array().and_then(|addresses| addresses.last());
+    let address = last.and_then(|address| address["value"].as_str());
+    address.expect("a programmed Gateway has an address").to_string()
+}
+
+#[test]
+fn gateways_share_port_80_and_namespaces_cooperate_only_by_consent() {
+    let Some(fixture) = Fixture::start(1, 1) else { return };
+    let cluster = &fixture.cluster;
+    fixture.until_reasons("default", "site", ["Accepted", "ResolvedRefs"]);
+    assert_eq!(cluster.kubectl(&["get", "ingress", "-A", "-oname"]).ok(), "");
+
+    // This user may only write the routes of `team`, and attaches one to the Gateway of another namespace.
+    let rights = format!(
+        "apiVersion: rbac.authorization.k8s.io/v1\nkind: Role\nmetadata: {{name: routes, namespace: team}}\n\
+         rules: [{{apiGroups: [{GROUP}], resources: [httproutes], verbs: ['*']}}]\n---\n\
+         apiVersion: rbac.authorization.k8s.io/v1\nkind: RoleBinding\nmetadata: {{name: routes, namespace: team}}\n\
+         roleRef: {{apiGroup: rbac.authorization.k8s.io, kind: Role, name: routes}}\nsubjects: [{{kind: User, name: mallory}}]"
+    );
+    let _ = cluster.apply(&rights).ok();
+    let route = json!({"apiVersion": format!("{GROUP}/v1"), "kind": "HTTPRoute", "metadata": {"name": "guest"}, "spec": {
+        "parentRefs": [{"name": "front", "namespace": "default"}],
+        "rules": [
+            {"matches": [{"path": {"type": "Exact", "value": "/index.html"}}], "backendRefs": [{"name": "web", "port": 80}]},
+            {"matches": [{"path": {"type": "Exact", "value": "/team"}}], "backendRefs": [{"name": "web", "namespace": "default", "port": 80}]},
+        ],
+    }});
+    let create = ["create", "--as=mallory", "-nteam", "-f-"];
+    let _ = cluster.run("kubectl", &create, &route.to_string()).ok();
+    fixture.until_reasons("team", "guest", ["NotAllowedByListeners", "RefNotPermitted"]);
+    let page = format!("{}/index.html", fixture.front);
+    fixture.until_response("h2", &page, "default 200");
+
+    let allow = r#"[{"op": "add", "path": "/spec/listeners/0/allowedRoutes", "value": {"namespaces": {"from": "All"}}}]"#;
+    let _ = cluster.kubectl(&["patch", "gateway", "front", "--type=json", "-p", allow]).ok();
+    fixture.until_reasons("team", "guest", ["Accepted", "RefNotPermitted"]);
+    fixture.until_response("h2", &page, "team 200");
+    fixture.until_response("h2", &format!("{}/team", fixture.front), " 500");
+    let _ = cluster.kubectl(&["delete", "--as=mallory", "-nteam", "httproute", "guest"]).ok();
+    fixture.until_response("h2", &format!("{}/team", fixture.front), "team 200");
+
+    fixture.revoke_grant();
+    let _ = cluster.kubectl(&["delete", "gateway", "front"]).ok();
+    fixture.until_response("h1", &Lab::address("h2"), "team 200");
+}
+
+#[test]
+fn a_failover_a_rollout_and_a_drain_drop_no_request() {
+    let Some(fixture) = Fixture::start(3, 2) else { return };
+    let cluster = &fixture.cluster;
+    let targets = [
+        ("h1", format!("{}:80", Lab::address("h4")), "/"),
+        ("h4", format!("{}:80", fixture.front), "/team"),
+        ("h4", format!("{}:80", fixture.inner), "/"),
+        ("h4", format!("{}:9000", fixture.inner), "/"),
+    ];
+    let streams = targets.map(|(host, target, path)| Stream {
+        name: format!("{target}{path}"),
+        host,
+        inside: None,
+        target,
+        path,
+        keep_alive: false,
+        connections: 1,
+    });
+    let changes = || {
+        let leader = cluster.leader();
+        cluster.process("server", &leader).kill();
+        cluster.start_server(&leader);
+        cluster.until_servers(3);
+        let pods = || cluster.kubectl(&["get", "pods", "-nteam", "-oname"]).out;
+        let before = pods();
+        let _ = cluster.kubectl(&["rollout", "restart", "-nteam", "deployment/web"]).ok();
+        until("the replaced pods have stopped", || {
+            let now = pods();
+            let is_replaced = now.lines().count() == 2 && now.lines().all(|pod| !before.contains(pod));
+            is_replaced.then_some(()).ok_or(now)
+        });
+        let _ = cluster.kubectl(&["drain", "h5", "--timeout=60s"]).ok();
+    };
+    let load = Path::new(env!("CARGO_BIN_EXE_load"));
+    for stats in under_load(cluster, load, &streams, ("gateways", "failover, rollout and drain"), changes) {
+        assert!(stats.failed == 0 && stats.requests > 0, "{stats:?}");
+    }
+    assert_eq!(virtual_ip(cluster, "team", "inner"), fixture.inner);
+    fixture.revoke_grant();
+}
+
+#[test]
+fn a_restored_cluster_has_the_addresses_and_routes_of_its_backup() {
+    let Some(fixture) = Fixture::start(1, 1) else { return };
+    let cluster = &fixture.cluster;
+    let backup = cluster.dir().join("backup").to_string_lossy().into_owned();
+    let _ = cluster.gantry(&["cluster", "backup", &backup]).ok();
+    fixture.revoke_grant();
+    let _ = cluster.kubectl(&["delete", "-nteam", "gateway", "inner"]).ok();
+
+    cluster.process("server", "h1").kill();
+    let _ = cluster.lab.exec("h1", &["rm", "-r", "/var/lib/gantry/server"]).ok();
+    let restore = ["cluster", "restore", &backup, "--advertise", "10.77.0.1:7600"];
+    let _ = cluster.gantry(&restore).ok();
+    cluster.start_server("h1");
+    cluster.until_servers(1);
+    std::fs::write(cluster.kubeconfig(), cluster.gantry(&["kubeconfig"]).ok()).expect("the kubeconfig can be written");
+    fixture.until_served();
+    fixture.revoke_grant();
+}

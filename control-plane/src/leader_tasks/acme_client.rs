@@ -8,6 +8,7 @@ use bytes::Bytes;
 use gantry_dialer::{ConnectError, Connector, Dialer, HttpClient, with_sources};
 use http_body_util::Limited;
 use hyper::Request;
+use hyper_util::client::legacy;
 use instant_acme::{BodyWrapper, BytesResponse, Error};
 use rustls::{ClientConfig, RootCertStore};
 
@@ -17,24 +18,32 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a response. The largest is a certificate chain, of a few KiB.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 
-/// Trusts the system's CAs.
+/// Returns a connector that trusts the system's CAs.
+pub(super) fn connector(dialer: Dialer) -> Result<Connector, rustls::Error> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let tls = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Ok(Connector {
+        dialer,
+        tls: Arc::new(tls),
+        timeout: CONNECT_TIMEOUT,
+    })
+}
+
+/// Describes why a request has no response.
+pub(super) fn request_error(error: &legacy::Error) -> String {
+    ConnectError::of(error).map_or_else(|| with_sources(error), ToString::to_string)
+}
+
 pub(super) struct AcmeClient(HttpClient<BodyWrapper<Bytes>>);
 
 impl AcmeClient {
     pub(super) fn new(dialer: Dialer) -> Result<Self, Error> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let tls = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| Error::Other(error.into()))?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let connector = Connector {
-            dialer,
-            tls: Arc::new(tls),
-            timeout: CONNECT_TIMEOUT,
-        };
+        let connector = connector(dialer).map_err(|error| Error::Other(error.into()))?;
         Ok(Self(connector.into_client()))
     }
 }
@@ -50,10 +59,8 @@ impl instant_acme::HttpClient for AcmeClient {
             if request.uri().scheme_str() != Some("https") {
                 return Err(Error::Other(format!("{} is not an HTTPS URL", request.uri()).into()));
             }
-            let response = client.request(request).await.map_err(|error| {
-                let reason = ConnectError::of(&error).map_or_else(|| with_sources(&error), ToString::to_string);
-                Error::Other(reason.into())
-            })?;
+            let response = client.request(request).await;
+            let response = response.map_err(|error| Error::Other(request_error(&error).into()))?;
             let limited = response.map(|body| Limited::new(body, RESPONSE_BYTES_MAX));
             Ok(BytesResponse::from(limited))
         })

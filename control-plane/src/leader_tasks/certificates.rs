@@ -1,6 +1,6 @@
-//! Obtains certificates for ingress hosts from ACME CAs (RFC 8555) with the HTTP-01 challenge.
+//! Obtains certificates for ingress hosts from ACME CAs (RFC 8555) with the HTTP-01 or the DNS-01 challenge.
 //!
-//! The CA may validate against any node, so a challenge is marked ready only after the ingress of every ready node
+//! The CA may validate against any node, so an HTTP-01 challenge is marked ready only after the ingress of every ready node
 //! serves the response. CAs are verified against the system trust store.
 //!
 //! Out of scope: which certificates are due and how they are stored (`gantry_leader::tasks::certificate`).
@@ -11,21 +11,23 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use gantry_leader::tasks::certificate::{self, DueCertificate, OrderQueue};
-use gantry_model::ApiError;
 use gantry_model::object::NodeStatus;
+use gantry_model::resource::DnsRecord;
+use gantry_model::{ApiError, Name};
 use gantry_pki::Validity;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeType, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
 
 use super::acme_client::AcmeClient;
+use super::dns_challenge::{Change, DnsProvider};
 use crate::context::Context;
 use crate::leader_state::TermHandle;
 use crate::watch_engine::ticks;
 
 /// Interval between checks for due certificates.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of an order. Issuance normally takes seconds.
+/// Timeout of an order, apart from the propagation of a DNS record. Issuance normally takes seconds.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between checks that all nodes serve the challenge response.
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -71,10 +73,7 @@ struct AcmeOrder<'a> {
 
 impl AcmeOrder<'_> {
     async fn renew(&self) {
-        let timed_out = |_| Err(self.error(&format!("order timed out after {} s", ORDER_TIMEOUT.as_secs())));
-        let result = tokio::time::timeout(ORDER_TIMEOUT, self.obtain())
-            .await
-            .unwrap_or_else(timed_out);
+        let result = self.obtain().await;
         let host = &self.due.host;
         let written = match result {
             Ok(()) => {
@@ -94,24 +93,49 @@ impl AcmeOrder<'_> {
     }
 
     async fn obtain(&self) -> Result<(), ApiError> {
-        let env = self.context.env.as_ref();
-        certificate::check_room(&self.context.raft.state(), env, self.due)?;
+        // A previous leader or a failed order may have left one.
+        let leftover = certificate::dns_record(&self.context.raft.state(), self.due);
+        self.delete_dns_record(leftover).await;
+        let dns = self.due.acme.dns.as_ref();
+        let provider = dns.map(|dns| self.dns_provider(&dns.secret)).transpose()?;
+        let timeout = ORDER_TIMEOUT
+            + provider
+                .as_ref()
+                .map_or(Duration::ZERO, DnsProvider::propagation_timeout);
+        let timed_out = |_| self.error(&format!("order timed out after {} s", timeout.as_secs()));
+        let mut record = None;
+        let validated = tokio::time::timeout(timeout, self.validate(provider.as_ref(), &mut record)).await;
+        self.delete_dns_record(record).await;
+        let order = validated.map_err(timed_out)??;
+        let issued = tokio::time::timeout(ORDER_TIMEOUT, self.finalize(order)).await;
+        issued.map_err(|_| self.error("the CA has not issued the certificate in time"))?
+    }
+
+    /// Creates an order and solves its challenge. Sets `record` before it creates a TXT record.
+    async fn validate(
+        &self,
+        provider: Option<&DnsProvider>,
+        record: &mut Option<DnsRecord>,
+    ) -> Result<Order, ApiError> {
+        certificate::check_room(&self.context.raft.state(), self.context.env.as_ref(), self.due)?;
         let account = self.account().await?;
         let hosts = [Identifier::Dns(self.due.host.clone())];
         let order = account.new_order(&NewOrder::new(&hosts)).await;
         let mut order = order.map_err(|error| self.failed("create an order", &error))?;
-        self.solve_challenge(&mut order).await?;
-        let retry_policy = RetryPolicy::default();
-        let status = order.poll_ready(&retry_policy).await;
+        self.solve_challenge(&mut order, provider, record).await?;
+        let status = order.poll_ready(&RetryPolicy::default()).await;
         match status.map_err(|error| self.failed("validate the host", &error))? {
-            OrderStatus::Ready | OrderStatus::Valid | OrderStatus::Processing => {}
-            OrderStatus::Pending | OrderStatus::Invalid => {
-                return Err(self.error(&self.validation_error(&mut order).await));
-            }
+            OrderStatus::Ready | OrderStatus::Valid | OrderStatus::Processing => Ok(order),
+            OrderStatus::Pending | OrderStatus::Invalid => Err(self.error(&self.validation_error(&mut order).await)),
         }
+    }
+
+    /// Fetches the certificate of a validated order, and stores it.
+    async fn finalize(&self, mut order: Order) -> Result<(), ApiError> {
+        let env = self.context.env.as_ref();
         let key = order.finalize().await;
         let key = key.map_err(|error| self.failed("finalize the order", &error))?;
-        let chain = order.poll_certificate(&retry_policy).await;
+        let chain = order.poll_certificate(&RetryPolicy::default()).await;
         let chain = chain.map_err(|error| self.failed("fetch the certificate", &error))?;
         let validity = Validity::from_pem(&chain)?;
         let renew_at = gantry_pki::renew_at(validity.not_before, validity.not_after, env.random_u64());
@@ -148,8 +172,13 @@ impl AcmeOrder<'_> {
         Ok(account)
     }
 
-    /// Publishes the challenge response on all nodes and marks the challenge ready.
-    async fn solve_challenge(&self, order: &mut Order) -> Result<(), ApiError> {
+    /// Publishes the challenge response, in DNS or else on all nodes, and marks the challenge ready.
+    async fn solve_challenge(
+        &self,
+        order: &mut Order,
+        provider: Option<&DnsProvider>,
+        record: &mut Option<DnsRecord>,
+    ) -> Result<(), ApiError> {
         let env = self.context.env.as_ref();
         let mut authorizations = order.authorizations();
         // An order for one host has one authorization. Further ones would let the CA cause any number of writes.
@@ -160,16 +189,62 @@ impl AcmeOrder<'_> {
         if authorization.status == AuthorizationStatus::Valid {
             return Ok(());
         }
-        let challenge = authorization.challenge(ChallengeType::Http01);
-        let mut challenge = challenge.ok_or_else(|| self.error("the CA does not offer the HTTP-01 challenge"))?;
+        let (kind, name) = match provider {
+            Some(_) => (ChallengeType::Dns01, "DNS-01"),
+            None => (ChallengeType::Http01, "HTTP-01"),
+        };
+        let challenge = authorization.challenge(kind);
+        let mut challenge =
+            challenge.ok_or_else(|| self.error(&format!("the CA does not offer the {name} challenge")))?;
         let key_authorization = challenge.key_authorization();
-        let key_authorization = (challenge.token.as_str(), key_authorization.as_str());
-        let known = |state: &_| certificate::publish_challenge(state, env, self.due, key_authorization);
-        let committed = self.context.commit_unchecked(known).await?;
-        self.wait_for_propagation(committed.revision).await;
+        if let Some(provider) = provider {
+            let planned = provider.record(&self.due.host, key_authorization.dns_value()).await;
+            let planned = planned.map_err(|reason| self.error(&reason))?;
+            self.create_dns_record(provider, record.insert(planned)).await?;
+        } else {
+            let key_authorization = (challenge.token.as_str(), key_authorization.as_str());
+            let known = |state: &_| certificate::publish_challenge(state, env, self.due, key_authorization);
+            let committed = self.context.commit_unchecked(known).await?;
+            self.wait_for_propagation(committed.revision).await;
+        }
         let started = challenge.set_ready().await;
         started.map_err(|error| self.failed("start the challenge", &error))?;
         Ok(())
+    }
+
+    fn dns_provider(&self, secret: &Name) -> Result<DnsProvider, ApiError> {
+        let content = certificate::dns_provider(&self.context.raft.state(), self.due, secret);
+        let content =
+            content.ok_or_else(|| self.error(&format!("the DNS provider's secret {secret} does not exist")))?;
+        let provider = DnsProvider::new(secret.clone(), &content, self.context.dialer());
+        provider.map_err(|reason| self.error(&format!("secret {secret}: {reason}")))
+    }
+
+    /// Stores a TXT record in the status, creates it and waits until it is visible.
+    async fn create_dns_record(&self, provider: &DnsProvider, record: &DnsRecord) -> Result<(), ApiError> {
+        let env = self.context.env.as_ref();
+        let store = |state: &_| certificate::set_dns_record(state, env, self.due, Some(record.clone()));
+        self.context.commit_unchecked(store).await?;
+        let created = provider.change(Change::Create, record, env.now()).await;
+        created.map_err(|reason| self.error(&reason))?;
+        provider.wait_for(record).await.map_err(|reason| self.error(&reason))
+    }
+
+    /// Deletes a TXT record. A record that stays is harmless, so a failure does not fail the order.
+    async fn delete_dns_record(&self, record: Option<DnsRecord>) {
+        let Some(record) = &record else { return };
+        let env = self.context.env.as_ref();
+        let deletion = async {
+            let provider = self.dns_provider(&record.secret)?;
+            let deleted = tokio::time::timeout(ORDER_TIMEOUT, provider.change(Change::Delete, record, env.now())).await;
+            let deleted = deleted.unwrap_or_else(|_| Err("timed out".to_string()));
+            deleted.map_err(|reason| self.error(&reason))?;
+            let store = |state: &_| certificate::set_dns_record(state, env, self.due, None);
+            self.context.commit_unchecked(store).await.map(drop)
+        };
+        if let Err(error) = deletion.await {
+            tracing::warn!(name = record.name, %error, "failed to delete the TXT record of an ACME challenge");
+        }
     }
 
     /// Waits until every ready node has applied `revision`.

@@ -6,6 +6,7 @@ mod addresses;
 mod announcement;
 mod certificates;
 mod controller;
+mod dns_challenge;
 mod fanout;
 mod previous_lease;
 mod pulls;

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use gantry_leader::tasks::certificate;
 use gantry_model::explain::Filter;
 use gantry_model::object::{Availability, ConditionKind, Node, NodeStatus, Replica, Rollout, Service, Slot};
 use gantry_model::phase::Desired;
@@ -83,7 +84,7 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
             }
             None => reasons.extend(describe_headroom(state, service, context.env.now())),
         }
-        reasons.extend(describe_missing_certificate(service, context.env.now()));
+        reasons.extend(certificate::describe(&service.certificates, context.env.now()));
     }
     let replicas = explanation.replicas.iter().filter_map(|id| state.replica(*id));
     reasons.extend(
@@ -177,13 +178,6 @@ fn verdicts(context: &Context, state: &State, probe: &Request) -> Vec<NodeVerdic
         rejection: result.rejection.unwrap_or_default(),
     };
     results.into_iter().map(verdict).collect()
-}
-
-/// Describes why a host of the service has no certificate yet, and when the ACME order is retried.
-fn describe_missing_certificate(service: &Service, now: Timestamp) -> Option<String> {
-    let status = &service.certificates;
-    let retry_at = status.retry_at?;
-    Some(format!("{}; retrying in {}", status.reason, retry_at.since(now)))
 }
 
 /// Describes how many more replicas of a service fit, and the first limiting factor.

@@ -67,9 +67,13 @@ fn users(state: &State, namespace: &Name, kind: DataKind) -> Users {
             .chain(certificates.filter_map(|secret| secret.id));
         let versions = ids.filter_map(|id| state.data(id));
         let used = versions.map(|record| (record.kind, record.name.clone()));
-        let backups = service.spec.volume_policies.iter().flat_map(|policy| &policy.backup);
         for (_, name) in used
-            .chain(backups.map(|backup| (DataKind::Secret, backup.secret.clone())))
+            .chain(
+                service
+                    .spec
+                    .credentials()
+                    .map(|secret| (DataKind::Secret, secret.clone())),
+            )
             .chain(service.spec.referenced_data())
             .filter(|(own, _)| *own == kind)
         {

@@ -74,9 +74,11 @@ impl State {
             .into_iter()
             .flat_map(move |kind| self.resources_in(kind, namespace.as_str()));
         let written = stored.filter(|resource| !resource.is_derived());
-        written
-            .filter_map(Claimant::of_resource)
-            .filter(move |user| user.secrets().any(|used| used.source.as_str() == secret))
+        written.filter_map(Claimant::of_resource).filter(move |user| {
+            let providers = user.served_certificates().filter_map(|tls| tls.dns_secret());
+            let mut used = user.secrets().map(|used| &used.source).chain(providers);
+            used.any(|name| name.as_str() == secret)
+        })
     }
 
     /// See [`crate::Precondition::Unused`].
@@ -104,9 +106,9 @@ impl State {
                 .spec
                 .mounted_data()
                 .chain(certificates.filter_map(|secret| secret.id));
-            let mut backups = service.spec.volume_policies.iter().flat_map(|policy| &policy.backup);
+            let mut credentials = service.spec.credentials();
             used.any(is_version)
-                || (key.kind == Kind::Secret && backups.any(|backup| backup.secret.as_str() == key.name.as_str()))
+                || (key.kind == Kind::Secret && credentials.any(|name| name.as_str() == key.name.as_str()))
         })
     }
 

@@ -30,6 +30,10 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     ("agent/src/engine/relay.rs", "connects to the node's containers"),
     ("agent/src/session/mod.rs", "connects to servers"),
+    (
+        "control-plane/src/leader_tasks/dns_challenge/nameserver.rs",
+        "only for the machine's own resolvers",
+    ),
     ("control-plane/src/session/origin.rs", "resolves servers"),
     (
         "control-plane/src/notifications/mod.rs",

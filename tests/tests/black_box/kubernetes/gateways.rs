@@ -49,7 +49,8 @@ impl Fixture {
         })?;
         cluster.import_busybox(&["busybox:1"]);
         let backend = BACKEND.replace("REPLICAS", &agents.to_string());
-        let mut objects = vec![json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "team"}}).to_string()];
+        let mut objects =
+            vec![json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "team"}}).to_string()];
         objects.extend(["default", "team"].map(|namespace| backend.replace("NAMESPACE", namespace)));
         objects.extend(["GatewayClass", "Gateway", "HTTPRoute", "TCPRoute", "ReferenceGrant"].map(definition));
         let _ = cluster.apply(&format!("---\n{}", objects.join("\n---\n"))).ok();
@@ -86,14 +87,19 @@ impl Fixture {
     /// Waits for the reasons of the conditions `Accepted` and `ResolvedRefs` of an HTTPRoute's current generation.
     fn until_reasons(&self, namespace: &str, route: &str, expected: [&str; 2]) {
         let what = format!("route {namespace}/{route} has the reasons {expected:?}");
-        let _ = self.cluster.until_get(&what, &["-n", namespace, "httproute", route], |route| {
-            let status = &route["status"]["parents"][0];
-            ["Accepted", "ResolvedRefs"].map(|kind| reason(route, status, kind)) == expected
-        });
+        let _ = self
+            .cluster
+            .until_get(&what, &["-n", namespace, "httproute", route], |route| {
+                let status = &route["status"]["parents"][0];
+                ["Accepted", "ResolvedRefs"].map(|kind| reason(route, status, kind)) == expected
+            });
     }
 
     fn revoke_grant(&self) {
-        let _ = self.cluster.kubectl(&["delete", "-nteam", "referencegrant", "site"]).ok();
+        let _ = self
+            .cluster
+            .kubectl(&["delete", "-nteam", "referencegrant", "site"])
+            .ok();
         self.until_reasons("default", "site", ["Accepted", "RefNotPermitted"]);
         let node = &self.cluster.agents()[0];
         self.until_response(node, &format!("{}/team", self.front), " 500");
@@ -101,7 +107,8 @@ impl Fixture {
     }
 }
 
-fn definition(kind: &str) -> String {
+/// Returns the definition of one of the kinds.
+pub(crate) fn definition(kind: &str) -> String {
     let (suffix, scope) = match kind {
         "GatewayClass" => ("es", "Cluster"),
         _ => ("s", "Namespaced"),
@@ -126,15 +133,20 @@ fn definition(kind: &str) -> String {
 fn reason<'a>(object: &Value, status: &'a Value, kind: &str) -> &'a str {
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
     let generation = &object["metadata"]["generation"];
-    let found = conditions.find(|condition| condition["type"] == kind && condition["observedGeneration"] == *generation);
-    found.and_then(|condition| condition["reason"].as_str()).unwrap_or_default()
+    let found =
+        conditions.find(|condition| condition["type"] == kind && condition["observedGeneration"] == *generation);
+    found
+        .and_then(|condition| condition["reason"].as_str())
+        .unwrap_or_default()
 }
 
 /// Waits until a Gateway is programmed, and returns its last address.
 fn virtual_ip(cluster: &Kubernetes, namespace: &str, name: &str) -> String {
     let is_programmed = |gateway: &Value| reason(gateway, &gateway["status"], "Programmed") == "Programmed";
     let gateway = cluster.until_get("it is programmed", &["-n", namespace, "gateway", name], is_programmed);
-    let last = gateway["status"]["addresses"].as_array().and_then(|addresses| addresses.last());
+    let last = gateway["status"]["addresses"]
+        .as_array()
+        .and_then(|addresses| addresses.last());
     let address = last.and_then(|address| address["value"].as_str());
     address.expect("a programmed Gateway has an address").to_string()
 }
@@ -167,12 +179,17 @@ fn gateways_share_port_80_and_namespaces_cooperate_only_by_consent() {
     let page = format!("{}/index.html", fixture.front);
     fixture.until_response("h2", &page, "default 200");
 
-    let allow = r#"[{"op": "add", "path": "/spec/listeners/0/allowedRoutes", "value": {"namespaces": {"from": "All"}}}]"#;
-    let _ = cluster.kubectl(&["patch", "gateway", "front", "--type=json", "-p", allow]).ok();
+    let allow =
+        r#"[{"op": "add", "path": "/spec/listeners/0/allowedRoutes", "value": {"namespaces": {"from": "All"}}}]"#;
+    let _ = cluster
+        .kubectl(&["patch", "gateway", "front", "--type=json", "-p", allow])
+        .ok();
     fixture.until_reasons("team", "guest", ["Accepted", "RefNotPermitted"]);
     fixture.until_response("h2", &page, "team 200");
     fixture.until_response("h2", &format!("{}/team", fixture.front), " 500");
-    let _ = cluster.kubectl(&["delete", "--as=mallory", "-nteam", "httproute", "guest"]).ok();
+    let _ = cluster
+        .kubectl(&["delete", "--as=mallory", "-nteam", "httproute", "guest"])
+        .ok();
     fixture.until_response("h2", &format!("{}/team", fixture.front), "team 200");
 
     fixture.revoke_grant();
@@ -206,7 +223,9 @@ fn a_failover_a_rollout_and_a_drain_drop_no_request() {
         cluster.until_servers(3);
         let pods = || cluster.kubectl(&["get", "pods", "-nteam", "-oname"]).out;
         let before = pods();
-        let _ = cluster.kubectl(&["rollout", "restart", "-nteam", "deployment/web"]).ok();
+        let _ = cluster
+            .kubectl(&["rollout", "restart", "-nteam", "deployment/web"])
+            .ok();
         until("the replaced pods have stopped", || {
             let now = pods();
             let is_replaced = now.lines().count() == 2 && now.lines().all(|pod| !before.contains(pod));
@@ -215,7 +234,13 @@ fn a_failover_a_rollout_and_a_drain_drop_no_request() {
         let _ = cluster.kubectl(&["drain", "h5", "--timeout=60s"]).ok();
     };
     let load = Path::new(env!("CARGO_BIN_EXE_load"));
-    for stats in under_load(cluster, load, &streams, ("gateways", "failover, rollout and drain"), changes) {
+    for stats in under_load(
+        cluster,
+        load,
+        &streams,
+        ("gateways", "failover, rollout and drain"),
+        changes,
+    ) {
         assert!(stats.failed == 0 && stats.requests > 0, "{stats:?}");
     }
     assert_eq!(virtual_ip(cluster, "team", "inner"), fixture.inner);

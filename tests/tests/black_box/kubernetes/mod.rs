@@ -4,7 +4,7 @@ mod accounts;
 mod drains;
 mod example;
 mod extensions;
-mod gateways;
+pub(crate) mod gateways;
 mod k9s;
 mod kubeconfig;
 mod manifests;

@@ -9,9 +9,7 @@ use gantry_state::State;
 
 use super::deletion::delete_service;
 use super::services::{put_service, put_workload};
-use super::{
-    Action, Change, Decision, TransactionBuilder, data, external, port_handover, validate, volume_policies, volumes,
-};
+use super::{Action, Change, Decision, TransactionBuilder, data, external, port_handover, validate, volumes};
 
 /// Admits `application`. Services of its namespace that its manifest does not define are retained, or deleted with `prune`.
 ///
@@ -97,7 +95,7 @@ fn write_services(
         validate::acyclic(state, namespace, application.services.keys(), written)?;
     }
     external::check(state, application)?;
-    volume_policies::check_secrets(application)?;
+    data::check_credentials(application)?;
     // A one-off command gets the new content at once, and running services when they are next applied.
     builder.defers_rotation = application.services.values().any(ServiceSpec::is_one_off);
     let data = data::resolve(builder, application)?;

@@ -14,7 +14,7 @@ use gantry_state::{Claimant, Key, Object, Op, State};
 
 use super::services::update_service;
 use super::update_cause::UpdateCause;
-use super::{Action, Change, TransactionBuilder, lifecycle, volume_policies};
+use super::{Action, Change, TransactionBuilder, lifecycle};
 
 /// The annotation of a config or secret that was written for a manifest, and is therefore deleted with it.
 const ANNOTATION_APPLIED: &str = "gantry.applied";
@@ -78,6 +78,22 @@ pub fn resolve(builder: &mut TransactionBuilder<'_>, application: &Application) 
         }
     }
     Ok(versions)
+}
+
+/// Checks that the application declares each of [`ServiceSpec::credentials`]. Like any declared secret, each then has to exist,
+/// and the caller needs access to it.
+pub(super) fn check_credentials(application: &Application) -> Result<(), ApiError> {
+    for (service, spec) in &application.services {
+        for secret in spec.credentials() {
+            let is_named = |(key, data): (&Name, &DataSpec)| data.shared_name.as_ref().unwrap_or(key) == secret;
+            if !application.secrets.iter().any(is_named) {
+                let object = format!("service {}/{service}", application.namespace);
+                let reason = format!("secret '{secret}' of a volume's backup or a DNS provider is not declared");
+                return Err(ApiError::invalid(object, reason).hint("add it to the application's secrets"));
+            }
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn kind_name(kind: DataKind) -> &'static str {
@@ -216,8 +232,8 @@ pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
     let is_user = |service: &&Service| {
         let specs = live_specs(state, service);
         let uses = |spec: &ServiceSpec| {
-            let mut of_backups = volume_policies::secrets(spec).filter(|_| kind == DataKind::Secret);
-            spec.data_versions().any(|id| ids.contains(&id)) || of_backups.any(|name| *name == resource.metadata.name)
+            let mut by_name = spec.credentials().filter(|_| kind == DataKind::Secret);
+            spec.data_versions().any(|id| ids.contains(&id)) || by_name.any(|name| *name == resource.metadata.name)
         };
         !service.deleting && specs.into_iter().any(uses)
     };

@@ -25,7 +25,7 @@ use super::releases::{self, deployed};
 use super::services::restore_service;
 use super::{
     Action, Change, Decision, TransactionBuilder, application_of, apply, data, external, images, port_handover,
-    suspend, validate, volume_policies,
+    suspend, validate,
 };
 
 /// A request to roll a project back.
@@ -401,8 +401,9 @@ fn restore_data(
         }
     }
     for spec in specs.values_mut() {
-        if let Some(name) =
-            volume_policies::secrets(spec).find(|name| state.data_named(DataKind::Secret, namespace, name).is_none())
+        if let Some(name) = spec
+            .credentials()
+            .find(|name| state.data_named(DataKind::Secret, namespace, name).is_none())
         {
             return Err(missing_data(target, DataKind::Secret, name));
         }

@@ -20,8 +20,8 @@ pub fn data_references(spec: &ServiceSpec) -> impl Iterator<Item = (DataKind, &N
     });
     let mounts = mounts.map(|(kind, mount)| (kind, &mount.source, mount.id));
     let certificates = certificates.map(|secret| (DataKind::Secret, &secret.source, secret.id));
-    let of_backups = super::volume_policies::secrets(spec).map(|name| (DataKind::Secret, name, None));
-    mounts.chain(certificates).chain(of_backups)
+    let credentials = spec.credentials().map(|name| (DataKind::Secret, name, None));
+    mounts.chain(certificates).chain(credentials)
 }
 
 /// Returns an application with only this service. It declares the service's configs, secrets and external volumes as existing ones.

@@ -4,18 +4,12 @@
 
 use gantry_model::object::{BackupSeries, Service, VolumeRecord};
 use gantry_model::resource::Resource;
-use gantry_model::spec::{Application, DataKind, DataSpec, MountKind, ServiceSpec, VolumePolicy};
+use gantry_model::spec::{DataKind, MountKind, VolumePolicy};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::State;
 
 use super::TransactionBuilder;
 use crate::volumes::backups;
-
-/// Iterates over the secrets that the backups of a service's volumes use.
-pub(super) fn secrets(spec: &ServiceSpec) -> impl Iterator<Item = &Name> {
-    let backups = spec.volume_policies.iter().filter_map(|policy| policy.backup.as_ref());
-    backups.map(|backup| &backup.secret)
-}
 
 /// Stores the backup policies that the controller has not yet copied to the namespace's volumes, before services are deleted.
 pub(super) fn keep_backups(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
@@ -41,22 +35,6 @@ pub(super) fn opens_backups(state: &State, namespace: &Name, resource: &Resource
     };
     matches!(resource.data(), Some((DataKind::Secret, _)))
         && (state.find_backup_series(has_snapshots).is_some() || state.volumes("").any(has_policy))
-}
-
-/// Checks that the application declares the secret of each backup. Like any declared secret, it then has to exist, and the caller
-/// needs access to it.
-pub(super) fn check_secrets(application: &Application) -> Result<(), ApiError> {
-    for (service, spec) in &application.services {
-        for secret in secrets(spec) {
-            let is_named = |(key, data): (&Name, &DataSpec)| data.shared_name.as_ref().unwrap_or(key) == secret;
-            if !application.secrets.iter().any(is_named) {
-                let object = format!("service {}/{service}", application.namespace);
-                let reason = format!("secret '{secret}' of a volume's backup is not declared");
-                return Err(ApiError::invalid(object, reason).hint("add it to the application's secrets"));
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Checks that no other service has a different policy for a volume of `service`. A service without one just uses the volume.

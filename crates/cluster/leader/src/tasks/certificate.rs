@@ -12,7 +12,7 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{CertificateStatus, Service};
-use gantry_model::resource::{DEFAULT_DATA_KEY, Spec, single_entry};
+use gantry_model::resource::{DEFAULT_DATA_KEY, DataEntries, DnsRecord, Spec, single_entry};
 use gantry_model::spec::{Acme, DataKind, HostPattern, IngressTls, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, DataId, DurationMs, Name, ServiceId, Timestamp};
 use gantry_state::{Claimant, Key, Op, Source, State};
@@ -83,11 +83,11 @@ impl OrderQueue {
 /// A certificate that is missing or due for renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueCertificate {
-    /// The service or route whose ingress rule needs it.
+    /// The service, route or gateway that serves it.
     pub claimant: ServiceId,
     /// Its namespace.
     pub namespace: Name,
-    /// The host.
+    /// The host, or `*.` and a domain.
     pub host: String,
     /// The ACME CA.
     pub acme: Acme,
@@ -99,17 +99,10 @@ pub struct DueCertificate {
 #[must_use]
 pub fn due(state: &State, now: Timestamp) -> Vec<DueCertificate> {
     let mut all: BTreeMap<(Name, Name), DueCertificate> = BTreeMap::new();
-    let waits = |status: &CertificateStatus| status.retry_at.is_some_and(|at| at > now);
-    for claimant in state
-        .claimants_with_routes()
-        .filter(|claimant| !claimant.is_deleting() && !claimant.certificates().is_some_and(waits))
-    {
-        for rule in claimant.rules() {
-            let (HostPattern::Exact(host), Some(tls)) = (&rule.host, &rule.tls) else {
-                continue;
-            };
-            let Some(acme) = &tls.acme else { continue };
-            if is_fresh(state, claimant, tls, now) {
+    let claimants = state.claimants_with_routes().chain(state.gateways());
+    for claimant in claimants.filter(|claimant| !claimant.is_deleting()) {
+        for (host, tls, acme) in issued_certificates(claimant) {
+            if is_fresh(state, claimant, tls, now) || awaits_retry(state, claimant, acme, now) {
                 continue;
             }
             let secret = tls.secret.source.clone();
@@ -117,7 +110,7 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueCertificate> {
                 .or_insert_with(|| DueCertificate {
                     claimant: claimant.id,
                     namespace: claimant.namespace.clone(),
-                    host: host.clone(),
+                    host: host.to_string(),
                     acme: acme.clone(),
                     secret,
                 });
@@ -126,10 +119,59 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueCertificate> {
     all.into_values().collect()
 }
 
+/// Iterates over the certificates that the cluster obtains for a claimant, each with its name. Every node responds to HTTP-01
+/// challenges for every host, so that challenge is used only for a host that the claimant's namespace owns.
+fn issued_certificates(claimant: Claimant<'_>) -> impl Iterator<Item = (&str, &IngressTls, &Acme)> {
+    let by_http = claimant.rules().filter_map(move |rule| {
+        let tls = rule.tls.as_ref()?;
+        let acme = tls.acme.as_ref().filter(|acme| acme.dns.is_none())?;
+        match &rule.host {
+            HostPattern::Exact(host) if claimant.attachments().is_empty() => Some((host.as_str(), tls, acme)),
+            _ => None,
+        }
+    });
+    let by_dns = claimant.served_certificates().filter_map(|tls| {
+        let acme = tls.acme.as_ref()?;
+        Some((acme.dns.as_ref()?.domain.as_str(), tls, acme))
+    });
+    by_http.chain(by_dns)
+}
+
+/// Returns whether an order has failed recently. A change of the DNS provider's secret ends the delay.
+fn awaits_retry(state: &State, claimant: Claimant<'_>, acme: &Acme, now: Timestamp) -> bool {
+    let Some(status) = claimant.certificates() else {
+        return false;
+    };
+    let Some(retry_at) = status.retry_at.filter(|at| *at > now) else {
+        return false;
+    };
+    let provider = acme.dns.as_ref();
+    let provider = provider.and_then(|dns| state.data_named(DataKind::Secret, claimant.namespace, &dns.secret));
+    provider.is_none_or(|record| record.created_at.after(retry_delay(status.failures)) <= retry_at)
+}
+
+fn retry_delay(failures: u32) -> DurationMs {
+    let factor = 4_u64.saturating_pow(failures.saturating_sub(1));
+    DurationMs(RETRY_FIRST.0.saturating_mul(factor)).min(RETRY_MAX)
+}
+
+/// Describes an order that waits for DNS, or has failed.
+#[must_use]
+pub fn describe(status: &CertificateStatus, now: Timestamp) -> Option<String> {
+    match (status.retry_at, &status.dns_record) {
+        (Some(at), _) => Some(format!("{}; retrying in {}", status.reason, at.since(now))),
+        (None, Some(record)) => Some(format!(
+            "ordering a certificate: waiting for the TXT record {}",
+            record.name
+        )),
+        (None, None) => None,
+    }
+}
+
 fn is_fresh(state: &State, claimant: Claimant<'_>, tls: &IngressTls, now: Timestamp) -> bool {
     let record = match claimant.source {
         Source::Service(_) => tls.secret.id.and_then(|id| state.data(id)),
-        Source::Frontend(_) | Source::Route(_) => {
+        Source::Frontend(_) | Source::Route(_) | Source::Gateway(_) => {
             state.data_named(DataKind::Secret, claimant.namespace, &tls.secret.source)
         }
     };
@@ -159,7 +201,7 @@ pub fn store_account(
     let mut builder = TransactionBuilder::new(state, env);
     let name = Name::new(ACCOUNT).map_err(|error| ApiError::internal(ACCOUNT, error.to_string()))?;
     let label = (DIRECTORY.to_string(), due.acme.directory.clone());
-    let _ = store(&mut builder, &due.namespace, name, credentials, label);
+    store(&mut builder, &due.namespace, name, credentials, label)?;
     finish_as_editor(builder)
 }
 
@@ -179,6 +221,40 @@ pub fn publish_challenge(
     let mut status = claimant.certificates().cloned().unwrap_or_default();
     // Drop the challenges of orders that a previous leader did not finish.
     status.challenges = [(token.to_string(), response.to_string())].into();
+    set_status(&mut builder, claimant, status);
+    Ok(builder.finish())
+}
+
+/// Returns the content of a DNS provider's secret in the certificate's namespace.
+#[must_use]
+pub fn dns_provider(state: &State, due: &DueCertificate, secret: &Name) -> Option<DataEntries> {
+    let record = state.data_named(DataKind::Secret, &due.namespace, secret);
+    record.map(|record| record.data.clone())
+}
+
+/// Returns the TXT record that an order of the claimant may have created, and has not deleted yet.
+#[must_use]
+pub fn dns_record(state: &State, due: &DueCertificate) -> Option<DnsRecord> {
+    state.claimant(due.claimant)?.certificates()?.dns_record.clone()
+}
+
+/// Notes a TXT record before it is created, so that any leader can delete it, or with `None` that it has been deleted.
+///
+/// # Errors
+/// Fails if the claimant was deleted.
+pub fn set_dns_record(
+    state: &State,
+    env: &dyn Env,
+    due: &DueCertificate,
+    record: Option<DnsRecord>,
+) -> Result<Decision, ApiError> {
+    let mut builder = TransactionBuilder::new(state, env);
+    let claimant = claimant(state, due)?;
+    let mut status = claimant.certificates().cloned().unwrap_or_default();
+    if record.is_some() {
+        status.retry_at = None;
+    }
+    status.dns_record = record;
     set_status(&mut builder, claimant, status);
     Ok(builder.finish())
 }
@@ -206,11 +282,11 @@ pub fn store_issued(
     let renew_at = renew_at.max(env.now().after(RENEWAL_INTERVAL_MIN));
     let mut builder = TransactionBuilder::new(state, env);
     let requester = claimant(state, due)?;
-    if matches!(requester.source, Source::Route(_)) {
+    if !matches!(requester.source, Source::Service(_)) {
         set_status(&mut builder, requester, CertificateStatus::default());
     }
     let label = (RENEW_AT.to_string(), renew_at.millis().to_string());
-    let id = store(&mut builder, &due.namespace, due.secret.clone(), pem, label);
+    let id = store(&mut builder, &due.namespace, due.secret.clone(), pem, label)?;
     let users: Vec<Service> = state.services_in(&due.namespace).cloned().collect();
     for mut user in users.into_iter().filter(|user| !user.deleting) {
         let mut spec = ServiceSpec::clone(&user.spec);
@@ -255,17 +331,17 @@ fn check_size(due: &DueCertificate, what: &str, bytes: usize, bytes_max: usize) 
 pub fn record_failure(state: &State, env: &dyn Env, due: &DueCertificate, reason: &str) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
     let claimant = claimant(state, due)?;
-    let failures = claimant.certificates().map_or(0, |status| status.failures);
-    let factor = 4_u64.saturating_pow(failures);
-    let wait = DurationMs(RETRY_FIRST.0.saturating_mul(factor)).min(RETRY_MAX);
+    let previous = claimant.certificates().cloned().unwrap_or_default();
+    let failures = previous.failures.saturating_add(1);
     let reason = format!("no certificate for {}: {reason}", due.host);
     let reason = truncate(&reason, MESSAGE_BYTES_MAX).to_string();
     builder.record(claimant.reference(), EventKind::CertificateRefused, reason.clone());
     let status = CertificateStatus {
         challenges: Default::default(),
-        failures: failures.saturating_add(1),
+        dns_record: previous.dns_record,
+        failures,
         reason: reason.into(),
-        retry_at: Some(env.now().after(wait)),
+        retry_at: Some(env.now().after(retry_delay(failures))),
     };
     set_status(&mut builder, claimant, status);
     Ok(builder.finish())
@@ -285,21 +361,30 @@ fn set_status(builder: &mut TransactionBuilder<'_>, claimant: Claimant<'_>, stat
         builder.ops.push(Op::put(service));
     } else if let Key::Resource(key) = &key
         && let Some(mut resource) = builder.state.resource(key).cloned()
-        && let Spec::Route(route) = &mut resource.spec
     {
-        route.certificates = status;
+        match &mut resource.spec {
+            Spec::Route(route) => route.certificates = status,
+            Spec::Gateway(gateway) => gateway.certificates = status,
+            _ => return,
+        }
         builder.ops.push(Op::put(resource));
     }
     builder.require_unchanged(key);
 }
 
+/// Writes a secret with a label. Fails if it exists without that label: who may write an Ingress may not overwrite any secret.
 fn store(
     builder: &mut TransactionBuilder<'_>,
     namespace: &Name,
     name: Name,
     content: Vec<u8>,
     label: (String, String),
-) -> Option<DataId> {
+) -> Result<Option<DataId>, ApiError> {
+    let existing = builder.state.data_named(DataKind::Secret, namespace, &name);
+    if existing.is_some_and(|record| !record.labels.contains_key(&label.0)) {
+        let reason = format!("secret {name} exists, and the cluster has not created it; delete it");
+        return Err(ApiError::invalid(format!("secret {namespace}/{name}"), reason));
+    }
     let secret = data::applied(
         builder,
         (DataKind::Secret, namespace, &name),
@@ -308,5 +393,5 @@ fn store(
     );
     let id = data::version(&secret);
     data::store(builder, secret);
-    id
+    Ok(id)
 }

@@ -78,3 +78,46 @@ fn namespaces_take_turns_with_their_certificate_orders() {
     let second = queue.start(&cluster.state, now.after(DurationMs::secs(3600)));
     assert_eq!(hosts(&second), ["a8.test", "a9.test", "b0.test"]);
 }
+
+#[test]
+fn a_dns_order_keeps_its_record_and_is_retried_when_the_provider_changes() {
+    let mut web = with_acme("a.shop.test");
+    let tls = web.ingress[0].tls.as_mut().expect("a certificate");
+    tls.acme.as_mut().expect("a CA").dns = Some(gantry_model::spec::AcmeDns {
+        secret: name("provider"),
+        domain: "*.shop.test".to_string(),
+    });
+    let with_secret = |key: &str, content: &str| {
+        let secret = DataSpec {
+            content: Some(Bytes64(content.into())),
+            shared_name: None,
+            labels: BTreeMap::new(),
+        };
+        let mut shop = application(&[("web", web.clone())]);
+        shop.secrets = [(name("provider"), secret.clone()), (name(key), secret)].into();
+        shop
+    };
+    let mut cluster = Cluster::new();
+    cluster.apply(&with_secret("provider", "wrong"));
+    let due_now = |cluster: &Cluster| certificate::due(&cluster.state, cluster.env.now());
+    let [due] = due_now(&cluster).try_into().expect("one certificate");
+    assert_eq!(due.host, "*.shop.test");
+
+    let record = gantry_model::resource::DnsRecord {
+        secret: name("provider"),
+        name: "_acme-challenge.shop.test.".to_string(),
+        value: "digest".to_string(),
+    };
+    let noted = certificate::set_dns_record(&cluster.state, &cluster.env, &due, Some(record.clone()));
+    cluster.commit(&noted.expect("the service exists").transaction);
+    let failure = certificate::record_failure(&cluster.state, &cluster.env, &due, "refused");
+    cluster.commit(&failure.expect("the service exists").transaction);
+    assert_eq!(certificate::dns_record(&cluster.state, &due), Some(record));
+    assert_eq!(due_now(&cluster), []);
+
+    cluster.env.advance(DurationMs::secs(1));
+    cluster.apply(&with_secret(due.secret.as_str(), "right"));
+    assert_eq!(due_now(&cluster).len(), 1);
+    let taken = certificate::check_room(&cluster.state, &cluster.env, &due).expect_err("a user's secret has the name");
+    assert!(taken.reason.contains("the cluster has not created it"), "{taken}");
+}

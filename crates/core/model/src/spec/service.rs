@@ -159,6 +159,13 @@ impl ServiceSpec {
         self.mounted_data().chain(certificates.filter_map(|secret| secret.id))
     }
 
+    /// Iterates over the secrets whose newest version the cluster itself uses: those of backups and of DNS providers.
+    pub fn credentials(&self) -> impl Iterator<Item = &Name> {
+        let backups = self.volume_policies.iter().filter_map(|policy| policy.backup.as_ref());
+        let providers = self.ingress.iter().filter_map(|rule| rule.tls.as_ref()?.dns_secret());
+        backups.map(|backup| &backup.secret).chain(providers)
+    }
+
     /// Iterates over the configs and secrets whose current version the replicas use, with duplicates.
     pub fn referenced_data(&self) -> impl Iterator<Item = (DataKind, Name)> {
         let references = self.template.references();

@@ -245,3 +245,15 @@ pub(super) fn target(kind: Kind, given: &str) -> String {
         Kind::Secret => format!("{SECRETS_DIR}/{given}"),
     }
 }
+
+/// Returns the name in the namespace of the secret that the manifest calls `key`.
+pub(super) fn stored_secret_name(root: &Cursor<'_>, key: Name, context: &Context<'_>) -> Name {
+    let stored = root.read("secrets", |secrets| {
+        let entries = secrets.all_entries();
+        let entry = entries
+            .iter()
+            .find(|entry| to_name(entry.key()).is_ok_and(|own| own == key))?;
+        shared(entry, &key, &context.namespace).1
+    });
+    stored.unwrap_or(key)
+}

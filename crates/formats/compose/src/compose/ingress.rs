@@ -1,11 +1,12 @@
 //! `x-gantry: {ingress: […]}` of a service: the rules that route external HTTP requests to it.
 
+pub(super) mod acme;
 pub(super) mod traefik;
 
 use gantry_model::Name;
 use gantry_model::spec::{
-    ACME_DIRECTORY, Acme, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRedirect,
-    IngressRule, IngressTls, PathPattern, SecretRef, ServiceSpec, UpstreamProtocol,
+    HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRedirect, IngressRule, IngressTls,
+    PathPattern, SecretRef, ServiceSpec, UpstreamProtocol,
 };
 use gantry_model::validate::IngressRoutes;
 
@@ -156,7 +157,7 @@ fn tls(at: &Cursor<'_>, host: &HostPattern, context: &Context<'_>) -> Option<Ing
             other.error_with("'acme' cannot be combined with 'secret' or 'key'", "remove one of them");
             return None;
         }
-        return acme_tls(&given, host);
+        return acme::tls(&given, host, context);
     }
     let Some(secret) = at.get("secret") else {
         at.error_with("'secret' is missing", HINT);
@@ -172,70 +173,6 @@ fn tls(at: &Cursor<'_>, host: &HostPattern, context: &Context<'_>) -> Option<Ing
         key,
         acme: None,
     })
-}
-
-/// Reads a contact email address, or a mapping that also names the ACME directory.
-fn acme_tls(at: &Cursor<'_>, host: &HostPattern) -> Option<IngressTls> {
-    let HostPattern::Exact(name) = host else {
-        at.error_with(
-            format!("a certificate for '{host}' cannot be obtained with the HTTP-01 challenge"),
-            "list each host explicitly, or provide a certificate with `secret`",
-        );
-        return None;
-    };
-    let (email, directory) = if at.is_map() {
-        at.check_keys(keys::INGRESS_ACME);
-        (at.read("email", email), at.read("directory", directory))
-    } else {
-        (Some(email(at)?), None)
-    };
-    let Ok(source) = acme_secret(name) else {
-        at.error_with(
-            format!("'{name}' is too long to form the name of its certificate secret"),
-            "provide its certificate with `secret`",
-        );
-        return None;
-    };
-    Some(IngressTls {
-        secret: SecretRef { source, id: None },
-        key: None,
-        acme: Some(Acme {
-            directory: directory.unwrap_or_else(|| ACME_DIRECTORY.to_string()),
-            email,
-        }),
-    })
-}
-
-/// Returns the name of the secret that stores a host's certificate.
-fn acme_secret(host: &str) -> Result<Name, gantry_model::NameError> {
-    Name::new(format!("tls-{host}"))
-}
-
-fn email(at: &Cursor<'_>) -> Option<String> {
-    let text = scalar(at)?.text.trim();
-    let is_address = text
-        .split_once('@')
-        .is_some_and(|(user, host)| !user.is_empty() && host.contains('.') && !text.contains(char::is_whitespace));
-    if !is_address {
-        at.error_with(
-            format!("invalid email address '{text}'"),
-            "specify a contact address for the CA's certificate notices",
-        );
-        return None;
-    }
-    Some(text.to_string())
-}
-
-fn directory(at: &Cursor<'_>) -> Option<String> {
-    let text = scalar(at)?.text.trim();
-    if !text.starts_with("https://") {
-        at.error_with(
-            format!("invalid ACME directory URL '{text}': must start with https://"),
-            format!("use a URL such as {ACME_DIRECTORY}"),
-        );
-        return None;
-    }
-    Some(text.to_string())
 }
 
 fn secret_ref(at: &Cursor<'_>, context: &Context<'_>) -> Option<SecretRef> {

@@ -541,7 +541,12 @@ pub(crate) const INGRESS: &[Key] = &[
     ("body_max", Supported),
 ];
 pub(crate) const INGRESS_TLS: &[Key] = &[("secret", Supported), ("key", Supported), ("acme", Supported)];
-pub(crate) const INGRESS_ACME: &[Key] = &[("email", Supported), ("directory", Supported)];
+pub(crate) const INGRESS_ACME: &[Key] = &[
+    ("email", Supported),
+    ("directory", Supported),
+    ("dns", Supported),
+    ("domain", Supported),
+];
 pub(crate) const INGRESS_STICKY: &[Key] = &[("cookie", Supported)];
 pub(crate) const AUTOSCALE: &[Key] = &[
     ("min", Supported),

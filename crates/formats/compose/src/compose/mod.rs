@@ -176,6 +176,7 @@ pub(crate) fn application(
     joins::inherit(&mut parsed, sink);
     checks::across_services(&mut parsed, &inactive, sink);
     volume_policy::assign(root, &mut parsed, &context);
+    ingress::acme::resolve_secrets(root, &mut parsed, &context);
     let mut configs = data::contents(root, data::Kind::Config, &context);
     confidential::mark_configs(root.node, &mut configs, &context);
     let secrets = data::contents(root, data::Kind::Secret, &context);

@@ -4,7 +4,7 @@ use gantry_model::spec::{BackupPolicy, DataKind, MountKind, Retention, ServiceSp
 use gantry_model::{DurationMs, Name};
 
 use super::scalar::{choice, count, name, non_empty_text, parsed, text, to_name};
-use super::{Context, ParsedService, keys, network};
+use super::{Context, ParsedService, data, keys};
 use crate::yaml::cursor::Cursor;
 
 #[derive(Clone, Copy)]
@@ -99,14 +99,7 @@ fn secret(at: &Cursor<'_>, root: &Cursor<'_>, context: &Context<'_>) -> Option<N
     if !Context::check_declared(at, "secret", &key, known.contains(&key), known.iter()) {
         return None;
     }
-    let shared = root.read("secrets", |secrets| {
-        let entries = secrets.all_entries();
-        let entry = entries
-            .iter()
-            .find(|entry| to_name(entry.key()).is_ok_and(|own| own == key))?;
-        network::shared(entry, &key, &context.namespace).1
-    });
-    Some(shared.unwrap_or(key))
+    Some(data::stored_secret_name(root, key, context))
 }
 
 fn retention(at: &Cursor<'_>) -> Option<Retention> {

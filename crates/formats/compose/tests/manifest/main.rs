@@ -1,5 +1,6 @@
 //! End-to-end tests from manifest text to application, in one binary.
 
+mod acme;
 mod auxiliary;
 mod cases;
 mod common;

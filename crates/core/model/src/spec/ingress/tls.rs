@@ -47,6 +47,12 @@ impl IngressTls {
         })
     }
 
+    /// Returns the secret of the DNS provider, which the ingress does not get.
+    #[must_use]
+    pub fn dns_secret(&self) -> Option<&Name> {
+        Some(&self.acme.as_ref()?.dns.as_ref()?.secret)
+    }
+
     /// Iterates over the secrets of the chain and the key.
     pub fn secrets(&self) -> impl Iterator<Item = &SecretRef> {
         std::iter::once(&self.secret).chain(&self.key)

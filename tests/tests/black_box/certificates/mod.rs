@@ -1,5 +1,7 @@
 //! Automatic ACME certificates, issued by Pebble, the Let's Encrypt test server.
 
+mod dns;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -41,7 +43,8 @@ fn deploy(agents: usize) -> (Cluster, Pebble, String) {
     let _ = cluster
         .gantry(&["cluster", "update", "--allow-address", "10.77.0.1:14000"])
         .ok();
-    let pebble = Pebble::start(&cluster);
+    start_test_resolver(&cluster);
+    let pebble = Pebble::start(&cluster, "127.0.0.1:8053");
     pebble.install_in_server(&cluster);
     let tar = web_rootfs(cluster.dir(), Path::new(env!("CARGO_BIN_EXE_load")));
     let _ = cluster
@@ -85,7 +88,7 @@ fn certificate_is_served_by_every_node_and_survives_another_apply() {
     let root = pebble.root(&cluster);
     let until_served_everywhere = |what: &str| {
         for node in cluster.agents() {
-            until(what, || page(&cluster, &node, &root));
+            until(what, || page(&cluster, "shop.test", &Lab::address(&node), &root));
         }
     };
     until_served_everywhere("every node serves the certificate");
@@ -111,9 +114,10 @@ fn ids(replicas: &[serde_json::Value]) -> Vec<String> {
     replicas.iter().map(|replica| replica["id"].to_string()).collect()
 }
 
-/// Fetches the page over HTTPS, trusting only the CA.
-fn page(cluster: &Cluster, node: &str, root: &Path) -> Result<(), String> {
-    let resolve = format!("shop.test:443:{}", Lab::address(node));
+/// Fetches a host's page over HTTPS from an address, trusting only the CA.
+fn page(cluster: &Cluster, host: &str, address: &str, root: &Path) -> Result<(), String> {
+    let resolve = format!("{host}:443:{address}");
+    let url = format!("https://{host}/");
     let root = root.to_string_lossy();
     let command = [
         "curl",
@@ -125,19 +129,52 @@ fn page(cluster: &Cluster, node: &str, root: &Path) -> Result<(), String> {
         &root,
         "--resolve",
         &resolve,
-        "https://shop.test/",
+        &url,
     ];
     let result = cluster.lab.exec("h1", &command);
     if result.code == 0 { Ok(()) } else { Err(result.err) }
 }
 
-/// Pebble on the first host, with a DNS server that resolves every name to the first agent.
+/// Starts a DNS server that resolves every name but `lost.test` to the first agent.
+fn start_test_resolver(cluster: &Cluster) {
+    let agent = Lab::address(&cluster.agents()[0]);
+    let dns_server = [
+        "pebble-challtestsrv",
+        "-defaultIPv4",
+        &agent,
+        "-defaultIPv6",
+        "",
+        "-dns01",
+        "127.0.0.1:8053",
+    ];
+    let disable_challenges = [
+        "-http01",
+        "",
+        "-https01",
+        "",
+        "-tlsalpn01",
+        "",
+        "-management",
+        "127.0.0.1:8055",
+    ];
+    let _ = cluster
+        .lab
+        .spawn("h1", "names.log", &[&dns_server[..], &disable_challenges].concat());
+    until("lost.test fails to resolve", || {
+        let body = r#"{"host": "lost.test"}"#;
+        let url = "http://127.0.0.1:8055/set-servfail";
+        let answer = cluster.lab.exec("h1", &["curl", "-s", "-S", "-f", "-d", body, url]);
+        if answer.code == 0 { Ok(()) } else { Err(answer.err) }
+    });
+}
+
+/// Pebble on the first host.
 struct Pebble {
     certificate: PathBuf,
 }
 
 impl Pebble {
-    fn start(cluster: &Cluster) -> Self {
+    fn start(cluster: &Cluster, resolver: &str) -> Self {
         let dir = cluster.dir();
         let certificate = dir.join("pebble.pem");
         let key = dir.join("pebble-key.pem");
@@ -163,29 +200,6 @@ impl Pebble {
             "certificate": certificate, "privateKey": key, "httpPort": 80, "tlsPort": 443,
         }});
         let config = cluster.manifest("pebble.json", &config.to_string());
-        let agent = Lab::address(&cluster.agents()[0]);
-        let dns_server = [
-            "pebble-challtestsrv",
-            "-defaultIPv4",
-            &agent,
-            "-defaultIPv6",
-            "",
-            "-dns01",
-            "127.0.0.1:8053",
-        ];
-        let disable_challenges = [
-            "-http01",
-            "",
-            "-https01",
-            "",
-            "-tlsalpn01",
-            "",
-            "-management",
-            "127.0.0.1:8055",
-        ];
-        let _ = cluster
-            .lab
-            .spawn("h1", "names.log", &[&dns_server[..], &disable_challenges].concat());
         let pebble = [
             "env",
             "PEBBLE_VA_NOSLEEP=1",
@@ -195,15 +209,9 @@ impl Pebble {
             "-config",
             &config,
             "-dnsserver",
-            "127.0.0.1:8053",
+            resolver,
         ];
         let _ = cluster.lab.spawn("h1", "pebble.log", &pebble);
-        until("lost.test fails to resolve", || {
-            let body = r#"{"host": "lost.test"}"#;
-            let url = "http://127.0.0.1:8055/set-servfail";
-            let answer = cluster.lab.exec("h1", &["curl", "-s", "-S", "-f", "-d", body, url]);
-            if answer.code == 0 { Ok(()) } else { Err(answer.err) }
-        });
         // The server repeats a failed order only after a minute.
         until("the CA serves its directory", || {
             let url = "https://10.77.0.1:14000/dir";

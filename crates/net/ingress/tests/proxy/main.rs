@@ -1,6 +1,7 @@
 //! End-to-end tests of the data plane over real sockets.
 
 mod exchange;
+mod gateways;
 mod hostile;
 mod replicas;
 mod rig;

@@ -1,0 +1,7 @@
+//! Gateways: their listeners, relayed connections, and TLS on both sides.
+
+mod backends;
+mod fixture;
+mod listeners;
+mod pki;
+mod relays;

@@ -1,23 +1,32 @@
 //! `x-gantry: {ingress: […]}` of a service: the rules that route external HTTP requests to it.
 
 pub(super) mod acme;
+mod backends;
+mod filters;
+mod protections;
 pub(super) mod traefik;
 
 use gantry_model::Name;
 use gantry_model::spec::{
-    HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRedirect, IngressRule, IngressTls,
-    PathPattern, SecretRef, ServiceSpec, UpstreamProtocol,
+    Conditions, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls,
+    PathPattern, SecretRef, ServiceSpec, StickyCookie, ValueMatch,
 };
-use gantry_model::validate::IngressRoutes;
+use gantry_model::validate::{IngressRoutes, Segment, Violation};
 
-use super::scalar::{boolean, integer, name, parsed, scalar};
+use super::scalar::{boolean, duration, integer, name, non_empty_text, parsed, scalar};
 use super::{Context, data, keys};
 use crate::yaml::cursor::Cursor;
+use crate::yaml::support::Key;
 
-const PROTOCOLS: &[(&str, UpstreamProtocol)] = &[
-    ("http", UpstreamProtocol::Http),
-    ("h2c", UpstreamProtocol::H2c),
-    ("grpc", UpstreamProtocol::H2c),
+/// The fields of a rule whose keys have other names.
+const RENAMED: &[(&str, &str)] = &[
+    ("basic", "basic_auth"),
+    ("forward", "forward_auth"),
+    ("mirrors", "mirror"),
+    ("rate_limits", "rate_limit"),
+    ("rewrite_host", "rewrite"),
+    ("rewrite_path", "rewrite"),
+    ("url_redirects", "redirect"),
 ];
 
 /// Sets a service's rules from `x-gantry`, or from its Traefik labels if it has none there and has opted in.
@@ -40,22 +49,67 @@ pub(crate) fn extend(service: &Cursor<'_>, service_name: &Name, spec: &mut Servi
 fn rules(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Context<'_>) -> Vec<IngressRule> {
     let mut rules: Vec<IngressRule> = Vec::new();
     let mut routes = IngressRoutes::default();
-    let single = at.is_map().then(|| vec![*at]);
-    for item in single.unwrap_or_else(|| at.items()) {
+    for item in one_or_many(at) {
         let Some(rule) = rule(&item, service_name, spec, context) else {
             continue;
         };
         match routes.add(&rule) {
             Ok(()) => rules.push(rule),
-            Err(violations) => item.error(violations.to_string()),
+            Err(violations) => {
+                for violation in violations.all() {
+                    report(&item, &violation.path.0, violation);
+                }
+            }
         }
     }
     rules
 }
 
-fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Context<'_>) -> Option<IngressRule> {
-    if !at.check_keys(keys::INGRESS) {
+/// Reports a violation at the deepest key that the fields of `path` lead to. Fields without a key, such as `filters`, are skipped.
+fn report(at: &Cursor<'_>, path: &[Segment], violation: &Violation) {
+    let [first, rest @ ..] = path else {
+        return match violation.hint {
+            Some(hint) => at.error_with(violation.reason.as_str(), hint),
+            None => at.error(violation.reason.as_str()),
+        };
+    };
+    let child = match first {
+        Segment::Key(field) => {
+            let renamed = RENAMED.iter().find(|(name, _)| *name == field.as_str());
+            at.get(renamed.map_or(field.as_str(), |(_, key)| *key))
+        }
+        Segment::Index(_) => None,
+    };
+    match child {
+        Some(child) => report(&child, rest, violation),
+        None if matches!(first, Segment::Key(field) if matches!(field.as_str(), "conditions" | "filters" | "protections")) =>
+        {
+            report(at, rest, violation);
+        }
+        None => report(at, &[], violation),
+    }
+}
+
+/// Returns the items of a list, or any other value as the only item.
+fn one_or_many<'a>(at: &'a Cursor<'a>) -> Vec<Cursor<'a>> {
+    if at.is_list() { at.items() } else { vec![*at] }
+}
+
+/// Checks the keys of a mapping. Reports any other kind of node.
+fn is_mapping(at: &Cursor<'_>, table: &[Key]) -> bool {
+    if !at.is_map() {
         at.error_type("a mapping");
+        return false;
+    }
+    at.check_keys(table)
+}
+
+fn port_number(at: &Cursor<'_>) -> Option<u16> {
+    u16::try_from(integer(at, 1, i64::from(u16::MAX))?).ok()
+}
+
+fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Context<'_>) -> Option<IngressRule> {
+    if !is_mapping(at, keys::INGRESS) {
         return None;
     }
     let Some(host) = at.get("host") else {
@@ -67,36 +121,51 @@ fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Cont
     };
     let host: HostPattern = parsed(&host)?;
     let path = at.get("path").map_or(Some(PathPattern::all()), |path| parsed(&path))?;
-    let redirect = match at.get("redirect") {
-        Some(redirect) => Some(redirect_of(&redirect)?),
-        None => None,
-    };
-    let given = at.get("port").map(|port| integer(&port, 1, i64::from(u16::MAX)));
-    let port = match given {
-        Some(port) => Some(u16::try_from(port?).ok()?),
-        None if matches!(redirect, Some(IngressRedirect::To(_))) => None,
-        None => Some(only_port(at, spec)?),
-    };
-    let mut rule = IngressRule::new(host, path, port);
-    rule.redirect = redirect;
-    rule.protocol = at
-        .read("protocol", |at| super::scalar::choice(at, PROTOCOLS))
-        .unwrap_or_default();
+    let mut rule = IngressRule::new(host, path, None);
+    rule.conditions = conditions(at).into();
+    rule.protections = protections::read(at, service_name, context).into();
+    rule.filters = filters::read(at).into();
+    backends::extend(at, (service_name, spec), &mut rule, context)?;
+    rule.is_stream = at.read("passthrough", boolean).unwrap_or_default();
     rule.tls = at.read("tls", |at| tls(at, &rule.host, context));
     rule.sticky = at.read("sticky", |at| sticky(at, service_name));
+    rule.request_timeout = at.read("request_timeout", duration);
+    rule.backend_timeout = at.read("backend_timeout", duration);
     rule.timeout = at.read("timeout", parsed).unwrap_or(INGRESS_TIMEOUT);
     let retries = at.read("retries", |at| integer(at, 0, i64::from(INGRESS_RETRIES_MAX)));
     rule.retries = retries
         .and_then(|retries| u32::try_from(retries).ok())
         .unwrap_or(INGRESS_RETRIES);
     rule.body_max = at.read("body_max", parsed);
-    if rule.redirect == Some(IngressRedirect::Https) && rule.tls.is_none() {
+    if rule.filters.requires_https && rule.tls.is_none() {
         at.warn_with(
             "this rule redirects to HTTPS but has no certificate",
             "add `tls: {secret: NAME}`",
         );
     }
     Some(rule)
+}
+
+fn conditions(at: &Cursor<'_>) -> Conditions {
+    let mut headers = at.read_or_default("headers", value_matches);
+    for header in &mut headers {
+        header.name.make_ascii_lowercase();
+    }
+    Conditions {
+        method: at.read("method", non_empty_text).map(|name| name.to_ascii_uppercase()),
+        headers,
+        query: at.read_or_default("query", value_matches),
+    }
+}
+
+/// Reads names with values. A value is a regular expression after `~`, and literal after `=` or without either.
+fn value_matches(at: &Cursor<'_>) -> Vec<ValueMatch> {
+    let convert = |(name, text): (String, String)| ValueMatch {
+        name,
+        is_regex: text.starts_with('~'),
+        value: text.strip_prefix(['~', '=']).unwrap_or(&text).to_string(),
+    };
+    filters::named_values(at).into_iter().map(convert).collect()
 }
 
 /// Returns the service's port if it has exactly one.
@@ -117,32 +186,6 @@ pub(crate) fn only_port(at: &Cursor<'_>, spec: &ServiceSpec) -> Option<u16> {
         "specify the port that the program listens on inside the container",
     );
     None
-}
-
-/// Reads `https`, or an origin such as `https://www.example.com`.
-fn redirect_of(at: &Cursor<'_>) -> Option<IngressRedirect> {
-    let text = scalar(at)?.text.trim();
-    if text == "https" {
-        return Some(IngressRedirect::Https);
-    }
-    let origin = text.strip_suffix('/').unwrap_or(text);
-    let host = origin
-        .strip_prefix("https://")
-        .or_else(|| origin.strip_prefix("http://"));
-    let is_host = host.is_some_and(|host| {
-        let (name, port) = host.split_once(':').unwrap_or((host, "80"));
-        name.parse::<HostPattern>()
-            .is_ok_and(|name| matches!(name, HostPattern::Exact(_)))
-            && port.parse::<u16>().is_ok()
-    });
-    if !is_host {
-        at.error_with(
-            format!("invalid redirect target '{text}'"),
-            "use https, or an origin such as https://www.example.com",
-        );
-        return None;
-    }
-    Some(IngressRedirect::To(origin.to_string()))
 }
 
 fn tls(at: &Cursor<'_>, host: &HostPattern, context: &Context<'_>) -> Option<IngressTls> {
@@ -182,16 +225,22 @@ fn secret_ref(at: &Cursor<'_>, context: &Context<'_>) -> Option<SecretRef> {
         return None;
     }
     context.used.borrow_mut().insert((data::Kind::Secret, source.clone()));
-    Some(SecretRef { source, id: None })
+    Some(SecretRef::new(source))
 }
 
-/// Reads `true`, or a mapping with the cookie name.
-fn sticky(at: &Cursor<'_>, service_name: &Name) -> Option<String> {
-    if at.is_map() {
-        at.check_keys(keys::INGRESS_STICKY);
-        return at.read("cookie", cookie).or_else(|| Some(default_cookie(service_name)));
+/// Reads `true`, or a mapping with the cookie's settings.
+fn sticky(at: &Cursor<'_>, service_name: &Name) -> Option<StickyCookie> {
+    if !at.is_map() {
+        return boolean(at)?.then(|| StickyCookie::named(default_cookie(service_name)));
     }
-    boolean(at)?.then(|| default_cookie(service_name))
+    at.check_keys(keys::INGRESS_STICKY);
+    Some(StickyCookie {
+        name: at
+            .read("cookie", cookie)
+            .unwrap_or_else(|| default_cookie(service_name)),
+        path: at.read("path", non_empty_text),
+        max_age: at.read("max_age", duration),
+    })
 }
 
 /// Returns the default cookie name of a service.

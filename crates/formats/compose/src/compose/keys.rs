@@ -4,6 +4,10 @@
 //! **Invariant:** a key of Compose that cannot be carried out produces a warning, so that every project loads. Only a
 //! value that would endanger data or isolation if ignored is an error. A key that is in no table is a typo.
 
+mod ingress;
+
+pub(crate) use ingress::*;
+
 use crate::yaml::support::Key;
 use crate::yaml::support::Support::{Ignored, Silent, Supported, Unsupported};
 
@@ -528,18 +532,6 @@ pub(crate) const PROBE_TCP: &[Key] = &[("port", Supported)];
 pub(crate) const PROBE_GRPC: &[Key] = &[("port", Supported), ("service", Supported)];
 pub(crate) const SHARED_VOLUME: &[Key] = &[("memory", Supported), ("size", Supported)];
 pub(crate) const BALANCE: &[Key] = &[("sticky", Supported), ("prefer", Supported)];
-pub(crate) const INGRESS: &[Key] = &[
-    ("host", Supported),
-    ("path", Supported),
-    ("port", Supported),
-    ("protocol", Supported),
-    ("tls", Supported),
-    ("sticky", Supported),
-    ("timeout", Supported),
-    ("retries", Supported),
-    ("redirect", Supported),
-    ("body_max", Supported),
-];
 pub(crate) const INGRESS_TLS: &[Key] = &[("secret", Supported), ("key", Supported), ("acme", Supported)];
 pub(crate) const INGRESS_ACME: &[Key] = &[
     ("email", Supported),
@@ -547,7 +539,6 @@ pub(crate) const INGRESS_ACME: &[Key] = &[
     ("dns", Supported),
     ("domain", Supported),
 ];
-pub(crate) const INGRESS_STICKY: &[Key] = &[("cookie", Supported)];
 pub(crate) const AUTOSCALE: &[Key] = &[
     ("min", Supported),
     ("max", Supported),

@@ -93,6 +93,17 @@ const EXTENSION: &[Mapping] = mappings! {
     "Service.cron.history" => CRON_HISTORY,
     "Service.disruption" => DISRUPTION,
     "Service.ingress" => INGRESS,
+    "Service.ingress.backend_tls" => INGRESS_BACKEND_TLS,
+    "Service.ingress.backends" => INGRESS_BACKEND,
+    "Service.ingress.basic_auth" => INGRESS_BASIC_AUTH,
+    "Service.ingress.cors" => INGRESS_CORS,
+    "Service.ingress.forward_auth" => INGRESS_FORWARD_AUTH,
+    "Service.ingress.mirror" => INGRESS_MIRROR,
+    "Service.ingress.rate_limit" => INGRESS_RATE_LIMIT,
+    "Service.ingress.redirect" => INGRESS_REDIRECT,
+    "Service.ingress.request_headers" => INGRESS_HEADERS,
+    "Service.ingress.response_headers" => INGRESS_HEADERS,
+    "Service.ingress.rewrite" => INGRESS_REWRITE,
     "Service.ingress.sticky" => INGRESS_STICKY,
     "Service.ingress.tls" => INGRESS_TLS,
     "Service.ingress.tls.acme" => INGRESS_ACME,
@@ -124,7 +135,8 @@ fn page_path(name: &str) -> PathBuf {
 
 #[test]
 fn every_key_table_has_a_path() {
-    let definitions = include_str!("keys.rs").split("pub(crate) const ").skip(1);
+    let source = concat!(include_str!("keys.rs"), include_str!("keys/ingress.rs"));
+    let definitions = source.split("pub(crate) const ").skip(1);
     let defined: BTreeSet<&str> = definitions.filter_map(|rest| rest.split(':').next()).collect();
     let listed: BTreeSet<&str> = COMPOSE.iter().chain(EXTENSION).map(|(table, ..)| *table).collect();
     assert_eq!(defined, listed);

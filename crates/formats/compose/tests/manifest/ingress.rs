@@ -1,7 +1,7 @@
 //! Ingress rules from `x-gantry: {ingress: …}` and from Traefik labels.
 
 use gantry_model::DurationMs;
-use gantry_model::spec::{IngressRedirect, IngressRule, UpstreamProtocol};
+use gantry_model::spec::{IngressRule, Scheme, UpstreamProtocol};
 
 use super::common::{line, load_texts};
 
@@ -34,14 +34,14 @@ fn all_rule_fields_are_read() {
     assert_eq!(shown(&rules), ["shop.example.com/api", "*=/x"]);
     let rule = &rules[0];
     assert_eq!(
-        (rule.port, rule.protocol, rule.retries),
+        (rule.own_port(), rule.backends[0].protocol, rule.retries),
         (Some(8080), UpstreamProtocol::H2c, 1)
     );
-    assert_eq!(rule.sticky.as_deref(), Some("gantry-a"));
     assert_eq!(
-        (rule.timeout, rule.redirect.clone()),
-        (DurationMs::secs(5), Some(IngressRedirect::Https))
+        rule.sticky.as_ref().map(|cookie| cookie.name.as_str()),
+        Some("gantry-a")
     );
+    assert_eq!((rule.timeout, rule.filters.requires_https), (DurationMs::secs(5), true));
     assert_eq!(
         rule.secrets().map(|secret| secret.source.as_str()).collect::<Vec<_>>(),
         ["site"]
@@ -49,20 +49,79 @@ fn all_rule_fields_are_read() {
 }
 
 #[test]
+fn conditions_filters_and_protections_are_read() {
+    let (rules, diagnostics) = rules(
+        "x-gantry:
+  ingress:
+    host: '**.example.com'
+    path: ~*/app
+    method: post
+    headers: {X-Beta: '~[0-9]'}
+    query: {q: '=~'}
+    port: 80
+    weight: 9
+    backends: {service: a, port: 81}
+    mirror: [{service: a, port: 82, percent: 5}]
+    backend_tls: {ca: site}
+    redirect: {regex: /old, location: /new, status: 301}
+    rewrite: {host: inner, regex: '^/app(.*)', replacement: '$${1}'}
+    request_headers: {set: {x-tier: gold}, remove: Cookie}
+    cors: {origins: '*', methods: get}
+    allow: [10.0.0.0/8, '::1']
+    rate_limit: {requests: 5}
+    basic_auth: {secret: site}
+    forward_auth: {url: 'http://a:4180/auth', response_headers: X-User}",
+    );
+    assert_eq!(diagnostics, Vec::<String>::new());
+    assert_eq!(
+        shown(&rules),
+        ["**.example.com~*/app [POST, header x-beta~[0-9], query q=~]"]
+    );
+    let rule = &rules[0];
+    let targets: Vec<String> = rule.backend_refs().map(ToString::to_string).collect();
+    assert_eq!(targets, [":80", "a:81", "a:82", "a:4180"]);
+    assert_eq!((rule.backends[0].weight, rule.backends[1].weight), (9, 1));
+    assert_eq!(
+        rule.secrets().count(),
+        4,
+        "the passwords, and the CA of each backend and mirror"
+    );
+    let filters = &rule.filters;
+    let rewrite = filters.rewrite_path.as_ref().expect("a rewrite");
+    let regex = rewrite.regex().expect("a valid expression");
+    assert_eq!(rewrite.apply(regex.as_ref(), &rule.path, "/app/x"), "/x");
+    assert_eq!(
+        filters.request_headers.set,
+        [("x-tier".to_string(), "gold".to_string())]
+    );
+    assert_eq!(
+        (filters.url_redirects[0].status, filters.mirrors[0].numerator),
+        (301, 5)
+    );
+    assert_eq!(filters.cors.as_ref().expect("CORS settings").methods, ["GET"]);
+    let protections = &rule.protections;
+    assert_eq!((protections.allow.len(), protections.rate_limits[0].burst), (2, 5));
+    assert!(
+        protections
+            .forward
+            .as_ref()
+            .is_some_and(|forward| forward.relays_denial)
+    );
+}
+
+#[test]
 fn port_is_required_only_if_ambiguous() {
     let (single, diagnostics) = rules("expose: ['3000']\nx-gantry: {ingress: {host: a}}");
-    assert_eq!((single[0].port, diagnostics.len()), (Some(3000), 0));
+    assert_eq!((single[0].own_port(), diagnostics.len()), (Some(3000), 0));
     let (_, diagnostics) = rules("ports: ['80', '81']\nx-gantry: {ingress: {host: a}}");
     assert!(
         diagnostics[0].contains("'port' is missing, and the service exposes several"),
         "{diagnostics:?}"
     );
     let (redirected, diagnostics) = rules("x-gantry: {ingress: {host: a, redirect: 'https://www.a.b/'}}");
-    assert_eq!((redirected[0].port, diagnostics.len()), (None, 0));
-    assert_eq!(
-        redirected[0].redirect,
-        Some(IngressRedirect::To("https://www.a.b".into()))
-    );
+    assert_eq!((redirected[0].own_port(), diagnostics.len()), (None, 0));
+    let redirect = redirected[0].filters.redirect.as_ref().expect("a redirect");
+    assert_eq!(redirect.origin(Scheme::Http, "a", 8080), "https://www.a.b");
 }
 
 #[test]
@@ -79,6 +138,30 @@ fn invalid_rules_are_rejected() {
         ("[{host: a, port: 1, tls: yes}]", "expected a mapping"),
         ("[{host: a, port: 1, redirect: 'ftp://x'}]", "invalid redirect target"),
         ("[{host: a, port: 1, redirect: https}]", "has no certificate"),
+        ("[{host: a, port: 1, allow: []}]", "'allow' is empty"),
+        ("[{host: a, port: 1, allow: ''}]", "invalid network"),
+        ("[{host: a, port: 1, basic_auth: null}]", "'basic_auth' is empty"),
+        ("[{host: a, port: 1, basic_auth: site}]", "expected a mapping"),
+        (
+            "[{host: a, port: 1, rewrite: {path: /a, prefix: /b}}]",
+            "replaced twice",
+        ),
+        (
+            "[{host: a, port: 1, rewrite: {regex: '(', replacement: b}}]",
+            "invalid regular expression",
+        ),
+        (
+            "[{host: a, port: 1, request_headers: {set: {Connection: close}}}]",
+            "belongs to the connection",
+        ),
+        (
+            "[{host: a, port: 1, mirror: {service: b, port: 1}}]",
+            "service 'b' is not declared",
+        ),
+        (
+            "[{host: a, port: 1, passthrough: true, path: /a}]",
+            "can only have a host",
+        ),
         ("[{host: a, port: 1, retires: 1}]", "unknown key 'retires'"),
         ("[{host: a, port: 1, sticky: {cookie: 'a b'}}]", "invalid cookie name"),
         (

@@ -1,0 +1,89 @@
+//! The keys of the mappings in an ingress rule.
+
+use crate::yaml::support::Key;
+use crate::yaml::support::Support::Supported;
+
+pub(crate) const INGRESS: &[Key] = &[
+    ("host", Supported),
+    ("path", Supported),
+    ("port", Supported),
+    ("protocol", Supported),
+    ("tls", Supported),
+    ("sticky", Supported),
+    ("timeout", Supported),
+    ("retries", Supported),
+    ("redirect", Supported),
+    ("body_max", Supported),
+    ("method", Supported),
+    ("headers", Supported),
+    ("query", Supported),
+    ("weight", Supported),
+    ("backends", Supported),
+    ("backend_tls", Supported),
+    ("mirror", Supported),
+    ("passthrough", Supported),
+    ("rewrite", Supported),
+    ("request_headers", Supported),
+    ("response_headers", Supported),
+    ("cors", Supported),
+    ("allow", Supported),
+    ("deny", Supported),
+    ("rate_limit", Supported),
+    ("basic_auth", Supported),
+    ("forward_auth", Supported),
+    ("request_timeout", Supported),
+    ("backend_timeout", Supported),
+];
+pub(crate) const INGRESS_STICKY: &[Key] = &[("cookie", Supported), ("path", Supported), ("max_age", Supported)];
+pub(crate) const INGRESS_BACKEND: &[Key] = &[("service", Supported), ("port", Supported), ("weight", Supported)];
+pub(crate) const INGRESS_BACKEND_TLS: &[Key] = &[
+    ("server_name", Supported),
+    ("ca", Supported),
+    ("verify", Supported),
+    ("certificate", Supported),
+];
+pub(crate) const INGRESS_MIRROR: &[Key] = &[("service", Supported), ("port", Supported), ("percent", Supported)];
+pub(crate) const INGRESS_REWRITE: &[Key] = &[
+    ("host", Supported),
+    ("path", Supported),
+    ("prefix", Supported),
+    ("regex", Supported),
+    ("replacement", Supported),
+];
+pub(crate) const INGRESS_REDIRECT: &[Key] = &[
+    ("scheme", Supported),
+    ("host", Supported),
+    ("port", Supported),
+    ("path", Supported),
+    ("prefix", Supported),
+    ("regex", Supported),
+    ("location", Supported),
+    ("status", Supported),
+];
+pub(crate) const INGRESS_HEADERS: &[Key] = &[("remove", Supported), ("set", Supported), ("add", Supported)];
+pub(crate) const INGRESS_CORS: &[Key] = &[
+    ("origins", Supported),
+    ("methods", Supported),
+    ("headers", Supported),
+    ("expose", Supported),
+    ("credentials", Supported),
+    ("max_age", Supported),
+];
+pub(crate) const INGRESS_RATE_LIMIT: &[Key] = &[
+    ("requests", Supported),
+    ("period", Supported),
+    ("burst", Supported),
+    ("exempt", Supported),
+];
+pub(crate) const INGRESS_BASIC_AUTH: &[Key] = &[
+    ("secret", Supported),
+    ("realm", Supported),
+    ("user_header", Supported),
+    ("strip", Supported),
+];
+pub(crate) const INGRESS_FORWARD_AUTH: &[Key] = &[
+    ("url", Supported),
+    ("sign_in", Supported),
+    ("request_headers", Supported),
+    ("response_headers", Supported),
+];

@@ -1,4 +1,4 @@
-//! Encodes assignment deltas. Content shared by many nodes is encoded once: services, service changes, peers and
+//! Encodes assignment deltas. Content shared by many nodes is encoded once: services, service changes, routes, peers and
 //! revision specs.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,9 +10,9 @@ use gantry_model::assignment::{Assignment, AssignmentKey, FrontendDelta, Replica
 use gantry_model::spec::ServiceSpec;
 use gantry_proto::Convert;
 use gantry_proto::internal::{
-    AssignedReplica, Assignments, HashedFrontend, HashedFrontendDelta, HashedPeers, ReplicaGroup,
+    AssignedReplica, Assignments, HashedFrontend, HashedFrontendDelta, HashedPeers, HashedRoute, ReplicaGroup,
 };
-use gantry_proto::session::{encode_delta, encode_peer, encode_revision, encode_service};
+use gantry_proto::session::{encode_delta, encode_peer, encode_revision, encode_route, encode_service};
 
 /// A cache of encoded assignments.
 #[derive(Debug, Default)]
@@ -57,8 +57,12 @@ impl EncodingCache {
                     hashes.push(hash);
                     peers.extend_from_slice(&get_or_encode(&mut caches.items, key, assignment, || encode_peer(peer)));
                 }
+                Assignment::Route(route) => {
+                    let route = get_or_encode(&mut caches.items, key, assignment, || encode_route(route));
+                    message.routes.push(HashedRoute { hash, route });
+                }
                 // Not cached, to keep secrets in as few places as possible.
-                Assignment::Node(_) | Assignment::Data(_) => message.put(assignment, hash),
+                Assignment::Node(_) | Assignment::Data(_) | Assignment::Gateway(_) => message.put(assignment, hash),
             }
         }
         if !hashes.is_empty() {

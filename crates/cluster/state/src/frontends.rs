@@ -307,10 +307,10 @@ impl<'a> Claimant<'a> {
         of_rules.chain(listeners.flat_map(|listener| &listener.certificates))
     }
 
-    /// Iterates over the secrets that the ingress needs for its rules or listeners.
+    /// Iterates over the secrets that the ingress needs for its live rules or listeners.
     pub fn secrets(self) -> impl Iterator<Item = &'a SecretRef> {
         let of_gateway = self.gateway().into_iter().flat_map(GatewaySpec::secrets);
-        self.rules().flat_map(IngressRule::secrets).chain(of_gateway)
+        self.live_rules().flat_map(IngressRule::secrets).chain(of_gateway)
     }
 
     /// Returns the status of the ACME orders for its rules or listeners; `None` for a stored frontend.

@@ -216,7 +216,7 @@ fn with_replicas(items: &[Assignment], replicas: &Replicas) -> NodeNetwork {
             Assignment::Replica(replica) => network.add_replica(replica),
             Assignment::Frontend(service) => network.add_service(Arc::clone(service)),
             Assignment::Peer(peer) => network.add_peer(peer),
-            Assignment::Node(_) | Assignment::Data(_) => {}
+            Assignment::Node(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => {}
         }
     }
     for (index, networks) in replicas {
@@ -464,7 +464,7 @@ proptest! {
         let plan = plan(&items);
         let services = items.iter().filter_map(|item| match item {
             Assignment::Frontend(service) => Some(service),
-            Assignment::Node(_) | Assignment::Replica(_) | Assignment::Peer(_) | Assignment::Data(_) => None,
+            Assignment::Node(_) | Assignment::Replica(_) | Assignment::Peer(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => None,
         });
         let ready: BTreeSet<Ipv4Addr> =
             services.flat_map(|service| &service.endpoints).map(|endpoint| endpoint.address).collect();

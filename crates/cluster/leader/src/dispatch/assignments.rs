@@ -40,15 +40,12 @@ pub fn assignment(
             .then(|| shared.assignment(state, key))?,
         AssignmentKey::Peer(id) => (*id != node).then(|| shared.assignment(state, key))?,
         AssignmentKey::Data(id) => {
-            state.data(*id)?;
-            let used = replicas_on(state, node).any(|replica| data_keys(state, replica).contains(key));
-            let is_served = || {
-                ingress::runs_on(state, node)
-                    && shared
-                        .everywhere()
-                        .any(|service| ingress::secrets(state, service).contains(id))
-            };
-            (used || is_served()).then(|| shared.assignment(state, key))?
+            let is_served = shared.ingress.needs(state, state.data(*id)?) && ingress::runs_on(state, node);
+            let is_used = || replicas_on(state, node).any(|replica| data_keys(state, replica).contains(key));
+            (is_served || is_used()).then(|| shared.assignment(state, key))?
+        }
+        AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => {
+            ingress::runs_on(state, node).then(|| shared.assignment(state, key))?
         }
     }
 }
@@ -63,7 +60,7 @@ pub fn all_keys(
 ) -> BTreeSet<AssignmentKey> {
     let mut keys = BTreeSet::from([AssignmentKey::Node]);
     keys.extend(shared.everywhere().map(AssignmentKey::Frontend));
-    keys.extend(ingress_keys(state, shared));
+    keys.extend(shared.ingress.keys(state));
     keys.extend(
         networks
             .keys()
@@ -75,12 +72,6 @@ pub fn all_keys(
         keys.extend(data_keys(state, replica));
     }
     keys
-}
-
-/// Returns the keys of all certificates and private keys of the ingress.
-pub fn ingress_keys(state: &State, shared: &SharedAssignments) -> Vec<AssignmentKey> {
-    let secrets = shared.everywhere().flat_map(|id| ingress::secrets(state, id));
-    secrets.map(AssignmentKey::Data).collect()
 }
 
 /// Whether the change adds or removes a node or alters its status.

@@ -66,7 +66,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
                 .filter_map(|target| named_host(frontend, target))
                 .collect(),
         },
-        ingress: ingress::of(state, frontend, &served, &vip_ports, &target_overrides),
+        ingress: ingress::of(state, frontend),
         id: frontend.id,
         namespace: frontend.namespace.clone(),
         name: frontend.name.clone(),

@@ -9,7 +9,7 @@ use gantry_model::assignment::AssignmentKey;
 use gantry_model::object::Replica;
 use gantry_state::State;
 
-use super::assignments::{assignment, ingress_keys, stop_timeout};
+use super::assignments::{assignment, stop_timeout};
 use super::ingress;
 use super::members::Networks;
 use super::sent::{credentials_mark, metadata_mark, replica_mark};
@@ -24,9 +24,9 @@ pub fn assignment_hashes(
 ) -> Vec<(AssignmentKey, u64)> {
     let own = assignment(state, shared, node, networks, &AssignmentKey::Node);
     let mut hashes = Vec::from_iter(own.map(|hashed| (AssignmentKey::Node, hashed.hash)));
-    let mut data = Vec::new();
+    let mut others = Vec::new();
     if ingress::runs_on(state, node) {
-        data = ingress_keys(state, shared);
+        others = shared.ingress.keys(state);
     }
     // Collected first, so that the CPU overlaps the cache misses of the lookups.
     let replicas: Vec<&Replica> = state.replicas_on(node).collect();
@@ -34,23 +34,23 @@ pub fn assignment_hashes(
         let Some(revision) = shared.revision_summary(state, replica.service, replica.revision) else {
             continue;
         };
-        data.extend(revision.data.iter().copied().map(AssignmentKey::Data));
+        others.extend(revision.data.iter().copied().map(AssignmentKey::Data));
         let referenced = revision.referenced.iter();
         let current = referenced.filter_map(|(kind, name)| state.data_named(*kind, &replica.namespace, name));
-        data.extend(current.map(|record| AssignmentKey::Data(record.id)));
+        others.extend(current.map(|record| AssignmentKey::Data(record.id)));
         if replica.node == Some(node) && replica.address.is_some() {
             let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.settings)
                 | u64::from(credentials_mark(state, revision.has_credentials));
             hashes.push((AssignmentKey::Replica(replica.id), mark | metadata_mark(replica)));
         }
     }
-    data.sort_unstable();
-    data.dedup();
+    others.sort_unstable();
+    others.dedup();
     let mut frontends: Vec<_> = shared.everywhere().collect();
     frontends.extend(networks.keys().flat_map(|network| shared.members.on(*network)));
     frontends.sort_unstable();
     frontends.dedup();
-    let keys = frontends.into_iter().map(AssignmentKey::Frontend).chain(data);
+    let keys = frontends.into_iter().map(AssignmentKey::Frontend).chain(others);
     hashes.extend(keys.filter_map(|key| Some((key, shared.hash(state, &key)?))));
     hashes
 }

@@ -1,23 +1,32 @@
-//! Decides which of the routes that share a host and path gets its requests: the oldest one whose frontend exists.
+//! Decides which of the rules with the same match gets its requests: that of the oldest route.
 //!
-//! A route that replaces another thus takes over in the change that deletes the old route or its frontend, and never earlier.
+//! On the default listeners, a rule whose frontends are all gone yields to a newer one that has a frontend. A route that replaces another
+//! thus takes over in the change that deletes the old route or its frontend, and never earlier.
 //!
-//! **Invariant:** a route of another namespace wins even without its frontend. Otherwise its editors could take over requests that are
-//! being served, by creating that frontend.
+//! **Invariant:** a rule never yields to another namespace, whose editors could otherwise take over its requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::resource::{Kind, ResourceKey};
-use gantry_model::spec::{HostPattern, IngressRule, PathPattern};
-use gantry_model::{ServiceId, Timestamp};
-use gantry_state::{Claimant, State};
+use gantry_model::ServiceId;
+use gantry_model::resource::Attachment;
+use gantry_model::spec::{Conditions, HostPattern, IngressRule, PathPattern};
+use gantry_state::{Claimant, Source, State};
+
+/// What [`IngressRule::has_same_match`] compares.
+type Match<'a> = (&'a HostPattern, &'a PathPattern, &'a Conditions, bool);
+
+fn match_of(rule: &IngressRule) -> Match<'_> {
+    (&rule.host, &rule.path, &*rule.conditions, rule.is_stream)
+}
 
 /// Answers that question for many rules of one state.
 #[derive(Debug)]
 pub struct Overlaps<'a> {
     state: &'a State,
-    /// The hosts and paths for which a route has a frontend, once it was compared with another.
-    servable: BTreeMap<ServiceId, BTreeSet<(&'a HostPattern, &'a PathPattern)>>,
+    /// The matches for which a route lacks no frontend, once it was compared with another.
+    servable: BTreeMap<ServiceId, BTreeSet<Match<'a>>>,
+    /// The oldest route for each match on a gateway's listener, once a route of that listener was examined.
+    oldest: BTreeMap<&'a Attachment, BTreeMap<Match<'a>, Claimant<'a>>>,
 }
 
 impl<'a> Overlaps<'a> {
@@ -27,56 +36,84 @@ impl<'a> Overlaps<'a> {
         Self {
             state,
             servable: BTreeMap::new(),
+            oldest: BTreeMap::new(),
         }
     }
 
-    /// Returns the route that gets the requests for a rule of `route` instead, if any.
+    /// Returns the state.
+    #[must_use]
+    pub const fn state(&self) -> &'a State {
+        self.state
+    }
+
+    /// Returns the route that gets all requests for a rule of `route` instead, if any.
     pub fn winner_over(&mut self, route: Claimant<'a>, rule: &'a IngressRule) -> Option<Claimant<'a>> {
-        let state = self.state;
-        let others = sharing(state, route, rule);
-        let older = others.filter(|other| rank(state, *other) < rank(state, route));
-        let serving = older.filter(|other| other.namespace != route.namespace || self.can_serve(*other, rule));
-        serving.min_by_key(|other| rank(state, *other))
+        let winners = route.attachments().iter().map(|attachment| {
+            let oldest = self.oldest_on(attachment).get(&match_of(rule)).copied();
+            oldest.filter(|oldest| oldest.id != route.id)
+        });
+        if let Some(winner) = winners.reduce(Option::and) {
+            return winner;
+        }
+        let is_older = |other: &Claimant<'_>| other.rule_source() < route.rule_source();
+        let older = twins(self.state, route, rule).into_iter().filter(is_older);
+        let serving = older.filter(|other| !self.yields(*other, rule));
+        serving.min_by_key(|other| other.rule_source())
+    }
+
+    /// Returns whether the rule of a stored route with this match is withdrawn in favor of another route.
+    pub fn yields(&mut self, route: Claimant<'a>, rule: &'a IngressRule) -> bool {
+        let mut others = twins(self.state, route, rule).into_iter();
+        matches!(route.source, Source::Route(_))
+            && others.any(|other| other.namespace == route.namespace && self.can_serve(other, rule))
+            && !self.can_serve(route, rule)
     }
 
     fn can_serve(&mut self, route: Claimant<'a>, rule: &'a IngressRule) -> bool {
         let state = self.state;
         let servable = self.servable.entry(route.id).or_insert_with(|| {
-            let routed = route.routed();
-            let with_frontend = routed.filter(|(name, _)| state.frontend_named(route.namespace, name).is_some());
-            with_frontend.map(|(_, own)| (&own.host, &own.path)).collect()
+            let rules = route.rules().filter(|own| !is_orphaned(state, route, own));
+            rules.map(match_of).collect()
         });
-        servable.contains(&(&rule.host, &rule.path))
+        servable.contains(&match_of(rule))
+    }
+
+    fn oldest_on(&mut self, attachment: &'a Attachment) -> &BTreeMap<Match<'a>, Claimant<'a>> {
+        let state = self.state;
+        self.oldest.entry(attachment).or_insert_with(|| {
+            let attached = state.routes_attached_to(&attachment.namespace, &attachment.gateway).into_iter();
+            let mut routes: Vec<Claimant<'a>> = attached
+                .filter(|route| route.attachments().contains(attachment))
+                .collect();
+            routes.sort_by_cached_key(|route| route.rule_source());
+            let mut oldest = BTreeMap::new();
+            for route in routes {
+                for rule in route.rules() {
+                    oldest.entry(match_of(rule)).or_insert(route);
+                }
+            }
+            oldest
+        })
     }
 }
 
-/// Returns the frontends of the routes in `state` that share a host and path with `route`.
-pub(super) fn rival_frontends(state: &State, route: Claimant<'_>) -> BTreeSet<ServiceId> {
-    let rivals = route.rules().flat_map(|rule| sharing(state, route, rule));
-    let rivals: BTreeMap<ServiceId, Claimant<'_>> = rivals.map(|rival| (rival.id, rival)).collect();
-    let mut frontends = BTreeSet::new();
-    for rival in rivals.into_values() {
-        let found = rival
-            .routed()
-            .filter_map(|(name, _)| state.frontend_named(rival.namespace, name));
-        frontends.extend(found.map(|frontend| frontend.id));
+/// Returns whether a rule forwards its requests, and names only frontends that do not exist.
+fn is_orphaned(state: &State, route: Claimant<'_>, rule: &IngressRule) -> bool {
+    let mut targets = rule.backends.iter().filter_map(|backend| backend.target.as_ref());
+    rule.filters.fixed_response.is_none()
+        && !rule.backends.is_empty()
+        && targets.all(|target| {
+            let namespace = target.namespace_or(route.namespace);
+            let name = target.frontend.as_ref();
+            name.is_some_and(|name| state.frontend_named(namespace, name).is_none())
+        })
+}
+
+/// Returns the other routes with the match of a rule, if `route` is on the default listeners.
+pub(super) fn twins<'a>(state: &'a State, route: Claimant<'_>, rule: &IngressRule) -> Vec<Claimant<'a>> {
+    if !route.attachments().is_empty() {
+        return Vec::new();
     }
-    frontends
-}
-
-/// Iterates over the other routes with the host and path of a rule.
-fn sharing<'a>(
-    state: &'a State,
-    route: Claimant<'_>,
-    rule: &IngressRule,
-) -> impl Iterator<Item = Claimant<'a>> + use<'a> {
-    let id = route.id;
-    let claimants = state.claimants_of_route(&rule.host, &rule.path);
-    claimants.filter(move |other| other.id != id && other.allows_overlap())
-}
-
-/// A lower rank wins.
-fn rank(state: &State, route: Claimant<'_>) -> (Option<Timestamp>, ServiceId) {
-    let key = ResourceKey::new(Kind::Route, route.namespace.as_str(), route.name.as_str());
-    (state.resource(&key).map(|stored| stored.metadata.created_at), route.id)
+    let claimants = state.claimants_of_route(rule);
+    claimants.filter(|other| other.id != route.id && !other.is_deleting()).collect()
 }

@@ -29,7 +29,7 @@ impl HashedAssignment {
     pub fn new(assignment: Assignment) -> Self {
         let hash = match &assignment {
             Assignment::Replica(replica) => mark(replica),
-            Assignment::Peer(_) | Assignment::Node(_) | Assignment::Frontend(_) | Assignment::Data(_) => {
+            Assignment::Peer(_) | Assignment::Node(_) | Assignment::Frontend(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => {
                 fingerprint(&assignment)
             }
         };
@@ -77,7 +77,7 @@ fn fingerprint(item: &Assignment) -> u64 {
     let mut hasher = DefaultHasher::new();
     match item {
         Assignment::Frontend(service) => hash_service(service, &mut hasher),
-        Assignment::Node(_) | Assignment::Replica(_) | Assignment::Peer(_) | Assignment::Data(_) => {
+        Assignment::Node(_) | Assignment::Replica(_) | Assignment::Peer(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => {
             hash_json(serde_json::to_vec(item), &mut hasher)
         }
     }
@@ -164,7 +164,7 @@ pub struct SentHashes {
     /// Their [`mark`]s by the bytes of the id, which need no padding.
     replicas: SmallMap<[u8; 8], u8>,
     services: SmallMap<ServiceId, u64>,
-    /// The node itself, configs, secrets, and the replicas with a [`metadata_mark`].
+    /// The node itself, configs, secrets, routes, gateways, and the replicas with a [`metadata_mark`].
     others: SmallMap<AssignmentKey, u64>,
 }
 
@@ -182,7 +182,7 @@ impl SentHashes {
                     Err(_) => others.push((key, hash)),
                 },
                 AssignmentKey::Frontend(id) => services.push((id, hash)),
-                AssignmentKey::Node | AssignmentKey::Data(_) => others.push((key, hash)),
+                AssignmentKey::Node | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => others.push((key, hash)),
             }
         }
         Self {
@@ -210,7 +210,7 @@ impl SentHashes {
                 Some(previous) if previous != hash => return Need::DeltaFrom(previous),
                 previous => previous.is_none(),
             },
-            Assignment::Node(_) | Assignment::Data(_) => {
+            Assignment::Node(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => {
                 self.others.insert(hashed.assignment.key(), hash) != Some(hash)
             }
         };
@@ -225,7 +225,7 @@ impl SentHashes {
                 self.replicas.remove(&id.0.to_be_bytes()).is_some() || self.others.remove(key).is_some()
             }
             AssignmentKey::Frontend(id) => self.services.remove(id).is_some(),
-            AssignmentKey::Node | AssignmentKey::Data(_) => self.others.remove(key).is_some(),
+            AssignmentKey::Node | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => self.others.remove(key).is_some(),
         }
     }
 

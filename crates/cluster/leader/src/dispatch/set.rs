@@ -7,7 +7,7 @@ use gantry_model::assignment::{AssignmentKey, FrontendDelta};
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_state::State;
 
-use super::assignments::{assignment, ingress_keys};
+use super::assignments::assignment;
 use super::hashes::assignment_hashes;
 use super::ingress;
 use super::members::{NetworkId, Networks};
@@ -121,7 +121,7 @@ impl NodeSet {
         let mut keys = pending.keys;
         if keys.contains(&AssignmentKey::Node) && self.runs_ingress != ingress::runs_on(state, self.node) {
             self.runs_ingress = !self.runs_ingress;
-            keys.extend(ingress_keys(state, shared));
+            keys.extend(shared.ingress.keys(state));
         }
         if pending.networks {
             let networks = shared.members.networks_of(self.node).cloned().unwrap_or_default();

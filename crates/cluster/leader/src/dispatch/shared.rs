@@ -16,10 +16,12 @@ use gantry_state::{Change, Claimant, Key, NewEvent, State};
 use super::cache::Cache;
 use super::frontends::{self, is_routed_everywhere};
 use super::ingress;
+use super::ingress_index::IngressIndex;
 use super::members::{Members, Networks};
 use super::network_policy::PolicyCache;
 use super::peers::{Peers, changes_peer, peer_assignment};
 use super::referrers::Referrers;
+use super::routes::{gateway_assignment, route_assignment};
 use super::sent::{HashedAssignment, settings_mark};
 
 /// Previous versions retained per service. Nodes are updated at different times, so each may have a different version
@@ -59,6 +61,8 @@ pub struct SharedAssignments {
     pub members: Members,
     /// The revisions that refer to configs and secrets by name.
     pub referrers: Referrers,
+    /// What only the ingress nodes receive.
+    pub ingress: IngressIndex,
     /// The network policies.
     pub policies: PolicyCache,
     /// Assignments that could not be built. They are retried when their object changes.
@@ -73,6 +77,7 @@ impl SharedAssignments {
         let mut shared = Self {
             members: Members::of(state),
             referrers: Referrers::of(state),
+            ingress: IngressIndex::of(state),
             ..Self::default()
         };
         let frontends = state.all_claimants().filter_map(Claimant::frontend);
@@ -187,6 +192,7 @@ impl SharedAssignments {
             self.revisions.remove(&(service, number));
         }
         self.referrers.changed(change);
+        self.ingress.changed(change);
         if let Key::Data(id) = change.key {
             self.invalidate(&AssignmentKey::Data(id));
         }
@@ -277,6 +283,8 @@ fn common_assignment_with(state: &State, key: &AssignmentKey, policies: &mut Pol
         }
         AssignmentKey::Peer(id) => peer_assignment(state, state.node(*id)?).map(Assignment::Peer),
         AssignmentKey::Data(id) => state.data(*id).cloned().map(Assignment::Data),
+        AssignmentKey::Route(id) => route_assignment(state, *id).map(Arc::new).map(Assignment::Route),
+        AssignmentKey::Gateway(id) => gateway_assignment(state, *id).map(Arc::new).map(Assignment::Gateway),
         AssignmentKey::Node | AssignmentKey::Replica(_) => None,
     }
 }
@@ -284,7 +292,7 @@ fn common_assignment_with(state: &State, key: &AssignmentKey, policies: &mut Pol
 /// Returns the object under which events about an assignment are recorded.
 fn object(state: &State, key: &AssignmentKey) -> ObjectRef {
     let named = match key {
-        AssignmentKey::Frontend(id) => state.claimant(*id).map(Claimant::reference),
+        AssignmentKey::Frontend(id) | AssignmentKey::Route(id) | AssignmentKey::Gateway(id) => state.claimant(*id).map(Claimant::reference),
         AssignmentKey::Peer(id) => state.node(*id).map(|node| ObjectRef::node(&node.name)),
         AssignmentKey::Node | AssignmentKey::Replica(_) | AssignmentKey::Data(_) => None,
     };

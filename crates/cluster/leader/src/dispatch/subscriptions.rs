@@ -16,7 +16,6 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{DataRecord, Node, Replica, Service};
 use gantry_model::panic::contain;
 use gantry_model::resource::Kind;
-use gantry_model::spec::DataKind;
 use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_state::{Change, Claimant, NewEvent, Object, Op, State};
 
@@ -24,9 +23,9 @@ use super::addresses;
 use super::assignments::{changes_set, changes_status, data_keys};
 use super::frontends::may_be_policed;
 use super::ingress;
+use super::ingress_changes::IngressChanges;
 use super::network_policy::PolicyNamespaces;
 use super::node_access;
-use super::overlaps::rival_frontends;
 use super::peers::changes_peer;
 use super::sent::settings_mark;
 use super::shared::SharedAssignments;
@@ -209,13 +208,20 @@ impl Subscriptions {
 
     fn follow(&mut self, state: State, changes: &[Change]) -> BTreeSet<NodeId> {
         let mut fanout = ChangeFanout::default();
+        let mut of_ingress = IngressChanges::default();
         for change in changes {
             self.shared.changed(&state, change);
+            of_ingress.note([&self.state, &state], &self.shared.ingress, change);
             self.note(&state, change, &mut fanout);
             note_credentials(&state, change, &mut fanout);
             note_node_access(&state, change, &mut fanout);
             fanout.frontends.extend(addresses::affected(&state, change));
         }
+        of_ingress.stored.iter().for_each(|key| self.shared.invalidate(key));
+        // Also for the other nodes, which may start or cease to run the ingress before their next delta.
+        fanout.all_nodes.extend(of_ingress.stored.into_iter().chain(of_ingress.secrets));
+        fanout.frontends.extend(of_ingress.services);
+        fanout.reconfigured.extend(of_ingress.frontends);
         let before = std::mem::replace(&mut self.state, state);
         self.reconfigure(&before, &mut fanout);
         let states = [&before, &self.state];
@@ -236,10 +242,10 @@ impl Subscriptions {
         self.deliver(fanout)
     }
 
-    /// Updates the scope and the secrets of the frontends whose configuration may have changed.
+    /// Updates the scope of the frontends whose configuration may have changed.
     fn reconfigure(&mut self, before: &State, fanout: &mut ChangeFanout) {
         let mut ids = std::mem::take(&mut fanout.reconfigured);
-        // A frontend serves the rules of its aliases.
+        // The rules for an alias lead to its target.
         let mut related = Vec::new();
         for state in [before, &self.state] {
             for frontend in ids.iter().filter_map(|id| state.frontend(*id)) {
@@ -254,8 +260,6 @@ impl Subscriptions {
         let mut policed = Vec::new();
         for state in [before, &self.state] {
             for id in &ids {
-                let secrets = ingress::secrets(state, *id).into_iter();
-                fanout.all_nodes.extend(secrets.map(AssignmentKey::Data));
                 if let Some(frontend) = state.frontend(*id).filter(|frontend| frontend.owner().is_none()) {
                     let behind = state.services_behind(frontend).into_iter();
                     policed.extend(
@@ -281,10 +285,10 @@ impl Subscriptions {
             (Some(Object::Replica(_)), _) | (_, Some(Object::Replica(_))) => self.note_replica(state, change, fanout),
             (Some(Object::Service(service)), _) | (_, Some(Object::Service(service))) => {
                 note_replica_settings(state, service.id, change, fanout);
-                self.note_claimant(state, change, fanout);
+                self.note_claimant(change, fanout);
             }
             (Some(Object::Resource(_)), _) | (_, Some(Object::Resource(_))) => {
-                self.note_claimant(state, change, fanout)
+                self.note_claimant(change, fanout)
             }
             (Some(Object::Node(node)), _) | (_, Some(Object::Node(node))) => {
                 let pending = fanout.of(node.id);
@@ -334,7 +338,6 @@ impl Subscriptions {
 
     /// Pods use the newest version, so they get it and no longer need the others.
     fn note_data(&self, state: &State, data: &DataRecord, fanout: &mut ChangeFanout) {
-        note_secret(state, data, fanout);
         for node in self.shared.referrers.nodes(state, data) {
             let newest =
                 [&self.state, state].map(|snapshot| snapshot.data_named(data.kind, &data.namespace, &data.name));
@@ -395,37 +398,16 @@ impl Subscriptions {
         }
     }
 
-    /// Notes the change of a service, frontend or route.
-    fn note_claimant(&mut self, state: &State, change: &Change, fanout: &mut ChangeFanout) {
+    /// Notes the change of a service, stored frontend or gateway.
+    fn note_claimant(&mut self, change: &Change, fanout: &mut ChangeFanout) {
         let [before, after] = [&change.before, &change.after].map(|object| Claimant::of(object.as_deref()?));
         let Some(claimant) = after.or(before) else { return };
-        let [old_rules, new_rules] = [before, after].map(|claimant| claimant.into_iter().flat_map(Claimant::rules));
-        if old_rules.ne(new_rules) {
-            // It may take over a route that a service retains for an outgoing revision.
-            let routed = self.shared.everywhere().filter_map(|id| state.service(id));
-            let retaining = routed.filter(|service| !service.retained().is_empty());
-            fanout.services.extend(retaining.map(|service| service.id));
-        }
         if claimant.frontend().is_none() {
-            for (name, _) in [before, after].into_iter().flatten().flat_map(Claimant::routed) {
-                let frontend = state.frontend_named(claimant.namespace, name);
-                fanout.reconfigured.extend(frontend.map(|frontend| frontend.id));
-            }
-            for route in [before, after].into_iter().flatten() {
-                fanout.reconfigured.extend(rival_frontends(state, route));
-            }
             return;
         }
         fanout.reconfigured.insert(claimant.id);
         fanout.services.insert(claimant.id);
         let [before, after] = [before, after].map(|claimant| claimant?.frontend());
-        // A route overrides others only while its frontend exists.
-        if before.map(|frontend| frontend.endpoint_mode) != after.map(|frontend| frontend.endpoint_mode) {
-            let sides = [before, after].into_iter().flatten();
-            for route in sides.flat_map(|frontend| state.routes_to(frontend)) {
-                fanout.reconfigured.extend(rival_frontends(state, route));
-            }
-        }
         if before
             .zip(after)
             .is_some_and(|(before, after)| before.networks.keys().eq(after.networks.keys()))
@@ -528,20 +510,6 @@ fn note_replica_settings(state: &State, id: ServiceId, change: &Change, fanout: 
             .filter_map(|replica| Some((replica.id, replica.node?)))
         {
             fanout.of(node).keys.insert(AssignmentKey::Replica(replica));
-        }
-    }
-}
-
-/// Stored routes use the newest version of their secrets.
-fn note_secret(state: &State, data: &DataRecord, fanout: &mut ChangeFanout) {
-    if data.kind != DataKind::Secret {
-        return;
-    }
-    let routes = state.stored_claimants(Kind::Route, &data.namespace).into_iter();
-    for (name, rule) in routes.flat_map(Claimant::routed) {
-        if rule.secrets().any(|secret| secret.source == data.name) {
-            let frontend = state.frontend_named(&data.namespace, name);
-            fanout.reconfigured.extend(frontend.map(|frontend| frontend.id));
         }
     }
 }

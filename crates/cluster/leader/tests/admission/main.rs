@@ -15,6 +15,7 @@ mod pools;
 mod pulls;
 mod recovery;
 mod releases;
+mod routes;
 mod suspend;
 mod undelete;
 mod updates;

@@ -278,12 +278,12 @@ fn a_route_to_an_alias_is_served_by_its_target_within_the_namespace() {
     cluster.run_pod(2, "other", named, true);
     let all = frontend("shop/all", json!({"selector": {"app": "db"}}));
     let all = cluster.store(&all, false).expect("it is valid");
-    let rule = json!({"frontend": "alias", "rule": {"host": "shop.test", "path": "/", "port": 80}});
+    let rule = json!({"host": "shop.test", "path": "/", "backends": [{"target": {"frontend": "alias", "port": 80}}]});
     let route = resource("shop/site", json!({"route": {"rules": [rule]}}));
-    cluster.store(&route, false).expect("it is valid");
+    let route = cluster.store(&route, false).expect("it is valid");
     for (name, expected) in [
-        ("all.shop", Some((Some(5432), Vec::new()))),
-        ("second.all.shop", Some((Some(80), vec![ReplicaId(1)]))),
+        ("all.shop", Some((false, None))),
+        ("second.all.shop", Some((true, Some("second")))),
         ("all.bank", None),
     ] {
         let spec = json!({
@@ -293,11 +293,10 @@ fn a_route_to_an_alias_is_served_by_its_target_within_the_namespace() {
         let alias = cluster.store(&resource("shop/alias", json!({"frontend": spec})), false);
         let alias = alias.expect("it is valid");
         assert_eq!(cluster.assigned(alias).ingress.is_some(), expected.is_none(), "{name}");
-        let served = cluster.assigned(all).ingress.map(|ingress| {
-            let skipped = Vec::from_iter(ingress.earlier.iter().map(|route| route.replica));
-            (ingress.rules[0].port, skipped)
-        });
-        assert_eq!(served, expected, "{name}");
+        assert_eq!(cluster.assigned(all).ingress.is_some(), expected.is_some(), "{name}");
+        let resolved = cluster.resolved(route).remove(0).expect("the alias exists");
+        let served = (resolved.frontend == all).then_some((resolved.is_direct, resolved.hostname.as_deref()));
+        assert_eq!((served, resolved.port), (expected, 80), "{name}");
     }
 }
 
@@ -479,7 +478,7 @@ fn nodes_are_exempt_from_a_policy_only_for_published_ports_and_routes() {
     assert_eq!(json!(access.published_targets), json!(["5432/tcp"]));
     assert!(!access.is_routed);
 
-    let rule = json!({"frontend": "front", "rule": {"host": "db.test", "path": "/", "port": 80}});
+    let rule = json!({"host": "db.test", "path": "/", "backends": [{"target": {"frontend": "front", "port": 80}}]});
     let route = resource("shop/site", json!({"route": {"rules": [rule]}}));
     let created = resources::create(&cluster.state, &cluster.env, &route).expect("it is valid");
     let pending = cluster.pending_after(&created.transaction, NodeId(1));

@@ -136,8 +136,8 @@ impl Site {
         };
         let listens = |replica: ReplicaId, port: u16, protocol: Option<UpstreamProtocol>| {
             let spec = &self.started[&replica];
-            match spec.ingress.iter().find(|rule| rule.port == Some(port)) {
-                Some(rule) => protocol.is_none_or(|protocol| protocol == rule.protocol),
+            match spec.ingress.iter().find(|rule| rule.own_port() == Some(port)) {
+                Some(rule) => protocol.is_none_or(|protocol| protocol == rule.backends[0].protocol),
                 None => spec.ports.iter().any(|port_spec| port_spec.target == port),
             }
         };
@@ -151,8 +151,8 @@ impl Site {
                 let backends = assignment.endpoints.iter().filter_map(|endpoint| {
                     let mut earlier = ingress.earlier.iter();
                     let own = earlier.find(|own| (own.replica, own.rule) == (endpoint.replica, index));
-                    let port = own.map_or(rule.port, |own| own.port)?;
-                    Some(listens(endpoint.replica, port, Some(rule.protocol)))
+                    let port = own.map_or(rule.own_port(), |own| own.port)?;
+                    Some(listens(endpoint.replica, port, Some(rule.backends[0].protocol)))
                 });
                 add(format!("route {rule}"), backends.collect());
             }
@@ -173,6 +173,10 @@ macro_rules! parsed {
     };
 }
 
+fn rule(host: &str, path: &str, port: u16) -> gantry_model::spec::IngressRule {
+    parsed!({ "host": host, "path": path, "backends": [{ "target": { "port": port } }] })
+}
+
 fn port(published: Option<u16>, target: u16) -> PortSpec {
     parsed!({ "target": target, "published": published, "protocol": "tcp", "mode": "ingress" })
 }
@@ -190,7 +194,7 @@ fn base(replicas: u32) -> ServiceSpec {
     let mut spec = ServiceSpec {
         mode: Mode::Replicated { replicas },
         ports: vec![port(Some(8080), 80), port(None, 81)],
-        ingress: vec![parsed!({ "host": "shop.test", "path": "/", "port": 82 })],
+        ingress: vec![rule("shop.test", "/", 82)],
         ..spec()
     };
     attach(&mut spec, "front", "www");
@@ -264,10 +268,10 @@ fn edits() -> Vec<(&'static str, Edit)> {
         revisions_kept: [|s| s.revisions_kept = Some(std::num::NonZeroU8::MIN)],
         autoscale: [|s| s.autoscale = parsed!({ "min": 1, "max": 3 })],
         ingress: [
-            |s| s.ingress[0].port = Some(90),
-            |s| s.ingress[0].protocol = UpstreamProtocol::H2c,
-            |s| s.ingress[0] = parsed!({ "host": "new.test", "path": "/", "port": 90 }),
-            |s| s.ingress.push(parsed!({ "host": "shop.test", "path": "/api", "port": 90 })),
+            |s| s.ingress[0].backends = rule("shop.test", "/", 90).backends,
+            |s| s.ingress[0].backends[0].protocol = UpstreamProtocol::H2c,
+            |s| s.ingress[0] = rule("new.test", "/", 90),
+            |s| s.ingress.push(rule("shop.test", "/api", 90)),
             |s| s.ingress.clear(),
         ],
         // They replace the replicas as a change of the template does.
@@ -450,7 +454,7 @@ fn another_service_can_take_over_a_retained_route() {
     assert!(site.assignment().ingress.is_some());
     site.cluster
         .apply(&application(&[("next", ServiceSpec { ingress, ..spec() })]));
-    assert_eq!(site.assignment().ingress, None);
+    assert_eq!(site.assignment().ingress.unwrap_or_default().rules, []);
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn network_of(assignments: &[Assignment]) -> NodeNetwork {
             Assignment::Peer(peer) => network.add_peer(peer),
             Assignment::Frontend(frontend) => network.add_service(Arc::clone(frontend)),
             Assignment::Replica(replica) => network.add_replica(replica),
-            Assignment::Node(_) | Assignment::Data(_) => {}
+            Assignment::Node(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => {}
         }
     }
     network

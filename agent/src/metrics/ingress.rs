@@ -1,5 +1,7 @@
 //! The metrics of the node's HTTP ingress, from the report of its process.
 
+use std::collections::BTreeMap;
+
 use gantry_ingress::{LATENCY_BOUNDS_US, Report, RouteReport};
 use gantry_telemetry::{Buckets, Labels, Scrape, Visibility};
 
@@ -30,10 +32,14 @@ pub(super) fn describe_totals(scrape: &mut Scrape, report: &Report) {
 
 /// Adds the series of the routes that have had a request. Every node has every route, and most see few of them.
 pub(super) fn describe_routes(scrape: &mut Scrape, report: &Report, visibility: &Visibility) {
-    let used = report.routes.iter().filter(|route| route.requests > 0);
-    let routes: Vec<(Labels, &RouteReport)> = used
-        .filter_map(|route| Some((labels(route, visibility)?, route)))
-        .collect();
+    // Rules that differ only in their conditions or gateways share their labels.
+    let mut routes: BTreeMap<Labels, RouteReport> = BTreeMap::new();
+    for route in report.routes.iter().filter(|route| route.requests > 0) {
+        if let Some(labels) = labels(route, visibility) {
+            let entry = routes.entry(labels).and_modify(|sum| add(sum, route));
+            entry.or_insert_with(|| route.clone());
+        }
+    }
 
     let mut responses = Vec::new();
     for (labels, route) in &routes {
@@ -74,6 +80,17 @@ pub(super) fn describe_routes(scrape: &mut Scrape, report: &Report, visibility: 
             }
         },
     );
+}
+
+/// Adds the counters that are exported.
+fn add(sum: &mut RouteReport, route: &RouteReport) {
+    let classes = sum.by_class.iter_mut().zip(route.by_class);
+    for (total, count) in classes.chain(sum.by_latency.iter_mut().zip(route.by_latency)) {
+        *total += count;
+    }
+    sum.retries += route.retries;
+    sum.unserved += route.unserved;
+    sum.total_us += route.total_us;
 }
 
 /// Returns `None` if the caller may not read the route. The host and path are the rule's, so clients cannot add series.

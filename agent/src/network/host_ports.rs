@@ -38,6 +38,8 @@ pub(crate) struct HostPorts {
     services: Option<OrdMap<ServiceId, Arc<FrontendAssignment>>>,
     /// The ports in host mode that this node's replicas had then.
     local_ports: BTreeSet<(Protocol, u16)>,
+    /// The addresses that the ingress wanted then.
+    ingress_addresses: [Option<SocketAddr>; 2],
     /// Owners of the sockets on published ports, by inode.
     owners: BTreeMap<u32, Owner>,
     recent: RecentListeners,
@@ -90,7 +92,9 @@ impl HostPorts {
     pub(crate) async fn complete(&mut self, shared: &Shared, network: &Arc<NodeNetwork>) -> Arc<NodeNetwork> {
         let before = self.services.replace(network.services.clone());
         let local_before = std::mem::replace(&mut self.local_ports, local_ports(&shared.cluster_view.load()));
-        if local_before != self.local_ports || before.is_none_or(|before| ports_differ(&before, &network.services)) {
+        let wanted = shared.ingress.wanted_addresses(&shared.cluster_view.load());
+        let wanted_before = std::mem::replace(&mut self.ingress_addresses, wanted);
+        if local_before != self.local_ports || wanted_before != wanted || before.is_none_or(|before| ports_differ(&before, &network.services)) {
             self.check(shared, network).await;
         }
         self.host.api_server = self.api_server(shared, network);
@@ -257,8 +261,6 @@ fn local_ports(view: &ClusterView) -> BTreeSet<(Protocol, u16)> {
 fn claims(shared: &Shared, network: &NodeNetwork) -> Vec<Claim> {
     let local = local_ports(&shared.cluster_view.load());
     let mut claims = Vec::new();
-    let mut has_rules = false;
-    let mut has_tls = false;
     for service in network.services.values() {
         let is_here = || service.endpoints.iter().any(|endpoint| endpoint.node == network.node);
         let ports = service.ports.iter().chain(service.retained_ports());
@@ -278,15 +280,9 @@ fn claims(shared: &Shared, network: &NodeNetwork) -> Vec<Claim> {
                     || is_here(),
             })
         }));
-        has_rules |= service.ingress.is_some();
-        has_tls |= uses_tls(service);
     }
-    if !has_rules || !shared.ingress.has_rules(&shared.cluster_view.load()) {
-        return claims;
-    }
-    let [http, https] = shared.ingress.addresses();
-    let ingress = http.into_iter().chain(https.filter(|_| has_tls));
-    claims.extend(ingress.map(|address| Claim {
+    let ingress = shared.ingress.wanted_addresses(&shared.cluster_view.load());
+    claims.extend(ingress.into_iter().flatten().map(|address| Claim {
         service: None,
         protocol: Protocol::Tcp,
         port: address.port(),
@@ -298,22 +294,17 @@ fn claims(shared: &Shared, network: &NodeNetwork) -> Vec<Claim> {
     claims
 }
 
-fn uses_tls(service: &FrontendAssignment) -> bool {
-    let mut rules = service.ingress.iter().flat_map(|ingress| &ingress.rules);
-    rules.any(|rule| rule.tls.is_some())
-}
-
 /// Returns whether a service wants ports in `after` that it may not have wanted in `before`.
 fn ports_differ(
     before: &OrdMap<ServiceId, Arc<FrontendAssignment>>,
     after: &OrdMap<ServiceId, Arc<FrontendAssignment>>,
 ) -> bool {
     before.diff(after).any(|item| match item {
-        DiffItem::Add(_, new) => !new.ports.is_empty() || new.ingress.is_some(),
+        DiffItem::Add(_, new) => !new.ports.is_empty(),
         DiffItem::Update {
             old: (_, old),
             new: (_, new),
-        } => old.ports != new.ports || old.ingress.is_some() != new.ingress.is_some() || uses_tls(old) != uses_tls(new),
+        } => old.ports != new.ports,
         DiffItem::Remove(..) => false,
     })
 }

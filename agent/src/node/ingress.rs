@@ -6,26 +6,26 @@
 //! **Invariant:** certificate and address errors are reported and logged, but never delay an acknowledgement.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 use gantry_daemon::ProcessError;
 use gantry_dialer::AddressPolicy;
 use gantry_ingress::process::Handle;
-use gantry_ingress::{IngressSnapshot, Report, ResponseCounts, with_source};
+use gantry_ingress::{Report, ResponseCounts, with_source};
 use gantry_model::ServiceId;
-use gantry_model::assignment::FrontendAssignment;
-use gantry_model::object::LABEL_INGRESS;
 use tokio::sync::Mutex;
 
 use crate::config::AgentConfig;
 use crate::node::cluster_view::ClusterView;
+use crate::node::ingress_content::{IngressContent, IngressSelection};
 
 /// Manages the node's ingress process.
 #[derive(Default)]
 pub struct NodeIngress {
     spec: Option<ProcessSpec>,
+    selection: std::sync::Mutex<IngressSelection>,
     state: Mutex<State>,
 }
 
@@ -35,11 +35,19 @@ struct ProcessSpec {
     config: gantry_ingress::Config,
 }
 
+/// What the ingress needs to know of the node.
+#[derive(PartialEq)]
+struct NodeSettings {
+    host_ports: BTreeSet<u16>,
+    address_policy: Option<AddressPolicy>,
+    gateway_address: Option<IpAddr>,
+}
+
 #[derive(Default)]
 struct State {
     process: Option<Arc<Handle>>,
     /// The last applied configuration, or `None` if unknown.
-    applied: Option<IngressSnapshot>,
+    applied: Option<(IngressContent, NodeSettings)>,
     /// Current errors of the ingress.
     problems: Vec<String>,
 }
@@ -51,6 +59,7 @@ impl NodeIngress {
         let is_enabled = config.ingress.http.is_some() || config.ingress.https.is_some();
         Self {
             spec: is_enabled.then(|| ProcessSpec::of(config)),
+            selection: std::sync::Mutex::default(),
             state: Mutex::default(),
         }
     }
@@ -58,7 +67,23 @@ impl NodeIngress {
     /// Returns whether the ingress is enabled and has any rules to serve.
     #[must_use]
     pub fn has_rules(&self, cluster_view: &ClusterView) -> bool {
-        self.spec.is_some() && services(cluster_view).any(|service| service.ingress.is_some())
+        self.spec.is_some() && !self.select(cluster_view).content().is_empty()
+    }
+
+    /// Returns those of [`Self::addresses`] on which the ingress has something to serve.
+    #[must_use]
+    pub fn wanted_addresses(&self, cluster_view: &ClusterView) -> [Option<SocketAddr>; 2] {
+        let selection = self.select(cluster_view);
+        let [http, https] = self.addresses();
+        let [has_rules, has_tls] = selection.has_default_rules();
+        [(http, has_rules), (https, has_tls)]
+            .map(|(address, is_used)| address.filter(|address| is_used || selection.has_gateway_on(address.port())))
+    }
+
+    fn select(&self, cluster_view: &ClusterView) -> MutexGuard<'_, IngressSelection> {
+        let mut selection = self.selection.lock().unwrap_or_else(PoisonError::into_inner);
+        selection.update(cluster_view);
+        selection
     }
 
     /// Returns whether an ingress process is running. One left by the previous agent is at least as up to date as any
@@ -96,11 +121,18 @@ impl NodeIngress {
         address_policy: impl FnOnce() -> Option<AddressPolicy>,
     ) {
         let Some(spec) = &self.spec else { return };
-        let mut content = IngressSnapshot::of(services(cluster_view), &cluster_view.data);
-        content.host_ports.clone_from(host_ports);
-        content.address_policy = content.has_external_names().then(address_policy).flatten();
+        let (content, has_external_hosts) = {
+            let selection = self.select(cluster_view);
+            (selection.content().clone(), selection.has_external_hosts())
+        };
+        let bridge = cluster_view.node.as_ref().and_then(|node| node.subnet.address(1));
+        let settings = NodeSettings {
+            host_ports: host_ports.clone(),
+            address_policy: has_external_hosts.then(address_policy).flatten(),
+            gateway_address: bridge.map(IpAddr::V4),
+        };
         let mut state = self.state.lock().await;
-        if let Err(error) = state.reconcile(spec, content).await {
+        if let Err(error) = state.reconcile(spec, content, settings).await {
             let message = with_source(&error);
             tracing::error!(message, "failed to update the ingress routing table");
             state.problems = vec![message];
@@ -159,17 +191,6 @@ impl NodeIngress {
     }
 }
 
-/// Returns the services to serve: none if the operator has excluded this node from the ingress.
-fn services(cluster_view: &ClusterView) -> impl Iterator<Item = &FrontendAssignment> {
-    let label = cluster_view
-        .node
-        .as_ref()
-        .and_then(|node| node.labels.get(LABEL_INGRESS));
-    let is_included = label.is_none_or(|value| value == "true");
-    let services = cluster_view.services.values().map(Arc::as_ref);
-    services.filter(move |_| is_included)
-}
-
 impl ProcessSpec {
     fn of(config: &AgentConfig) -> Self {
         Self {
@@ -199,7 +220,7 @@ impl State {
         }
     }
 
-    async fn reconcile(&mut self, spec: &ProcessSpec, content: IngressSnapshot) -> Result<(), ProcessError> {
+    async fn reconcile(&mut self, spec: &ProcessSpec, content: IngressContent, settings: NodeSettings) -> Result<(), ProcessError> {
         self.adopt(&spec.socket).await;
         let process = match &self.process {
             None if content.is_empty() => return Ok(()),
@@ -218,15 +239,23 @@ impl State {
             }
         };
         // Reapply after errors, so that every set retries addresses that could not be bound.
-        if self.applied.as_ref() == Some(&content) && self.problems.is_empty() {
+        if let Some((applied, applied_settings)) = &self.applied
+            && applied.is_same_as(&content)
+            && *applied_settings == settings
+            && self.problems.is_empty()
+        {
             return Ok(());
         }
-        let before = self.applied.take();
-        self.problems = process.apply(before.as_ref(), &content).await?;
-        for warning in &self.problems {
+        let mut delta = content.delta_from(self.applied.take().map(|(applied, _)| applied).as_ref());
+        delta.host_ports.clone_from(&settings.host_ports);
+        delta.address_policy.clone_from(&settings.address_policy);
+        delta.gateway_address = settings.gateway_address;
+        let problems = process.apply(delta).await?;
+        let known: BTreeSet<String> = std::mem::replace(&mut self.problems, problems).into_iter().collect();
+        for warning in self.problems.iter().filter(|warning| !known.contains(*warning)) {
             tracing::warn!(warning, "ingress configuration was only partially applied");
         }
-        self.applied = Some(content);
+        self.applied = Some((content, settings));
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod cluster_view;
 pub(crate) mod context;
 pub(crate) mod ingress;
+mod ingress_content;
 pub(crate) mod lease;
 pub(crate) mod one_off;
 pub(crate) mod outbox;

@@ -24,7 +24,7 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     }
     let ports = item.spec.ports.iter();
     let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
-    let ingress = item.spec.ingress.iter().filter_map(|rule| rule.port);
+    let ingress = item.spec.ingress.iter().filter_map(|rule| rule.own_port());
     let declared = item.spec.template.ports();
     // Beside a check, a declared port is only documentation.
     let is_checked = item.spec.template.first().has_readiness_check();

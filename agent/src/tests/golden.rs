@@ -45,7 +45,19 @@ fn set() -> Vec<Assignment> {
             "data": { "content": "aGk=" }, "created_at": 1,
         },
     ]);
-    let others: Vec<Assignment> = serde_json::from_value(others).unwrap();
+    let backend = json!({ "target": { "frontend": "web", "port": 80, "resolved": { "frontend": 1, "port": 80 } } });
+    let route = json!({
+        "item": "route", "id": 4, "namespace": "shop", "name": "site", "created_at": 1,
+        "attachments": [{ "namespace": "shop", "gateway": "edge", "listener": "http" }],
+        "rules": [{ "host": "shop.test", "path": "/api", "backends": [backend] }],
+    });
+    let gateway = json!({
+        "item": "gateway", "id": 5, "namespace": "shop", "name": "edge", "created_at": 1, "node_ports": [80],
+        "listeners": [{ "name": "http", "port": 80, "protocol": "http", "host": "*" }],
+        "ports": [{ "protocol": "tcp", "port": 80, "target": 61000 }],
+    });
+    let mut others: Vec<Assignment> = serde_json::from_value(others).unwrap();
+    others.extend([route, gateway].map(|item| serde_json::from_value::<Assignment>(item).unwrap()));
     let mut node = node();
     node.static_addresses.insert([172, 28, 0, 10].into());
     node.refused_addresses

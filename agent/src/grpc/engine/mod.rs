@@ -46,6 +46,8 @@ fn respond_with(container: Result<Container, ApiError>) -> Result<Response<Stand
 fn ingress_report(report: gantry_ingress::Report) -> api::IngressReportReply {
     let routes = report.routes.into_iter().map(|route| api::IngressRuleReport {
         service: route.service,
+        route: route.route,
+        position: u32::try_from(route.position).unwrap_or(u32::MAX),
         host: route.host.to_string(),
         path: route.path.to_string(),
         replicas: route.replicas as u64,

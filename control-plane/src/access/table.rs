@@ -202,6 +202,7 @@ fn summary(name: &str) -> Option<Method> {
         "WatchReplicas" => by_request(summaries::replicas),
         "WatchVolumes" => by_request(summaries::volumes),
         "WatchRoutes" => by_request(summaries::routes),
+        "WatchUrl" => Rule::Fixed(WATCH, Kind::Route.plural(), Scope::Shared),
         "WatchConfigs" => by_request(summaries::configs),
         "WatchSecrets" => by_request(summaries::secrets),
         _ => return None,

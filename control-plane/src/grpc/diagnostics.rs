@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
+use gantry_leader::dispatch::{EndpointStatus, Overlaps, is_ingress_unserved};
 use gantry_model::Timestamp;
 use gantry_model::object::{Node, NodeStatus, Replica, Service};
 use gantry_model::phase::Phase;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
-    DiagnoseReply, DiagnoseRequest, Empty, GetFindingsReply, GetFindingsRequest, MemberProbe, MemberReport,
+    BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, GetFindingsReply, GetFindingsRequest, MemberProbe, MemberReport,
     ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis, VolumeFinding,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
@@ -89,7 +90,8 @@ impl DiagnosticsService {
             let failing = state.channels().filter(|channel| !channel.delivery.failure.is_empty());
             reply.failing_channels = failing.map(|channel| channel.name.to_string()).collect();
             reply.volume_findings = volume_findings(&state);
-            reply.is_ingress_unserved = gantry_leader::dispatch::is_ingress_unserved(&state);
+            reply.broken_routes = broken_routes(&state);
+            reply.is_ingress_unserved = is_ingress_unserved(&state);
         }
         if request.workloads {
             (reply.services, reply.replicas) = workloads(&state);
@@ -203,6 +205,17 @@ fn workloads(state: &State) -> (Vec<ServiceDiagnosis>, Vec<ReplicaDiagnosis>) {
         services.map(|service| describe_service(state, service)).collect(),
         replicas.map(describe_replica).collect(),
     )
+}
+
+fn broken_routes(state: &State) -> Vec<BrokenRoute> {
+    let mut overlaps = Overlaps::of(state);
+    let broken = state.claimants_with_routes().filter_map(|route| {
+        let mut rules = route.rules().zip(EndpointStatus::of_rules(&mut overlaps, route));
+        let reason = rules.find_map(|(rule, status)| Some(format!("{rule}: {}", status.problem?)))?;
+        let object = route.object();
+        Some(BrokenRoute { object, reason })
+    });
+    broken.take(WORKLOADS_MAX).collect()
 }
 
 fn volume_findings(state: &State) -> Vec<VolumeFinding> {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use gantry_leader::dispatch::{EndpointStatus, Overlaps};
 use gantry_leader::tasks::certificate;
 use gantry_model::explain::Filter;
 use gantry_model::object::{Availability, ConditionKind, Node, NodeStatus, Replica, Rollout, Service, Slot};
@@ -84,6 +85,8 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
             }
             None => reasons.extend(describe_headroom(state, service, context.env.now())),
         }
+        let rules = EndpointStatus::of_rules(&mut Overlaps::of(state), service.into()).into_iter();
+        reasons.extend(rules.filter_map(|rule| Some(format!("ingress: {}", rule.problem?))));
         reasons.extend(certificate::describe(&service.certificates, context.env.now()));
     }
     let replicas = explanation.replicas.iter().filter_map(|id| state.replica(*id));

@@ -305,7 +305,7 @@ fn reads(table: &mut Table) {
 
 fn summaries(table: &mut Table) {
     table.service = "gantry.api.v1.Summaries";
-    table.add_empty("WatchOverview WatchNodes WatchNode WatchImages", ANY_VIEWER);
+    table.add_empty("WatchOverview WatchNodes WatchNode WatchImages WatchUrl", ANY_VIEWER);
     // The first field of each of these requests is the namespace.
     let in_shop = message!(api::SummariesRequest { namespace: SHOP });
     let lists = "WatchApplications WatchServices WatchReplicas WatchVolumes WatchRoutes WatchConfigs \

@@ -3,12 +3,12 @@
 //! **Invariant:** all pages of a list show one version. A later page rewinds the state to it, so any server can serve it.
 
 use gantry_leader::admission::resources;
-use gantry_leader::dispatch::EndpointStatus;
+use gantry_leader::dispatch::{EndpointStatus, Overlaps};
 use gantry_model::resource::{Kind, ResourceKey};
 use gantry_model::{ApiError, Name};
 use gantry_proto::api;
 use gantry_rpc::status::from_error;
-use gantry_state::{Claimant, State};
+use gantry_state::Claimant;
 use prost::Message;
 use sha2::{Digest, Sha256};
 use tonic::Status;
@@ -61,7 +61,7 @@ fn current(view: &View, request: &api::GetRequest) -> Result<api::Resource, ApiE
     let page = Selection::new(&view.state, &query)?.page(view, &Position::default(), 1);
     let mut found = page.resources.into_iter();
     if let Some((_, resource)) = found.find(|((place, _), _)| place.namespace == namespace) {
-        return Ok(with_endpoints(&view.state, resource));
+        return Ok(with_endpoints(&mut Overlaps::of(&view.state), resource));
     }
     if let Ok(stored) = Kind::try_from(kind) {
         resources::find(
@@ -90,6 +90,7 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
         resource_version: view.version,
         ..api::ListResponse::default()
     };
+    let mut overlaps = Overlaps::of(&view.state);
     let mut bytes = 0;
     let mut last = Position::default();
     let mut has_more = page.has_more;
@@ -98,7 +99,7 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
             has_more = true;
             break;
         }
-        let resource = with_endpoints(&view.state, resource);
+        let resource = with_endpoints(&mut overlaps, resource);
         bytes += resource.encoded_len();
         last = position;
         response.resources.push(resource);
@@ -118,18 +119,19 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
 }
 
 /// Adds where a frontend or route leads.
-fn with_endpoints(state: &State, mut resource: api::Resource) -> api::Resource {
+fn with_endpoints(overlaps: &mut Overlaps<'_>, mut resource: api::Resource) -> api::Resource {
     let encode = |status: EndpointStatus| api::EndpointStatus {
         ready: u32::try_from(status.ready).unwrap_or(u32::MAX),
         problem: status.problem.unwrap_or_default(),
     };
-    let statuses = endpoint_statuses(state, &resource).unwrap_or_default();
+    let statuses = endpoint_statuses(overlaps, &resource).unwrap_or_default();
     resource.endpoints = statuses.into_iter().map(encode).collect();
     resource
 }
 
 /// Returns `None` for other kinds, and for a route that has changed since the version of the list.
-fn endpoint_statuses(state: &State, resource: &api::Resource) -> Option<Vec<EndpointStatus>> {
+fn endpoint_statuses(overlaps: &mut Overlaps<'_>, resource: &api::Resource) -> Option<Vec<EndpointStatus>> {
+    let state = overlaps.state();
     let kind = match resource.spec {
         Some(api::resource::Spec::Frontend(_)) => Kind::Frontend,
         Some(api::resource::Spec::Route(_)) => Kind::Route,
@@ -137,13 +139,13 @@ fn endpoint_statuses(state: &State, resource: &api::Resource) -> Option<Vec<Endp
     };
     let metadata = resource.metadata.as_ref()?;
     let namespace = Name::new(&metadata.namespace).ok()?;
-    let name = Name::new(&metadata.name).ok()?;
+    let name = Name::long(&metadata.name).ok()?;
     let owner = || state.service_named(&namespace, &name).map(Claimant::from);
     let claimant = state.stored_claimant(kind, &namespace, &name).or_else(owner)?;
     if kind == Kind::Frontend {
         return Some(vec![EndpointStatus::of_frontend(state, claimant.frontend()?)]);
     }
-    (state.modified(&claimant.key()) == metadata.resource_version).then(|| EndpointStatus::of_rules(state, claimant))
+    (state.modified(&claimant.key()) == metadata.resource_version).then(|| EndpointStatus::of_rules(overlaps, claimant))
 }
 
 /// Returns the version of the list, which is 0 for its first page, and the position of the previous page's last resource.
@@ -196,7 +198,7 @@ mod tests {
             let spec = Spec::Role(RoleSpec::default());
             Op::put(Resource::new(namespace.map(name), name(text), spec))
         });
-        let mut state = State::default();
+        let mut state = gantry_state::State::default();
         state.apply(1, 1, &Transaction::new(Timestamp(1), ops.into()));
         let mut request = api::ListRequest {
             kind: api::Kind::Role.into(),

@@ -49,8 +49,10 @@ impl<'a> Exposure<'a> {
         let mut rules: Vec<Rule<'a>> = Rule::all(Claimant::from(service)).collect();
         if self.with_routes.contains(service.namespace.as_str()) {
             for frontend in self.frontends(service) {
-                let stored = self.state.routes_to(frontend).into_iter().flat_map(Rule::all);
-                rules.extend(stored.filter(|rule| rule.frontend == frontend.name));
+                let others = self.state.routes_to(frontend).into_iter();
+                let readable = others.filter(|route| route.id != service.id && self.with_routes.contains(route.namespace.as_str()));
+                let leading = readable.flat_map(Rule::all).filter(|rule| rule.names(frontend));
+                rules.extend(leading.take(LISTED_MAX));
             }
         }
         rules.truncate(LISTED_MAX);

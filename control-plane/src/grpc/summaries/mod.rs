@@ -21,6 +21,8 @@ mod status;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod url;
+mod url_steps;
 mod volumes;
 mod window;
 
@@ -88,6 +90,7 @@ implement! {
     watch_replicas, WatchReplicasStream: ReplicasRequest -> ReplicaSummaries = replicas::list;
     watch_volumes, WatchVolumesStream: SummariesRequest -> VolumeSummaries = volumes::list;
     watch_routes, WatchRoutesStream: SummariesRequest -> RouteSummaries = routes::list;
+    watch_url, WatchUrlStream: UrlRequest -> UrlExplanation = url::explain;
     watch_configs, WatchConfigsStream: SummariesRequest -> DataSummaries = data::configs;
     watch_secrets, WatchSecretsStream: SummariesRequest -> DataSummaries = data::secrets;
     watch_images, WatchImagesStream: ImagesRequest -> ImageSummaries = images::list;

@@ -1,18 +1,17 @@
 //! The rules of the HTTP ingress, with their endpoints and certificates.
 
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_leader::dispatch::{EndpointStatus, is_ingress_unserved};
+use gantry_leader::dispatch::{EndpointStatus, Overlaps, attached_listener, is_ingress_unserved, listeners, secret_version};
 use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::resource::Kind;
-use gantry_model::spec::{DataKind, IngressRule, IngressTls};
-use gantry_model::{ApiError, DurationMs, Name, Timestamp};
+use gantry_model::spec::{HostPattern, IngressRule, IngressTls};
+use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_pki::Validity;
-use gantry_proto::Convert;
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy, Progressing};
 use gantry_proto::api::{self, CertificateSummary, Problem, RouteSummaries, RouteSummary, SummariesRequest};
-use gantry_state::{Claimant, Source, State};
+use gantry_state::{Claimant, Frontend, Source, State};
 
 use super::reader::Reader;
 use super::status::{Status, is_problem, severity};
@@ -26,21 +25,24 @@ const EXPIRY_WARNING: DurationMs = DurationMs::secs(14 * 86_400);
 pub struct Rule<'a> {
     route: Claimant<'a>,
     position: usize,
-    pub frontend: &'a Name,
     pub ingress: &'a IngressRule,
 }
 
 impl<'a> Rule<'a> {
     pub fn all(route: Claimant<'a>) -> impl Iterator<Item = Self> {
-        route
-            .routed()
-            .enumerate()
-            .map(move |(position, (frontend, ingress))| Self {
-                route,
-                position,
-                frontend,
-                ingress,
-            })
+        route.rules().enumerate().map(move |(position, ingress)| Self {
+            route,
+            position,
+            ingress,
+        })
+    }
+
+    /// Returns whether the rule refers to the frontend by its name.
+    pub fn names(self, frontend: Frontend<'_>) -> bool {
+        self.ingress.backend_refs().any(|reference| {
+            reference.frontend.as_ref() == Some(frontend.name)
+                && reference.namespace_or(self.route.namespace) == frontend.namespace
+        })
     }
 }
 
@@ -52,7 +54,7 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<RouteSumm
     rows.retain(|row| {
         let namespace = row.route.namespace;
         let name = row.route.name;
-        let searched = || format!("{namespace}/{name} {} {}", row.ingress, row.frontend);
+        let searched = || format!("{namespace}/{name} {} {}", row.ingress, row.ingress.action(name));
         namespaces.contains(namespace.as_str()) && window.finds(searched)
     });
     rows.sort_by_key(|row| (row.route.namespace, row.route.name));
@@ -91,9 +93,11 @@ pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
     let mut found = Vec::new();
     for route in routes {
         let statuses = Rule::all(route).filter_map(|row| {
-            let status = match route.source {
-                Source::Service(_) => certificate(state, route, row.ingress.tls.as_ref()?, now).status,
-                Source::Frontend(_) | Source::Route(_) => summarize(row).status,
+            let summary = summarize(row);
+            let is_broken = summary.endpoints.is_some_and(|endpoints| !endpoints.problem.is_empty());
+            let status = match matches!(route.source, Source::Service(_)) && !is_broken {
+                true => summary.certificate?.status,
+                false => summary.status,
             };
             Some((row, status.filter(|status| is_problem(status.condition()))?))
         });
@@ -114,11 +118,12 @@ pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
 /// Returns a function that summarizes rules, and finds the endpoints of each route only once.
 pub fn summarizer<'a>(state: &'a State, now: Timestamp) -> impl FnMut(Rule<'a>) -> RouteSummary {
     let mut endpoints = BTreeMap::new();
+    let mut overlaps = Overlaps::of(state);
     let is_unserved = LazyCell::new(move || is_ingress_unserved(state));
     move |row| {
         let of_rules = endpoints
             .entry(row.route.id)
-            .or_insert_with(|| EndpointStatus::of_rules(state, row.route));
+            .or_insert_with(|| EndpointStatus::of_rules(&mut overlaps, row.route));
         let mut route = summary(state, row, of_rules.get(row.position), now);
         if *is_unserved {
             route.status = Some(unserved());
@@ -133,25 +138,38 @@ fn unserved() -> api::SummaryStatus {
 
 fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now: Timestamp) -> RouteSummary {
     let (ready, reason) = endpoints.map_or((0, None), |status| (status.ready, status.problem.as_deref()));
+    let is_forwarded = row.ingress.filters.redirect.is_none() && !row.ingress.backends.is_empty();
     let serving = match reason {
         Some(reason) => Status::new(Failed, "broken", reason),
-        None if row.ingress.port.is_none() => Status::new(Healthy, "redirecting", ""),
-        None if ready == 0 => Status::new(Degraded, "no endpoints", "no replica is ready"),
+        None if !is_forwarded => Status::new(Healthy, "redirecting", ""),
+        None if ready == 0 && !endpoints.is_some_and(|status| status.is_external) => Status::new(Degraded, "no endpoints", "no replica is ready"),
         None => Status::new(Healthy, "serving", ""),
     };
-    let certificate = row
-        .ingress
-        .tls
-        .as_ref()
-        .map(|tls| certificate(state, row.route, tls, now));
+    let own = row.ingress.tls.as_ref();
+    let own = own.map(|tls| certificate(state, row.route, tls, now));
+    let attached = row.route.attachments().iter().filter_map(|attachment| attached_listener(state, attachment));
+    let of_listeners = attached.flat_map(|(gateway, listener)| {
+        let certificates = listener.certificates.iter();
+        certificates.map(move |tls| certificate(state, gateway, tls, now))
+    });
+    let certificate = own.into_iter().chain(of_listeners).min_by_key(|summary| {
+        let status = summary.status.as_ref();
+        status.map(|status| severity(status.condition()))
+    });
+    let attachments = row.route.attachments().iter();
+    let gateways: BTreeSet<String> = attachments
+        .map(|attachment| format!("{}/{}", attachment.namespace, attachment.gateway))
+        .collect();
     let of_certificate = certificate.as_ref().and_then(|certificate| certificate.status.clone());
     let worse = of_certificate.filter(|status| severity(status.condition()) < severity(serving.condition));
     RouteSummary {
         namespace: row.route.namespace.to_string(),
         name: row.route.name.to_string(),
-        frontend: row.frontend.to_string(),
-        rule: Some(row.ingress.to_proto()),
-        endpoints: Some(api::EndpointStatus {
+        matches: row.ingress.to_string(),
+        target: row.ingress.action(row.route.name),
+        position: count(row.position),
+        gateways: gateways.into_iter().collect(),
+        endpoints: (is_forwarded || reason.is_some()).then(|| api::EndpointStatus {
             ready: count(ready),
             problem: reason.unwrap_or_default().to_string(),
         }),
@@ -162,9 +180,8 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
 
 /// Returns an alert for each host whose certificate has expired, expires soon, or could not be renewed.
 pub fn expiring_certificates(state: &State, now: Timestamp) -> Vec<Alert> {
-    let alert = |rule: Rule<'_>| {
-        let tls = rule.ingress.tls.as_ref()?;
-        let summary = certificate(state, rule.route, tls, now);
+    let alert = |(owner, host, tls): (Claimant<'_>, &HostPattern, &IngressTls)| {
+        let summary = certificate(state, owner, tls, now);
         let status = summary.status.filter(|status| is_problem(status.condition()))?;
         let remaining = Timestamp(summary.expires_at_ms?).since(now);
         let reason = match remaining {
@@ -175,12 +192,12 @@ pub fn expiring_certificates(state: &State, now: Timestamp) -> Vec<Alert> {
                 status.reason
             ),
         };
-        let namespace = rule.route.namespace;
+        let namespace = owner.namespace;
         let remedy = match summary.is_acme {
             true => "check that the host resolves to the ingress, and that its port 80 is reachable".to_string(),
-            false => format!("store a new certificate in secret {namespace}/{}", tls.secret.source),
+            false => format!("store a new certificate in secret {}/{}", tls.secret.namespace_or(namespace), tls.secret.source),
         };
-        let object = format!("host {} in namespace {namespace}", rule.ingress.host);
+        let object = format!("host {host} in namespace {namespace}");
         Some(Alert::new(
             AlertKind::CertificateExpiring,
             &object,
@@ -189,20 +206,21 @@ pub fn expiring_certificates(state: &State, now: Timestamp) -> Vec<Alert> {
             now,
         ))
     };
-    state
-        .claimants_with_routes()
-        .flat_map(Rule::all)
-        .filter_map(alert)
-        .collect()
+    let rules = state.claimants_with_routes().flat_map(Rule::all);
+    let mut served: Vec<_> = rules
+        .filter_map(|rule| Some((rule.route, &rule.ingress.host, rule.ingress.tls.as_ref()?)))
+        .collect();
+    for gateway in state.gateways() {
+        for listener in listeners(gateway) {
+            served.extend(listener.certificates.iter().map(|tls| (gateway, &listener.host, tls)));
+        }
+    }
+    served.into_iter().filter_map(alert).collect()
 }
 
-fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Timestamp) -> CertificateSummary {
-    let record = match route.source {
-        Source::Service(_) => tls.secret.id.and_then(|id| state.data(id)),
-        Source::Frontend(_) | Source::Route(_) => {
-            state.data_named(DataKind::Secret, route.namespace, &tls.secret.source)
-        }
-    };
+/// Returns the status of a certificate of a route, service or gateway.
+pub fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Timestamp) -> CertificateSummary {
+    let record = secret_version(state, route, &tls.secret).and_then(|id| state.data(id));
     let validity = record.and_then(|record| Validity::from_pem(&String::from_utf8_lossy(&record.bundle())).ok());
     let expires_at = validity.map(|validity| validity.not_after);
     let is_acme = tls.acme.is_some();

@@ -56,7 +56,7 @@ macro_rules! summaries {
 
 summaries! {
     NodeSummaries NodeDetail ApplicationSummaries ServiceSummaries ServiceDetail ReplicaSummaries
-    VolumeSummaries RouteSummaries EventSummaries DataSummaries ImageSummaries
+    VolumeSummaries RouteSummaries UrlExplanation EventSummaries DataSummaries ImageSummaries
 }
 
 impl Summary for api::Overview {

@@ -13,7 +13,7 @@ use serde_json::{Value, from_value, json};
 
 use super::index::Index;
 use super::reader::Reader;
-use super::{data, nodes, overview, replicas, service_detail, services};
+use super::{data, nodes, overview, replicas, service_detail, services, url};
 
 const NOW: Timestamp = Timestamp(1_000);
 const WEB: ServiceId = ServiceId(10);
@@ -62,6 +62,9 @@ fn service(id: ServiceId, (namespace, name): (&str, &str), replica: &Value) -> V
             .as_object_mut()
             .unwrap()
             .extend(replica.as_object().unwrap().clone());
+        if replica.get("node").is_some() {
+            fields["address"] = json!(format!("10.128.1.{}", number + 1));
+        }
         objects.push(Object::Revision(from_value(revision).unwrap()));
         objects.push(Object::Replica(from_value(fields).unwrap()));
     }
@@ -156,7 +159,7 @@ fn overview_lists_failed_objects_before_degraded_ones() {
 #[test]
 fn overview_lists_a_route_without_its_frontend_to_those_who_may_read_it() {
     let mut state = cluster();
-    let rule = json!({ "frontend": "gone", "rule": { "host": "shop.test", "path": "/", "port": 80 } });
+    let rule = json!({ "host": "shop.test", "path": "/", "backends": [{ "target": { "frontend": "gone", "port": 80 } }] });
     let spec = Spec::Route(from_value(json!({ "rules": [rule] })).unwrap());
     let route = Resource::new(Some(name("shop")), name("site"), spec);
     commit(&mut state, vec![Op::put(route)]);
@@ -172,6 +175,96 @@ fn overview_lists_a_route_without_its_frontend_to_those_who_may_read_it() {
         "{status:?}"
     );
     assert_eq!(route_for("bea"), None);
+}
+
+/// Adds the routes `shop/site`, `bank/all` for every host, and `shop/inner` on the gateway `bank/edge`.
+fn cluster_with_routes() -> State {
+    let to = |frontend: &str, weight: u32| json!({ "target": { "frontend": frontend, "port": 80 }, "weight": weight });
+    let site = json!([
+        { "host": "shop.test", "path": "/api", "backends": [to("web", 3), to("gone", 1)], "protections": { "allow": ["192.0.2.0/24"] },
+          "filters": { "rewrite_path": { "prefix": "/v1" }, "request_headers": { "set": [["x-token", "hunter2"]] } } },
+        { "host": "shop.test", "path": "/api", "conditions": { "method": "POST" }, "filters": { "redirect": { "host": "new.test", "status": 307 } } },
+        { "host": "**.test", "path": "/api/users", "backends": [to("web", 1)] },
+        { "host": "shop.test", "path": "/admin", "backends": [to("web", 1)], "protections": { "basic": { "secret": { "source": "users" } } } },
+    ]);
+    let any = |frontend| json!([{ "host": "*", "path": "/", "backends": [to(frontend, 1)] }]);
+    let attachment = json!({ "namespace": "bank", "gateway": "edge", "listener": "web" });
+    let listener = json!({ "name": "web", "port": 8080, "protocol": "http", "host": "*" });
+    let objects = [
+        ("shop", "site", json!({ "route": { "rules": site } })),
+        ("bank", "all", json!({ "route": { "rules": any("api") } })),
+        ("shop", "inner", json!({ "route": { "rules": any("web"), "attachments": [attachment] } })),
+        ("bank", "edge", json!({ "gateway": { "listeners": [listener] } })),
+    ];
+    let ops = (100..).zip(objects).map(|(uid, (namespace, own, spec))| {
+        let mut resource = Resource::new(Some(name(namespace)), name(own), from_value(spec).unwrap());
+        resource.metadata.uid.0 = uid;
+        Op::put(resource)
+    });
+    let mut state = cluster();
+    commit(&mut state, ops.collect());
+    state
+}
+
+/// Explains a method and a URL, which a gateway may follow.
+fn explain(state: &State, user: &str, request: &str) -> api::UrlExplanation {
+    let mut words = request.split(' ').map(String::from);
+    let request = api::UrlRequest {
+        method: words.next().unwrap(),
+        url: words.next().unwrap(),
+        gateway: words.next().unwrap_or_default(),
+        headers: Vec::new(),
+    };
+    read(state, user, url::explain, request).unwrap()
+}
+
+#[test]
+fn a_url_is_explained_with_its_steps_and_the_other_rules() {
+    let explanation = explain(&cluster_with_routes(), "", "GET http://Shop.test/x/../api/users?page=2");
+    assert_eq!(explanation.request, "GET http://shop.test/api/users?page=2");
+    assert_eq!(explanation.matched.unwrap().object, "route shop/site");
+    let steps = [
+        "arrives at port 80 of an ingress node",
+        "admits only clients in 192.0.2.0/24",
+        "rewrites the path to /v1/users?page=2",
+        "sets the request header x-token",
+        "forwards 75 % to web:80 (2 ready replicas)",
+        "forwards 25 % to gone:80 (frontend shop/gone does not exist)",
+    ];
+    assert_eq!(explanation.steps[..steps.len()], steps);
+    let reasons: Vec<&str> = explanation.others.iter().map(|other| other.reason.as_str()).collect();
+    let outranked = "it matches, but the chosen rule has a more specific host";
+    let expected = [
+        "the path does not match /admin",
+        "the method is not POST",
+        outranked,
+        outranked,
+        "it is attached to another listener, bank/edge:web",
+    ];
+    assert_eq!(reasons, expected);
+}
+
+#[test]
+fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
+    let state = cluster_with_routes();
+    for (user, request, label, reason) in [
+        ("sam", "GET http://shop.test/api", "partly failing", "frontend shop/gone does not exist"),
+        ("sam", "post http://shop.test/api?a", "redirected", "status 307 to http://new.test/api?a"),
+        ("sam", "GET http://shop.test/admin", "refused", "secret shop/users does not exist"),
+        ("sam", "GET http://shop.test/..", "rejected", "escapes the root"),
+        ("sam", "GET https://shop.test/api", "no certificate", "configured for this host"),
+        ("sam", "GET http://shop.test:8080/", "no listener", "port 8080 for this host"),
+        ("sam", "GET http://shop.test:8080/ bank/edge", "forwarded", "to web:80"),
+        ("sam", "GET http://shop.test/", "not shown", "may not read handles it"),
+        ("bea", "GET http://shop.test/", "failing", "api:80 has no ready replica"),
+        ("bea", "GET http://shop.test/api", "not shown", "may not read handles it"),
+    ] {
+        let explanation = explain(&state, user, request);
+        let hidden = if user == "sam" { "route bank" } else { "route shop" };
+        assert!(!format!("{explanation:?}").contains(hidden), "{explanation:?}");
+        let status = explanation.status.unwrap();
+        assert!(status.label == label && status.reason.ends_with(reason), "{request}: {status:?}");
+    }
 }
 
 #[test]

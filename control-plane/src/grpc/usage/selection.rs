@@ -93,7 +93,10 @@ impl Selection {
         let is_routed = match (&namespace, service) {
             (_, Some(_)) => !names.is_empty(),
             (Some(namespace), None) => {
+                let frontends = state.stored_claimants(Kind::Frontend, namespace).into_iter();
+                let mut frontends = frontends.filter_map(|claimant| claimant.frontend());
                 state.services_in(namespace).any(has_rules)
+                    || frontends.any(|frontend| state.is_named_by_rule(frontend))
                     || !state.stored_claimants(Kind::Route, namespace).is_empty()
             }
             (None, None) => state.services().any(has_rules) || state.resources(Kind::Route).next().is_some(),
@@ -199,8 +202,6 @@ fn routed_frontends(state: &State, service: &Service) -> Vec<String> {
         .frontend(service.id)
         .into_iter()
         .chain(state.frontends_selecting(service.id));
-    let routed = frontends.filter(|frontend| {
-        frontend.owner().is_some_and(|owner| !owner.spec.ingress.is_empty()) || !state.routes_to(*frontend).is_empty()
-    });
+    let routed = frontends.filter(|frontend| gantry_leader::dispatch::has_ingress_rules(state, *frontend));
     routed.map(|frontend| frontend.name.to_string()).collect()
 }

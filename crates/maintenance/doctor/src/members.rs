@@ -194,6 +194,17 @@ pub fn backup(survey: &Survey) -> Check {
     check
 }
 
+/// Returns a check only if an ingress rule cannot be served.
+pub fn routes(survey: &Survey) -> Option<Check> {
+    let broken = &survey.best()?.reply.broken_routes;
+    let mut check = Check::new("routes", Some(format!("routes broken: {}", broken.len())));
+    for route in broken {
+        let remedy = "`gantry route ls` shows all rules, and `gantry explain URL` how a request is handled";
+        check.add(Status::Warning, &route.object, route.reason.clone(), remedy);
+    }
+    (!broken.is_empty()).then_some(check)
+}
+
 /// Returns a check only if a channel fails, because it cannot report that itself.
 pub fn notifications(survey: &Survey) -> Option<Check> {
     let failing = &survey.best()?.reply.failing_channels;

@@ -6,6 +6,7 @@ use gantry_proto::api::access_client::AccessClient;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::keys_client::KeysClient;
 use gantry_proto::api::resources_client::ResourcesClient;
+use gantry_proto::api::summaries_client::SummariesClient;
 use gantry_rpc::{BearerChannel, Idempotency, REPLY_BYTES_MAX, WithLimits};
 use tonic::Streaming;
 
@@ -129,6 +130,15 @@ calls! {
     review_access(ReviewAccessRequest) -> api::ReviewAccessResponse, Idempotent;
     bind_role(BindRoleRequest) -> api::BindRoleResponse, NonIdempotent;
     list_audit_records(ListAuditRecordsRequest) -> api::ListAuditRecordsResponse, Idempotent;
+}
+
+fn connect_summaries(channel: BearerChannel) -> SummariesClient<BearerChannel> {
+    SummariesClient::new(channel).with_limits()
+}
+
+calls! {
+    summaries: SummariesCalls, connect_summaries;
+    watch_url(UrlRequest) -> Streaming<api::UrlExplanation>, Idempotent;
 }
 
 fn connect_keys(channel: BearerChannel) -> KeysClient<BearerChannel> {

@@ -1,0 +1,254 @@
+//! Describes what a rule does with a request, in the order of [`IngressRule`].
+//!
+//! Values of headers and passwords are not shown. Out of scope: what depends on the client, such as its address and credentials.
+
+use std::fmt::{self, Display};
+use std::net::IpAddr;
+
+use gantry_leader::dispatch::EndpointStatus;
+use gantry_model::plural;
+use gantry_model::spec::{
+    HeaderChanges, HttpRequest, IngressRule, PathRewrite, PlainRequest, Protocol, Scheme, UpstreamProtocol,
+    WeightedBackend,
+};
+use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy};
+use gantry_state::{Claimant, State};
+
+use super::status::Status;
+
+/// A request or connection, and where it is sent.
+pub struct Visit {
+    pub request: PlainRequest,
+    /// The host of the URL, if that is an address.
+    pub address: Option<IpAddr>,
+    /// `None` for a connection without HTTP.
+    pub scheme: Option<Scheme>,
+    pub transport: Protocol,
+    pub port: u16,
+}
+
+impl Visit {
+    fn authority(&self) -> String {
+        let host = match self.request.host.as_str() {
+            address if address.contains(':') => format!("[{address}]"),
+            name => name.to_string(),
+        };
+        match self.scheme {
+            Some(scheme) if scheme.default_port() == self.port => host,
+            Some(_) | None => format!("{host}:{}", self.port),
+        }
+    }
+
+    /// Appends the query to a path, which may have one already.
+    fn with_query(&self, path: &str) -> String {
+        match (self.request.query.as_str(), path.contains('?')) {
+            ("", _) => path.to_string(),
+            (query, true) => format!("{path}&{query}"),
+            (query, false) => format!("{path}?{query}"),
+        }
+    }
+
+    fn url(&self, scheme: Scheme) -> String {
+        format!("{scheme}://{}{}", self.authority(), self.with_query(&self.request.path))
+    }
+}
+
+impl Display for Visit {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.scheme {
+            Some(scheme) => write!(formatter, "{} {}", self.request.method, self.url(scheme)),
+            None => write!(formatter, "{}://{}", self.transport, self.authority()),
+        }
+    }
+}
+
+/// Follows a request through its rule.
+pub struct Handling<'a> {
+    state: &'a State,
+    owner: Claimant<'a>,
+    rule: &'a IngressRule,
+    visit: &'a Visit,
+    pub steps: Vec<String>,
+}
+
+impl<'a> Handling<'a> {
+    pub const fn new(state: &'a State, owner: Claimant<'a>, rule: &'a IngressRule, visit: &'a Visit) -> Self {
+        Self {
+            state,
+            owner,
+            rule,
+            visit,
+            steps: Vec::new(),
+        }
+    }
+
+    /// Adds the steps up to the one that answers the request, and returns the outcome.
+    pub fn follow(&mut self) -> Status<'static> {
+        let filters = &self.rule.filters;
+        let request = &self.visit.request;
+        if let Some(reason) = EndpointStatus::refusal(self.state, self.owner, self.rule) {
+            let status = filters.fixed_response.as_ref().map_or(500, |response| response.status);
+            return Status::new(Failed, "refused", format!("status {status}: {reason}"));
+        }
+        if filters.requires_https && self.visit.scheme == Some(Scheme::Http) {
+            let target = self.visit.with_query(&request.path);
+            return redirected(308, &format!("https://{}{target}", request.host));
+        }
+        self.admit();
+        if let Some(cors) = &filters.cors {
+            self.steps.push(format!("allows the origins {} (CORS)", list(&cors.origins)));
+            let has = |name| request.header(name).is_some();
+            if request.method == "OPTIONS" && has("origin") && has("access-control-request-method") {
+                return Status::new(Healthy, "answered", "the ingress answers the preflight request");
+            }
+        }
+        self.authenticate();
+        if let Some((status, location)) = self.redirect() {
+            return redirected(status, &location);
+        }
+        self.change();
+        self.forward()
+    }
+
+    fn admit(&mut self) {
+        let protections = &self.rule.protections;
+        if !protections.deny.is_empty() {
+            self.steps.push(format!("rejects clients in {}", list(&protections.deny)));
+        }
+        if !protections.allow.is_empty() {
+            self.steps.push(format!("admits only clients in {}", list(&protections.allow)));
+        }
+        self.steps.extend(protections.rate_limits.iter().map(|limit| {
+            format!(
+                "limits each client to {} per {} on each node, with bursts of {}",
+                plural(limit.requests, "request"),
+                limit.period,
+                limit.burst
+            )
+        }));
+    }
+
+    fn authenticate(&mut self) {
+        let protections = &self.rule.protections;
+        if let Some(basic) = &protections.basic {
+            let source = basic.secret.as_ref().map(|secret| format!(" from secret {}", secret.source));
+            self.steps.push(format!("requires a user and password{}", source.unwrap_or_default()));
+        }
+        if let Some(forward) = &protections.forward {
+            let backend = forward.backend.as_ref().map(|backend| format!(" at {}", self.describe(backend)));
+            self.steps.push(format!("requires the approval of {}{}", forward.url, backend.unwrap_or_default()));
+        }
+    }
+
+    /// Returns the status and the location if the request is redirected.
+    fn redirect(&self) -> Option<(u16, String)> {
+        let filters = &self.rule.filters;
+        let scheme = self.visit.scheme?;
+        let url = self.visit.url(scheme);
+        let mut by_url = filters.url_redirects.iter();
+        let found = by_url.find_map(|redirect| Some((redirect.status, redirect.apply(&redirect.regex().ok()?, &url)?)));
+        found.or_else(|| {
+            let redirect = filters.redirect.as_ref()?;
+            let origin = redirect.origin(scheme, &self.visit.request.host, self.visit.port);
+            Some((redirect.status, origin + &self.rewritten(redirect.path.as_ref())))
+        })
+    }
+
+    /// Returns the path and query after a rewrite.
+    fn rewritten(&self, rewrite: Option<&PathRewrite>) -> String {
+        let path = self.visit.request.path.as_str();
+        let regex = rewrite.and_then(|rewrite| rewrite.regex().ok()?);
+        let rewritten = rewrite.map(|rewrite| rewrite.apply(regex.as_ref(), &self.rule.path, path));
+        self.visit.with_query(rewritten.as_deref().unwrap_or(path))
+    }
+
+    fn change(&mut self) {
+        let rule = self.rule;
+        let filters = &rule.filters;
+        self.steps.extend(rule.body_max.map(|most| format!("limits the body to {most}")));
+        let host = filters.rewrite_host.as_ref();
+        self.steps.extend(host.map(|host| format!("rewrites the host to {host}")));
+        if let Some(rewrite) = &filters.rewrite_path {
+            self.steps.push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))));
+        }
+        self.steps.extend(header_changes("request", &filters.request_headers));
+        for mirror in &filters.mirrors {
+            let share = percent(mirror.numerator.into(), mirror.denominator.into());
+            self.steps.push(format!("copies {share} of the requests to {}", self.describe(&mirror.backend)));
+        }
+        let cookie = rule.sticky.as_ref().map(|cookie| &cookie.name);
+        self.steps.extend(cookie.map(|name| format!("keeps a client on one replica with the cookie {name}")));
+    }
+
+    fn forward(&mut self) -> Status<'static> {
+        let rule = self.rule;
+        let backends: Vec<&WeightedBackend> = rule.backends.iter().filter(|backend| backend.weight > 0).collect();
+        let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
+        let mut failures = Vec::new();
+        for backend in &backends {
+            let share = percent(backend.weight.into(), total);
+            self.steps.push(format!("forwards {share} to {}", self.describe(backend)));
+            self.steps.extend(header_changes("request", &backend.request_headers));
+            self.steps.extend(header_changes("response", &backend.response_headers));
+            let status = EndpointStatus::of_backend(self.state, self.owner, rule, backend);
+            let is_empty = status.ready == 0 && !status.is_external;
+            let unready = || format!("{} has no ready replica", backend.describe(self.owner.name));
+            failures.extend(status.problem.or_else(|| is_empty.then(unready)));
+        }
+        self.steps.extend(header_changes("response", &rule.filters.response_headers));
+        let start = Some(rule.timeout).filter(|timeout| !rule.is_stream && timeout.0 > 0);
+        let timeouts = [
+            (start, "the start of a response"),
+            (rule.backend_timeout, "each response of a backend"),
+            (rule.request_timeout, "the whole response"),
+        ];
+        for (timeout, awaited) in timeouts {
+            self.steps.extend(timeout.map(|timeout| format!("waits at most {timeout} for {awaited}")));
+        }
+        match failures.len() {
+            _ if backends.is_empty() => Status::new(Failed, "broken", "the rule has no backend"),
+            0 => Status::new(Healthy, "forwarded", format!("to {}", rule.action(self.owner.name))),
+            failed if failed < backends.len() => Status::new(Degraded, "partly failing", list(&failures)),
+            _ => Status::new(Failed, "failing", list(&failures)),
+        }
+    }
+
+    fn describe(&self, backend: &WeightedBackend) -> String {
+        let status = EndpointStatus::of_backend(self.state, self.owner, self.rule, backend);
+        let readiness = match status.problem {
+            Some(reason) => reason,
+            None if status.is_external => "outside the cluster".to_string(),
+            None => plural(status.ready, "ready replica"),
+        };
+        let protocol = match (backend.protocol, backend.tls.is_some()) {
+            (UpstreamProtocol::Http, false) => "",
+            (UpstreamProtocol::Http, true) => " over TLS",
+            (UpstreamProtocol::H2c, false) => " over HTTP/2",
+            (UpstreamProtocol::H2c, true) => " over HTTP/2 and TLS",
+        };
+        format!("{}{protocol} ({readiness})", backend.describe(self.owner.name))
+    }
+}
+
+fn redirected(status: u16, location: &str) -> Status<'static> {
+    Status::new(Healthy, "redirected", format!("status {status} to {location}"))
+}
+
+fn header_changes(message: &str, changes: &HeaderChanges) -> Vec<String> {
+    let removed = changes.remove.iter().map(|name| ("removes", name));
+    let set = changes.set.iter().map(|(name, _)| ("sets", name));
+    let added = changes.add.iter().map(|(name, _)| ("adds", name));
+    let all = removed.chain(set).chain(added);
+    all.map(|(verb, name)| format!("{verb} the {message} header {name}")).collect()
+}
+
+fn percent(part: u64, total: u64) -> String {
+    match part * 1000 / total.max(1) {
+        permille if permille % 10 == 0 => format!("{} %", permille / 10),
+        permille => format!("{}.{} %", permille / 10, permille % 10),
+    }
+}
+
+fn list(items: &[impl Display]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}

@@ -94,7 +94,10 @@ impl HostPorts {
         let local_before = std::mem::replace(&mut self.local_ports, local_ports(&shared.cluster_view.load()));
         let wanted = shared.ingress.wanted_addresses(&shared.cluster_view.load());
         let wanted_before = std::mem::replace(&mut self.ingress_addresses, wanted);
-        if local_before != self.local_ports || wanted_before != wanted || before.is_none_or(|before| ports_differ(&before, &network.services)) {
+        if local_before != self.local_ports
+            || wanted_before != wanted
+            || before.is_none_or(|before| ports_differ(&before, &network.services))
+        {
             self.check(shared, network).await;
         }
         self.host.api_server = self.api_server(shared, network);

@@ -220,7 +220,12 @@ impl State {
         }
     }
 
-    async fn reconcile(&mut self, spec: &ProcessSpec, content: IngressContent, settings: NodeSettings) -> Result<(), ProcessError> {
+    async fn reconcile(
+        &mut self,
+        spec: &ProcessSpec,
+        content: IngressContent,
+        settings: NodeSettings,
+    ) -> Result<(), ProcessError> {
         self.adopt(&spec.socket).await;
         let process = match &self.process {
             None if content.is_empty() => return Ok(()),

@@ -153,7 +153,11 @@ impl IngressSelection {
         if references > 0 {
             self.references.insert(id, references);
         }
-        set(&mut self.content.secrets, id, self.data.get(&id).filter(|_| references > 0));
+        set(
+            &mut self.content.secrets,
+            id,
+            self.data.get(&id).filter(|_| references > 0),
+        );
     }
 }
 
@@ -210,7 +214,8 @@ mod tests {
             "id": ServiceId(id), "namespace": "shop", "name": "site", "created_at": 0,
             "rules": [{ "host": "shop.test", "path": "/", "tls": tls }],
         });
-        view.routes.insert(ServiceId(id), Arc::new(from_value(route).expect("a route")));
+        view.routes
+            .insert(ServiceId(id), Arc::new(from_value(route).expect("a route")));
     }
 
     fn add_secret(view: &mut ClusterView, id: u64) {

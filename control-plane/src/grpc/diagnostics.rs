@@ -18,8 +18,8 @@ use gantry_model::phase::Phase;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
-    BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, GetFindingsReply, GetFindingsRequest, MemberProbe, MemberReport,
-    ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis, VolumeFinding,
+    BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, GetFindingsReply, GetFindingsRequest, MemberProbe,
+    MemberReport, ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis, VolumeFinding,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Member;

@@ -199,7 +199,11 @@ impl Session {
                         .services
                         .insert(service.name.to_string(), Arc::unwrap_or_clone(service));
                 }
-                Assignment::Node(_) | Assignment::Peer(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => {}
+                Assignment::Node(_)
+                | Assignment::Peer(_)
+                | Assignment::Data(_)
+                | Assignment::Route(_)
+                | Assignment::Gateway(_) => {}
             }
         }
         for (change, _) in set.decode_changes().expect("valid changes") {
@@ -214,7 +218,11 @@ impl Session {
                     removed.push(id);
                 }
                 AssignmentKey::Frontend(id) => received.services.retain(|_, service| service.id != id),
-                AssignmentKey::Node | AssignmentKey::Peer(_) | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => {}
+                AssignmentKey::Node
+                | AssignmentKey::Peer(_)
+                | AssignmentKey::Data(_)
+                | AssignmentKey::Route(_)
+                | AssignmentKey::Gateway(_) => {}
             }
         }
         let items = changed.iter().map(|id| report(&mut received, *id)).collect();

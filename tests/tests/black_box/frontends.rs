@@ -80,7 +80,7 @@ fn selected_replicas_change_without_a_failed_request() {
         assert_ne!(result.code, 0, "{url} must not be reachable: {result:?}");
     }
     assert_eq!(run(&cluster, "frontend ls -o name"), "client\nweb\n");
-    assert!(run(&cluster, "ingress ls").contains("shop/web"));
+    assert!(run(&cluster, "ingress ls").contains("web:80"));
     assert!(run(&cluster, "explain shop/site").contains("ready endpoint"));
     let error = cluster.gantry(&["frontend", "rm", "shop/client"]).fails_with(1);
     assert!(error.contains("owned by service shop/client"), "{error}");

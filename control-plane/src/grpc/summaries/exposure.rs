@@ -50,7 +50,8 @@ impl<'a> Exposure<'a> {
         if self.with_routes.contains(service.namespace.as_str()) {
             for frontend in self.frontends(service) {
                 let others = self.state.routes_to(frontend).into_iter();
-                let readable = others.filter(|route| route.id != service.id && self.with_routes.contains(route.namespace.as_str()));
+                let readable = others
+                    .filter(|route| route.id != service.id && self.with_routes.contains(route.namespace.as_str()));
                 let leading = readable.flat_map(Rule::all).filter(|rule| rule.names(frontend));
                 rules.extend(leading.take(LISTED_MAX));
             }

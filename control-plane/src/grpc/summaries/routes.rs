@@ -3,7 +3,9 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_leader::dispatch::{EndpointStatus, Overlaps, attached_listener, is_ingress_unserved, listeners, secret_version};
+use gantry_leader::dispatch::{
+    EndpointStatus, Overlaps, attached_listener, is_ingress_unserved, listeners, secret_version,
+};
 use gantry_model::notification::{Alert, AlertKind};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{HostPattern, IngressRule, IngressTls};
@@ -142,12 +144,18 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
     let serving = match reason {
         Some(reason) => Status::new(Failed, "broken", reason),
         None if !is_forwarded => Status::new(Healthy, "redirecting", ""),
-        None if ready == 0 && !endpoints.is_some_and(|status| status.is_external) => Status::new(Degraded, "no endpoints", "no replica is ready"),
+        None if ready == 0 && !endpoints.is_some_and(|status| status.is_external) => {
+            Status::new(Degraded, "no endpoints", "no replica is ready")
+        }
         None => Status::new(Healthy, "serving", ""),
     };
     let own = row.ingress.tls.as_ref();
     let own = own.map(|tls| certificate(state, row.route, tls, now));
-    let attached = row.route.attachments().iter().filter_map(|attachment| attached_listener(state, attachment));
+    let attached = row
+        .route
+        .attachments()
+        .iter()
+        .filter_map(|attachment| attached_listener(state, attachment));
     let of_listeners = attached.flat_map(|(gateway, listener)| {
         let certificates = listener.certificates.iter();
         certificates.map(move |tls| certificate(state, gateway, tls, now))
@@ -195,7 +203,11 @@ pub fn expiring_certificates(state: &State, now: Timestamp) -> Vec<Alert> {
         let namespace = owner.namespace;
         let remedy = match summary.is_acme {
             true => "check that the host resolves to the ingress, and that its port 80 is reachable".to_string(),
-            false => format!("store a new certificate in secret {}/{}", tls.secret.namespace_or(namespace), tls.secret.source),
+            false => format!(
+                "store a new certificate in secret {}/{}",
+                tls.secret.namespace_or(namespace),
+                tls.secret.source
+            ),
         };
         let object = format!("host {host} in namespace {namespace}");
         Some(Alert::new(

@@ -159,7 +159,8 @@ fn overview_lists_failed_objects_before_degraded_ones() {
 #[test]
 fn overview_lists_a_route_without_its_frontend_to_those_who_may_read_it() {
     let mut state = cluster();
-    let rule = json!({ "host": "shop.test", "path": "/", "backends": [{ "target": { "frontend": "gone", "port": 80 } }] });
+    let rule =
+        json!({ "host": "shop.test", "path": "/", "backends": [{ "target": { "frontend": "gone", "port": 80 } }] });
     let spec = Spec::Route(from_value(json!({ "rules": [rule] })).unwrap());
     let route = Resource::new(Some(name("shop")), name("site"), spec);
     commit(&mut state, vec![Op::put(route)]);
@@ -193,7 +194,11 @@ fn cluster_with_routes() -> State {
     let objects = [
         ("shop", "site", json!({ "route": { "rules": site } })),
         ("bank", "all", json!({ "route": { "rules": any("api") } })),
-        ("shop", "inner", json!({ "route": { "rules": any("web"), "attachments": [attachment] } })),
+        (
+            "shop",
+            "inner",
+            json!({ "route": { "rules": any("web"), "attachments": [attachment] } }),
+        ),
         ("bank", "edge", json!({ "gateway": { "listeners": [listener] } })),
     ];
     let ops = (100..).zip(objects).map(|(uid, (namespace, own, spec))| {
@@ -248,22 +253,55 @@ fn a_url_is_explained_with_its_steps_and_the_other_rules() {
 fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
     let state = cluster_with_routes();
     for (user, request, label, reason) in [
-        ("sam", "GET http://shop.test/api", "partly failing", "frontend shop/gone does not exist"),
-        ("sam", "post http://shop.test/api?a", "redirected", "status 307 to http://new.test/api?a"),
-        ("sam", "GET http://shop.test/admin", "refused", "secret shop/users does not exist"),
+        (
+            "sam",
+            "GET http://shop.test/api",
+            "partly failing",
+            "frontend shop/gone does not exist",
+        ),
+        (
+            "sam",
+            "post http://shop.test/api?a",
+            "redirected",
+            "status 307 to http://new.test/api?a",
+        ),
+        (
+            "sam",
+            "GET http://shop.test/admin",
+            "refused",
+            "secret shop/users does not exist",
+        ),
         ("sam", "GET http://shop.test/..", "rejected", "escapes the root"),
-        ("sam", "GET https://shop.test/api", "no certificate", "configured for this host"),
-        ("sam", "GET http://shop.test:8080/", "no listener", "port 8080 for this host"),
+        (
+            "sam",
+            "GET https://shop.test/api",
+            "no certificate",
+            "configured for this host",
+        ),
+        (
+            "sam",
+            "GET http://shop.test:8080/",
+            "no listener",
+            "port 8080 for this host",
+        ),
         ("sam", "GET http://shop.test:8080/ bank/edge", "forwarded", "to web:80"),
         ("sam", "GET http://shop.test/", "not shown", "may not read handles it"),
         ("bea", "GET http://shop.test/", "failing", "api:80 has no ready replica"),
-        ("bea", "GET http://shop.test/api", "not shown", "may not read handles it"),
+        (
+            "bea",
+            "GET http://shop.test/api",
+            "not shown",
+            "may not read handles it",
+        ),
     ] {
         let explanation = explain(&state, user, request);
         let hidden = if user == "sam" { "route bank" } else { "route shop" };
         assert!(!format!("{explanation:?}").contains(hidden), "{explanation:?}");
         let status = explanation.status.unwrap();
-        assert!(status.label == label && status.reason.ends_with(reason), "{request}: {status:?}");
+        assert!(
+            status.label == label && status.reason.ends_with(reason),
+            "{request}: {status:?}"
+        );
     }
 }
 

@@ -66,10 +66,12 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
     let others: Vec<&Candidate<'_>> = candidates.iter().filter(is_readable).filter(is_other).collect();
     explanation.others_total = count(others.len());
     for other in others.iter().take(OTHERS_MAX) {
-        let reason = search.rejection(other, &visit.request).unwrap_or_else(|| match winner.filter(is_readable) {
-            Some(winner) => winner.advantage_over(other),
-            None => "a rule that you may not read comes first".to_string(),
-        });
+        let reason = search
+            .rejection(other, &visit.request)
+            .unwrap_or_else(|| match winner.filter(is_readable) {
+                Some(winner) => winner.advantage_over(other),
+                None => "a rule that you may not read comes first".to_string(),
+            });
         explanation.others.push(other.verdict(reason));
     }
     let mut status = match winner {
@@ -78,7 +80,9 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
             explanation.hint = hint(attachment.filter(|_| request.gateway.is_empty()));
             search.without_rule()
         }
-        Some(winner) if !is_readable(&winner) => Status::new(Inactive, "not shown", "a rule that you may not read handles it"),
+        Some(winner) if !is_readable(&winner) => {
+            Status::new(Inactive, "not shown", "a rule that you may not read handles it")
+        }
         Some(winner) => {
             explanation.matched = Some(winner.verdict(String::new()));
             let mut handling = Handling::new(state, winner.owner, &winner.rule, &visit);
@@ -108,8 +112,11 @@ fn hint(elsewhere: Option<&Attachment>) -> String {
 fn parse(request: &UrlRequest) -> Result<Visit, ApiError> {
     let invalid = |reason: &str| ApiError::invalid("URL", reason).hint("write it like https://shop.example.com/api");
     let header_bytes: usize = request.headers.iter().map(String::len).sum();
-    if request.url.len().max(header_bytes).max(request.method.len()) > URL_BYTES_MAX || request.headers.len() > HEADERS_MAX {
-        let reason = format!("the URL and the headers must not exceed {URL_BYTES_MAX} bytes each, or {HEADERS_MAX} headers");
+    if request.url.len().max(header_bytes).max(request.method.len()) > URL_BYTES_MAX
+        || request.headers.len() > HEADERS_MAX
+    {
+        let reason =
+            format!("the URL and the headers must not exceed {URL_BYTES_MAX} bytes each, or {HEADERS_MAX} headers");
         return Err(ApiError::invalid("request", reason));
     }
     let uri: Uri = request.url.parse().map_err(|_| invalid("is malformed"))?;
@@ -137,7 +144,9 @@ fn parse(request: &UrlRequest) -> Result<Visit, ApiError> {
     };
     let method = match request.method.to_ascii_uppercase().as_str() {
         "" => Method::GET,
-        name => name.parse().map_err(|_| ApiError::invalid(format!("method '{name}'"), "expected a word such as POST"))?,
+        name => name
+            .parse()
+            .map_err(|_| ApiError::invalid(format!("method '{name}'"), "expected a word such as POST"))?,
     };
     let path = Some(uri.path()).filter(|path| !path.is_empty());
     Ok(Visit {
@@ -171,14 +180,24 @@ fn candidates<'a>(state: &'a State, host: &str) -> Vec<Candidate<'a>> {
             }
             _ => owner.rules().map(Cow::Borrowed).collect(),
         };
-        for (index, rule) in rules.into_iter().enumerate().filter(|(_, rule)| rule.host.matches(host)) {
+        for (index, rule) in rules
+            .into_iter()
+            .enumerate()
+            .filter(|(_, rule)| rule.host.matches(host))
+        {
             if !matches!(rule, Cow::Borrowed(stored) if overlaps.yields(owner, stored)) {
                 let precedence = rule.precedence(owner.rule_source(), index);
-                found.push(Candidate { owner, rule, precedence });
+                found.push(Candidate {
+                    owner,
+                    rule,
+                    precedence,
+                });
             }
         }
     }
-    found.sort_by(|first, other| (first.is_attached(), &first.precedence).cmp(&(other.is_attached(), &other.precedence)));
+    found.sort_by(|first, other| {
+        (first.is_attached(), &first.precedence).cmp(&(other.is_attached(), &other.precedence))
+    });
     found
 }
 
@@ -201,7 +220,10 @@ impl Candidate<'_> {
         if self.is_attached() != other.is_attached() {
             return "it matches, but the rules of the default listeners come first".to_string();
         }
-        format!("it matches, but the chosen rule has {}", self.precedence.advantage_over(&other.precedence))
+        format!(
+            "it matches, but the chosen rule has {}",
+            self.precedence.advantage_over(&other.precedence)
+        )
     }
 }
 
@@ -218,7 +240,8 @@ impl<'a> Entrance<'a> {
         };
         let has_node_port = |gateway: &Claimant<'_>| {
             let mut published = gateway.frontend().into_iter().flat_map(|frontend| frontend.published);
-            published.any(|port| (port.published, port.protocol, port.host_ip) == (Some(visit.port), visit.transport, None))
+            published
+                .any(|port| (port.published, port.protocol, port.host_ip) == (Some(visit.port), visit.transport, None))
         };
         let addressed = match named {
             "" => state.gateways().find(has_address),
@@ -228,15 +251,18 @@ impl<'a> Entrance<'a> {
             let mut configured = state.nodes().flat_map(|node| &node.facts.ingress);
             visit.port == scheme.default_port() || configured.any(|port| *port == visit.port)
         });
-        let listener = addressed.or_else(|| state.gateways().find(has_node_port)).and_then(|gateway| {
-            let all = listeners(gateway);
-            let is_udp = |listener: &&Listener| (listener.port, listener.protocol) == (visit.port, ListenerProtocol::Udp);
-            let listener = match visit.transport {
-                Protocol::Udp => all.iter().find(is_udp),
-                Protocol::Tcp => Listener::select(all, visit.port, &visit.request.host),
-            };
-            Some((gateway, listener?))
-        });
+        let listener = addressed
+            .or_else(|| state.gateways().find(has_node_port))
+            .and_then(|gateway| {
+                let all = listeners(gateway);
+                let is_udp =
+                    |listener: &&Listener| (listener.port, listener.protocol) == (visit.port, ListenerProtocol::Udp);
+                let listener = match visit.transport {
+                    Protocol::Udp => all.iter().find(is_udp),
+                    Protocol::Tcp => Listener::select(all, visit.port, &visit.request.host),
+                };
+                Some((gateway, listener?))
+            });
         Ok(Self {
             is_default: addressed.is_none() && is_default_port,
             listener,
@@ -252,7 +278,8 @@ fn named_gateway<'a>(reader: &Reader<'a>, readable: &Namespaces, text: &str) -> 
     };
     let mut attached = reader.state.routes_attached_to(&namespace, &name).into_iter();
     let with_gateways = reader.namespaces(&[Kind::Gateway.plural()], namespace.as_str());
-    let is_known = with_gateways.contains(namespace.as_str()) || attached.any(|route| readable.contains(route.namespace.as_str()));
+    let is_known =
+        with_gateways.contains(namespace.as_str()) || attached.any(|route| readable.contains(route.namespace.as_str()));
     let gateway = reader.state.stored_claimant(Kind::Gateway, &namespace, &name);
     gateway.filter(|_| is_known).ok_or_else(|| {
         ApiError::new(ErrorCode::NotFound, object, "not found").hint("run `gantry gateway ls` to see the gateways")
@@ -272,19 +299,26 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn new(entrance: &'a Entrance<'a>, visit: &'a Visit, candidates: &'a [Candidate<'a>]) -> Self {
-        let defaults = || candidates.iter().filter(|candidate| entrance.is_default && !candidate.is_attached());
+        let defaults = || {
+            candidates
+                .iter()
+                .filter(|candidate| entrance.is_default && !candidate.is_attached())
+        };
         let responder = defaults().find(|candidate| candidate.rule.is_stream || candidate.rule.tls.is_some());
         Self {
             entrance,
             visit,
             candidates,
             claim: defaults().find(|candidate| candidate.rule.host != HostPattern::Any),
-            is_passed_through: visit.scheme == Some(Scheme::Https) && responder.is_some_and(|candidate| candidate.rule.is_stream),
+            is_passed_through: visit.scheme == Some(Scheme::Https)
+                && responder.is_some_and(|candidate| candidate.rule.is_stream),
         }
     }
 
     fn winner(&self, request: &PlainRequest) -> Option<&'a Candidate<'a>> {
-        self.candidates.iter().find(|candidate| self.rejection(candidate, request).is_none())
+        self.candidates
+            .iter()
+            .find(|candidate| self.rejection(candidate, request).is_none())
     }
 
     /// Returns why a rule does not get the request, regardless of its precedence.
@@ -300,11 +334,16 @@ impl<'a> Search<'a> {
             let Some((_, listener)) = listener else {
                 return Some(format!("it is attached to another listener, {first}"));
             };
-            if self.claim.is_some_and(|claim| claim.owner.namespace != candidate.owner.namespace) {
+            if self
+                .claim
+                .is_some_and(|claim| claim.owner.namespace != candidate.owner.namespace)
+            {
                 return Some("on the nodes' addresses, the host belongs to another namespace".to_string());
             }
             let expects_tls = self.visit.scheme.map(|scheme| scheme == Scheme::Https);
-            if listener.protocol != ListenerProtocol::Tcp && expects_tls.is_some_and(|tls| tls != listener.protocol.is_tls()) {
+            if listener.protocol != ListenerProtocol::Tcp
+                && expects_tls.is_some_and(|tls| tls != listener.protocol.is_tls())
+            {
                 return Some(format!("its listener has the protocol {}", listener.protocol));
             }
             listener.protocol.is_stream()
@@ -326,7 +365,11 @@ impl<'a> Search<'a> {
 
     fn without_rule(&self) -> Status<'static> {
         if self.entrance.is_default || self.entrance.listener.is_some() {
-            return Status::new(Failed, "no rule", "no rule matches, so the ingress responds with 404 or closes the connection");
+            return Status::new(
+                Failed,
+                "no rule",
+                "no rule matches, so the ingress responds with 404 or closes the connection",
+            );
         }
         let reason = format!("no listener has port {} for this host", self.visit.port);
         Status::new(Failed, "no listener", reason)
@@ -342,12 +385,18 @@ impl<'a> Search<'a> {
 
     /// Returns why the TLS handshake fails.
     fn tls_failure(&self, reader: &Reader<'_>, winner: &Candidate<'_>) -> Option<Status<'static>> {
-        let listener = self.entrance.listener.filter(|(_, listener)| listener.protocol.terminates_tls());
+        let listener = self
+            .entrance
+            .listener
+            .filter(|(_, listener)| listener.protocol.terminates_tls());
         let is_default = !winner.is_attached() && !winner.rule.is_stream && self.visit.scheme == Some(Scheme::Https);
         if !is_default && (listener.is_none() || !winner.is_attached()) {
             return None;
         }
-        let defaults = self.candidates.iter().filter(|candidate| self.entrance.is_default && !candidate.is_attached());
+        let defaults = self
+            .candidates
+            .iter()
+            .filter(|candidate| self.entrance.is_default && !candidate.is_attached());
         let of_rules = defaults.filter_map(|candidate| Some((candidate.owner, candidate.rule.tls.as_ref()?)));
         let of_listener = listener
             .into_iter()
@@ -362,6 +411,10 @@ impl<'a> Search<'a> {
                 reason = status.reason;
             }
         }
-        Some(Status::new(Failed, "no certificate", format!("the TLS handshake fails: {reason}")))
+        Some(Status::new(
+            Failed,
+            "no certificate",
+            format!("the TLS handshake fails: {reason}"),
+        ))
     }
 }

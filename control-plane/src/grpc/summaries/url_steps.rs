@@ -96,7 +96,8 @@ impl<'a> Handling<'a> {
         }
         self.admit();
         if let Some(cors) = &filters.cors {
-            self.steps.push(format!("allows the origins {} (CORS)", list(&cors.origins)));
+            self.steps
+                .push(format!("allows the origins {} (CORS)", list(&cors.origins)));
             let has = |name| request.header(name).is_some();
             if request.method == "OPTIONS" && has("origin") && has("access-control-request-method") {
                 return Status::new(Healthy, "answered", "the ingress answers the preflight request");
@@ -113,10 +114,12 @@ impl<'a> Handling<'a> {
     fn admit(&mut self) {
         let protections = &self.rule.protections;
         if !protections.deny.is_empty() {
-            self.steps.push(format!("rejects clients in {}", list(&protections.deny)));
+            self.steps
+                .push(format!("rejects clients in {}", list(&protections.deny)));
         }
         if !protections.allow.is_empty() {
-            self.steps.push(format!("admits only clients in {}", list(&protections.allow)));
+            self.steps
+                .push(format!("admits only clients in {}", list(&protections.allow)));
         }
         self.steps.extend(protections.rate_limits.iter().map(|limit| {
             format!(
@@ -131,12 +134,23 @@ impl<'a> Handling<'a> {
     fn authenticate(&mut self) {
         let protections = &self.rule.protections;
         if let Some(basic) = &protections.basic {
-            let source = basic.secret.as_ref().map(|secret| format!(" from secret {}", secret.source));
-            self.steps.push(format!("requires a user and password{}", source.unwrap_or_default()));
+            let source = basic
+                .secret
+                .as_ref()
+                .map(|secret| format!(" from secret {}", secret.source));
+            self.steps
+                .push(format!("requires a user and password{}", source.unwrap_or_default()));
         }
         if let Some(forward) = &protections.forward {
-            let backend = forward.backend.as_ref().map(|backend| format!(" at {}", self.describe(backend)));
-            self.steps.push(format!("requires the approval of {}{}", forward.url, backend.unwrap_or_default()));
+            let backend = forward
+                .backend
+                .as_ref()
+                .map(|backend| format!(" at {}", self.describe(backend)));
+            self.steps.push(format!(
+                "requires the approval of {}{}",
+                forward.url,
+                backend.unwrap_or_default()
+            ));
         }
     }
 
@@ -165,19 +179,26 @@ impl<'a> Handling<'a> {
     fn change(&mut self) {
         let rule = self.rule;
         let filters = &rule.filters;
-        self.steps.extend(rule.body_max.map(|most| format!("limits the body to {most}")));
+        self.steps
+            .extend(rule.body_max.map(|most| format!("limits the body to {most}")));
         let host = filters.rewrite_host.as_ref();
-        self.steps.extend(host.map(|host| format!("rewrites the host to {host}")));
+        self.steps
+            .extend(host.map(|host| format!("rewrites the host to {host}")));
         if let Some(rewrite) = &filters.rewrite_path {
-            self.steps.push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))));
+            self.steps
+                .push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))));
         }
         self.steps.extend(header_changes("request", &filters.request_headers));
         for mirror in &filters.mirrors {
             let share = percent(mirror.numerator.into(), mirror.denominator.into());
-            self.steps.push(format!("copies {share} of the requests to {}", self.describe(&mirror.backend)));
+            self.steps.push(format!(
+                "copies {share} of the requests to {}",
+                self.describe(&mirror.backend)
+            ));
         }
         let cookie = rule.sticky.as_ref().map(|cookie| &cookie.name);
-        self.steps.extend(cookie.map(|name| format!("keeps a client on one replica with the cookie {name}")));
+        self.steps
+            .extend(cookie.map(|name| format!("keeps a client on one replica with the cookie {name}")));
     }
 
     fn forward(&mut self) -> Status<'static> {
@@ -187,7 +208,8 @@ impl<'a> Handling<'a> {
         let mut failures = Vec::new();
         for backend in &backends {
             let share = percent(backend.weight.into(), total);
-            self.steps.push(format!("forwards {share} to {}", self.describe(backend)));
+            self.steps
+                .push(format!("forwards {share} to {}", self.describe(backend)));
             self.steps.extend(header_changes("request", &backend.request_headers));
             self.steps.extend(header_changes("response", &backend.response_headers));
             let status = EndpointStatus::of_backend(self.state, self.owner, rule, backend);
@@ -195,7 +217,8 @@ impl<'a> Handling<'a> {
             let unready = || format!("{} has no ready replica", backend.describe(self.owner.name));
             failures.extend(status.problem.or_else(|| is_empty.then(unready)));
         }
-        self.steps.extend(header_changes("response", &rule.filters.response_headers));
+        self.steps
+            .extend(header_changes("response", &rule.filters.response_headers));
         let start = Some(rule.timeout).filter(|timeout| !rule.is_stream && timeout.0 > 0);
         let timeouts = [
             (start, "the start of a response"),
@@ -203,7 +226,8 @@ impl<'a> Handling<'a> {
             (rule.request_timeout, "the whole response"),
         ];
         for (timeout, awaited) in timeouts {
-            self.steps.extend(timeout.map(|timeout| format!("waits at most {timeout} for {awaited}")));
+            self.steps
+                .extend(timeout.map(|timeout| format!("waits at most {timeout} for {awaited}")));
         }
         match failures.len() {
             _ if backends.is_empty() => Status::new(Failed, "broken", "the rule has no backend"),
@@ -239,7 +263,8 @@ fn header_changes(message: &str, changes: &HeaderChanges) -> Vec<String> {
     let set = changes.set.iter().map(|(name, _)| ("sets", name));
     let added = changes.add.iter().map(|(name, _)| ("adds", name));
     let all = removed.chain(set).chain(added);
-    all.map(|(verb, name)| format!("{verb} the {message} header {name}")).collect()
+    all.map(|(verb, name)| format!("{verb} the {message} header {name}"))
+        .collect()
 }
 
 fn percent(part: u64, total: u64) -> String {

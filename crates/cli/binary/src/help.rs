@@ -13,7 +13,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Project Commands", "compose stack check plan apply delete"),
     (
         "Management Commands",
-        "config container context cron frontend image ingress namespace network registry route secret service system volume",
+        "config container context cron frontend gateway image ingress namespace network registry route secret service system volume",
     ),
     (
         "Cluster Commands",

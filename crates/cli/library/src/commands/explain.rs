@@ -1,20 +1,20 @@
 //! `gantry explain`: explains why an object is not in its desired state or why it was placed where it is. Also shows
-//! the headroom for more replicas and the impact of removing a node.
+//! the headroom for more replicas and the impact of removing a node, and how the ingress handles a URL.
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::Client;
+use gantry_client::{Client, next_message};
 use gantry_model::object::Replica;
 use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode, plural};
 use gantry_proto::Convert;
-use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
+use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict, RuleVerdict, UrlExplanation, UrlRequest};
 use serde_json::json;
 
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::endpoints::problems;
+use crate::operations::endpoints::{problems, qualified};
 use crate::operations::names;
 use crate::operations::report::excerpt::{self, Culprit};
 use crate::operations::report::with_context;
@@ -23,17 +23,37 @@ use crate::output::style;
 // Arguments of `gantry explain`.
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
-    /// Service, SERVICE.SLOT, replica ID, node, frontend or route
+    /// Service, SERVICE.SLOT, replica ID, node, frontend, route or URL
     #[arg(add = ArgValueCompleter::new(complete::replicas))]
     object: String,
     /// Show for each node whether the pending replica (or one more) fits, and if not, why
     #[arg(long)]
     nodes: bool,
+    /// Method of the request for a URL [default: GET]
+    #[arg(short = 'X', long, conflicts_with = "nodes")]
+    method: Option<String>,
+    /// Header of the request for a URL
+    #[arg(long = "header", value_name = "NAME: VALUE", conflicts_with = "nodes")]
+    headers: Vec<String>,
+    /// Gateway that receives the request for a URL, instead of an ingress node's address
+    #[arg(long, conflicts_with = "nodes")]
+    gateway: Option<String>,
 }
 
 /// Prints the explanation.
 pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
     let client = Client::open(global).await?;
+    let is_url = is_url(&args.object);
+    if is_url && !args.nodes {
+        return explain_url(global, &client, args).await;
+    }
+    if is_url || args.method.is_some() || args.gateway.is_some() || !args.headers.is_empty() {
+        let reason = "--method, --header and --gateway apply only to a URL, and --nodes only to other objects";
+        let error = ApiError::invalid(args.object.as_str(), reason);
+        return Err(error
+            .hint("a URL starts with its scheme, as in https://shop.example.com/api")
+            .into());
+    }
     let (namespace, object) = names::resolve(global, &client, &args.object).await?;
     let request = ExplainRequest {
         namespace,
@@ -57,6 +77,69 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
     }
     let logs = last_logs(&client, &request).await;
     global.print(&reply.object, &json, || text(&reply, &logs, style::on_stdout()))
+}
+
+fn is_url(argument: &str) -> bool {
+    argument.contains("://")
+}
+
+async fn explain_url(global: &Global, client: &Client, args: &ExplainArgs) -> Outcome {
+    let gateway = args
+        .gateway
+        .as_deref()
+        .map(|text| qualified(global, Kind::Gateway, text));
+    let gateway = gateway
+        .transpose()?
+        .map(|(namespace, name)| format!("{namespace}/{name}"));
+    let request = UrlRequest {
+        url: args.object.clone(),
+        method: args.method.clone().unwrap_or_default(),
+        headers: args.headers.clone(),
+        gateway: gateway.unwrap_or_default(),
+    };
+    let mut stream = client.summaries().watch_url(&request).await?;
+    let reply = next_message(&mut stream).await?;
+    let reply = reply.ok_or_else(|| ApiError::unavailable(args.object.as_str(), "the server sent no explanation"))?;
+    let status = reply.status.clone().unwrap_or_default();
+    let rule = |rule: &RuleVerdict| json!({ "object": rule.object, "position": rule.position, "matches": rule.matches, "reason": rule.reason });
+    let json = json!({
+        "request": reply.request, "outcome": status.label, "reason": status.reason, "matched": reply.matched.as_ref().map(rule),
+        "steps": reply.steps, "others": reply.others.iter().map(rule).collect::<Vec<_>>(), "others_total": reply.others_total,
+        "hint": reply.hint,
+    });
+    global.print(&reply.request, &json, || url_text(&reply, style::on_stdout()))
+}
+
+fn url_text(reply: &UrlExplanation, colored: bool) -> String {
+    let name = |rule: &RuleVerdict| format!("{} ({}, rule {})", rule.matches, rule.object, rule.position + 1);
+    let status = reply.status.clone().unwrap_or_default();
+    let mut lines = vec![format!("{}: {}: {}", reply.request, status.label, status.reason)];
+    lines.extend(reply.matched.as_ref().map(|rule| format!("Matches {}:", name(rule))));
+    lines.extend(reply.steps.iter().map(|step| format!("  - {step}")));
+    if !reply.others.is_empty() {
+        lines.push("Other rules for this host:".to_string());
+    }
+    lines.extend(
+        reply
+            .others
+            .iter()
+            .map(|rule| format!("  - {}: {}", name(rule), rule.reason)),
+    );
+    let omitted = (reply.others_total as usize).saturating_sub(reply.others.len());
+    if omitted > 0 {
+        lines.push(format!("  - and {omitted} more"));
+    }
+    if reply.is_partial {
+        lines.push("Only the rules of namespaces that you may read are shown.".to_string());
+    }
+    if !reply.hint.is_empty() {
+        lines.push(format!(
+            "{} {}",
+            style::help("help:", colored),
+            with_context(&reply.hint)
+        ));
+    }
+    lines.join("\n") + "\n"
 }
 
 /// Returns the last log lines of the newest revision of a service or replica, if one of its containers is failing.

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use clap::{Args, Subcommand};
 use gantry_client::{Client, Engine};
 use gantry_model::object::NodeStatus;
-use gantry_model::resource::{Kind, RouteRule, Spec};
+use gantry_model::resource::{Attachment, Kind, Spec};
 use gantry_model::spec::{IngressRule, IngressTls};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::api::Empty;
 use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::endpoints::target;
+use crate::operations::endpoints::{gateways, path};
 use crate::operations::resources::namespace_of;
 use crate::output::{self, Table};
 
@@ -44,12 +44,13 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 
 async fn list(global: &Global) -> Outcome {
     let client = Client::open(global).await?;
-    let mut table = Table::new(&["HOST", "PATH", "SERVICE", "TARGET", "TLS"]).wide(&["STICKY", "TIMEOUT", "RETRIES"]);
+    let mut table =
+        Table::new(&["HOST", "PATH", "OWNER", "TARGET", "TLS", "GATEWAY"]).wide(&["STICKY", "TIMEOUT", "RETRIES"]);
     let mut owned = BTreeSet::new();
     for service in client.services(&global.namespace()).await? {
         let name = format!("{}/{}", service.namespace, service.name);
         for rule in &service.spec.ingress {
-            let cells = cells(&name, rule, rule.tls.as_ref().map(certificate));
+            let cells = cells((&name, &service.name), rule, rule.tls.as_ref().map(certificate), &[]);
             table.push(rule.to_string(), cells, json!({ "service": name, "rule": rule }));
             owned.insert(name.clone());
         }
@@ -64,14 +65,18 @@ async fn list(global: &Global) -> Outcome {
     for route in &routes {
         let Spec::Route(spec) = &route.spec else { continue };
         let namespace = namespace_of(route);
-        if owned.contains(&format!("{namespace}/{}", route.metadata.name)) {
+        let name = format!("{namespace}/{}", route.metadata.name);
+        if owned.contains(&name) {
             continue;
         }
-        for RouteRule { frontend, rule } in &spec.rules {
-            let name = format!("{namespace}/{frontend}");
+        for rule in &spec.rules {
             let secret = rule.tls.as_ref().map(|tls| tls.secret.source.to_string());
-            let json = json!({ "service": name, "route": route.metadata.name, "rule": rule });
-            table.push(rule.to_string(), cells(&name, rule, secret), json);
+            let json = json!({ "route": name, "attachments": spec.attachments, "rule": rule });
+            table.push(
+                rule.to_string(),
+                cells((&name, &route.metadata.name), rule, secret, &spec.attachments),
+                json,
+            );
         }
     }
     global.print_list(
@@ -80,14 +85,20 @@ async fn list(global: &Global) -> Outcome {
     )
 }
 
-fn cells(frontend: &str, rule: &IngressRule, secret: Option<String>) -> [String; 8] {
+fn cells(
+    (qualified, name): (&str, &Name),
+    rule: &IngressRule,
+    secret: Option<String>,
+    attachments: &[Attachment],
+) -> [String; 9] {
     [
         rule.host.to_string(),
-        rule.path.to_string(),
-        frontend.to_string(),
-        target(rule),
+        path(rule),
+        qualified.to_string(),
+        rule.action(name),
         secret.unwrap_or_else(|| "-".to_string()),
-        rule.sticky.clone().unwrap_or_else(|| "-".to_string()),
+        gateways(attachments),
+        rule.sticky.as_ref().map_or("-", |cookie| &cookie.name).to_string(),
         rule.timeout.to_string(),
         rule.retries.to_string(),
     ]
@@ -109,7 +120,7 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
     let mut table = Table::new(&[
         "NODE", "RULE", "SERVICE", "REPLICAS", "REQUESTS", "2XX", "3XX", "4XX", "5XX", "RETRIES", "P50", "P99",
     ])
-    .wide(&["UNSERVED", "UPGRADES"]);
+    .wide(&["UNSERVED", "UPGRADES", "OWNER"]);
     for name in names {
         let engine = Engine::open(global, Some(name.as_str())).await?;
         let report = engine.ingress_report(Empty {}).await?;
@@ -135,12 +146,13 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
                 ms(route.p99_us),
                 route.unserved.to_string(),
                 route.upgrades.to_string(),
+                format!("{}, rule {}", route.route, route.position + 1),
             ];
             let json = json!({
                 "node": name, "service": route.service, "host": route.host, "path": route.path, "replicas": route.replicas,
                 "requests": route.requests, "by_class": route.by_class, "retries": route.retries, "unserved": route.unserved,
                 "upgrades": route.upgrades, "mean_us": route.mean_us, "p50_us": route.p50_us, "p99_us": route.p99_us,
-                "p999_us": route.p999_us,
+                "p999_us": route.p999_us, "route": route.route, "position": route.position,
             });
             table.push(format!("{name} {rule}"), cells, json);
         }

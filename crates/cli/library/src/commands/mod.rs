@@ -17,6 +17,7 @@ pub mod events;
 mod exec;
 pub mod explain;
 pub mod frontend;
+pub mod gateway;
 pub mod image;
 pub mod ingress;
 pub mod kubeconfig;
@@ -102,6 +103,9 @@ pub enum Command {
     /// Manage routes of the HTTP ingress
     #[command(subcommand)]
     Route(route::Command),
+    /// Inspect the gateways of the ingress
+    #[command(subcommand)]
+    Gateway(gateway::Command),
     /// Inspect the HTTP ingress
     #[command(subcommand)]
     Ingress(ingress::Command),
@@ -124,7 +128,7 @@ pub enum Command {
     PortForward(port_forward::PortForwardArgs),
     /// Show cluster events and this machine's container and image events
     Events(events::EventsArgs),
-    /// Explain the status or placement of a service or replica
+    /// Explain the status or placement of a service or replica, or the routing of a URL
     Explain(explain::ExplainArgs),
     /// Build an image from a Dockerfile
     Build(Box<build::BuildArgs>),
@@ -194,6 +198,7 @@ impl Command {
             Self::Ingress(_)
                 | Self::Frontend(_)
                 | Self::Route(_)
+                | Self::Gateway(_)
                 | Self::Namespace(namespace::Command::Ls)
                 | Self::Stack(stack::Command::Ls)
                 | Self::Config(_)
@@ -246,6 +251,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Config(command) => data::run(global, DataKind::Config, &command).await,
         Command::Secret(command) => data::run(global, DataKind::Secret, &command).await,
         Command::Frontend(command) => frontend::run(global, command).await,
+        Command::Gateway(command) => gateway::run(global, command).await,
         Command::Route(command) => route::run(global, command).await,
         Command::Role(command) => role::run(global, command).await,
         Command::Auth(command) => auth::run(global, command).await,

@@ -3,12 +3,13 @@
 use clap::{Args, Subcommand};
 use gantry_client::Client;
 use gantry_model::Name;
-use gantry_model::resource::{Kind, Resource, RouteRule, RouteSpec, Spec};
-use gantry_model::spec::{HostPattern, IngressRedirect, IngressRule, IngressTls, PathPattern, SecretRef};
+use gantry_model::resource::{Kind, Resource, RouteSpec, Spec};
+use gantry_model::spec::{BackendRef, HostPattern, IngressRule, IngressTls, PathPattern, SecretRef};
+use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::endpoints::{create, inspect, owner, qualified, ready, remove, target, to_json, warn};
+use crate::operations::endpoints::{create, gateways, inspect, owner, path, qualified, ready, remove, warn};
 use crate::operations::resources::namespace_of;
 use crate::output::Table;
 
@@ -37,10 +38,10 @@ pub enum Command {
 pub struct CreateArgs {
     /// Route name
     name: String,
-    /// Host to match: a name, *.DOMAIN or *
+    /// Host to match: a name, *.DOMAIN, **.DOMAIN or *
     #[arg(long = "host", required = true, value_name = "HOST")]
     hosts: Vec<HostPattern>,
-    /// Path prefix to match, or =PATH for an exact match
+    /// Path prefix to match, =PATH for an exact match, or ~REGEX
     #[arg(long, default_value = "/")]
     path: PathPattern,
     /// Frontend or service to send the requests to
@@ -76,20 +77,12 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 }
 
 impl CreateArgs {
-    fn rule(&self, host: &HostPattern) -> RouteRule {
-        let tls = self.tls_secret.clone().map(|source| IngressTls {
-            secret: SecretRef { source, id: None },
-            key: None,
-            acme: None,
-        });
-        RouteRule {
-            frontend: self.frontend.clone(),
-            rule: IngressRule {
-                tls,
-                redirect: self.https_only.then_some(IngressRedirect::Https),
-                ..IngressRule::new(host.clone(), self.path.clone(), Some(self.port))
-            },
-        }
+    fn rule(&self, host: &HostPattern) -> IngressRule {
+        let backend = BackendRef::named(self.frontend.clone(), self.port);
+        let mut rule = IngressRule::to(host.clone(), self.path.clone(), backend);
+        rule.tls = self.tls_secret.clone().map(SecretRef::new).map(IngressTls::from_secret);
+        rule.filters.requires_https = self.https_only;
+        rule
     }
 }
 
@@ -99,30 +92,35 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         "NAMESPACE",
         "HOST",
         "PATH",
-        "FRONTEND",
         "TARGET",
         "TLS",
         "ENDPOINTS",
+        "GATEWAY",
         "OWNER",
     ]);
     let routes = client.list_with_endpoints(Kind::Route, &global.namespace()).await?;
     for (resource, endpoints) in &routes {
         let Spec::Route(spec) = &resource.spec else { continue };
-        for (index, RouteRule { frontend, rule }) in spec.rules.iter().enumerate() {
+        for (index, rule) in spec.rules.iter().enumerate() {
             let secret = rule.tls.as_ref().map(|tls| tls.secret.source.to_string());
             let cells = [
                 resource.metadata.name.to_string(),
                 namespace_of(resource).to_string(),
                 rule.host.to_string(),
-                rule.path.to_string(),
-                frontend.to_string(),
-                target(rule),
+                path(rule),
+                rule.action(&resource.metadata.name),
                 secret.unwrap_or_else(|| "-".to_string()),
                 ready(endpoints.get(index)),
+                gateways(&spec.attachments),
                 owner(resource),
             ];
-            let mut json = to_json(resource, endpoints.get(index..=index).unwrap_or_default());
-            json["rules"] = serde_json::json!([{ "frontend": frontend, "rule": rule }]);
+            let status = endpoints
+                .get(index)
+                .map(|status| json!({ "ready": status.ready, "problem": status.problem }));
+            let json = json!({
+                "metadata": resource.metadata, "attachments": spec.attachments, "certificates": spec.certificates,
+                "rules": [rule], "endpoints": Vec::from_iter(status),
+            });
             table.push(resource.metadata.name.as_str(), cells, json);
         }
     }

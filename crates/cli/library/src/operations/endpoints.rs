@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use gantry_client::Client;
-use gantry_model::resource::{Kind, OwnerKind, Resource, Spec};
-use gantry_model::spec::{IngressRedirect, IngressRule};
+use gantry_model::resource::{Attachment, Kind, OwnerKind, Resource, Spec};
+use gantry_model::spec::IngressRule;
 use gantry_model::{ApiError, Name};
 use gantry_proto::api::EndpointStatus;
 use serde_json::{Value, json};
@@ -59,6 +59,7 @@ pub fn to_json(resource: &Resource, endpoints: &[EndpointStatus]) -> Value {
     let mut json = match &resource.spec {
         Spec::Frontend(spec) => json!(spec),
         Spec::Route(spec) => json!(spec),
+        Spec::Gateway(spec) => json!(spec),
         _ => json!({}),
     };
     json["metadata"] = json!(resource.metadata);
@@ -76,7 +77,7 @@ pub fn qualified(global: &Global, kind: Kind, text: &str) -> Result<(Name, Name)
     }
     Ok((
         parse_name("namespace", &namespace)?,
-        parse_name(&kind.to_string(), &name)?,
+        Name::long(&name).map_err(|error| ApiError::invalid(kind.to_string(), error.to_string()))?,
     ))
 }
 
@@ -125,12 +126,19 @@ pub async fn remove(global: &Global, client: &Client, kind: Kind, names: &[Strin
     Ok(())
 }
 
-/// Describes where a rule sends its requests.
-pub fn target(rule: &IngressRule) -> String {
-    let port = rule.port.map(|port| format!("port {port}"));
-    match (&rule.redirect, port) {
-        (Some(IngressRedirect::To(origin)), _) => format!("redirect to {origin}"),
-        (Some(IngressRedirect::Https), port) => format!("{}, HTTPS only", port.unwrap_or_default()),
-        (None, port) => port.unwrap_or_default(),
+/// Returns the path and the conditions of a rule, as a table cell.
+pub fn path(rule: &IngressRule) -> String {
+    match (rule.is_stream, rule.conditions.is_default()) {
+        (true, _) => "[stream]".to_string(),
+        (false, true) => rule.path.to_string(),
+        (false, false) => format!("{} [{}]", rule.path, *rule.conditions),
     }
+}
+
+/// Returns the gateways that a route is attached to, as a table cell.
+pub fn gateways(attachments: &[Attachment]) -> String {
+    let names = attachments
+        .iter()
+        .map(|attachment| format!("{}/{}", attachment.namespace, attachment.gateway));
+    cell(names.collect::<BTreeSet<_>>().into_iter())
 }

@@ -94,7 +94,8 @@ impl EndpointStatus {
             ));
         }
         let port = reference.port;
-        let is_match = |mapping: &PortMapping| mapping.port == port && (rule.is_stream || mapping.protocol == Protocol::Tcp);
+        let is_match =
+            |mapping: &PortMapping| mapping.port == port && (rule.is_stream || mapping.protocol == Protocol::Tcp);
         if !frontend.vip_ports.is_empty() && !frontend.vip_ports.iter().any(is_match) {
             let protocol = if rule.is_stream { "" } else { "TCP " };
             return broken(&format!("has no {protocol}port {port}"));
@@ -106,19 +107,21 @@ impl EndpointStatus {
         Self::of_frontend(state, target.unwrap_or(frontend))
     }
 
-/// Returns why a rule answers every request with an error.
-#[must_use]
-pub fn refusal(state: &State, route: Claimant<'_>, rule: &IngressRule) -> Option<String> {
-    if let Some(response) = &rule.filters.fixed_response {
-        return Some(response.reason.clone());
+    /// Returns why a rule answers every request with an error.
+    #[must_use]
+    pub fn refusal(state: &State, route: Claimant<'_>, rule: &IngressRule) -> Option<String> {
+        if let Some(response) = &rule.filters.fixed_response {
+            return Some(response.reason.clone());
+        }
+        let passwords = rule.protections.basic.as_ref().and_then(|basic| basic.secret.as_ref());
+        let reason = passwords
+            .and_then(|secret| missing_secret(state, route, secret))
+            .or_else(|| {
+                let backend = rule.protections.forward.as_ref()?.backend.as_ref()?;
+                Self::of_backend(state, route, rule, backend).problem
+            });
+        reason.map(|reason| format!("nobody can authenticate: {reason}"))
     }
-    let passwords = rule.protections.basic.as_ref().and_then(|basic| basic.secret.as_ref());
-    let reason = passwords.and_then(|secret| missing_secret(state, route, secret)).or_else(|| {
-        let backend = rule.protections.forward.as_ref()?.backend.as_ref()?;
-        Self::of_backend(state, route, rule, backend).problem
-    });
-    reason.map(|reason| format!("nobody can authenticate: {reason}"))
-}
 
     const fn broken(reason: String) -> Self {
         Self {

@@ -37,7 +37,11 @@ pub fn of(state: &State, frontend: Frontend<'_>) -> Option<FrontendIngress> {
 /// Returns whether the frontend's service has a rule, or a rule names the frontend or one of its aliases.
 #[must_use]
 pub fn has_rules(state: &State, frontend: Frontend<'_>) -> bool {
-    let mut own = frontend.owner().map(Claimant::from).into_iter().flat_map(Claimant::live_rules);
+    let mut own = frontend
+        .owner()
+        .map(Claimant::from)
+        .into_iter()
+        .flat_map(Claimant::live_rules);
     let is_named = |name: Frontend<'_>| state.is_named_by_rule(name);
     own.next().is_some()
         || (is_named(frontend) && state.alias_target(frontend).is_none())
@@ -66,13 +70,20 @@ pub fn service_rules(state: &State, service: &Service) -> (Vec<IngressRule>, Vec
     for (index, rule) in rules.iter_mut().enumerate() {
         let declared = rule.clone();
         let Some(own) = rule.own_backend_mut() else { continue };
-        let upstreams: Vec<_> = endpoints.iter().map(|replica| upstream(state, replica, &declared)).collect();
+        let upstreams: Vec<_> = endpoints
+            .iter()
+            .map(|replica| upstream(state, replica, &declared))
+            .collect();
         // If no revision declares the port, any replica may listen on it.
         let Some(first) = upstreams.iter().flatten().next() else {
             continue;
         };
         // A backend has one protocol: the old one until a replica speaks the new one.
-        if !upstreams.iter().flatten().any(|upstream| has_same_protocol(upstream, own)) {
+        if !upstreams
+            .iter()
+            .flatten()
+            .any(|upstream| has_same_protocol(upstream, own))
+        {
             own.protocol = first.protocol;
             own.tls.clone_from(&first.tls);
         }

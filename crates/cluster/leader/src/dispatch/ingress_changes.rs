@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
+use gantry_model::ServiceId;
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::object::DataRecord;
-use gantry_model::ServiceId;
 use gantry_state::{Change, Claimant, Frontend, Object, State};
 
 use super::ingress_index::{IngressIndex, key_of};
@@ -46,7 +46,8 @@ impl IngressChanges {
         if users.peek().is_some() {
             let newest = states.map(|state| state.data_named(data.kind, &data.namespace, &data.name));
             let versions = newest.into_iter().flatten();
-            self.secrets.extend(versions.map(|record| AssignmentKey::Data(record.id)));
+            self.secrets
+                .extend(versions.map(|record| AssignmentKey::Data(record.id)));
             self.stored.extend(users);
         }
     }
@@ -63,12 +64,18 @@ impl IngressChanges {
         }
         for claimant in claimants() {
             for state in states {
-                let versions = claimant.secrets().filter_map(|secret| secret_version(state, claimant, secret));
+                let versions = claimant
+                    .secrets()
+                    .filter_map(|secret| secret_version(state, claimant, secret));
                 self.secrets.extend(versions.map(AssignmentKey::Data));
             }
             self.note_twins(states[1], claimant);
         }
-        let [old_names, new_names] = sides.map(|side| side.into_iter().flat_map(Claimant::named_frontends).collect::<BTreeSet<_>>());
+        let [old_names, new_names] = sides.map(|side| {
+            side.into_iter()
+                .flat_map(Claimant::named_frontends)
+                .collect::<BTreeSet<_>>()
+        });
         for (namespace, name) in old_names.symmetric_difference(&new_names) {
             let frontend = states[1].frontend_named(namespace, name);
             self.frontends.extend(frontend.map(|frontend| frontend.id));
@@ -159,12 +166,14 @@ mod tests {
                 parse(json!({ "frontend": { "selector": {}, "networks": [], "external_name": alias } }))
             }
             5 => {
-                let listener = json!({ "name": "https", "port": 443, "protocol": "https", "host": "*", "certificates": [tls] });
+                let listener =
+                    json!({ "name": "https", "port": 443, "protocol": "https", "host": "*", "certificates": [tls] });
                 parse(json!({ "gateway": { "listeners": [listener] } }))
             }
             _ => {
                 let backend = json!({ "target": { "frontend": format!("o{}", choose(3)), "port": 80 } });
-                let rule = json!({ "host": format!("h{}.test", choose(2)), "path": "/", "backends": [backend], "tls": tls });
+                let rule =
+                    json!({ "host": format!("h{}.test", choose(2)), "path": "/", "backends": [backend], "tls": tls });
                 parse(json!({ "route": { "rules": [rule] } }))
             }
         };
@@ -180,7 +189,10 @@ mod tests {
 
     fn hashes(delta: &AssignmentDelta) -> BTreeMap<AssignmentKey, u64> {
         let put = delta.assignments().map(|hashed| hashed.assignment.key());
-        let changed = delta.change.iter().map(|(change, _)| AssignmentKey::Frontend(change.id));
+        let changed = delta
+            .change
+            .iter()
+            .map(|(change, _)| AssignmentKey::Frontend(change.id));
         put.chain(changed).zip(delta.hashes()).collect()
     }
 

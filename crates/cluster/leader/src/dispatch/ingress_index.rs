@@ -59,7 +59,9 @@ impl IngressIndex {
     pub fn keys(&self, state: &State) -> Vec<AssignmentKey> {
         let named = self.by_secret.iter();
         let newest = named.filter_map(|(namespace, name, _)| state.data_named(DataKind::Secret, namespace, name));
-        let versions = newest.map(|record| record.id).chain(self.pinned.iter().map(|(id, _)| *id));
+        let versions = newest
+            .map(|record| record.id)
+            .chain(self.pinned.iter().map(|(id, _)| *id));
         let versions: BTreeSet<DataId> = versions.collect();
         let secrets = versions.into_iter().map(AssignmentKey::Data);
         secrets.chain(self.keys.iter().copied()).collect()

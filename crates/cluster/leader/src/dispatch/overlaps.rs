@@ -81,7 +81,9 @@ impl<'a> Overlaps<'a> {
     fn oldest_on(&mut self, attachment: &'a Attachment) -> &BTreeMap<Match<'a>, Claimant<'a>> {
         let state = self.state;
         self.oldest.entry(attachment).or_insert_with(|| {
-            let attached = state.routes_attached_to(&attachment.namespace, &attachment.gateway).into_iter();
+            let attached = state
+                .routes_attached_to(&attachment.namespace, &attachment.gateway)
+                .into_iter();
             let mut routes: Vec<Claimant<'a>> = attached
                 .filter(|route| route.attachments().contains(attachment))
                 .collect();
@@ -115,5 +117,7 @@ pub(super) fn twins<'a>(state: &'a State, route: Claimant<'_>, rule: &IngressRul
         return Vec::new();
     }
     let claimants = state.claimants_of_route(rule);
-    claimants.filter(|other| other.id != route.id && !other.is_deleting()).collect()
+    claimants
+        .filter(|other| other.id != route.id && !other.is_deleting())
+        .collect()
 }

@@ -78,7 +78,9 @@ pub fn listeners(gateway: Claimant<'_>) -> &[Listener] {
 #[must_use]
 pub fn attached_listener<'a>(state: &'a State, attachment: &Attachment) -> Option<(Claimant<'a>, &'a Listener)> {
     let gateway = state.stored_claimant(Kind::Gateway, &attachment.namespace, &attachment.gateway)?;
-    let listener = listeners(gateway).iter().find(|listener| listener.name == attachment.listener)?;
+    let listener = listeners(gateway)
+        .iter()
+        .find(|listener| listener.name == attachment.listener)?;
     Some((gateway, listener))
 }
 

@@ -29,9 +29,12 @@ impl HashedAssignment {
     pub fn new(assignment: Assignment) -> Self {
         let hash = match &assignment {
             Assignment::Replica(replica) => mark(replica),
-            Assignment::Peer(_) | Assignment::Node(_) | Assignment::Frontend(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => {
-                fingerprint(&assignment)
-            }
+            Assignment::Peer(_)
+            | Assignment::Node(_)
+            | Assignment::Frontend(_)
+            | Assignment::Data(_)
+            | Assignment::Route(_)
+            | Assignment::Gateway(_) => fingerprint(&assignment),
         };
         let assignment = Arc::new(assignment);
         Self { assignment, hash }
@@ -77,9 +80,12 @@ fn fingerprint(item: &Assignment) -> u64 {
     let mut hasher = DefaultHasher::new();
     match item {
         Assignment::Frontend(service) => hash_service(service, &mut hasher),
-        Assignment::Node(_) | Assignment::Replica(_) | Assignment::Peer(_) | Assignment::Data(_) | Assignment::Route(_) | Assignment::Gateway(_) => {
-            hash_json(serde_json::to_vec(item), &mut hasher)
-        }
+        Assignment::Node(_)
+        | Assignment::Replica(_)
+        | Assignment::Peer(_)
+        | Assignment::Data(_)
+        | Assignment::Route(_)
+        | Assignment::Gateway(_) => hash_json(serde_json::to_vec(item), &mut hasher),
     }
     hasher.finish()
 }
@@ -182,7 +188,9 @@ impl SentHashes {
                     Err(_) => others.push((key, hash)),
                 },
                 AssignmentKey::Frontend(id) => services.push((id, hash)),
-                AssignmentKey::Node | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => others.push((key, hash)),
+                AssignmentKey::Node | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => {
+                    others.push((key, hash))
+                }
             }
         }
         Self {
@@ -225,7 +233,9 @@ impl SentHashes {
                 self.replicas.remove(&id.0.to_be_bytes()).is_some() || self.others.remove(key).is_some()
             }
             AssignmentKey::Frontend(id) => self.services.remove(id).is_some(),
-            AssignmentKey::Node | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => self.others.remove(key).is_some(),
+            AssignmentKey::Node | AssignmentKey::Data(_) | AssignmentKey::Route(_) | AssignmentKey::Gateway(_) => {
+                self.others.remove(key).is_some()
+            }
         }
     }
 

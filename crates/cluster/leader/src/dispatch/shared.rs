@@ -292,7 +292,9 @@ fn common_assignment_with(state: &State, key: &AssignmentKey, policies: &mut Pol
 /// Returns the object under which events about an assignment are recorded.
 fn object(state: &State, key: &AssignmentKey) -> ObjectRef {
     let named = match key {
-        AssignmentKey::Frontend(id) | AssignmentKey::Route(id) | AssignmentKey::Gateway(id) => state.claimant(*id).map(Claimant::reference),
+        AssignmentKey::Frontend(id) | AssignmentKey::Route(id) | AssignmentKey::Gateway(id) => {
+            state.claimant(*id).map(Claimant::reference)
+        }
         AssignmentKey::Peer(id) => state.node(*id).map(|node| ObjectRef::node(&node.name)),
         AssignmentKey::Node | AssignmentKey::Replica(_) | AssignmentKey::Data(_) => None,
     };

@@ -219,7 +219,9 @@ impl Subscriptions {
         }
         of_ingress.stored.iter().for_each(|key| self.shared.invalidate(key));
         // Also for the other nodes, which may start or cease to run the ingress before their next delta.
-        fanout.all_nodes.extend(of_ingress.stored.into_iter().chain(of_ingress.secrets));
+        fanout
+            .all_nodes
+            .extend(of_ingress.stored.into_iter().chain(of_ingress.secrets));
         fanout.frontends.extend(of_ingress.services);
         fanout.reconfigured.extend(of_ingress.frontends);
         let before = std::mem::replace(&mut self.state, state);
@@ -287,9 +289,7 @@ impl Subscriptions {
                 note_replica_settings(state, service.id, change, fanout);
                 self.note_claimant(change, fanout);
             }
-            (Some(Object::Resource(_)), _) | (_, Some(Object::Resource(_))) => {
-                self.note_claimant(change, fanout)
-            }
+            (Some(Object::Resource(_)), _) | (_, Some(Object::Resource(_))) => self.note_claimant(change, fanout),
             (Some(Object::Node(node)), _) | (_, Some(Object::Node(node))) => {
                 let pending = fanout.of(node.id);
                 pending.keys.insert(AssignmentKey::Node);

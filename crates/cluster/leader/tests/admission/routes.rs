@@ -24,11 +24,13 @@ impl Cluster {
 
     fn add_route(&mut self, qualified: &str, host: &str, frontend: &str) -> ServiceId {
         self.env.advance(DurationMs::secs(1));
-        self.store(&route(qualified, host, frontend), true).expect("it is valid")
+        self.store(&route(qualified, host, frontend), true)
+            .expect("it is valid")
     }
 
     fn add_frontend(&mut self, qualified: &str) -> ServiceId {
-        self.store(&frontend(qualified, ("app", "web"), None), true).expect("it is valid")
+        self.store(&frontend(qualified, ("app", "web"), None), true)
+            .expect("it is valid")
     }
 
     fn route_status(&self, route: ServiceId) -> String {
@@ -49,7 +51,10 @@ fn a_new_frontend_or_route_resends_no_other_route() {
     let created = resources::create(&cluster.state, &cluster.env, &web).expect("it is valid");
     let web = ServiceId(created.resource.metadata.uid.0);
     let expected = [AssignmentKey::Frontend(web), AssignmentKey::Route(site)];
-    assert_eq!(cluster.pending_after(&created.transaction, NodeId(1)), BTreeSet::from(expected));
+    assert_eq!(
+        cluster.pending_after(&created.transaction, NodeId(1)),
+        BTreeSet::from(expected)
+    );
     let resolved = cluster.resolved(site).remove(0).expect("the frontend exists");
     assert_eq!((resolved.frontend, resolved.port, resolved.is_direct), (web, 80, false));
     assert!(cluster.assigned(web).ingress.is_some());
@@ -58,7 +63,10 @@ fn a_new_frontend_or_route_resends_no_other_route() {
     let created = resources::create(&cluster.state, &cluster.env, &second).expect("it is valid");
     let second = ServiceId(created.resource.metadata.uid.0);
     let expected = [AssignmentKey::Frontend(web), AssignmentKey::Route(second)];
-    assert_eq!(cluster.pending_after(&created.transaction, NodeId(1)), BTreeSet::from(expected));
+    assert_eq!(
+        cluster.pending_after(&created.transaction, NodeId(1)),
+        BTreeSet::from(expected)
+    );
 }
 
 #[test]
@@ -70,7 +78,10 @@ fn the_oldest_of_overlapping_routes_is_served_until_it_or_its_frontend_is_delete
             cluster.add_route(&format!("shop/{name}"), "shop.test", name)
         });
         assert_eq!([old, new].map(|id| cluster.resolved(id).len()), [1, 1]);
-        assert_eq!(cluster.route_status(new), "0: the older route shop/old gets the requests for shop.test/");
+        assert_eq!(
+            cluster.route_status(new),
+            "0: the older route shop/old gets the requests for shop.test/"
+        );
 
         let key = ResourceKey::new(deleted, "shop", "old");
         let deletion = resources::delete(&cluster.state, &cluster.env, &key, 0).expect("it exists");

@@ -25,6 +25,7 @@ pub fn target(name: &str) -> Option<Target> {
         "registry" => requests::registry,
         "dns" => requests::dns,
         "http1" => http1::response,
+        "routing" => gantry_ingress::check_routing,
         "apply-request" => specs::apply_request,
         "specs" => specs::apply_and_schedule,
         "kubernetes-body" => kubernetes::body,

@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 
+use gantry_model::url_path;
 use gantry_netplan::{Client, Zone};
 
 /// No accepted repository name or routed path has a dot segment, and a range stays within its blob.
@@ -10,8 +11,9 @@ pub(crate) fn registry(input: &[u8]) -> bool {
     const BLOB_BYTES: u64 = 1000;
     let text = String::from_utf8_lossy(input);
     let has_dot_segment = |path: &str| path.split('/').any(|segment| matches!(segment, "." | ".."));
-    if let Some(path) = gantry_ingress::fuzzing::normalize_path(&text).filter(|_| text.starts_with('/')) {
-        assert!(!has_dot_segment(&path), "{path}");
+    if let Ok(path) = url_path::normalize(&text) {
+        assert!(!has_dot_segment(&path) && !path.contains("//"), "{path}");
+        assert_eq!(url_path::normalize(&path).as_ref(), Ok(&path));
     }
     let range = gantry_registry_server::fuzzing::parse_headers(input, BLOB_BYTES);
     assert!(range.is_none_or(|(start, end)| start < end && end <= BLOB_BYTES));

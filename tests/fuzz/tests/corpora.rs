@@ -37,6 +37,7 @@ replays! {
     registry: "registry",
     dns: "dns",
     http1: "http1",
+    routing: "routing",
     apply_request: "apply-request",
     specs: "specs",
     kubernetes_body: "kubernetes-body",

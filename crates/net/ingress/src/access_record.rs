@@ -36,7 +36,7 @@ impl AccessRecord {
         common: &Arc<Shared>,
         client: &Client,
         request: &Parts,
-        trace: &RequestTrace<'_>,
+        trace: &RequestTrace,
         status: u16,
     ) -> Self {
         let host = target::host(request.version, &request.uri, &request.headers);
@@ -52,7 +52,7 @@ impl AccessRecord {
             started_us: trace.started_us,
             first_byte_us: trace.first_byte_us,
             status,
-            service: trace.service.to_string(),
+            service: trace.service.clone(),
             replica: trace.replica,
             attempts: trace.attempts,
         }
@@ -88,11 +88,11 @@ impl AccessRecord {
 
 /// The routing and timing data collected for a request.
 #[derive(Default)]
-pub(crate) struct RequestTrace<'a> {
+pub(crate) struct RequestTrace {
     pub(crate) started_us: u64,
     pub(crate) first_byte_us: u64,
-    pub(crate) service: &'a str,
-    pub(crate) stats: Option<&'a RouteStats>,
+    pub(crate) service: String,
+    pub(crate) stats: Option<Arc<RouteStats>>,
     pub(crate) replica: Option<ReplicaId>,
     pub(crate) attempts: u32,
 }

@@ -7,21 +7,26 @@
 //! | the connection broke before a response | only safe or idempotent requests without a body (RFC 9110, 9.2.2) |
 //! | the response timed out | never: the request may be in progress |
 
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
 use std::time::Duration;
 
-use gantry_model::ReplicaId;
-use gantry_model::spec::UpstreamProtocol;
+use gantry_model::spec::{INGRESS_RETRIES, IngressRule, UpstreamProtocol};
+use gantry_model::{DurationMs, ReplicaId};
 use hyper::header::{CONTENT_LENGTH, HeaderValue};
 use hyper::{Request, Response, Uri, Version};
+use tokio::time::Sleep;
 
+use crate::backends::Backend;
 use crate::headers::{self, Outgoing};
 use crate::http1::{Connection, ExchangeError, Timeouts};
 use crate::limits::Limits;
 use crate::request_body::{BodyError, BodyProgress, ClientBody};
-use crate::response_body::ReplicaBody;
-use crate::routing::{BackendHint, MatchedRoute};
+use crate::response_body::{ReplicaBody, ServerBody};
+use crate::routing::BackendHint;
 use crate::upstream::{ConnectError, Lease, Upstream, micros};
 use crate::with_source;
 use crate::worker::Worker;
@@ -29,12 +34,18 @@ use crate::worker::Worker;
 /// The reason why there is no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ForwardError {
+    #[error("the rule has changed")]
+    Outdated,
+    #[error("the route has no valid backend")]
+    NoBackend,
     #[error("no replica is ready")]
     NoReplica,
     #[error("the frontend does not have the port of this route")]
     NoPort,
     #[error("no replica is reachable")]
     Unreachable,
+    #[error("the TLS handshake with the replica failed")]
+    Tls,
     #[error("the external name has an address that a cluster admin must allow: gantry cluster update --allow-address")]
     Forbidden,
     #[error("the replica closed the connection before responding")]
@@ -49,24 +60,63 @@ pub(crate) enum ForwardError {
 pub(crate) struct Forwarded {
     pub(crate) response: Response<ReplicaBody>,
     pub(crate) lease: Lease,
-    pub(crate) attempts: u32,
+    /// When the response must be complete.
+    pub(crate) deadline: Option<Pin<Box<Sleep>>>,
 }
 
-/// The routing state of a request.
-pub(crate) struct RequestContext<'a> {
-    pub(crate) host: &'a str,
-    /// The path that is matched against rules.
-    pub(crate) path: &'a str,
+impl Forwarded {
+    pub(crate) fn into_response(self) -> Response<ServerBody> {
+        let mut response = self.response.map(|body| ServerBody::from_replica(body, self.lease));
+        response.body_mut().set_deadline(self.deadline);
+        response
+    }
+}
+
+/// The retries and timeouts of a request.
+#[derive(Clone, Copy)]
+pub(crate) struct Policy {
+    retries: u32,
+    /// From the end of the request to the start of the response.
+    response_timeout: Duration,
+    /// For one attempt with its whole response.
+    attempt_timeout: Option<Duration>,
+    /// When the whole response must be complete.
+    deadline_us: Option<u64>,
+}
+
+impl Policy {
+    pub(crate) fn of(rule: &IngressRule, started_us: u64) -> Self {
+        let enabled =
+            |timeout: Option<DurationMs>| timeout.map(DurationMs::to_std).filter(|timeout| !timeout.is_zero());
+        Self {
+            retries: rule.retries,
+            response_timeout: enabled(Some(rule.timeout)).unwrap_or(Duration::MAX),
+            attempt_timeout: enabled(rule.backend_timeout),
+            deadline_us: enabled(rule.request_timeout).map(|timeout| started_us.saturating_add(micros(timeout))),
+        }
+    }
+
+    /// Returns the time for an attempt that starts now.
+    fn time_left(&self, now_us: u64) -> Option<Duration> {
+        let left = |deadline_us: u64| Duration::from_micros(deadline_us.saturating_sub(now_us));
+        self.deadline_us.map(left).into_iter().chain(self.attempt_timeout).min()
+    }
+}
+
+/// Where and how to send a request.
+pub(crate) struct Forwarding<'a> {
+    pub(crate) backend: &'a Backend,
+    pub(crate) request: &'a Outgoing<'a>,
+    pub(crate) policy: Policy,
     pub(crate) sticky: Option<ReplicaId>,
-    /// The route that the request initially matched.
-    pub(crate) matched: MatchedRoute<'a>,
-    pub(crate) started_us: u64,
+    /// Returns whether the request still belongs to the rule with this backend.
+    pub(crate) is_current: &'a dyn Fn() -> bool,
 }
 
 /// The reason why an attempt failed.
-enum AttemptError {
-    /// Nothing was written: the replica is unreachable.
-    Unreachable,
+pub(crate) enum AttemptError {
+    /// Nothing was written: the replica is unreachable. The error is for the last attempt.
+    Unreachable(ForwardError),
     /// Nothing was written: the connection was closed or the upstream was removed.
     Stale,
     /// The request may have been partly or fully written.
@@ -74,94 +124,142 @@ enum AttemptError {
     Failed(ForwardError),
 }
 
-/// Sends a request to a replica of its current route.
+/// Sends a request of the ingress itself, which has no body. `timeout` covers the whole response.
+pub(crate) async fn subrequest(
+    worker: &Worker,
+    backend: &Backend,
+    request: &Outgoing<'_>,
+    timeout: Duration,
+) -> Result<Response<ServerBody>, ForwardError> {
+    let policy = Policy {
+        retries: INGRESS_RETRIES,
+        response_timeout: timeout,
+        attempt_timeout: None,
+        deadline_us: Some((worker.clock)().saturating_add(micros(timeout))),
+    };
+    let forwarding = Forwarding {
+        backend,
+        request,
+        policy,
+        sticky: None,
+        is_current: &|| true,
+    };
+    let forwarded = forward(worker, &forwarding, &mut ClientBody::Empty, &mut Vec::new()).await?;
+    Ok(forwarded.into_response())
+}
+
+/// Sends a request to a replica of a backend, and adds the replicas that it retries after to `tried`. After
+/// [`ForwardError::Outdated`], the body is unread and the request may be sent elsewhere.
 pub(crate) async fn forward(
     worker: &Worker,
-    context: &RequestContext<'_>,
-    request: &Outgoing<'_>,
-    mut body: ClientBody,
+    forwarding: &Forwarding<'_>,
+    body: &mut ClientBody,
+    tried: &mut Vec<ReplicaId>,
 ) -> Result<Forwarded, ForwardError> {
+    let Forwarding { backend, request, .. } = *forwarding;
     let limits = &worker.common.limits;
     let is_retryable = matches!(body, ClientBody::Empty) && request.parts.method.is_idempotent();
-    let mut matched = context.matched;
-    let mut now_us = context.started_us;
-    let mut tried = Vec::new();
-    let mut attempts = 1;
-    let mut routing;
     loop {
+        if !(forwarding.is_current)() {
+            return Err(ForwardError::Outdated);
+        }
+        let now_us = (worker.clock)();
+        let time_left = forwarding.policy.time_left(now_us);
+        if time_left == Some(Duration::ZERO) {
+            return Err(ForwardError::TimedOut);
+        }
         let hint = BackendHint {
-            sticky: context.sticky,
-            tried: &tried,
+            sticky: forwarding.sticky,
+            tried,
             now_us,
         };
-        // If all replicas have been tried, one of them may have recovered.
-        let any_replica = || matched.balancer.pick(BackendHint { tried: &[], ..hint });
-        let upstream = matched.balancer.pick(hint).or_else(any_replica);
-        let Some(upstream) = upstream else {
-            return Err(match matched.route.rule.port {
-                Some(_) => ForwardError::NoReplica,
-                None => ForwardError::NoPort,
-            });
-        };
+        let upstream = pick(worker, backend, hint)?;
         let lease = Lease::new(Rc::clone(&upstream), Rc::clone(&worker.clock), limits.idle_per_replica);
         let attempt = Attempt {
             upstream: &upstream,
             request,
             limits,
-            timeout: matched.route.rule.timeout.to_std(),
+            timeout: forwarding.policy.response_timeout,
             is_retryable,
             now_us,
         };
-        let result = match upstream.protocol {
-            UpstreamProtocol::Http => attempt.send_http1(&mut body).await,
-            UpstreamProtocol::H2c => Box::pin(attempt.send_http2(&mut body)).await,
-        };
-        let failure = match result {
+        let mut deadline = time_left.map(|left| Box::pin(tokio::time::sleep(left)));
+        let failure = match until(&mut deadline, pin!(attempt.send(body))).await {
             Ok(response) => {
                 return Ok(Forwarded {
                     response,
                     lease,
-                    attempts,
+                    deadline,
                 });
             }
             Err(failure) => failure,
         };
-        now_us = (worker.clock)();
-        if matches!(failure, AttemptError::Unreachable) {
-            upstream.cool_down_until(now_us.saturating_add(micros(limits.failure_cooldown)));
+        if matches!(failure, AttemptError::Unreachable(_)) {
+            upstream.cool_down_until((worker.clock)().saturating_add(micros(limits.failure_cooldown)));
         }
-        let is_last = attempts > matched.route.rule.retries;
+        let is_last = tried.len() >= forwarding.policy.retries as usize;
         match failure {
             AttemptError::Stale => {}
             AttemptError::Failed(error) => return Err(error),
-            AttemptError::Unreachable if is_last => return Err(ForwardError::Unreachable),
+            AttemptError::Unreachable(error) if is_last => return Err(error),
             AttemptError::Lost if is_last || !is_retryable => return Err(ForwardError::Broken),
-            AttemptError::Unreachable | AttemptError::Lost => {
-                matched.stats.retries.fetch_add(1, Relaxed);
+            AttemptError::Unreachable(_) | AttemptError::Lost => {
+                backend.stats.retries.fetch_add(1, Relaxed);
                 tried.push(upstream.replica());
-                attempts += 1;
             }
         }
-        routing = Rc::clone(&worker.routing.borrow());
-        matched = routing
-            .find(context.host, context.path)
-            .ok_or(ForwardError::NoReplica)?;
     }
+}
+
+fn pick(worker: &Worker, backend: &Backend, hint: BackendHint<'_>) -> Result<Rc<Upstream>, ForwardError> {
+    let pool = worker.routing.pool(backend).ok_or(ForwardError::NoBackend)?;
+    // If all replicas have been tried, one of them may have recovered.
+    match pool
+        .pick(hint)
+        .or_else(|| pool.pick(BackendHint { tried: &[], ..hint }))
+    {
+        Some(upstream) => Ok(upstream),
+        None if pool.has_port => Err(ForwardError::NoReplica),
+        None => Err(ForwardError::NoPort),
+    }
+}
+
+/// Waits for an attempt, at most until a deadline.
+async fn until<T>(
+    deadline: &mut Option<Pin<Box<Sleep>>>,
+    mut attempt: Pin<&mut impl Future<Output = Result<T, AttemptError>>>,
+) -> Result<T, AttemptError> {
+    let poll = |context: &mut std::task::Context<'_>| match (attempt.as_mut().poll(context), deadline.as_mut()) {
+        (Poll::Pending, Some(deadline)) => {
+            let expired = deadline.as_mut().poll(context);
+            expired.map(|()| Err(AttemptError::Failed(ForwardError::TimedOut)))
+        }
+        (polled, _) => polled,
+    };
+    poll_fn(poll).await
 }
 
 /// One attempt to send a request to a replica. The body is consumed only once something is written.
 ///
 /// Rarely awaited futures are boxed, so that they do not enlarge the future of every request.
-struct Attempt<'a> {
-    upstream: &'a Upstream,
-    request: &'a Outgoing<'a>,
-    limits: &'a Limits,
-    timeout: Duration,
-    is_retryable: bool,
-    now_us: u64,
+pub(crate) struct Attempt<'a> {
+    pub(crate) upstream: &'a Upstream,
+    pub(crate) request: &'a Outgoing<'a>,
+    pub(crate) limits: &'a Limits,
+    /// From the end of the request to the start of the response.
+    pub(crate) timeout: Duration,
+    pub(crate) is_retryable: bool,
+    pub(crate) now_us: u64,
 }
 
 impl Attempt<'_> {
+    pub(crate) async fn send(&self, body: &mut ClientBody) -> Result<Response<ReplicaBody>, AttemptError> {
+        match self.upstream.protocol {
+            UpstreamProtocol::Http => self.send_http1(body).await,
+            UpstreamProtocol::H2c => Box::pin(self.send_http2(body)).await,
+        }
+    }
+
     async fn send_http1(&self, body: &mut ClientBody) -> Result<Response<ReplicaBody>, AttemptError> {
         let connection = match self.take_keep_alive() {
             Some(connection) => connection,
@@ -206,7 +304,11 @@ impl Attempt<'_> {
             return Err(AttemptError::Stale);
         }
         let progress = body.progress();
-        let pending = sender.try_send_request(http2_request(self.request, std::mem::take(body)));
+        let pending = sender.try_send_request(http2_request(
+            self.request,
+            self.upstream.scheme(),
+            std::mem::take(body),
+        ));
         let mut error = match self.await_response(pending, progress.as_deref()).await? {
             Ok(mut response) => {
                 headers::strip(response.headers_mut());
@@ -228,7 +330,7 @@ impl Attempt<'_> {
         pending: impl Future<Output = T>,
         progress: Option<&BodyProgress>,
     ) -> Result<T, AttemptError> {
-        let mut pending = std::pin::pin!(pending);
+        let mut pending = pin!(pending);
         loop {
             let was_sent = progress.is_none_or(|progress| progress.ended.get());
             match tokio::time::timeout(self.timeout, pending.as_mut()).await {
@@ -241,22 +343,27 @@ impl Attempt<'_> {
 
     fn unreachable(&self, error: &ConnectError) -> AttemptError {
         let replica = self.upstream.replica();
-        let address = self.upstream.backend.address;
-        tracing::debug!(%error, %replica, %address, "failed to connect to replica");
+        let address = self.upstream.address.address;
+        tracing::debug!(error = with_source(error), %replica, %address, "failed to connect to replica");
         if matches!(error, ConnectError::Forbidden(_)) {
             return AttemptError::Failed(ForwardError::Forbidden);
         }
-        AttemptError::Unreachable
+        let is_tls = matches!(error, ConnectError::Tls(_));
+        AttemptError::Unreachable(if is_tls {
+            ForwardError::Tls
+        } else {
+            ForwardError::Unreachable
+        })
     }
 }
 
 /// Builds an HTTP/2 request, which carries the host in `:authority` (RFC 9113, 8.3.1).
-fn http2_request(outgoing: &Outgoing<'_>, body: ClientBody) -> Request<ClientBody> {
+fn http2_request(outgoing: &Outgoing<'_>, scheme: &str, body: ClientBody) -> Request<ClientBody> {
     let mut headers = outgoing.headers();
     if outgoing.implies_body() && matches!(body, ClientBody::Empty) {
         headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
-    let uri = Uri::builder().scheme("http").authority(outgoing.host());
+    let uri = Uri::builder().scheme(scheme).authority(outgoing.host());
     let uri = uri.path_and_query(outgoing.target().concat()).build();
     let mut request = Request::new(body);
     *request.method_mut() = outgoing.parts.method.clone();

@@ -1,8 +1,8 @@
 //! Recognizes gRPC calls and the boundaries of their messages, between which a stream may be idle. Messages are not decoded.
 
-use hyper::Version;
 use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
+use hyper::{StatusCode, Version};
 
 /// A message starts with a compression flag and a four-byte length.
 const HEADER_BYTES: u8 = 5;
@@ -17,6 +17,27 @@ pub(crate) fn is_call(request: &Parts) -> bool {
             .strip_prefix(b"application/grpc")
     };
     request.version == Version::HTTP_2 && matches!(suffix(), Some([] | [b'+' | b';', ..]))
+}
+
+/// Returns the gRPC status code for an error of the ingress itself, or `None` for other responses.
+pub(crate) const fn status_code(status: StatusCode) -> Option<u16> {
+    const DEADLINE_EXCEEDED: u16 = 4;
+    const PERMISSION_DENIED: u16 = 7;
+    const RESOURCE_EXHAUSTED: u16 = 8;
+    const UNIMPLEMENTED: u16 = 12;
+    const INTERNAL: u16 = 13;
+    const UNAVAILABLE: u16 = 14;
+    const UNAUTHENTICATED: u16 = 16;
+    Some(match status.as_u16() {
+        ..400 => return None,
+        400 => INTERNAL,
+        401 => UNAUTHENTICATED,
+        403 => PERMISSION_DENIED,
+        404 => UNIMPLEMENTED,
+        408 | 504 => DEADLINE_EXCEEDED,
+        413 | 429 => RESOURCE_EXHAUSTED,
+        _ => UNAVAILABLE,
+    })
 }
 
 /// The position in a stream of messages.

@@ -1,4 +1,4 @@
-//! A node's HTTP ingress: routes external requests to service replicas by host and path.
+//! A node's HTTP ingress: routes external requests and connections to replicas.
 //!
 //! ```text
 //!   table ─ apply ─→ every worker ─ acknowledged
@@ -22,27 +22,37 @@
 mod access_log;
 mod access_record;
 mod backend_tls;
+mod backends;
 mod certificates;
 mod client;
 mod connection;
 mod context;
+mod cors;
+mod edits;
 mod event_loop;
+mod filters;
 mod forward;
 mod grpc;
 mod headers;
 mod http1;
+mod index;
 mod ingress;
 mod limits;
 mod listener;
+mod mirror;
 mod peek;
 mod port;
 pub mod process;
 mod proxy_protocol;
 mod relay;
+mod reply;
 mod request;
 mod request_body;
 mod response_body;
 mod routing;
+#[cfg(any(test, feature = "fuzzing"))]
+mod routing_check;
+mod rule;
 mod scope;
 mod server_tls;
 mod slots;
@@ -63,9 +73,11 @@ pub use certificates::{CertificateError, Certificates};
 pub use http1::fuzzing;
 pub use ingress::{Config, Ingress, IngressError};
 pub use limits::Limits;
-pub use snapshot::{IngressSnapshot, SnapshotDelta};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use routing_check::check_routing;
+pub use snapshot::{IngressSnapshot, SnapshotDelta, external_name};
 pub use stats::{LATENCY_BOUNDS_US, Report, ResponseCounts, RouteReport};
-pub use table::{Backend, Route, Table};
+pub use table::Table;
 
 /// Formats an error and its source on one line.
 #[must_use]

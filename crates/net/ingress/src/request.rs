@@ -1,27 +1,38 @@
-//! Handles one request: routing, forwarding and logging.
+//! Handles one request: routing, the rule's filters, forwarding and logging.
+//!
+//! **Invariant:** a request is forwarded only by the rule that has admitted it. If its rule changes before a replica has received it,
+//! the request starts over with the new table. Filters therefore never modify the request itself.
 
+use std::fmt::Write as _;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use gantry_model::spec::{IngressRedirect, IngressRule, UpstreamProtocol};
-use hyper::body::{Body as _, Incoming};
-use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, UPGRADE};
+use gantry_model::ReplicaId;
+use gantry_model::spec::{Redirect, Scheme, UpstreamProtocol};
+use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONNECTION, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, UPGRADE};
 use hyper::http::request::Parts;
+use hyper::http::uri::Authority;
 use hyper::{Method, Response, StatusCode, Version};
 
 use crate::access_record::{AccessRecord, RequestTrace};
+use crate::backends::Backend;
 use crate::client::{Client, InFlight};
-use crate::forward::{ForwardError, Forwarded, RequestContext, forward};
-use crate::grpc;
-use crate::headers::{self, ClientInfo, Outgoing};
-use crate::request_body::{BodyError, BodyLimits, ClientBody};
+use crate::edits::HeaderEdits;
+use crate::forward::{ForwardError, Forwarded, Forwarding, Policy, forward};
+use crate::headers::{self, Outgoing};
+use crate::reply::{self, text};
+use crate::request_body::{BodyError, ClientBody};
 use crate::response_body::{ReplicaBody, ServerBody};
-use crate::routing::Routing;
+use crate::rule::Rule;
+use crate::scope::Scope;
 use crate::stats::RouteStats;
-use crate::target::{self, TargetError};
-use crate::upgrade;
+use crate::table::Table;
+use crate::target::{self, Target, TargetError};
 use crate::worker::Worker;
+use crate::{cors, grpc, mirror, upgrade};
 
 /// Handles a request. Always produces a response.
 pub(crate) async fn handle(
@@ -31,137 +42,315 @@ pub(crate) async fn handle(
     body: Incoming,
 ) -> Response<ServerBody> {
     let in_flight = InFlight::new(client);
-    let routing = Rc::clone(&worker.routing.borrow());
-    let mut trace = RequestTrace {
-        started_us: (worker.clock)(),
-        ..RequestTrace::default()
+    headers::normalize(&mut request.headers);
+    let upgrade = UpgradeRequest::of(request);
+    let mut progress = Progress {
+        trace: RequestTrace {
+            started_us: (worker.clock)(),
+            ..RequestTrace::default()
+        },
+        body: ClientBody::new(body, worker.common.limits.body_timeout, client),
+        upgrade,
+        tried: Vec::new(),
+        is_mirrored: false,
     };
-    let routed = route(worker, client, (request, body), &routing, &mut trace).await;
+    let routed = route(worker, client, request, &mut progress).await;
     let mut response = routed.unwrap_or_else(|error| bad_request(request, error));
-    response.body_mut().hold(in_flight);
-    trace.first_byte_us = (worker.clock)();
     let status = response.status().as_u16();
-    match trace.stats {
+    if status >= 400 && grpc::is_call(request) {
+        reply::translate_to_grpc(&mut response);
+    }
+    response.body_mut().hold(in_flight);
+    let trace = &mut progress.trace;
+    trace.first_byte_us = (worker.clock)();
+    match &trace.stats {
         Some(stats) => stats.record_response(status, trace.first_byte_us.saturating_sub(trace.started_us)),
         None => drop(worker.common.unrouted.fetch_add(1, Relaxed)),
     }
     if worker.common.log.is_some() {
-        let record = AccessRecord::new(&worker.common, client, request, &trace, status);
+        let record = AccessRecord::new(&worker.common, client, request, trace, status);
         response.body_mut().record(Box::new(record));
     }
     response
 }
 
-async fn route<'a>(
-    worker: &Worker,
-    client: &Rc<Client>,
-    (request, body): (&mut Parts, Incoming),
-    routing: &'a Routing,
-    trace: &mut RequestTrace<'a>,
-) -> Result<Response<ServerBody>, TargetError> {
-    headers::normalize(&mut request.headers);
-    let upgrade_request = UpgradeRequest::of(request);
-    let host = target::host(request.version, &request.uri, &request.headers)?;
-    let path = target::path(request.uri.path())?;
-    if let Some(handle) = routing.challenge(&host, &path) {
-        return Ok(Response::new(ServerBody::text(Bytes::from(handle.to_string()))));
-    }
-    let Some(matched) = routing.find(&host, &path) else {
-        return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
-    };
-    trace.service = &matched.route.service;
-    trace.stats = Some(matched.stats.as_ref());
-    let rule = &matched.route.rule;
-    let client_info = headers::client_info(&request.headers, &client.origin, &worker.common.trusted);
-    if let Some(own) = local_response(worker, client, request, rule, (&host, client_info)) {
-        return Ok(own);
-    }
-    let body_max = rule.body_max.map_or(u64::MAX, |most| most.0);
-    if body.size_hint().lower() > body_max {
-        return Ok(error_response(&ForwardError::Body(BodyError::TooLarge)));
-    }
-    let limits = BodyLimits {
-        bytes_max: body_max,
-        idle_timeout: worker.common.limits.body_timeout,
-        is_grpc: rule.protocol == UpstreamProtocol::H2c && grpc::is_call(request),
-    };
-    let body = ClientBody::new(body, limits, client);
-    let progress = body.progress();
-    let sticky = rule.sticky.as_deref();
-    let context = RequestContext {
-        host: &host,
-        path: &path,
-        sticky: sticky.and_then(|name| headers::cookie(&request.headers, name)?.parse().ok()),
-        matched,
-        started_us: trace.started_us,
-    };
-    let outgoing = Outgoing {
-        parts: request,
-        origin: &client.origin,
-        client_info,
-        upgrade: upgrade_request.as_ref().map(|upgrade_request| &upgrade_request.to),
-    };
-    let mut response = match forward(worker, &context, &outgoing, body).await {
-        Ok(handle) => {
-            trace.replica = Some(handle.lease.replica());
-            trace.attempts = handle.attempts;
-            finish(client, client_info, handle, &context, upgrade_request)
-        }
-        Err(error) => {
-            matched.stats.unserved.fetch_add(1, Relaxed);
-            tracing::debug!(%error, host = context.host, path = context.path, "failed to proxy request");
-            error_response(&error)
-        }
-    };
-    if let Some(progress) = progress {
-        response.body_mut().report_to(progress);
-    }
-    Ok(response)
+/// The state of a request that outlasts a change of its rule.
+struct Progress {
+    trace: RequestTrace,
+    body: ClientBody,
+    upgrade: Option<UpgradeRequest>,
+    /// The replicas that have failed.
+    tried: Vec<ReplicaId>,
+    is_mirrored: bool,
 }
 
-/// Returns a response that is generated without contacting a replica, if one applies.
-fn local_response(
+async fn route(
     worker: &Worker,
-    client: &Client,
-    request: &Parts,
-    rule: &IngressRule,
-    (host, client_info): (&str, ClientInfo),
-) -> Option<Response<ServerBody>> {
-    if client.origin.is_https {
-        // The connection was opened for another host. The client must open one with the right certificate.
-        let own = worker.common.certificates.0.load().pattern(host);
-        if own != client.certificate {
-            return Some(text(
+    client: &Rc<Client>,
+    parts: &Parts,
+    progress: &mut Progress,
+) -> Result<Response<ServerBody>, TargetError> {
+    let host = target::host(parts.version, &parts.uri, &parts.headers)?;
+    let path = target::path(&parts.uri)?;
+    let protocol = progress.upgrade.as_ref().map(|upgrade| upgrade.to.clone());
+    let client_info = headers::client_info(&parts.headers, &client.origin, &worker.common.trusted);
+    let request = Outgoing {
+        path: &path,
+        upgrade: protocol.as_ref(),
+        ..Outgoing::new(parts, &client.origin, client_info)
+    };
+    let target = Target {
+        parts,
+        host: &host,
+        path: &path,
+    };
+    loop {
+        let table = worker.routing.table();
+        if let Some(answer) = table.challenge(&host, &path) {
+            return Ok(Response::new(ServerBody::text(Bytes::from(answer.to_string()))));
+        }
+        let scope = client.scope(&host);
+        if scope.is_misdirected {
+            return Ok(text(
                 StatusCode::MISDIRECTED_REQUEST,
-                "this host uses a different certificate",
+                "this host needs another connection",
             ));
         }
+        let Some(rule) = table.route(&scope, &target)? else {
+            return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
+        };
+        let matched = Matched {
+            worker,
+            client,
+            table: &table,
+            scope: &scope,
+            rule,
+            target: &target,
+            request: &request,
+        };
+        if let Some(mut response) = matched.respond(progress).await {
+            if let Some(filters) = &rule.filters {
+                if let Some(cors) = &rule.spec.filters.cors {
+                    cors::apply(cors, parts, response.headers_mut());
+                }
+                filters.response_headers.apply(response.headers_mut());
+            }
+            return Ok(response);
+        }
     }
-    let origin = match &rule.redirect {
-        Some(IngressRedirect::Https) if !client_info.is_https => Some(match worker.common.https_port {
-            // The HTTPS port of a trusted upstream proxy is unknown.
-            Some(port) if !client.origin.is_trusted => format!("https://{host}:{port}"),
-            Some(_) | None => format!("https://{host}"),
-        }),
-        Some(IngressRedirect::To(origin)) => Some(origin.clone()),
-        Some(IngressRedirect::Https) | None => None,
-    };
-    if let Some(origin) = origin {
-        let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
-        let location = HeaderValue::from_str(&format!("{origin}{path}"));
-        let mut response = text(StatusCode::PERMANENT_REDIRECT, "");
-        response.headers_mut().insert(LOCATION, location.ok()?);
-        return Some(response);
+}
+
+/// A request and its rule.
+struct Matched<'a> {
+    worker: &'a Worker,
+    client: &'a Rc<Client>,
+    table: &'a Rc<Table>,
+    scope: &'a Scope,
+    rule: &'a Arc<Rule>,
+    target: &'a Target<'a>,
+    /// The request before any rewrite.
+    request: &'a Outgoing<'a>,
+}
+
+impl Matched<'_> {
+    /// Takes the steps that [`gantry_model::spec::IngressRule`] lists. Returns `None` if the request must start over.
+    async fn respond(&self, progress: &mut Progress) -> Option<Response<ServerBody>> {
+        let spec = &self.rule.spec;
+        if let Some(response) = self.refusal().or_else(|| self.https_redirect()) {
+            return Some(self.own(response, progress));
+        }
+        if spec.filters.cors.is_some() && cors::is_preflight(self.request.parts) {
+            return Some(self.own(text(StatusCode::NO_CONTENT, ""), progress));
+        }
+        self.serve(HeaderEdits::none(), progress).await
     }
-    if request.method == Method::CONNECT {
+
+    /// Redirects or forwards a request that the protections have admitted with these edits.
+    async fn serve(&self, edits: &HeaderEdits, progress: &mut Progress) -> Option<Response<ServerBody>> {
+        let Rule { spec, filters, .. } = &**self.rule;
+        if let Some(response) = self.redirect() {
+            return Some(self.own(response, progress));
+        }
+        if let Err(error) = progress.body.limit(spec.body_max.map_or(u64::MAX, |most| most.0)) {
+            return Some(self.own(error_response(&ForwardError::Body(error)), progress));
+        }
+        let rewritten = match filters
+            .as_ref()
+            .map(|filters| filters.rewrite(spec, self.request))
+            .transpose()
+        {
+            Ok(rewritten) => rewritten,
+            Err(error) => return Some(self.own(bad_request(self.request.parts, error.into()), progress)),
+        };
+        let sticky = spec.sticky.as_ref();
+        let sticky = sticky.and_then(|cookie| headers::cookie(&self.request.parts.headers, &cookie.name)?.parse().ok());
+        let backend = self.choose_backend(sticky);
+        let mut request = *self.request;
+        request.edits = [edits, HeaderEdits::none(), &backend.request_headers];
+        if let Some((filters, (path, query))) = filters.as_ref().zip(rewritten.as_ref()) {
+            request.path = path;
+            request.query = *query;
+            request.host_override = spec.filters.rewrite_host.as_deref();
+            request.edits[1] = &filters.request_headers;
+            if request.upgrade.is_none() && !std::mem::replace(&mut progress.is_mirrored, true) {
+                for mirror in filters.mirrors.iter().filter(|mirror| mirror.takes_next()) {
+                    mirror::start(self.worker, &mirror.backend, &request, &mut progress.body);
+                }
+            }
+        }
+        let forwarding = Forwarding {
+            backend,
+            request: &request,
+            policy: Policy::of(spec, progress.trace.started_us),
+            sticky,
+            is_current: &|| self.is_current(),
+        };
+        self.proxy(&forwarding, progress).await
+    }
+
+    async fn proxy(&self, forwarding: &Forwarding<'_>, progress: &mut Progress) -> Option<Response<ServerBody>> {
+        let backend = forwarding.backend;
+        let protocol = backend.destination.as_ref().map(|destination| destination.protocol);
+        if protocol == Some(UpstreamProtocol::H2c) && grpc::is_call(self.request.parts) {
+            progress.body.expect_grpc();
+        }
+        let body_progress = progress.body.progress();
+        let mut response = match forward(self.worker, forwarding, &mut progress.body, &mut progress.tried).await {
+            Ok(forwarded) => {
+                progress.trace.replica = Some(forwarded.lease.replica());
+                progress.trace.attempts = u32::try_from(progress.tried.len() + 1).unwrap_or(u32::MAX);
+                self.finish(forwarded, forwarding, progress.upgrade.take())
+            }
+            Err(ForwardError::Outdated) => return None,
+            Err(error) => {
+                backend.stats.unserved.fetch_add(1, Relaxed);
+                tracing::debug!(%error, host = self.target.host, path = self.target.path, "failed to proxy request");
+                error_response(&error)
+            }
+        };
+        if let Some(body_progress) = body_progress {
+            response.body_mut().report_to(body_progress);
+        }
+        self.count_for(backend, &mut progress.trace);
+        Some(response)
+    }
+
+    /// Returns whether the worker's current table has the same rule for the request.
+    fn is_current(&self) -> bool {
+        let table = self.worker.routing.table();
+        let found = || table.route(self.scope, self.target).ok().flatten();
+        Rc::ptr_eq(&table, self.table) || found().is_some_and(|rule| Arc::ptr_eq(rule, self.rule))
+    }
+
+    /// Returns the backend that has the client's replica, or else the next one by weight.
+    fn choose_backend(&self, sticky: Option<ReplicaId>) -> &Backend {
+        let backends = &self.rule.backends;
+        let own = sticky.filter(|_| backends.all().len() > 1).and_then(|replica| {
+            let has_replica = |backend: &&Backend| {
+                self.worker
+                    .routing
+                    .pool(backend)
+                    .is_some_and(|pool| pool.contains(replica))
+            };
+            backends.all().iter().find(has_replica)
+        });
+        own.unwrap_or_else(|| backends.next())
+    }
+
+    /// Counts a response that the rule gives without a backend.
+    fn own(&self, response: Response<ServerBody>, progress: &mut Progress) -> Response<ServerBody> {
+        self.count_for(self.rule.backends.first(), &mut progress.trace);
+        response
+    }
+
+    fn count_for(&self, backend: &Backend, trace: &mut RequestTrace) {
+        trace.stats = Some(Arc::clone(&backend.stats));
+        if self.worker.common.log.is_some() {
+            trace.service = self.table.service_of(backend);
+        }
+    }
+
+    fn refusal(&self) -> Option<Response<ServerBody>> {
+        if let Some(status) = self.rule.refusal {
+            return Some(text(status, "this route is not served: see gantry explain"));
+        }
+        if self.request.parts.method != Method::CONNECT {
+            return None;
+        }
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported");
-        response.headers_mut().insert(
-            ALLOW,
-            HeaderValue::from_static("GET, HEAD, POST, PUT, DELETE, PATCH, OPTIONS"),
-        );
-        return Some(response);
+        let methods = HeaderValue::from_static("GET, HEAD, POST, PUT, DELETE, PATCH, OPTIONS");
+        response.headers_mut().insert(ALLOW, methods);
+        Some(response)
     }
-    None
+
+    fn https_redirect(&self) -> Option<Response<ServerBody>> {
+        if !self.rule.spec.filters.requires_https || self.request.client_info.is_https {
+            return None;
+        }
+        // The HTTPS port of a gateway or of a trusted proxy is unknown.
+        let is_own_port = !self.rule.setting.is_attached && !self.client.origin.is_trusted;
+        let redirect = Redirect {
+            scheme: Some(Scheme::Https),
+            port: self.worker.common.https_port.filter(|_| is_own_port),
+            ..Redirect::with_status(308)
+        };
+        let origin = redirect.origin(Scheme::Http, self.target.host, Scheme::Http.default_port());
+        Some(redirection(redirect.status, origin + &self.request.target().concat()))
+    }
+
+    fn redirect(&self) -> Option<Response<ServerBody>> {
+        let port = || {
+            // The port of the connection does not apply if a trusted proxy has changed the scheme.
+            let is_direct = self.request.client_info.is_https == self.client.origin.is_https;
+            match &self.scope.listener {
+                Some(listener) if self.rule.setting.is_attached && is_direct => Some(listener.port),
+                Some(_) | None => Authority::try_from(self.request.original_host()).ok()?.port_u16(),
+            }
+        };
+        let filters = self.rule.filters.as_ref()?;
+        let (status, location) = filters.redirect(&self.rule.spec, self.request, self.target.host, port)?;
+        Some(redirection(status, location))
+    }
+
+    /// Builds the response for the client.
+    fn finish(
+        &self,
+        forwarded: Forwarded,
+        forwarding: &Forwarding<'_>,
+        upgrade: Option<UpgradeRequest>,
+    ) -> Response<ServerBody> {
+        let replica = forwarded.lease.replica();
+        let mut response = if forwarded.response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let joined = upgrade.and_then(|upgrade| upgrade.join(self.client, forwarded, &forwarding.backend.stats));
+            // The client did not request an upgrade.
+            joined.unwrap_or_else(|| error_response(&ForwardError::Broken))
+        } else {
+            forwarded.into_response()
+        };
+        *response.version_mut() = Version::HTTP_11;
+        forwarding.backend.response_headers.apply(response.headers_mut());
+        if forwarding.sticky != Some(replica)
+            && let Some(cookie) = self.sticky_cookie(replica)
+        {
+            response.headers_mut().append(SET_COOKIE, cookie);
+        }
+        response
+    }
+
+    fn sticky_cookie(&self, replica: ReplicaId) -> Option<HeaderValue> {
+        let sticky = self.rule.spec.sticky.as_ref()?;
+        let path = sticky.path.as_deref().unwrap_or(self.rule.spec.path.directory());
+        let secure = if self.request.client_info.is_https {
+            "; Secure"
+        } else {
+            ""
+        };
+        let mut cookie = format!("{}={replica}; Path={path}; HttpOnly; SameSite=Lax{secure}", sticky.name);
+        if let Some(age) = sticky.max_age {
+            write!(cookie, "; Max-Age={}", age.to_std().as_secs()).ok()?;
+        }
+        HeaderValue::try_from(cookie).ok()
+    }
 }
 
 /// A protocol upgrade request.
@@ -197,36 +386,12 @@ impl UpgradeRequest {
     }
 }
 
-/// Builds the response for the client.
-fn finish(
-    client: &Rc<Client>,
-    client_info: ClientInfo,
-    handle: Forwarded,
-    context: &RequestContext<'_>,
-    upgrade_request: Option<UpgradeRequest>,
-) -> Response<ServerBody> {
-    let rule = &context.matched.route.rule;
-    let replica = handle.lease.replica();
-    let mut response = if handle.response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let joined =
-            upgrade_request.and_then(|upgrade_request| upgrade_request.join(client, handle, context.matched.stats));
-        // The client did not request an upgrade.
-        joined.unwrap_or_else(|| error_response(&ForwardError::Broken))
-    } else {
-        handle.response.map(|body| ServerBody::from_replica(body, handle.lease))
+fn redirection(status: u16, location: String) -> Response<ServerBody> {
+    let (Ok(status), Ok(location)) = (StatusCode::from_u16(status), HeaderValue::try_from(location)) else {
+        return text(StatusCode::INTERNAL_SERVER_ERROR, "the route's redirect is invalid");
     };
-    *response.version_mut() = Version::HTTP_11;
-    if let Some(name) = rule.sticky.as_deref().filter(|_| context.sticky != Some(replica)) {
-        let path = rule.path.to_string();
-        let secure = if client_info.is_https { "; Secure" } else { "" };
-        let cookie = format!(
-            "{name}={replica}; Path={}; HttpOnly; SameSite=Lax{secure}",
-            path.trim_start_matches('=')
-        );
-        if let Ok(value) = HeaderValue::from_str(&cookie) {
-            response.headers_mut().append(SET_COOKIE, value);
-        }
-    }
+    let mut response = text(status, "");
+    response.headers_mut().insert(LOCATION, location);
     response
 }
 
@@ -243,8 +408,11 @@ fn bad_request(request: &Parts, error: TargetError) -> Response<ServerBody> {
 
 fn error_response(error: &ForwardError) -> Response<ServerBody> {
     let status = match error {
-        ForwardError::NoReplica | ForwardError::NoPort => StatusCode::SERVICE_UNAVAILABLE,
-        ForwardError::Unreachable | ForwardError::Forbidden | ForwardError::Broken => StatusCode::BAD_GATEWAY,
+        ForwardError::NoBackend => StatusCode::INTERNAL_SERVER_ERROR,
+        ForwardError::NoReplica | ForwardError::NoPort | ForwardError::Outdated => StatusCode::SERVICE_UNAVAILABLE,
+        ForwardError::Unreachable | ForwardError::Tls | ForwardError::Forbidden | ForwardError::Broken => {
+            StatusCode::BAD_GATEWAY
+        }
         ForwardError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         ForwardError::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
         ForwardError::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,
@@ -256,19 +424,5 @@ fn error_response(error: &ForwardError) -> Response<ServerBody> {
             .headers_mut()
             .insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
-    response
-}
-
-fn text(status: StatusCode, message: &str) -> Response<ServerBody> {
-    let line = if message.is_empty() {
-        String::new()
-    } else {
-        format!("{message}\n")
-    };
-    let mut response = Response::new(ServerBody::text(Bytes::from(line)));
-    *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response
 }

@@ -3,15 +3,20 @@
 use std::cell::Cell;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Sleep;
 
 use crate::client::{Client, InFlight};
 use crate::grpc::Position;
+
+/// How many frames a mirror may be behind the request that it copies.
+const COPY_QUEUE_LEN: usize = 256;
 
 /// An error in a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -43,21 +48,45 @@ pub(crate) enum ResponseState {
     Ended,
 }
 
-/// The limits of a request body.
-#[derive(Clone, Copy)]
-pub(crate) struct BodyLimits {
-    pub(crate) bytes_max: u64,
-    pub(crate) idle_timeout: Duration,
-    /// Whether the body is that of a gRPC call to a replica that speaks HTTP/2.
-    pub(crate) is_grpc: bool,
-}
-
 /// The body of a request.
 #[derive(Default)]
 pub(crate) enum ClientBody {
     #[default]
     Empty,
     Streaming(Box<Streaming>),
+    /// The copy of another body, for a mirror.
+    Copy(Box<BodyCopy>),
+}
+
+/// A frame with its share of the mirrors' memory, or `None` at the end of the body.
+type CopiedFrame = Option<(Frame<Bytes>, OwnedSemaphorePermit)>;
+
+/// The receiving end of a copy. It fails if the original fails, or if it falls too far behind.
+pub(crate) struct BodyCopy {
+    frames: mpsc::Receiver<CopiedFrame>,
+    length: Option<u64>,
+    progress: Rc<BodyProgress>,
+}
+
+/// The sending end of a copy.
+struct Tee {
+    frames: mpsc::Sender<CopiedFrame>,
+    /// Has a permit for each byte that may be queued.
+    memory: Arc<Semaphore>,
+}
+
+impl Tee {
+    /// Queues a frame without waiting. Returns `None` if there is no room.
+    fn send(&self, frame: &Frame<Bytes>) -> Option<()> {
+        let bytes = u32::try_from(frame.data_ref().map_or(0, Bytes::len)).ok()?;
+        let permit = Arc::clone(&self.memory).try_acquire_many_owned(bytes).ok()?;
+        let copy = match frame.data_ref() {
+            // A shared slice would keep the connection's whole read buffer alive.
+            Some(data) => Frame::data(Bytes::copy_from_slice(data)),
+            None => Frame::trailers(frame.trailers_ref()?.clone()),
+        };
+        self.frames.try_send(Some((copy, permit))).ok()
+    }
 }
 
 /// The state of a streaming [`ClientBody`].
@@ -69,23 +98,60 @@ pub(crate) struct Streaming {
     progress: Rc<BodyProgress>,
     /// Set for a gRPC call.
     position: Option<Position>,
+    tees: Vec<Tee>,
     _in_flight: InFlight,
 }
 
 impl ClientBody {
-    /// Wraps a body with a size limit and an idle timeout.
-    pub(crate) fn new(inner: Incoming, limits: BodyLimits, client: &Rc<Client>) -> Self {
+    /// Wraps a body with an idle timeout.
+    pub(crate) fn new(inner: Incoming, idle_timeout: Duration, client: &Rc<Client>) -> Self {
         if inner.is_end_stream() {
             return Self::Empty;
         }
         Self::Streaming(Box::new(Streaming {
             inner,
-            left: limits.bytes_max,
-            idle_timeout: limits.idle_timeout,
+            left: u64::MAX,
+            idle_timeout,
             idle_timer: None,
             progress: Rc::default(),
-            position: limits.is_grpc.then_some(Position::BOUNDARY),
+            position: None,
+            tees: Vec::new(),
             _in_flight: InFlight::new(client),
+        }))
+    }
+
+    /// Limits the size of an unread body, and fails if it is known to be larger.
+    pub(crate) fn limit(&mut self, bytes_max: u64) -> Result<(), BodyError> {
+        if let Self::Streaming(streaming) = self {
+            streaming.left = bytes_max;
+        }
+        if self.size_hint().lower() > bytes_max {
+            return Err(BodyError::TooLarge);
+        }
+        Ok(())
+    }
+
+    /// Marks an unread body as that of a gRPC call to a replica that speaks HTTP/2, which may be idle between its messages.
+    pub(crate) fn expect_grpc(&mut self) {
+        if let Self::Streaming(streaming) = self {
+            streaming.position = Some(Position::BOUNDARY);
+        }
+    }
+
+    /// Returns a body that receives what is read from this one. Queued bytes take permits of `memory`.
+    pub(crate) fn copy(&mut self, memory: &Arc<Semaphore>) -> Self {
+        let Self::Streaming(streaming) = self else {
+            return Self::Empty;
+        };
+        let (sender, frames) = mpsc::channel(COPY_QUEUE_LEN);
+        streaming.tees.push(Tee {
+            frames: sender,
+            memory: Arc::clone(memory),
+        });
+        Self::Copy(Box::new(BodyCopy {
+            frames,
+            length: streaming.inner.size_hint().exact(),
+            progress: Rc::default(),
         }))
     }
 
@@ -99,11 +165,33 @@ impl ClientBody {
         match self {
             Self::Empty => None,
             Self::Streaming(streaming) => Some(Rc::clone(&streaming.progress)),
+            Self::Copy(copy) => Some(Rc::clone(&copy.progress)),
         }
     }
 }
 
+impl BodyCopy {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        Poll::Ready(match ready!(self.frames.poll_recv(context)) {
+            Some(Some((frame, _))) => Some(Ok(frame)),
+            Some(None) => {
+                self.progress.ended.set(true);
+                None
+            }
+            None => Some(Err(BodyError::Aborted)),
+        })
+    }
+}
+
 impl Streaming {
+    fn end(&mut self) {
+        self.progress.ended.set(true);
+        for tee in self.tees.drain(..) {
+            // Without room for its end, the copy fails.
+            let _ = tee.frames.try_send(None);
+        }
+    }
+
     fn fail(&self, error: BodyError) -> BodyError {
         self.progress.error.set(Some(error));
         error
@@ -141,7 +229,7 @@ impl Streaming {
             Some(Ok(frame)) => frame,
             Some(Err(_)) => return Poll::Ready(Some(Err(self.fail(BodyError::Aborted)))),
             None => {
-                self.progress.ended.set(true);
+                self.end();
                 return Poll::Ready(None);
             }
         };
@@ -153,8 +241,9 @@ impl Streaming {
         if let (Some(position), Some(data)) = (&mut self.position, frame.data_ref()) {
             position.advance(data);
         }
-        if self.inner.is_end_stream() {
-            self.progress.ended.set(true);
+        self.tees.retain(|tee| tee.send(&frame).is_some());
+        if self.inner.is_end_stream() || frame.is_trailers() {
+            self.end();
         }
         Poll::Ready(Some(Ok(frame)))
     }
@@ -171,6 +260,7 @@ impl Body for ClientBody {
         match &mut *self {
             Self::Empty => Poll::Ready(None),
             Self::Streaming(streaming) => streaming.poll(context),
+            Self::Copy(copy) => copy.poll(context),
         }
     }
 
@@ -178,6 +268,7 @@ impl Body for ClientBody {
         match self {
             Self::Empty => true,
             Self::Streaming(streaming) => streaming.inner.is_end_stream(),
+            Self::Copy(copy) => copy.progress.ended.get(),
         }
     }
 
@@ -185,6 +276,7 @@ impl Body for ClientBody {
         match self {
             Self::Empty => SizeHint::with_exact(0),
             Self::Streaming(streaming) => streaming.inner.size_hint(),
+            Self::Copy(copy) => copy.length.map(SizeHint::with_exact).unwrap_or_default(),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::time::Sleep;
 
 use crate::access_record::AccessRecord;
 use crate::client::InFlight;
@@ -28,6 +29,7 @@ pub(crate) struct ServerBody {
     /// The request's body, whose timeout depends on the response.
     request_body: Option<Rc<BodyProgress>>,
     in_flight: Option<InFlight>,
+    deadline: Option<Pin<Box<Sleep>>>,
 }
 
 enum Kind {
@@ -48,6 +50,7 @@ impl ServerBody {
             record: None,
             request_body: None,
             in_flight: None,
+            deadline: None,
         }
     }
 
@@ -86,6 +89,11 @@ impl ServerBody {
         self.request_body = Some(request_body);
     }
 
+    /// Aborts the response if the replica has not completed it by then.
+    pub(crate) fn set_deadline(&mut self, deadline: Option<Pin<Box<Sleep>>>) {
+        self.deadline = deadline;
+    }
+
     /// Keeps the request in flight until this body is dropped.
     pub(crate) fn hold(&mut self, in_flight: InFlight) {
         self.in_flight = Some(in_flight);
@@ -114,6 +122,12 @@ impl Body for ServerBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        if !self.is_buffered()
+            && let Some(deadline) = &mut self.deadline
+            && deadline.as_mut().poll(context).is_ready()
+        {
+            return Poll::Ready(Some(Err("the response exceeded the route's timeout".into())));
+        }
         let frame = match &mut self.kind {
             Kind::Buffered(rest) => (!rest.is_empty()).then(|| Frame::data(std::mem::take(rest))),
             Kind::Http1(reply, _) => ready!(reply.poll_frame(context)).transpose()?,

@@ -1,52 +1,64 @@
-//! A worker's view of the routing table: each route's upstreams and the load balancing among them.
+//! A worker's view of the routing table: the upstreams of the backends that it has used, and the load balancing among them.
+//!
+//! **Invariant:** upstreams are only created from the current table, and are retired as soon as their endpoint leaves it.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use gantry_dialer::Dialer;
-use gantry_model::ReplicaId;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::spec::UpstreamProtocol;
+use gantry_model::{ReplicaId, ServiceId};
+use tokio::sync::Semaphore;
 
-use crate::stats::RouteStats;
-use crate::table::{Route, Table};
+use crate::backend_tls::BackendTls;
+use crate::backends::{Backend, Destination};
+use crate::snapshot::external_name;
+use crate::table::Table;
 use crate::upstream::Upstream;
 
-/// Identifies an upstream.
-pub(crate) type UpstreamKey = (ReplicaId, SocketAddr, UpstreamProtocol, Option<String>);
+/// How long a pool is kept without a request, in microseconds.
+const POOL_IDLE_US: u64 = 300_000_000;
+/// The memory for the copies of requests that a worker sends to mirrors.
+const MIRROR_BYTES_MAX: usize = 32 << 20;
 
-/// A table with the counters of its routes, in the same order.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct TableWithStats {
-    pub(crate) table: Arc<Table>,
-    pub(crate) stats: Arc<Vec<Arc<RouteStats>>>,
+/// Identifies an upstream.
+#[derive(PartialEq, Eq, Hash)]
+struct UpstreamKey {
+    frontend: ServiceId,
+    replica: ReplicaId,
+    address: SocketAddr,
+    external_name: Option<String>,
+    protocol: UpstreamProtocol,
+    tls: Option<Arc<BackendTls>>,
 }
 
 /// The routing state of one worker.
-#[derive(Default)]
 pub(crate) struct Routing {
-    table: TableWithStats,
-    balancers: Vec<Balancer>,
+    table: RefCell<Rc<Table>>,
+    pools: RefCell<HashMap<Arc<Destination>, Rc<Pool>>>,
+    upstreams: RefCell<HashMap<UpstreamKey, Rc<Upstream>>>,
+    /// Has a permit for each byte.
+    pub(crate) mirror_memory: Arc<Semaphore>,
 }
 
-/// A matched route.
-#[derive(Clone, Copy)]
-pub(crate) struct MatchedRoute<'a> {
-    pub(crate) route: &'a Route,
-    pub(crate) balancer: &'a Balancer,
-    pub(crate) stats: &'a Arc<RouteStats>,
-}
-
-/// The load balancer of a route.
-pub(crate) struct Balancer {
+/// The load balancer of a destination.
+#[derive(Default)]
+pub(crate) struct Pool {
+    /// Whether the frontend has the destination's port.
+    pub(crate) has_port: bool,
+    /// Each with whether it runs the canary revision.
     upstreams: Vec<(Rc<Upstream>, bool)>,
     canary_percent: Option<u32>,
     /// The round-robin position.
     cursor: Cell<usize>,
     /// Accumulated canary credit, in percent of a request.
     canary_credit: Cell<u32>,
+    used_us: Cell<u64>,
 }
 
 /// The input of backend selection.
@@ -59,63 +71,134 @@ pub(crate) struct BackendHint<'a> {
     pub(crate) now_us: u64,
 }
 
-impl Routing {
-    /// Builds the routing state for a table, reusing existing upstreams. Upstreams that are not in the table are
-    /// retired.
-    pub(crate) fn new(table: TableWithStats, upstreams: &mut HashMap<UpstreamKey, Rc<Upstream>>) -> Self {
-        let mut kept = HashMap::new();
-        let policy = Arc::new(table.table.address_policy.clone());
-        let balancers = table.table.routes().iter().map(|route| {
-            let of_route = route.backends.iter().map(|backend| {
-                let key = (
-                    backend.replica,
-                    backend.address,
-                    route.rule.protocol,
-                    route.external_name.clone(),
-                );
-                let upstream = kept.entry(key).or_insert_with_key(|key| {
-                    let fresh = || Rc::new(Upstream::new(*backend, route.rule.protocol));
-                    upstreams.remove(key).unwrap_or_else(fresh)
-                });
-                if let Some(name) = &route.external_name {
-                    let policy = Arc::clone(&policy);
-                    upstream.set_external(name, Dialer::restricted(move || Option::clone(&policy)));
-                }
-                (Rc::clone(upstream), backend.is_canary)
-            });
-            Balancer {
-                upstreams: of_route.collect(),
-                canary_percent: route.canary_percent,
-                cursor: Cell::new(0),
-                canary_credit: Cell::new(0),
-            }
-        });
-        let balancers = balancers.collect();
-        upstreams.drain().for_each(|(_, upstream)| upstream.retire());
-        *upstreams = kept;
-        Self { table, balancers }
-    }
-
-    /// Returns the response to an ACME challenge request.
-    pub(crate) fn challenge(&self, host: &str, path: &str) -> Option<&str> {
-        self.table.table.challenge(host, path)
-    }
-
-    /// Finds the route for a host and path.
-    pub(crate) fn find(&self, host: &str, path: &str) -> Option<MatchedRoute<'_>> {
-        let index = self.table.table.find(host, path)?;
-        Some(MatchedRoute {
-            route: self.table.table.routes().get(index)?,
-            balancer: self.balancers.get(index)?,
-            stats: self.table.stats.get(index)?,
-        })
+impl Default for Routing {
+    fn default() -> Self {
+        Self {
+            table: RefCell::default(),
+            pools: RefCell::default(),
+            upstreams: RefCell::default(),
+            mirror_memory: Arc::new(Semaphore::new(MIRROR_BYTES_MAX)),
+        }
     }
 }
 
-impl Balancer {
+impl Routing {
+    /// Returns the current table.
+    pub(crate) fn table(&self) -> Rc<Table> {
+        Rc::clone(&self.table.borrow())
+    }
+
+    /// Installs a table, and retires the upstreams whose endpoints are not in it.
+    pub(crate) fn set_table(&self, table: Table) {
+        let table = Rc::new(table);
+        let previous = self.table.replace(Rc::clone(&table));
+        let before = previous.snapshot();
+        let after = table.snapshot();
+        let is_same_policy = before.address_policy == after.address_policy;
+        if is_same_policy && before.frontends.ptr_eq(&after.frontends) {
+            return;
+        }
+        let is_unchanged = |id: &ServiceId| before.frontends.get(id) == after.frontends.get(id);
+        let mut pools = self.pools.borrow_mut();
+        pools.retain(|destination, _| is_same_policy && is_unchanged(&destination.frontend));
+        self.upstreams.borrow_mut().retain(|key, upstream| {
+            let remains = || {
+                after
+                    .frontends
+                    .get(&key.frontend)
+                    .is_some_and(|frontend| key.is_of(frontend))
+            };
+            let is_kept = (is_same_policy || key.external_name.is_none()) && (is_unchanged(&key.frontend) || remains());
+            if !is_kept {
+                upstream.retire();
+            }
+            is_kept
+        });
+    }
+
+    /// Returns the load balancer of a backend, or `None` if its frontend does not exist.
+    pub(crate) fn pool(&self, backend: &Backend) -> Option<Rc<Pool>> {
+        let destination = backend.destination.as_ref()?;
+        if let Some(pool) = self.pools.borrow().get(destination) {
+            return Some(Rc::clone(pool));
+        }
+        let pool = Rc::new(self.new_pool(destination)?);
+        self.pools
+            .borrow_mut()
+            .insert(Arc::clone(destination), Rc::clone(&pool));
+        Some(pool)
+    }
+
+    fn new_pool(&self, destination: &Destination) -> Option<Pool> {
+        let table = self.table();
+        let frontend = table.snapshot().frontends.get(&destination.frontend)?;
+        let Some(addresses) = destination.addresses(frontend) else {
+            return Some(Pool::default());
+        };
+        let split = frontend.ingress.as_ref().and_then(|ingress| ingress.split.as_ref());
+        let mut upstreams = self.upstreams.borrow_mut();
+        let own = addresses.into_iter().map(|address| {
+            let key = UpstreamKey {
+                frontend: frontend.id,
+                replica: address.replica,
+                address: address.address,
+                external_name: external_name(frontend).map(str::to_string),
+                protocol: destination.protocol,
+                tls: destination.tls.clone(),
+            };
+            let upstream = upstreams.entry(key).or_insert_with_key(|key| {
+                let upstream = Upstream::new(address, key.protocol, key.tls.clone());
+                if let Some(name) = &key.external_name {
+                    let policy = table.snapshot().address_policy.clone();
+                    upstream.set_external(name, Dialer::restricted(move || policy.clone()));
+                }
+                Rc::new(upstream)
+            });
+            let is_canary = split.is_some_and(|split| split.replicas.contains(&address.replica));
+            (Rc::clone(upstream), is_canary)
+        });
+        Some(Pool {
+            has_port: true,
+            upstreams: own.collect(),
+            canary_percent: split.map(|split| split.percent),
+            ..Pool::default()
+        })
+    }
+
+    /// Closes the connections that have been idle for longer than `idle_timeout`, and forgets what is no longer used.
+    pub(crate) fn sweep(&self, now_us: u64, idle_timeout: Duration) {
+        let mut pools = self.pools.borrow_mut();
+        pools.retain(|_, pool| now_us.saturating_sub(pool.used_us.get()) < POOL_IDLE_US);
+        self.upstreams.borrow_mut().retain(|_, upstream| {
+            upstream.sweep(now_us, idle_timeout);
+            Rc::strong_count(upstream) > 1
+        });
+    }
+}
+
+impl UpstreamKey {
+    /// Returns whether a frontend has this endpoint.
+    fn is_of(&self, frontend: &FrontendAssignment) -> bool {
+        match (&self.external_name, external_name(frontend)) {
+            (None, None) => {
+                let endpoints = &frontend.endpoints;
+                let found = endpoints.binary_search_by_key(&self.replica, |endpoint| endpoint.replica);
+                found.is_ok_and(|index| self.address.ip() == endpoints[index].address)
+            }
+            (own, name) => own.as_deref() == name,
+        }
+    }
+}
+
+impl Pool {
+    pub(crate) fn contains(&self, replica: ReplicaId) -> bool {
+        self.upstreams.iter().any(|(upstream, _)| upstream.replica() == replica)
+    }
+
     /// Picks the client's sticky replica, or else the less loaded of the next two in round-robin order. Replicas that
     /// were already tried are skipped, and those in cooldown come last.
     pub(crate) fn pick(&self, hint: BackendHint<'_>) -> Option<Rc<Upstream>> {
+        self.used_us.set(hint.now_us);
         let untried = |upstream: &Upstream| !hint.tried.contains(&upstream.replica());
         if let Some(sticky) = hint.sticky {
             let own = self.upstreams.iter().find(|(upstream, _)| upstream.replica() == sticky);
@@ -164,26 +247,27 @@ impl Balancer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::Backend;
+    use crate::upstream::Address;
 
-    fn balancer(canary_percent: Option<u32>, backends: &[(u64, bool)]) -> Balancer {
+    fn balancer(canary_percent: Option<u32>, backends: &[(u64, bool)]) -> Pool {
         let upstream = |(id, is_canary): &(u64, bool)| {
-            let backend = Backend {
+            let backend = Address {
                 replica: ReplicaId(*id),
                 address: ([10, 0, 0, 1], 80).into(),
-                is_canary: *is_canary,
             };
-            (Rc::new(Upstream::new(backend, UpstreamProtocol::Http)), *is_canary)
+            (
+                Rc::new(Upstream::new(backend, UpstreamProtocol::Http, None)),
+                *is_canary,
+            )
         };
-        Balancer {
+        Pool {
             upstreams: backends.iter().map(upstream).collect(),
             canary_percent,
-            cursor: Cell::new(0),
-            canary_credit: Cell::new(0),
+            ..Pool::default()
         }
     }
 
-    fn picks(balancer: &Balancer, hint: BackendHint<'_>, times: usize) -> HashMap<u64, usize> {
+    fn picks(balancer: &Pool, hint: BackendHint<'_>, times: usize) -> HashMap<u64, usize> {
         let mut counts = HashMap::new();
         for _ in 0..times {
             if let Some(upstream) = balancer.pick(hint) {

@@ -1,9 +1,10 @@
 //! Per-route request metrics: counts, status classes and latencies.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use gantry_model::spec::{HostPattern, PathPattern};
+use gantry_model::spec::{HostPattern, IngressRule, PathPattern, Precedence};
 use serde::{Deserialize, Serialize};
 
 /// Number of buckets per power of two, so that a quantile is overestimated by at most one eighth.
@@ -17,8 +18,8 @@ pub const LATENCY_BOUNDS_US: [u64; 8] = [1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 <
 /// Responses by status class, from 1xx to 5xx, for each service that had any. The keys are as in [`RouteReport::service`].
 pub type ResponseCounts = BTreeMap<String, [u64; 5]>;
 
-/// Counters of one route, shared by all workers.
-#[derive(Debug)]
+/// Counters of one backend of a rule, shared by all workers.
+#[derive(Debug, Default)]
 pub(crate) struct RouteStats {
     by_class: [AtomicU64; 5],
     /// `by_class` at the last call of [`Self::take_responses`].
@@ -30,21 +31,8 @@ pub(crate) struct RouteStats {
     /// Upgraded connections, such as WebSocket.
     pub(crate) upgrades: AtomicU64,
     total_us: AtomicU64,
-    buckets: [AtomicU64; BUCKETS],
-}
-
-impl Default for RouteStats {
-    fn default() -> Self {
-        Self {
-            by_class: [const { AtomicU64::new(0) }; 5],
-            taken: [const { AtomicU64::new(0) }; 5],
-            retries: AtomicU64::new(0),
-            unserved: AtomicU64::new(0),
-            upgrades: AtomicU64::new(0),
-            total_us: AtomicU64::new(0),
-            buckets: [const { AtomicU64::new(0) }; BUCKETS],
-        }
-    }
+    /// Allocated with the first response, because a node sees few of its routes.
+    buckets: OnceLock<Box<[AtomicU64; BUCKETS]>>,
 }
 
 /// Returns the bucket of a latency.
@@ -70,18 +58,21 @@ impl RouteStats {
             count.fetch_add(1, Relaxed);
         }
         self.total_us.fetch_add(latency_us, Relaxed);
-        if let Some(count) = self.buckets.get(bucket(latency_us)) {
+        let buckets = self
+            .buckets
+            .get_or_init(|| Box::new([const { AtomicU64::new(0) }; BUCKETS]));
+        if let Some(count) = buckets.get(bucket(latency_us)) {
             count.fetch_add(1, Relaxed);
         }
     }
 
     /// Adds the responses since the previous call to those of `service`.
-    pub(crate) fn take_responses(&self, service: &str, counts: &mut ResponseCounts) {
+    pub(crate) fn take_responses(&self, service: impl Fn() -> String, counts: &mut ResponseCounts) {
         for (class, (count, taken)) in self.by_class.iter().zip(&self.taken).enumerate() {
             let count = count.load(Relaxed);
             let new = count.saturating_sub(taken.swap(count, Relaxed));
             if new > 0 {
-                counts.entry(service.to_string()).or_default()[class] += new;
+                counts.entry(service()).or_default()[class] += new;
             }
         }
     }
@@ -99,8 +90,15 @@ impl RouteStats {
     }
 
     /// Returns a snapshot of the metrics.
-    pub(crate) fn report(&self, service: &str, host: &HostPattern, path: &PathPattern, backends: usize) -> RouteReport {
-        let counts: Vec<u64> = self.buckets.iter().map(|count| count.load(Relaxed)).collect();
+    pub(crate) fn report(
+        &self,
+        service: String,
+        rule: &IngressRule,
+        precedence: &Precedence,
+        replicas: usize,
+    ) -> RouteReport {
+        let buckets = self.buckets.get().into_iter().flat_map(|buckets| buckets.iter());
+        let counts: Vec<u64> = buckets.map(|count| count.load(Relaxed)).collect();
         let requests: u64 = counts.iter().sum();
         let quantile = |permille| Self::quantile_us(&counts, requests, permille);
         let mut by_latency = [0_u64; LATENCY_BOUNDS_US.len() + 1];
@@ -111,10 +109,12 @@ impl RouteStats {
         }
         let total_us = self.total_us.load(Relaxed);
         RouteReport {
-            service: service.to_string(),
-            host: host.clone(),
-            path: path.clone(),
-            replicas: backends,
+            service,
+            route: format!("{}/{}", precedence.source.namespace, precedence.source.name),
+            position: precedence.index,
+            host: rule.host.clone(),
+            path: rule.path.clone(),
+            replicas,
             requests,
             by_class: self.by_class.each_ref().map(|count| count.load(Relaxed)),
             retries: self.retries.load(Relaxed),
@@ -157,11 +157,17 @@ pub struct Report {
     pub routes: Vec<RouteReport>,
 }
 
-/// The metrics of one route.
+/// The metrics of one backend of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteReport {
-    /// The service, such as `shop/web`.
+    /// The backend's frontend, such as `shop/web`. For a rule without backends, it is the same as `route`.
     pub service: String,
+    /// The route or service that has the rule.
+    #[serde(default)]
+    pub route: String,
+    /// The rule's zero-based position in it.
+    #[serde(default)]
+    pub position: usize,
     /// The rule's host pattern.
     pub host: HostPattern,
     /// The rule's path pattern.
@@ -196,7 +202,19 @@ pub struct RouteReport {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::spec::RuleSource;
+
     use super::*;
+
+    fn report_of(stats: &RouteStats) -> RouteReport {
+        let rule = IngressRule::new(HostPattern::Any, PathPattern::all(), None);
+        let source = RuleSource {
+            created_at: Default::default(),
+            namespace: "shop".parse().expect("a name"),
+            name: "web".parse().expect("a name"),
+        };
+        stats.report("shop/web".to_string(), &rule, &rule.precedence(source, 0), 1)
+    }
 
     #[test]
     fn buckets_are_monotonic_and_bound_their_values() {
@@ -221,7 +239,7 @@ mod tests {
         let stats = RouteStats::default();
         let take = || {
             let mut counts = ResponseCounts::new();
-            stats.take_responses("shop/web", &mut counts);
+            stats.take_responses(|| "shop/web".to_string(), &mut counts);
             counts.get("shop/web").copied()
         };
         stats.record_response(200, 1);
@@ -230,7 +248,7 @@ mod tests {
         assert_eq!(take(), None);
         stats.record_response(404, 1);
         assert_eq!(take(), Some([0, 0, 0, 1, 0]));
-        let report = stats.report("shop/web", &HostPattern::Any, &PathPattern::all(), 1);
+        let report = report_of(&stats);
         assert_eq!(report.by_class, [0, 1, 0, 1, 1]);
     }
 
@@ -240,14 +258,14 @@ mod tests {
         for us in 1..=1000 {
             stats.record_response(if us % 10 == 0 { 503 } else { 200 }, us);
         }
-        let report = stats.report("shop/web", &HostPattern::Any, &PathPattern::all(), 3);
+        let report = report_of(&stats);
         assert_eq!((report.requests, report.by_class), (1000, [0, 900, 0, 0, 100]));
         assert!((500..=563).contains(&report.p50_us), "{report:?}");
         assert!((990..=1115).contains(&report.p99_us), "{report:?}");
         assert_eq!(report.mean_us, 500);
         stats.record_response(200, 1024);
         stats.record_response(200, 60_000_000);
-        let report = stats.report("shop/web", &HostPattern::Any, &PathPattern::all(), 3);
+        let report = report_of(&stats);
         assert_eq!(report.by_latency, [1000, 1, 0, 0, 0, 0, 0, 0, 1]);
     }
 }

@@ -1,300 +1,423 @@
-//! The routing table, built from the node's assignments and looked up by host and path.
+//! The routing table: the node's rules, compiled and indexed for each listener.
 //!
-//! **Invariant:** building it is pure. The same services yield the same table on every node.
+//! A table is immutable. An update compiles only the rules that have changed, and shares everything else with its predecessor.
 
-use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use gantry_dialer::AddressPolicy;
-use gantry_model::ReplicaId;
-use gantry_model::assignment::{FrontendAssignment, PreviousRoute};
-use gantry_model::cluster_network::is_cluster_name;
-use gantry_model::spec::{HostPattern, IngressRule, PathPattern};
+use gantry_model::assignment::{FrontendAssignment, RouteAssignment};
+use gantry_model::resource::Attachment;
+use gantry_model::spec::{
+    Conditions, HostPattern, HttpRequest, IngressRule, PathPattern, PlainRequest, Precedence, Protocol, RuleSource,
+};
+use gantry_model::{ServiceId, url_path};
+use imbl::{OrdMap, OrdSet};
 
-/// A rule and its backends.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Route {
-    /// The service, such as `shop/web`.
-    pub service: String,
-    /// The rule.
-    pub rule: IngressRule,
-    /// The replicas that may receive requests.
-    pub backends: Vec<Backend>,
-    /// If set, the only backend is this host outside the cluster, and has only the port of its address.
-    pub external_name: Option<String>,
-    /// The percentage of requests for canary backends, or `None` without a canary.
-    pub canary_percent: Option<u32>,
-}
-
-/// A replica and port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Backend {
-    /// The replica.
-    pub replica: ReplicaId,
-    /// Its listen address.
-    pub address: SocketAddr,
-    /// Whether it runs the canary revision.
-    pub is_canary: bool,
-}
-
-/// All routes of a node.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Table {
-    routes: Vec<Route>,
-    /// Route indexes per host, in order of precedence.
-    exact: HashMap<String, Vec<usize>>,
-    /// The same for wildcard hosts, keyed by the parent domain.
-    wildcard: HashMap<String, Vec<usize>>,
-    any: Vec<usize>,
-    /// ACME challenge responses by host and token.
-    challenges: HashMap<(String, String), String>,
-    /// Where external names may lead. Without it, they lead nowhere.
-    pub address_policy: Option<AddressPolicy>,
-}
+use crate::backends::{Backend, Setting};
+use crate::index::Index;
+use crate::rule::Rule;
+use crate::scope::Scope;
+use crate::snapshot::{IngressSnapshot, SnapshotDelta};
+use crate::stats::{ResponseCounts, RouteReport};
+use crate::target::{TargetError, WithPath};
 
 /// Path prefix of ACME HTTP-01 challenges (RFC 8555, 8.3).
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
+/// All rules of a node, with their counters. Clones are cheap.
+#[derive(Clone, Default)]
+pub struct Table {
+    snapshot: IngressSnapshot,
+    owners: OrdMap<Owner, Arc<[Placement]>>,
+    default: ListenerRules,
+    attached: OrdMap<Attachment, ListenerRules>,
+    /// The owners with a rule for the default HTTPS listener.
+    with_tls: OrdSet<Owner>,
+    with_challenges: OrdSet<Owner>,
+    with_errors: OrdSet<Owner>,
+}
+
+/// What has rules.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Owner {
+    Service(ServiceId),
+    Route(ServiceId),
+}
+
+/// The rules of an owner on one listener. All placements of an owner share their counters.
+struct Placement {
+    /// `None` for the default listeners.
+    listener: Option<Attachment>,
+    rules: Vec<Arc<Rule>>,
+}
+
+#[derive(Clone, Default)]
+struct ListenerRules {
+    requests: Arc<Index>,
+    streams: Arc<Index>,
+}
+
+/// What a service or route defines.
+struct Definition<'a> {
+    source: RuleSource,
+    attachments: &'a [Attachment],
+    rules: &'a [IngressRule],
+    challenges: &'a BTreeMap<String, String>,
+}
+
+impl<'a> Definition<'a> {
+    fn of(owner: Owner, snapshot: &'a IngressSnapshot) -> Option<Self> {
+        let of_route = |route: &'a RouteAssignment| Self {
+            source: route.source(),
+            attachments: &route.attachments,
+            rules: &route.rules,
+            challenges: &route.challenges,
+        };
+        let of_service = |service: &'a FrontendAssignment| {
+            service.ingress.as_ref().map(|ingress| Self {
+                source: RuleSource {
+                    created_at: ingress.created_at,
+                    namespace: service.namespace.clone(),
+                    name: service.name.clone(),
+                },
+                attachments: &[],
+                rules: &ingress.rules,
+                challenges: &ingress.challenges,
+            })
+        };
+        let definition = match owner {
+            Owner::Route(id) => of_route(snapshot.routes.get(&id)?),
+            Owner::Service(id) => of_service(snapshot.frontends.get(&id)?)?,
+        };
+        Some(definition).filter(|definition| !definition.rules.is_empty())
+    }
+}
+
 impl Table {
-    /// Builds the table from the node's services.
-    pub fn of<'a>(services: impl IntoIterator<Item = &'a FrontendAssignment>) -> Self {
-        let mut table = Self::default();
-        for service in services {
-            table.routes.extend(routes(service));
-            let Some(ingress) = &service.ingress else { continue };
-            for (token, answer) in &ingress.challenges {
-                for rule in &ingress.rules {
-                    if let HostPattern::Exact(host) = &rule.host {
-                        table.challenges.insert((host.clone(), token.clone()), answer.clone());
-                    }
-                }
-            }
+    /// Returns the table after a change. The rules that remain keep their counters.
+    #[must_use]
+    pub fn updated(&self, delta: SnapshotDelta) -> Self {
+        let frontends = delta.frontends.iter().map(|frontend| &frontend.id);
+        let services = frontends.chain(&delta.removed_frontends).copied().map(Owner::Service);
+        let routes = delta.routes.iter().map(|route| &route.id).chain(&delta.removed_routes);
+        let mut changed: Vec<Owner> = services.chain(routes.copied().map(Owner::Route)).collect();
+        changed.extend(self.dependents(&delta));
+        changed.sort_unstable();
+        changed.dedup();
+        let mut snapshot = self.snapshot.clone();
+        snapshot.apply(delta);
+        let mut table = self.clone();
+        for owner in changed {
+            table.update(owner, &snapshot);
         }
-        for (index, route) in table.routes.iter().enumerate() {
-            let list = match &route.rule.host {
-                HostPattern::Exact(host) => table.exact.entry(host.clone()).or_default(),
-                HostPattern::Wildcard(parent) => table.wildcard.entry(parent.clone()).or_default(),
-                HostPattern::Any => &mut table.any,
-            };
-            list.push(index);
-        }
-        let lists = table.exact.values_mut().chain(table.wildcard.values_mut());
-        for list in lists.chain([&mut table.any]) {
-            list.sort_by_key(|index| table.routes.get(*index).map(precedence));
-        }
+        table.snapshot = snapshot;
         table
     }
 
-    /// Returns all routes.
-    #[must_use]
-    pub fn routes(&self) -> &[Route] {
-        &self.routes
-    }
-
-    /// Returns whether any route needs HTTPS.
-    #[must_use]
-    pub fn has_tls(&self) -> bool {
-        self.routes.iter().any(|route| route.rule.tls.is_some())
-    }
-
-    /// Returns the response to a pending ACME challenge of a service that routes the host. A service chooses its CA and so its tokens,
-    /// and could otherwise obtain a certificate for any host of the cluster.
-    #[must_use]
-    pub fn challenge(&self, host: &str, path: &str) -> Option<&str> {
-        let token = path.strip_prefix(CHALLENGE_PATH)?;
-        let key = (host.to_string(), token.to_string());
-        self.challenges.get(&key).map(String::as_str)
-    }
-
-    /// Finds the route for a path and a lower-case host without port. The most specific host with a matching path wins;
-    /// among its rules, an exact path comes first and then the longest prefix.
-    #[must_use]
-    pub fn find(&self, host: &str, path: &str) -> Option<usize> {
-        let parent = host.split_once('.').filter(|(label, _)| !label.is_empty());
-        let lists = [
-            self.exact.get(host),
-            parent.and_then(|(_, parent)| self.wildcard.get(parent)),
-            Some(&self.any),
-        ];
-        let mut candidates = lists.into_iter().flatten().flatten().copied();
-        candidates.find(|index| {
-            let route = self.routes.get(*index);
-            route.is_some_and(|route| route.rule.path.matches(path))
-        })
-    }
-}
-
-/// Returns a sort key. Smaller keys take precedence.
-fn precedence(route: &Route) -> (bool, std::cmp::Reverse<usize>) {
-    match &route.rule.path {
-        PathPattern::Exact(path) => (false, std::cmp::Reverse(path.len())),
-        PathPattern::Prefix(path) => (true, std::cmp::Reverse(path.len())),
-    }
-}
-
-/// Returns the host outside the cluster that the frontend's rules lead to.
-pub(crate) fn external_name(service: &FrontendAssignment) -> Option<&str> {
-    service.external_name.as_deref().filter(|name| !is_cluster_name(name))
-}
-
-fn routes(service: &FrontendAssignment) -> impl Iterator<Item = Route> + '_ {
-    let ingress = service.ingress.as_ref();
-    let rules = ingress.into_iter().flat_map(|ingress| &ingress.rules);
-    rules.enumerate().map(move |(index, rule)| {
-        let split = ingress.and_then(|ingress| ingress.split.as_ref());
-        let earlier = move |rule: usize, replica: ReplicaId| {
-            let mut earlier = ingress.into_iter().flat_map(|ingress| &ingress.earlier);
-            let is_match = |previous: &&PreviousRoute| (previous.rule, previous.replica) == (rule, replica);
-            earlier.find(is_match).map(|previous| previous.port)
-        };
-        let backends = rule.port.into_iter().flat_map(|port| {
-            service.endpoints.iter().filter_map(move |endpoint| {
-                let port = earlier(index, endpoint.replica).unwrap_or(Some(port))?;
-                Some(Backend {
-                    replica: endpoint.replica,
-                    address: SocketAddr::from((endpoint.address, port)),
-                    is_canary: split.is_some_and(|split| split.replicas.contains(&endpoint.replica)),
-                })
-            })
-        });
-        let external_name = external_name(service);
-        let external = external_name.and(rule.port).map(|port| Backend {
-            replica: ReplicaId(service.id.0),
-            address: SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)),
-            is_canary: false,
-        });
-        Route {
-            service: format!("{}/{}", service.namespace, service.name),
-            rule: rule.clone(),
-            backends: external.map_or_else(|| backends.collect(), |backend| vec![backend]),
-            external_name: external_name.map(str::to_string),
-            canary_percent: split.map(|split| split.percent),
+    /// Returns the owners that a change may affect without naming them: through a secret, through a gateway, or by replacing everything.
+    fn dependents(&self, delta: &SnapshotDelta) -> Vec<Owner> {
+        let secrets = delta.secrets.iter().map(|secret| &secret.id);
+        let secrets: BTreeSet<_> = secrets.chain(&delta.removed_secrets).collect();
+        let removed = delta
+            .removed_gateways
+            .iter()
+            .filter_map(|id| self.snapshot.gateways.get(id));
+        let gateways = delta.gateways.iter().chain(removed);
+        let gateways: BTreeSet<_> = gateways.map(|gateway| (&gateway.namespace, &gateway.name)).collect();
+        if !delta.is_full && secrets.is_empty() && gateways.is_empty() {
+            return Vec::new();
         }
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use gantry_model::assignment::{Endpoint, FrontendIngress, TrafficSplit};
-    use gantry_model::object::Slot;
-    use gantry_model::{NodeId, ServiceId};
-
-    fn service(id: u64, name: &str, rules: &[(&str, &str)]) -> FrontendAssignment {
-        let rule = |(host, path): &(&str, &str)| {
-            let host = host.parse().expect("a host");
-            let path = path.parse().expect("a path");
-            IngressRule::new(host, path, Some(80))
+        let names_secret = |rule: &Arc<Rule>| {
+            let mut named = rule.spec.secrets().chain(&rule.setting.client_certificate);
+            named.any(|secret| secret.id.as_ref().is_some_and(|id| secrets.contains(id)))
         };
-        let endpoint = |replica: u64| Endpoint {
-            earlier_ports: Default::default(),
-            replica: ReplicaId(replica),
-            node: NodeId(1),
-            address: [10, 0, 0, u8::try_from(replica).expect("small")].into(),
-            slot: Slot::Index(1),
+        let depends = |placement: &Placement| {
+            let listener = placement.listener.as_ref();
+            let is_attached =
+                listener.is_some_and(|listener| gateways.contains(&(&listener.namespace, &listener.gateway)));
+            delta.is_full || is_attached || placement.rules.iter().any(names_secret)
         };
-        let mut service: FrontendAssignment = serde_json::from_value(serde_json::json!({
-            "id": ServiceId(id), "namespace": "shop", "name": name, "endpoint_mode": "vip",
-        }))
-        .expect("a service");
-        service.endpoints = vec![endpoint(1), endpoint(2)];
-        service.ingress = Some(FrontendIngress {
-            rules: rules.iter().map(rule).collect(),
-            split: Some(TrafficSplit {
-                percent: 10,
-                replicas: vec![ReplicaId(2)],
-            }),
-            is_counted: false,
-            challenges: [("token".to_string(), "answer".to_string())].into(),
-            earlier: Vec::new(),
-        });
-        service
+        let dependents = self
+            .owners
+            .iter()
+            .filter(|(_, placements)| placements.iter().any(depends));
+        dependents.map(|(owner, _)| *owner).collect()
     }
 
-    #[test]
-    fn most_specific_rule_wins_in_any_order() {
-        let mut services = vec![
-            service(1, "all", &[("*", "/")]),
-            service(2, "below", &[("*.example.com", "/"), ("*.example.com", "/api")]),
-            service(
-                3,
-                "shop",
-                &[("shop.example.com", "/api"), ("shop.example.com", "=/api")],
+    fn update(&mut self, owner: Owner, snapshot: &IngressSnapshot) {
+        let before = self.owners.get(&owner).cloned().unwrap_or_default();
+        let definition = Definition::of(owner, snapshot);
+        let compiled = definition
+            .as_ref()
+            .map(|definition| compile(owner, definition, snapshot, &before));
+        let after = compiled.unwrap_or_default();
+        self.for_each_missing(&before, &after, Index::remove);
+        self.for_each_missing(&after, &before, Index::insert);
+
+        let rules = || after.iter().flat_map(|placement| &placement.rules);
+        let has_tls = rules().any(|rule| !rule.setting.is_attached && (rule.spec.tls.is_some() || rule.spec.is_stream));
+        let has_challenges = definition.is_some_and(|definition| !definition.challenges.is_empty());
+        for (set, is_member) in [
+            (&mut self.with_tls, has_tls),
+            (&mut self.with_challenges, has_challenges),
+            (
+                &mut self.with_errors,
+                rules().any(|rule| rule.errors().next().is_some()),
             ),
-            service(4, "deep", &[("shop.example.com", "/api/v1")]),
-        ];
-        for _ in 0..services.len() {
-            services.rotate_left(1);
-            let table = Table::of(&services);
-            let found = |host: &str, path: &str| {
-                let route = table.find(host, path).and_then(|index| table.routes().get(index))?;
-                Some((route.service.clone(), route.rule.path.to_string()))
-            };
-            for (host, path, service, rule) in [
-                ("shop.example.com", "/api", "shop/shop", "=/api"),
-                ("shop.example.com", "/api/x", "shop/shop", "/api"),
-                ("shop.example.com", "/api/v1/x", "shop/deep", "/api/v1"),
-                ("shop.example.com", "/other", "shop/below", "/"),
-                ("a.example.com", "/api", "shop/below", "/api"),
-                ("example.com", "/", "shop/all", "/"),
-                ("", "/", "shop/all", "/"),
-            ] {
-                assert_eq!(
-                    found(host, path),
-                    Some((service.to_string(), rule.to_string())),
-                    "{host}{path}"
-                );
+        ] {
+            if is_member {
+                set.insert(owner);
+            } else {
+                set.remove(&owner);
             }
         }
-        assert_eq!(Table::of(&services[..0]).find("a", "/"), None);
-    }
-
-    #[test]
-    fn backends_are_the_endpoints_at_the_port_of_the_rule() {
-        let table = Table::of(&[service(1, "web", &[("*", "/")])]);
-        let route = &table.routes()[0];
-        let seen: Vec<_> = route
-            .backends
-            .iter()
-            .map(|backend| (backend.address.to_string(), backend.is_canary))
-            .collect();
-        assert_eq!(
-            seen,
-            [("10.0.0.1:80".to_string(), false), ("10.0.0.2:80".to_string(), true)]
-        );
-        assert_eq!(route.canary_percent, Some(10));
-    }
-
-    #[test]
-    fn earlier_revision_replicas_use_their_own_ports() {
-        let mut web = service(1, "web", &[("*", "/"), ("*", "/api")]);
-        let earlier = |rule, port| PreviousRoute {
-            replica: ReplicaId(1),
-            rule,
-            port,
-        };
-        web.ingress.as_mut().expect("service has rules").earlier = vec![earlier(0, None), earlier(1, Some(8080))];
-        let table = Table::of(&[web]);
-        let ports = |path: &str| -> Vec<u16> {
-            let route = table.routes().iter().find(|route| route.rule.path.to_string() == path);
-            let backends = &route.expect("a route").backends;
-            backends.iter().map(|backend| backend.address.port()).collect()
-        };
-        assert_eq!((ports("/"), ports("/api")), (vec![80], vec![8080, 80]));
-    }
-
-    #[test]
-    fn acme_challenge_is_served_only_for_the_hosts_of_its_service() {
-        let table = Table::of(&[service(1, "web", &[("a.test", "/api")])]);
-        let pending = "/.well-known/acme-challenge/token";
-        assert_eq!(table.challenge("a.test", pending), Some("answer"));
-        assert_eq!(table.challenge("b.test", pending), None);
-        for path in [
-            "/.well-known/acme-challenge/other",
-            "/.well-known/acme-challenge/",
-            "/token",
-        ] {
-            assert_eq!(table.challenge("a.test", path), None, "{path}");
+        if after.is_empty() {
+            self.owners.remove(&owner);
+        } else {
+            self.owners.insert(owner, after.into());
         }
+    }
+
+    /// Calls `change` for each rule of `placements` that `others` lack.
+    fn for_each_missing(&mut self, placements: &[Placement], others: &[Placement], change: fn(&mut Index, &Arc<Rule>)) {
+        for Placement { listener, rules } in placements {
+            let other = others.iter().find(|other| other.listener == *listener);
+            let indexes = match listener {
+                Some(listener) => self.attached.entry(listener.clone()).or_default(),
+                None => &mut self.default,
+            };
+            for (position, rule) in rules.iter().enumerate() {
+                let same = other.and_then(|other| other.rules.get(position));
+                if !same.is_some_and(|same| Arc::ptr_eq(same, rule)) {
+                    let index = if rule.spec.is_stream {
+                        &mut indexes.streams
+                    } else {
+                        &mut indexes.requests
+                    };
+                    change(Arc::make_mut(index), rule);
+                }
+            }
+            if indexes.is_empty()
+                && let Some(listener) = listener
+            {
+                self.attached.remove(listener);
+            }
+        }
+    }
+
+    /// Returns the configuration.
+    #[must_use]
+    pub const fn snapshot(&self) -> &IngressSnapshot {
+        &self.snapshot
+    }
+
+    /// Returns whether there is neither a rule nor a gateway.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.owners.is_empty() && self.snapshot.gateways.is_empty()
+    }
+
+    /// Returns whether the default listeners have a rule.
+    pub(crate) fn has_default_rules(&self) -> bool {
+        !self.default.is_empty()
+    }
+
+    /// Returns whether a rule needs the default HTTPS listener.
+    pub(crate) fn has_tls(&self) -> bool {
+        !self.with_tls.is_empty()
+    }
+
+    /// Returns the response to a pending ACME challenge of a service or route with a rule for the host. A service chooses its CA and
+    /// so its tokens, and could otherwise obtain a certificate for any host of the cluster.
+    pub(crate) fn challenge(&self, host: &str, path: &str) -> Option<&str> {
+        let token = path.strip_prefix(CHALLENGE_PATH)?;
+        let is_for_host = |rule: &IngressRule| matches!(&rule.host, HostPattern::Exact(own) if own == host);
+        self.with_challenges.iter().find_map(|owner| {
+            let definition = Definition::of(*owner, &self.snapshot)?;
+            let answer = definition.challenges.get(token)?;
+            definition.rules.iter().any(is_for_host).then_some(answer.as_str())
+        })
+    }
+
+    /// Returns the rule for a request. The default rules come first.
+    pub(crate) fn find(&self, scope: &Scope, request: &impl HttpRequest) -> Option<&Arc<Rule>> {
+        let default = scope.is_default.then_some(&self.default.requests);
+        let found = default.and_then(|index| index.find(request, |_| true));
+        found.or_else(|| self.find_attached(scope, request, |rules| &rules.requests))
+    }
+
+    /// Returns the rule for a connection, whose server name may be empty. A default rule never gets one that a listener has answered,
+    /// and may have decrypted.
+    pub(crate) fn find_stream(&self, scope: &Scope, server_name: &str) -> Option<&Arc<Rule>> {
+        let connection = PlainRequest {
+            host: server_name.to_string(),
+            ..PlainRequest::default()
+        };
+        if scope.is_default && scope.listener.is_none() {
+            return self.default.streams.find(&connection, |_| true);
+        }
+        self.find_attached(scope, &connection, |rules| &rules.streams)
+    }
+
+    /// Where the default rules apply too, only their namespace can serve more of a host that they name.
+    fn find_attached(
+        &self,
+        scope: &Scope,
+        request: &impl HttpRequest,
+        index_of: fn(&ListenerRules) -> &Arc<Index>,
+    ) -> Option<&Arc<Rule>> {
+        let is_eligible = |rule: &Rule| {
+            let is_owner = |index: &Index| {
+                index
+                    .is_owner(request.host(), &rule.setting.source.namespace)
+                    .unwrap_or(true)
+            };
+            !scope.is_default || (is_owner(&self.default.requests) && is_owner(&self.default.streams))
+        };
+        let rules = self.attached.get(&scope.listener.as_ref()?.attachment)?;
+        index_of(rules).find(request, is_eligible)
+    }
+
+    /// Like [`Self::find`], but fails if the replica could read the path as one that another rule protects.
+    pub(crate) fn route(&self, scope: &Scope, request: &impl HttpRequest) -> Result<Option<&Arc<Rule>>, TargetError> {
+        let Some(rule) = self.find(scope, request) else {
+            return Ok(None);
+        };
+        for path in &url_path::readings(request.path()) {
+            let other = self.find(scope, &WithPath { request, path });
+            if other.is_some_and(|other| !Arc::ptr_eq(other, rule) && !other.admits_clients_of(rule)) {
+                return Err(TargetError::Protected);
+            }
+        }
+        Ok(Some(rule))
+    }
+
+    /// Returns the precedence of the rule that gets a request on the default listeners, which identifies the rule.
+    #[must_use]
+    pub fn winner(&self, request: &impl HttpRequest) -> Option<&Precedence> {
+        let scope = Scope {
+            is_default: true,
+            ..Scope::default()
+        };
+        self.find(&scope, request).map(|rule| &rule.precedence)
+    }
+
+    /// Returns the `NAMESPACE/NAME` under which a backend is counted and logged: that of its frontend, also behind an alias.
+    pub(crate) fn service_of(&self, backend: &Backend) -> String {
+        match self.frontend_of(backend) {
+            Some(frontend) => format!("{}/{}", frontend.namespace, frontend.name),
+            None => backend.name.clone(),
+        }
+    }
+
+    fn frontend_of(&self, backend: &Backend) -> Option<&Arc<FrontendAssignment>> {
+        self.snapshot.frontends.get(&backend.destination.as_ref()?.frontend)
+    }
+
+    /// Returns a message for each rule or backend that could not be compiled.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let placements = self
+            .with_errors
+            .iter()
+            .filter_map(|owner| self.owners.get(owner)?.first());
+        let messages = placements.flat_map(|placement| &placement.rules).flat_map(|rule| {
+            let RuleSource { namespace, name, .. } = &rule.setting.source;
+            rule.errors()
+                .map(move |error| format!("rule {} of {namespace}/{name}: {error}", rule.spec))
+        });
+        messages.collect()
+    }
+
+    /// Returns the metrics of each backend of each rule.
+    pub(crate) fn reports(&self) -> Vec<RouteReport> {
+        let reports = self.backends().map(|(rule, backend)| {
+            let found = backend.destination.as_ref().zip(self.frontend_of(backend));
+            let addresses = found.and_then(|(destination, frontend)| destination.addresses(frontend));
+            let replicas = addresses.map_or(0, |addresses| addresses.len());
+            backend
+                .stats
+                .report(self.service_of(backend), &rule.spec, &rule.precedence, replicas)
+        });
+        reports.collect()
+    }
+
+    /// Returns the responses since the previous call.
+    pub(crate) fn take_responses(&self) -> ResponseCounts {
+        let mut counts = ResponseCounts::new();
+        for (_, backend) in self.backends() {
+            backend.stats.take_responses(|| self.service_of(backend), &mut counts);
+        }
+        counts
+    }
+
+    fn backends(&self) -> impl Iterator<Item = (&Arc<Rule>, &Backend)> {
+        let placements = self.owners.values().filter_map(|placements| placements.first());
+        let rules = placements.flat_map(|placement| &placement.rules);
+        rules.flat_map(|rule| rule.backends.all().iter().map(move |backend| (rule, backend)))
+    }
+}
+
+impl ListenerRules {
+    fn is_empty(&self) -> bool {
+        self.requests.is_empty() && self.streams.is_empty()
+    }
+}
+
+/// Compiles the rules of an owner for each of its listeners, reusing what it can of `before`.
+fn compile(
+    owner: Owner,
+    definition: &Definition<'_>,
+    snapshot: &IngressSnapshot,
+    before: &[Placement],
+) -> Vec<Placement> {
+    let default = definition.attachments.is_empty().then_some(None);
+    let mut placements: Vec<Placement> = Vec::with_capacity(definition.attachments.len().max(1));
+    for listener in definition.attachments.iter().map(Some).chain(default) {
+        if placements
+            .iter()
+            .any(|placement| placement.listener.as_ref() == listener)
+        {
+            continue;
+        }
+        let setting = Arc::new(setting(owner, &definition.source, listener, snapshot));
+        // The first placement takes over the counters, and the others take them from there.
+        let mut known: BTreeMap<_, Vec<&Arc<Rule>>> = BTreeMap::new();
+        let previous = placements.first().or(before.first());
+        for rule in previous.into_iter().flat_map(|placement| &placement.rules).rev() {
+            known.entry(match_of(&rule.spec)).or_default().push(rule);
+        }
+        let rules = definition.rules.iter().enumerate().map(|(index, spec)| {
+            let previous = known.get_mut(&match_of(spec)).and_then(Vec::pop);
+            Rule::compile(spec, &setting, index, snapshot, previous)
+        });
+        let rules = rules.collect();
+        placements.push(Placement {
+            listener: listener.cloned(),
+            rules,
+        });
+    }
+    placements
+}
+
+fn match_of(rule: &IngressRule) -> (&HostPattern, &PathPattern, &Conditions) {
+    (&rule.host, &rule.path, &rule.conditions)
+}
+
+fn setting(owner: Owner, source: &RuleSource, listener: Option<&Attachment>, snapshot: &IngressSnapshot) -> Setting {
+    let gateway = listener.and_then(|listener| {
+        let mut gateways = snapshot.gateways.values();
+        gateways.find(|gateway| (&gateway.namespace, &gateway.name) == (&listener.namespace, &listener.gateway))
+    });
+    let mut listeners = gateway.into_iter().flat_map(|gateway| &gateway.listeners);
+    let own = listeners.find(|own| listener.is_some_and(|listener| listener.listener == own.name));
+    Setting {
+        source: source.clone(),
+        service: match owner {
+            Owner::Service(id) => Some(id),
+            Owner::Route(_) => None,
+        },
+        is_attached: listener.is_some(),
+        transport: own.map_or(Protocol::Tcp, |listener| listener.protocol.transport()),
+        client_certificate: gateway.and_then(|gateway| gateway.backend_client_certificate.clone()),
     }
 }

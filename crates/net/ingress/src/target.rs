@@ -1,11 +1,14 @@
 //! Extracts the host and path of a request.
 //!
-//! **Invariant:** ambiguous requests are rejected, never guessed: multiple hosts, an invalid host, or a path that
-//! escapes the root.
+//! **Invariant:** ambiguous requests are rejected, never guessed: multiple hosts, an invalid host, or a path whose
+//! meaning depends on the server.
 
 use std::borrow::Cow;
 
-use hyper::header::HOST;
+use gantry_model::spec::{HOST_LENGTH_MAX, HttpRequest};
+use gantry_model::url_path::{self, PathError};
+use hyper::header::{HOST, HeaderValue};
+use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri, Version};
 
 /// An invalid request target.
@@ -15,8 +18,77 @@ pub(crate) enum TargetError {
     Hosts,
     #[error("invalid host")]
     Host,
-    #[error("path escapes the root")]
-    Path,
+    #[error(transparent)]
+    Path(#[from] PathError),
+    #[error("path can be read as that of a protected route")]
+    Protected,
+}
+
+/// A request with its normalized host and path.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) parts: &'a Parts,
+    pub(crate) host: &'a str,
+    pub(crate) path: &'a str,
+}
+
+impl HttpRequest for Target<'_> {
+    fn host(&self) -> &str {
+        self.host
+    }
+
+    fn path(&self) -> &str {
+        self.path
+    }
+
+    fn method(&self) -> &str {
+        self.parts.method.as_str()
+    }
+
+    fn header(&self, name: &str) -> Option<Cow<'_, [u8]>> {
+        // HTTP/2 has the host only there.
+        if let ("host", Some(authority)) = (name, self.parts.uri.authority()) {
+            return Some(Cow::Borrowed(authority.as_str().as_bytes()));
+        }
+        let mut values = self.parts.headers.get_all(name).into_iter().map(HeaderValue::as_bytes);
+        let mut joined = Cow::Borrowed(values.next()?);
+        for value in values {
+            joined.to_mut().extend(b",".iter().chain(value));
+        }
+        Some(joined)
+    }
+
+    fn query(&self) -> &str {
+        self.parts.uri.query().unwrap_or_default()
+    }
+}
+
+/// A request with another path.
+pub(crate) struct WithPath<'a, R> {
+    pub(crate) request: &'a R,
+    pub(crate) path: &'a str,
+}
+
+impl<R: HttpRequest> HttpRequest for WithPath<'_, R> {
+    fn host(&self) -> &str {
+        self.request.host()
+    }
+
+    fn path(&self) -> &str {
+        self.path
+    }
+
+    fn method(&self) -> &str {
+        self.request.method()
+    }
+
+    fn header(&self, name: &str) -> Option<Cow<'_, [u8]>> {
+        self.request.header(name)
+    }
+
+    fn query(&self) -> &str {
+        self.request.query()
+    }
 }
 
 /// Returns the host in lower case, without port and trailing dot. Empty for an HTTP/1.0 request without a host.
@@ -53,7 +125,8 @@ fn normalize_host(text: &str) -> Result<Cow<'_, str>, TargetError> {
     let is_port = port.is_empty() || (port.len() <= 6 && number.bytes().all(|byte| byte.is_ascii_digit()));
     let is_address = text.starts_with('[');
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) || (is_address && byte == b':');
-    if host.is_empty() || !is_port || !host.bytes().all(allowed) {
+    // It may have a trailing dot.
+    if !(1..=HOST_LENGTH_MAX + 1).contains(&host.len()) || !is_port || !host.bytes().all(allowed) {
         return Err(TargetError::Host);
     }
     let mut host = Cow::Borrowed(host.strip_suffix('.').unwrap_or(host));
@@ -63,35 +136,12 @@ fn normalize_host(text: &str) -> Result<Cow<'_, str>, TargetError> {
     Ok(host)
 }
 
-/// Returns the path that is matched against rules, with literal and percent-encoded dot segments removed (RFC 3986,
-/// 5.2.4). The original path is forwarded.
-pub(crate) fn path(raw: &str) -> Result<Cow<'_, str>, TargetError> {
-    let has_dot_segments = raw.contains("/.") || raw.contains("%2e") || raw.contains("%2E");
-    if !has_dot_segments {
-        return Ok(Cow::Borrowed(raw));
+/// Returns the normalized path, which is matched against rules and forwarded. That of `CONNECT` is the root.
+pub(crate) fn path(uri: &Uri) -> Result<Cow<'_, str>, TargetError> {
+    match uri.path() {
+        "" => Ok(Cow::Borrowed("/")),
+        raw => Ok(url_path::normalize(raw)?),
     }
-    let decoded = raw.replace("%2e", ".").replace("%2E", ".");
-    let mut kept: Vec<&str> = Vec::new();
-    let mut ends_in_dir = false;
-    for segment in decoded.split('/').skip(1) {
-        ends_in_dir = matches!(segment, "." | "..");
-        match segment {
-            "." => {}
-            ".." => {
-                kept.pop().ok_or(TargetError::Path)?;
-            }
-            segment => kept.push(segment),
-        }
-    }
-    let mut path = String::with_capacity(raw.len());
-    for segment in &kept {
-        path.push('/');
-        path.push_str(segment);
-    }
-    if path.is_empty() || ends_in_dir {
-        path.push('/');
-    }
-    Ok(Cow::Owned(path))
 }
 
 #[cfg(test)]
@@ -131,22 +181,5 @@ mod tests {
             );
         }
         assert_eq!(host_of(Version::HTTP_10, "/", &[]), Ok(String::new()));
-    }
-
-    #[test]
-    fn dot_segments_cannot_bypass_rules() {
-        for (raw, expect) in [
-            ("/a/b", Ok("/a/b")),
-            ("/a/../b", Ok("/b")),
-            ("/a/%2e%2E/b", Ok("/b")),
-            ("/a/./b/", Ok("/a/b/")),
-            ("/a/..", Ok("/")),
-            ("/a/b/..", Ok("/a/")),
-            ("/.well-known/x", Ok("/.well-known/x")),
-            ("/..", Err(TargetError::Path)),
-            ("/a/../../b", Err(TargetError::Path)),
-        ] {
-            assert_eq!(path(raw).map(Cow::into_owned), expect.map(str::to_string), "{raw}");
-        }
     }
 }

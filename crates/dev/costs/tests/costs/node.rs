@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use gantry_ingress::SnapshotDelta;
 use gantry_model::assignment::{Assignment, FrontendAssignment};
-use gantry_model::spec::IngressRule;
+use gantry_model::spec::{IngressRule, PlainRequest};
 use gantry_netplan::{NodeNetwork, diff, render_commands, render_nft};
 use gantry_proto::internal::Assignments;
 use prost::Message;
@@ -86,16 +87,25 @@ fn route_requests(table: &mut Table, assignments: &[Assignment]) {
     let publish = |frontend: &FrontendAssignment| {
         let pattern = host(frontend).parse().expect("a host");
         let rule = IngressRule::new(pattern, "/api".parse().expect("a path"), Some(8080));
-        FrontendAssignment {
+        Arc::new(FrontendAssignment {
             ingress: Some(from_value(json!({ "rules": [rule] })).expect("ingress rules")),
             ..frontend.clone()
-        }
+        })
     };
     let published: Vec<_> = frontends(assignments).map(publish).collect();
-    let (routes, cost) = Cost::of(|| gantry_ingress::Table::of(&published));
+    let delta = |frontends: &[Arc<FrontendAssignment>]| SnapshotDelta {
+        frontends: frontends.to_vec(),
+        ..SnapshotDelta::default()
+    };
+    let (routes, cost) = Cost::of(|| gantry_ingress::Table::default().updated(delta(&published)));
     table.add("Build a node's ingress table", cost);
-    let hosts: Vec<_> = published.iter().map(host).collect();
-    let (are_found, cost) = Cost::of(|| hosts.iter().all(|host| routes.find(host, "/api/orders").is_some()));
+    let request = |frontend: &Arc<FrontendAssignment>| PlainRequest {
+        host: host(frontend),
+        path: "/api/orders".to_string(),
+        ..PlainRequest::default()
+    };
+    let requests: Vec<_> = published.iter().map(request).collect();
+    let (are_found, cost) = Cost::of(|| requests.iter().all(|request| routes.winner(request).is_some()));
     assert!(are_found);
     table.add("Look up each of its routes", cost);
 }

@@ -63,7 +63,10 @@ impl Encoder {
             None if matches!(request.parts.method, Method::GET | Method::HEAD) => Self::Length(0),
             None => {
                 let announced = request.parts.headers.get_all(TRAILER).iter().flat_map(headers::tokens);
-                Self::Chunked(announced.take(TRAILERS_MAX).map(str::to_ascii_lowercase).collect())
+                let names = announced.take(TRAILERS_MAX).map(str::to_ascii_lowercase);
+                // A removed header must not arrive as a trailer.
+                let is_kept = |name: &String| !request.edits.iter().any(|edits| edits.removes(name));
+                Self::Chunked(names.filter(is_kept).collect())
             }
         }
     }

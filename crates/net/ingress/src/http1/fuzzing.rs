@@ -50,9 +50,3 @@ pub fn parse_response(input: &[u8], read_size: usize, method: &Method) -> Option
         keep_alive: head.keep_alive && buffer.is_empty() && reads.next().is_none(),
     })
 }
-
-/// Returns the normalized request path that routes are matched against, or `None` when the request is rejected.
-#[must_use]
-pub fn normalize_path(raw: &str) -> Option<String> {
-    crate::target::path(raw).ok().map(Into::into)
-}

@@ -11,7 +11,7 @@ use hyper::{HeaderMap, Method, Response, StatusCode};
 
 use super::Malformed;
 use super::decode::{Decoder, SectionScanner, number};
-use crate::headers;
+use crate::edits;
 use crate::limits::RESPONSE_HEADERS_MAX;
 
 /// A parsed response head.
@@ -96,8 +96,7 @@ fn forwarded_headers(
             tokens.try_for_each(|token| framing.record_coding(token))?;
         } else if name == CONNECTION {
             named.extend(tokens.filter_map(|token| framing.record_option(token)));
-        } else if !headers::is_hop_by_hop(name.as_str())
-            || (name == UPGRADE && status == StatusCode::SWITCHING_PROTOCOLS)
+        } else if !edits::is_hop_by_hop(name.as_str()) || (name == UPGRADE && status == StatusCode::SWITCHING_PROTOCOLS)
         {
             let start = field.value.as_ptr().addr() - text.as_ptr().addr();
             let value = HeaderValue::from_maybe_shared(copy.slice(start..start + field.value.len()));

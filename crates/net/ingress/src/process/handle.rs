@@ -7,7 +7,7 @@ use gantry_daemon::{Launcher, ProcessError};
 use super::NAME;
 use super::wire::Request;
 use crate::ingress::Config;
-use crate::snapshot::IngressSnapshot;
+use crate::snapshot::SnapshotDelta;
 use crate::stats::{Report, ResponseCounts};
 
 /// A handle to a running ingress process.
@@ -47,20 +47,11 @@ impl Handle {
         self.0.has_exited()
     }
 
-    /// Updates the process from `before` to `next`, or replaces its whole state if `before` is `None`. Returns the
-    /// errors that affect serving.
+    /// Changes the configuration of the process. Returns all errors that affect serving.
     ///
     /// # Errors
     /// Fails if the process is unreachable or rejects the update.
-    pub async fn apply(
-        &self,
-        before: Option<&IngressSnapshot>,
-        next: &IngressSnapshot,
-    ) -> Result<Vec<String>, ProcessError> {
-        let delta = match before {
-            Some(before) => before.delta_to(next),
-            None => next.full_delta(),
-        };
+    pub async fn apply(&self, delta: SnapshotDelta) -> Result<Vec<String>, ProcessError> {
         self.0.call(Request::Change(Box::new(delta))).await
     }
 

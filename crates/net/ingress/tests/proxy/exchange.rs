@@ -116,7 +116,7 @@ fn connection_is_reused_across_all_response_framings() {
 
 #[test]
 fn target_is_forwarded_in_origin_form() {
-    for (sent, seen) in [("http://a?q", "/?q"), ("http://a", "/"), ("//b/%0d?", "//b/%0d?")] {
+    for (sent, seen) in [("http://a?q", "/?q"), ("http://a", "/"), ("//b/%0d?", "/b/%0D?")] {
         let (.., head) = Fixture::new().begin(&format!("GET {sent} HTTP/1.1\r\nhost: a\r\n\r\n"));
         assert_eq!(head.split(' ').nth(1), Some(seen));
     }

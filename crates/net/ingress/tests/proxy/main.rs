@@ -5,6 +5,7 @@ mod gateways;
 mod hostile;
 mod replicas;
 mod rig;
+mod rules;
 mod secure;
 mod serving;
 mod streams;

@@ -3,9 +3,8 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use gantry_dialer::AddressPolicy;
-use gantry_ingress::{Certificates, Table};
 
-use super::rig::{Rig, address, replicas, rule, service, until};
+use super::rig::{Rig, address, only, replicas, rule, service, until};
 
 #[test]
 fn removed_replica_receives_no_new_requests() {
@@ -134,12 +133,12 @@ fn an_external_name_leads_only_to_allowed_addresses() {
     alias.external_name = Some(address(1).to_string());
     let loopback = "127.0.0.0/8".parse().expect("a range");
     for (allowed, status, text) in [(None, 502, "--allow-address"), (Some(loopback), 200, "replica 1")] {
-        let mut table = Table::of([&alias]);
-        table.address_policy = Some(AddressPolicy {
+        let mut delta = only(std::slice::from_ref(&alias));
+        delta.address_policy = Some(AddressPolicy {
             allowed: Vec::from_iter(allowed),
             ..AddressPolicy::default()
         });
-        rig.apply_table(table, Certificates::default());
+        rig.apply_delta(delta);
         let response = rig.client().request("GET / HTTP/1.1\r\nhost: a\r\n\r\n");
         let response = response.expect("a response");
         assert!(

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use gantry_env::System;
-use gantry_ingress::{Certificates, Config, Ingress, Limits, Report, Table};
+use gantry_ingress::{Certificates, Config, Ingress, Limits, Report, SnapshotDelta, Table};
 use gantry_model::assignment::{Endpoint, FrontendAssignment, FrontendIngress};
 use gantry_model::object::Slot;
 use gantry_model::spec::IngressRule;
@@ -196,15 +196,22 @@ impl Rig {
         }
     }
 
+    /// Replaces the whole configuration.
     pub fn apply(&self, services: &[FrontendAssignment]) {
-        self.apply_with(services, Certificates::default());
+        self.apply_delta(only(services));
     }
 
     pub fn apply_with(&self, services: &[FrontendAssignment], certificates: Certificates) {
-        self.apply_table(Table::of(services), certificates);
+        self.apply_table(self.ingress.table().updated(only(services)), certificates);
     }
 
-    pub fn apply_table(&self, table: Table, certificates: Certificates) {
+    pub fn apply_delta(&self, delta: SnapshotDelta) {
+        let table = self.ingress.table().updated(delta);
+        let (certificates, _) = Certificates::default().updated(table.snapshot());
+        self.apply_table(table, certificates);
+    }
+
+    fn apply_table(&self, table: Table, certificates: Certificates) {
         let applied = self.ingress.apply(table, certificates);
         self.runtime.block_on(applied).expect("workers are running");
     }
@@ -243,6 +250,15 @@ impl Rig {
     }
 }
 
+/// Returns the change that leaves only these services.
+pub fn only(services: &[FrontendAssignment]) -> SnapshotDelta {
+    SnapshotDelta {
+        is_full: true,
+        frontends: services.iter().cloned().map(Arc::new).collect(),
+        ..SnapshotDelta::default()
+    }
+}
+
 /// Returns a service with these rules and replicas.
 pub fn service(rules: Vec<IngressRule>, replicas: &[u64]) -> FrontendAssignment {
     let endpoint = |id: &u64| Endpoint {
@@ -259,10 +275,7 @@ pub fn service(rules: Vec<IngressRule>, replicas: &[u64]) -> FrontendAssignment 
     service.endpoints = replicas.iter().map(endpoint).collect();
     service.ingress = Some(FrontendIngress {
         rules,
-        split: None,
-        is_counted: false,
-        challenges: Default::default(),
-        earlier: Vec::new(),
+        ..FrontendIngress::default()
     });
     service
 }

@@ -115,15 +115,7 @@ fn certificates_are_selected_by_sni_and_rotate_without_downtime() {
     let rig = Rig::new(|_| {});
     let tls_rule = |host: &str| {
         let mut rule = rule(host, "/", port);
-        let secret = SecretRef {
-            source: "site".parse().expect("a name"),
-            id: None,
-        };
-        rule.tls = Some(IngressTls {
-            secret,
-            key: None,
-            acme: None,
-        });
+        rule.tls = Some(IngressTls::from_secret(SecretRef::new("site".parse().expect("a name"))));
         rule
     };
     let a = certificate("a.example.com");
@@ -171,7 +163,7 @@ fn certificates_are_selected_by_sni_and_rotate_without_downtime() {
             "no other host's certificate is presented"
         );
         rig.ingress
-            .apply(gantry_ingress::Table::of(&services), certificates(&renewed))
+            .apply(rig.ingress.table(), certificates(&renewed))
             .await
             .expect("workers are running");
         assert!(
@@ -248,7 +240,7 @@ fn grpc_keeps_its_trailers() {
         }
     });
     let mut grpc = rule("*", "/", port);
-    grpc.protocol = UpstreamProtocol::H2c;
+    grpc.backends[0].protocol = UpstreamProtocol::H2c;
     rig.apply(&[service(vec![grpc], &[9])]);
     let to = rig.http();
     rig.runtime.block_on(async {

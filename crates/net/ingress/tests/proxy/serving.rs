@@ -1,7 +1,7 @@
 //! Ordinary requests: routing, what the replica receives, and what the client gets back.
 
-use gantry_model::spec::IngressRedirect;
-use gantry_model::{ByteSize, DurationMs};
+use gantry_model::spec::{Redirect, Scheme, StickyCookie};
+use gantry_model::{ByteSize, DurationMs, ServiceId};
 
 use super::rig::{Client, Rig, header, replicas, rule, service, until};
 
@@ -10,6 +10,7 @@ fn requests_are_routed_by_host_and_path() {
     let (port, _replicas) = replicas(2);
     let rig = Rig::new(|_| {});
     let mut api = service(vec![rule("shop.example.com", "/api", port)], &[2]);
+    api.id = ServiceId(2);
     api.name = "api".parse().expect("a name");
     rig.apply(&[service(vec![rule("*.example.com", "/", port)], &[1]), api]);
     for (host, path, expect) in [
@@ -47,7 +48,7 @@ fn replica_receives_request_with_forwarding_headers() {
         response.head
     );
     let seen = replicas[0].heads().remove(0);
-    assert!(seen.starts_with("POST /a/../b?q=%20 HTTP/1.1\r\n"), "{seen}");
+    assert!(seen.starts_with("POST /b?q=%20 HTTP/1.1\r\n"), "{seen}");
     for (name, value) in [
         ("host", Some("shop:8080")),
         ("x-forwarded-for", Some("127.0.0.1")),
@@ -80,9 +81,13 @@ fn redirects_keep_the_path() {
     let (port, _replicas) = replicas(1);
     let rig = Rig::new(|_| {});
     let mut secure = rule("secure.example.com", "/", port);
-    secure.redirect = Some(IngressRedirect::Https);
+    secure.filters.requires_https = true;
     let mut away = rule("example.com", "/", port);
-    away.redirect = Some(IngressRedirect::To("https://www.example.com".into()));
+    away.filters.redirect = Some(Redirect {
+        scheme: Some(Scheme::Https),
+        host: Some("www.example.com".into()),
+        ..Redirect::with_status(308)
+    });
     rig.apply(&[service(vec![secure, away], &[1])]);
     for (host, location) in [
         ("secure.example.com:80", "https://secure.example.com/a?b"),
@@ -104,7 +109,7 @@ fn https_request_via_trusted_proxy_is_not_redirected() {
     let (port, _replicas) = replicas(1);
     let rig = Rig::new(|config| config.trusted = vec!["127.0.0.0/8".parse().expect("a network")]);
     let mut secure = rule("*", "/", port);
-    secure.redirect = Some(IngressRedirect::Https);
+    secure.filters.requires_https = true;
     rig.apply(&[service(vec![secure], &[1])]);
     for (scheme, status) in [("https", 200), ("http", 308)] {
         let request = format!("GET / HTTP/1.1\r\nhost: a\r\nx-forwarded-proto: {scheme}\r\n\r\n");
@@ -121,7 +126,7 @@ fn sticky_cookie_pins_the_replica() {
     let (port, _replicas) = replicas(3);
     let rig = Rig::new(|_| {});
     let mut sticky = rule("*", "/", port);
-    sticky.sticky = Some("stay".into());
+    sticky.sticky = Some(StickyCookie::named("stay"));
     rig.apply(&[service(vec![sticky.clone()], &[1, 2, 3])]);
     let first = rig
         .client()

@@ -37,7 +37,7 @@ fn start(protocol: UpstreamProtocol) -> (Rig, TcpListener) {
         config.limits.connect_timeout = TIMEOUT;
     });
     let mut route = rule("*", "/", replica.local_addr().expect("bound").port());
-    route.protocol = protocol;
+    route.backends[0].protocol = protocol;
     route.timeout = LIMIT;
     rig.apply(&[service(vec![route], &[1])]);
     (rig, replica)
@@ -226,10 +226,14 @@ fn idle_grpc_streams_outlast_timeouts_new_tables_and_a_drain() {
         assert!(watch.respond.send(ChannelBody(body)).is_ok());
         let mut watched = watch.response.await.expect("no panic").expect("a response").into_body();
 
-        for (content_type, first) in [("application/grpc", &MESSAGE[..6]), ("text/plain", MESSAGE)] {
+        for (content_type, first, expected) in [
+            ("application/grpc", &MESSAGE[..6], (200, Some(&b"4"[..]))),
+            ("text/plain", MESSAGE, (408, None)),
+        ] {
             let stalled = call(&mut client, &mut received, content_type, first).await;
             let response = stalled.response.await.expect("no panic").expect("a response");
-            assert_eq!(response.status().as_u16(), 408, "{content_type}");
+            let code = response.headers().get("grpc-status").map(|code| code.as_bytes());
+            assert_eq!((response.status().as_u16(), code), expected, "{content_type}");
         }
         // This is what a replaced ingress process does.
         rig.ingress.drain(Duration::ZERO).await;

@@ -1,0 +1,73 @@
+//! Changes of the headers of a request or response.
+
+use gantry_model::spec::HeaderChanges;
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
+
+/// Headers to remove, and headers to append afterwards.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HeaderEdits {
+    pub(crate) remove: Vec<HeaderName>,
+    pub(crate) append: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl HeaderEdits {
+    pub(crate) fn none() -> &'static Self {
+        static NONE: HeaderEdits = HeaderEdits {
+            remove: Vec::new(),
+            append: Vec::new(),
+        };
+        &NONE
+    }
+
+    /// Parses changes. Fails if one is invalid, or would write a header that only the ingress may write.
+    pub(crate) fn new(changes: &HeaderChanges) -> Result<Self, String> {
+        let name = |name: &str| HeaderName::try_from(name).map_err(|_| format!("invalid header name '{name}'"));
+        let field = |(text, value): &(String, String)| match (name(text)?, HeaderValue::try_from(value)) {
+            (name, _) if is_framing(name.as_str()) => Err(format!("the header {name} cannot be changed")),
+            (name, Err(_)) => Err(format!("invalid value of the header {name}")),
+            (name, Ok(value)) => Ok((name, value)),
+        };
+        let removed = changes.remove.iter().chain(changes.set.iter().map(|(name, _)| name));
+        Ok(Self {
+            remove: removed.map(|text| name(text)).collect::<Result<_, _>>()?,
+            append: changes
+                .set
+                .iter()
+                .chain(&changes.add)
+                .map(field)
+                .collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Returns whether a request header is removed. A client must not be able to supply it as `x_user` instead of `x-user`, which
+    /// CGI and WSGI do not distinguish.
+    pub(crate) fn removes(&self, name: &str) -> bool {
+        let unified = |byte: u8| if byte == b'_' { b'-' } else { byte };
+        let mut removed = self.remove.iter().map(HeaderName::as_str);
+        removed.any(|removed| removed.len() == name.len() && removed.bytes().map(unified).eq(name.bytes().map(unified)))
+    }
+
+    /// Changes the headers of a response.
+    pub(crate) fn apply(&self, headers: &mut HeaderMap) {
+        for name in self.remove.iter().filter(|name| !is_framing(name.as_str())) {
+            headers.remove(name);
+        }
+        for (name, value) in &self.append {
+            headers.append(name, value.clone());
+        }
+    }
+}
+
+/// Returns whether a header is hop-by-hop.
+pub(crate) fn is_hop_by_hop(name: &str) -> bool {
+    matches!(
+        name,
+        "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade" | "proxy-authenticate"
+    )
+}
+
+/// Returns whether only the ingress may write a header, because it delimits or addresses a message.
+pub(crate) fn is_framing(name: &str) -> bool {
+    is_hop_by_hop(name) || matches!(name, "host" | "content-length" | "te" | "expect")
+}

@@ -1,0 +1,101 @@
+//! A rule, compiled once and shared by all workers.
+//!
+//! **Invariant:** a rule that cannot be compiled keeps its requests and refuses them. They never reach a less specific rule.
+
+use std::sync::Arc;
+
+use gantry_model::object::DataRecord;
+use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence};
+use hyper::StatusCode;
+
+use crate::backends::{Backend, Backends, Setting};
+use crate::certificates::secret;
+use crate::filters::Filters;
+use crate::snapshot::IngressSnapshot;
+
+/// A compiled rule.
+pub(crate) struct Rule {
+    pub(crate) spec: IngressRule,
+    pub(crate) setting: Arc<Setting>,
+    pub(crate) precedence: Precedence,
+    /// If set, every request is answered with this status, and every connection is closed.
+    pub(crate) refusal: Option<StatusCode>,
+    /// Why the rule could not be compiled.
+    error: Option<String>,
+    pub(crate) backends: Backends,
+    /// `None` if the rule has no filters.
+    pub(crate) filters: Option<Box<Filters>>,
+    /// `None` if it is invalid.
+    matcher: Option<Matcher>,
+    /// What the node had of each secret.
+    secrets: Vec<Option<Arc<DataRecord>>>,
+}
+
+impl Rule {
+    /// Compiles the rule at `index`. `previous` has the same match, and is returned if nothing has changed.
+    pub(crate) fn compile(
+        spec: &IngressRule,
+        setting: &Arc<Setting>,
+        index: usize,
+        snapshot: &IngressSnapshot,
+        previous: Option<&Arc<Self>>,
+    ) -> Arc<Self> {
+        let named = spec.secrets().chain(&setting.client_certificate);
+        let secrets: Vec<_> = named.map(|name| secret(snapshot, name).ok().cloned()).collect();
+        let is_current = |rule: &&Arc<Self>| {
+            (rule.precedence.index, &rule.spec, &rule.setting, &rule.secrets) == (index, spec, setting, &secrets)
+        };
+        if let Some(current) = previous.filter(is_current) {
+            return Arc::clone(current);
+        }
+        let mut error = None;
+        let matcher = previous.and_then(|previous| previous.matcher.clone());
+        let matcher = matcher.map_or_else(|| spec.matcher().map_err(|error| error.to_string()), Ok);
+        let matcher = keep_error(matcher, &mut error);
+        let backends = spec.backends.iter();
+        let backends = backends.map(|backend| Backend::new(backend, setting, index, snapshot));
+        let backends: Vec<Backend> = keep_error(backends.collect(), &mut error).unwrap_or_default();
+        let filters = (!spec.filters.is_default()).then(|| Filters::new(spec, setting, index, snapshot));
+        let filters = filters.and_then(|filters| keep_error(filters, &mut error));
+        if !spec.protections.is_default() && !spec.is_stream {
+            error = Some("protections are not supported".to_string());
+        }
+        let fixed = spec.filters.fixed_response.as_ref().map(|fixed| fixed.status);
+        let refusal = fixed.or(error.is_some().then_some(500));
+        Arc::new(Self {
+            spec: spec.clone(),
+            setting: Arc::clone(setting),
+            precedence: spec.precedence(setting.source.clone(), index),
+            refusal: refusal.map(|status| StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)),
+            error,
+            backends: Backends::new(backends, &setting.source, previous.map(|previous| &previous.backends)),
+            filters: filters.map(Box::new),
+            matcher,
+            secrets,
+        })
+    }
+
+    /// Iterates over the reasons why the rule or one of its backends is not served.
+    pub(crate) fn errors(&self) -> impl Iterator<Item = &String> {
+        let mirrors = self.filters.iter().flat_map(|filters| &filters.mirrors);
+        let backends = self.backends.all().iter().chain(mirrors.map(|mirror| &mirror.backend));
+        self.error.iter().chain(backends.flat_map(|backend| &backend.error))
+    }
+
+    /// Returns whether a request for one of the rule's hosts matches.
+    pub(crate) fn matches(&self, request: &impl HttpRequest) -> bool {
+        self.matcher.as_ref().is_none_or(|matcher| matcher.matches(request))
+    }
+
+    /// Returns whether every client that `other` admits is also admitted by this rule.
+    pub(crate) fn admits_clients_of(&self, other: &Self) -> bool {
+        let protections = &self.spec.protections;
+        let is_same =
+            (&self.setting.source.namespace, protections) == (&other.setting.source.namespace, &other.spec.protections);
+        self.refusal.is_none() && (protections.is_default() || is_same)
+    }
+}
+
+fn keep_error<T>(result: Result<T, String>, error: &mut Option<String>) -> Option<T> {
+    result.map_err(|cause| *error = Some(cause)).ok()
+}

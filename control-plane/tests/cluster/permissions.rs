@@ -195,6 +195,7 @@ fn resources(table: &mut Table) {
         (Kind::RoleBinding, SHOP, ADMINS, ADMINS),
         (Kind::Frontend, SHOP, VIEWERS, EDITORS),
         (Kind::Route, SHOP, VIEWERS, EDITORS),
+        (Kind::Gateway, SHOP, VIEWERS, EDITORS),
         (Kind::Frontend, "", CLUSTER_VIEWERS, CLUSTER_EDITORS),
         (Kind::Role, "", CLUSTER_ADMINS, CLUSTER_ADMINS),
         (Kind::RoleBinding, "", CLUSTER_ADMINS, CLUSTER_ADMINS),
@@ -284,6 +285,7 @@ fn resources(table: &mut Table) {
             EDITORS,
         ),
         (resource(SHOP, MISSING, Spec::Route(api::Route::default())), EDITORS),
+        (resource(SHOP, MISSING, Spec::Gateway(api::Gateway::default())), EDITORS),
         (
             resource("", SHOP, Spec::Namespace(api::Namespace::default())),
             CLUSTER_ADMINS,

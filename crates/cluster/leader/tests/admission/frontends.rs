@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use gantry_leader::admission::policy::check_write;
 use gantry_leader::admission::resources;
-use gantry_leader::dispatch::{EndpointStatus, Subscriptions, common_assignment};
+use gantry_leader::dispatch::{Subscriptions, common_assignment};
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Desired, Observed, Phase};
-use gantry_model::resource::{Kind, Resource, ResourceKey, Spec};
+use gantry_model::resource::{GATEWAY_API_GROUP, Kind, Resource, ResourceKey, Spec};
 use gantry_model::spec::{EndpointMode, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{NoAcks, View, reconcile};
@@ -17,8 +17,8 @@ use serde_json::{Value, from_value, json};
 
 use super::{Cluster, DeleteScope, admission, application, name, spec};
 
-const ADMIN: bool = true;
-const EDITOR: bool = false;
+pub(super) const ADMIN: bool = true;
+pub(super) const EDITOR: bool = false;
 
 pub(super) fn resource(qualified: &str, spec: Value) -> Resource {
     let (namespace, own) = qualified.split_once('/').expect("a qualified name");
@@ -27,7 +27,7 @@ pub(super) fn resource(qualified: &str, spec: Value) -> Resource {
 }
 
 /// Maps port 80 to 8080 on the namespace's default network.
-fn frontend(qualified: &str, (key, value): (&str, &str), published: Option<u16>) -> Resource {
+pub(super) fn frontend(qualified: &str, (key, value): (&str, &str), published: Option<u16>) -> Resource {
     let (namespace, _) = qualified.split_once('/').expect("a qualified name");
     let port = |number: u16| json!({ "target": 8080, "published": number, "protocol": "tcp", "mode": "ingress" });
     let spec = json!({
@@ -39,9 +39,13 @@ fn frontend(qualified: &str, (key, value): (&str, &str), published: Option<u16>)
     resource(qualified, json!({ "frontend": spec }))
 }
 
-fn route(qualified: &str, host: &str, frontend: &str) -> Resource {
-    let rule = json!({ "frontend": frontend, "rule": { "host": host, "path": "/", "port": 80 } });
-    resource(qualified, json!({ "route": { "rules": [rule] } }))
+pub(super) fn route(qualified: &str, host: &str, frontend: &str) -> Resource {
+    resource(qualified, json!({ "route": { "rules": [rule(host, Some(frontend))] } }))
+}
+
+/// A rule for port 80 of a frontend, or of the service that has the rule.
+fn rule(host: &str, frontend: Option<&str>) -> Value {
+    json!({ "host": host, "path": "/", "backends": [{ "target": { "frontend": frontend, "port": 80 } }] })
 }
 
 /// A service without a frontend, with the labels `app=web` and `color`.
@@ -71,7 +75,7 @@ impl Cluster {
     }
 
     /// Runs replica 1 of `blue` and replica 2 of `green`.
-    fn with_two_colors() -> Self {
+    pub(super) fn with_two_colors() -> Self {
         let mut cluster = Self::new();
         cluster.add_node(NodeFacts::default());
         cluster.apply(&application(&[
@@ -177,15 +181,6 @@ fn selector_spans_services_and_can_change_without_changing_the_address() {
 }
 
 #[test]
-fn route_uses_the_target_port_of_a_frontend_that_is_created_later() {
-    let mut cluster = Cluster::with_two_colors();
-    assert!(cluster.store(&route("shop/site", "shop.test", "web"), EDITOR).is_ok());
-    let id = cluster.store(&frontend("shop/web", ("app", "web"), None), EDITOR);
-    let ingress = cluster.assigned(id.expect("it is valid")).ingress;
-    assert_eq!(ingress.expect("it is routed").rules[0].port, Some(8080));
-}
-
-#[test]
 fn deleting_a_service_drains_its_replicas_from_every_frontend() {
     let mut cluster = Cluster::with_two_colors();
     let ids = [("shop/all", ("app", "web")), ("shop/live", ("color", "blue"))].map(|(name, selector)| {
@@ -241,7 +236,7 @@ fn claims_are_exclusive_across_services_frontends_and_routes() {
     let mut web = spec();
     web.ports = from_value(json!([{ "target": 80, "published": 8080, "protocol": "tcp", "mode": "ingress" }]))
         .expect("valid ports");
-    web.ingress = from_value(json!([{ "host": "shop.test", "path": "/", "port": 80 }])).expect("valid rules");
+    web.ingress = from_value(json!([rule("shop.test", None)])).expect("valid rules");
     let any = ("app", "web");
     let concurrent = resources::create(&cluster.state, &cluster.env, &frontend("shop/web", any, None));
     cluster.apply(&application(&[("web", web)]));
@@ -255,10 +250,12 @@ fn claims_are_exclusive_across_services_frontends_and_routes() {
         frontend("shop/web", any, None),
         frontend("shop/other", any, Some(8080)),
         route("shop/web", "other.test", "web"),
-        route("shop/other", "shop.test", "web"),
+        route("bank/other", "shop.test", "web"),
     ] {
         cluster.assert_refused(&refused, ADMIN, "service shop/web");
     }
+    let overlapping = cluster.store(&route("shop/other", "shop.test", "web"), EDITOR);
+    assert!(overlapping.is_ok(), "a route of the same namespace may share the match");
     let owned = cluster.service("web").frontend_resource().expect("it has a frontend");
     let error = resources::delete(&cluster.state, &cluster.env, &owned.key(), 0).expect_err("it is owned");
     assert!(error.reason.contains("owned by service shop/web"), "{error}");
@@ -273,59 +270,13 @@ fn claims_are_exclusive_across_services_frontends_and_routes() {
 }
 
 #[test]
-fn the_oldest_of_overlapping_routes_is_served_until_it_or_its_frontend_is_deleted() {
-    let overlapping = |qualified: &str, frontend: &str| {
-        let mut written = route(qualified, "shop.test", frontend);
-        if let Spec::Route(spec) = &mut written.spec {
-            spec.allows_overlap = true;
-        }
-        written
-    };
-    for deleted in [Kind::Route, Kind::Frontend] {
-        let mut cluster = Cluster::with_two_colors();
-        let ids = ["old", "new"].map(|own| {
-            let qualified = format!("shop/{own}");
-            cluster.env.advance(gantry_model::DurationMs::secs(1));
-            let stored = cluster.store(&overlapping(&qualified, own), EDITOR);
-            stored.expect("both allow it");
-            let stored = cluster.store(&frontend(&qualified, ("app", "web"), None), EDITOR);
-            stored.expect("it is valid")
-        });
-        assert_eq!(ids.map(|id| cluster.assigned(id).ingress.is_some()), [true, false]);
-        cluster.assert_refused(&route("shop/third", "shop.test", "new"), ADMIN, "already routed");
-        cluster.assert_refused(&overlapping("bank/site", "web"), EDITOR, "of another namespace");
-
-        let key = ResourceKey::new(deleted, "shop", "old");
-        let deletion = resources::delete(&cluster.state, &cluster.env, &key, 0).expect("it exists");
-        let pending = cluster.pending_after(&deletion.transaction, NodeId(1));
-        assert!(pending.contains(&AssignmentKey::Frontend(ids[1])), "{deleted}");
-        assert!(cluster.assigned(ids[1]).ingress.is_some(), "{deleted}");
-    }
-}
-
-#[test]
-fn an_older_route_of_another_namespace_wins_even_without_its_frontend() {
-    let mut cluster = Cluster::with_two_colors();
-    for (qualified, author) in [("bank/squatter", EDITOR), ("shop/site", ADMIN)] {
-        let mut written = route(qualified, "shop.test", "site");
-        if let Spec::Route(spec) = &mut written.spec {
-            spec.allows_overlap = true;
-        }
-        cluster.env.advance(gantry_model::DurationMs::secs(1));
-        cluster.store(&written, author).expect("both allow it");
-    }
-    let stored = cluster.store(&frontend("shop/site", ("app", "web"), None), EDITOR);
-    assert!(cluster.assigned(stored.expect("it is valid")).ingress.is_none());
-}
-
-#[test]
 fn editor_cannot_capture_hosts_or_low_ports() {
     let mut cluster = Cluster::with_two_colors();
     let blue = ("color", "blue");
     let green = ("color", "green");
     let mut bank = route("bank/site", "bank.test", "teller");
     if let Spec::Route(spec) = &mut bank.spec {
-        spec.rules[0].rule.path = "/login".parse().expect("a valid path");
+        spec.rules[0].path = "/login".parse().expect("a valid path");
     }
     assert!(cluster.store(&bank, EDITOR).is_ok());
     cluster.assert_refused(&route("shop/a", "bank.test", "web"), EDITOR, "of another namespace");
@@ -373,16 +324,18 @@ fn certificates_and_the_networks_of_stored_frontends_are_in_use() {
     };
     assert_eq!(used(&mut cluster), [false; 3]);
 
-    let rule =
-        |host: &str, secret: Value| json!({ "host": host, "path": "/", "port": 80, "tls": { "secret": secret } });
+    let with_tls = |mut rule: Value, secret: Value| {
+        rule["tls"] = json!({ "secret": secret });
+        rule
+    };
     let id = cluster.state.all_data().next().expect("it is stored").id;
-    let own = rule("a.example.org", json!({ "source": "own", "id": id }));
+    let own = with_tls(rule("a.example.org", None), json!({ "source": "own", "id": id }));
     cluster.edit("web", |web| {
         std::sync::Arc::make_mut(&mut web.spec)
             .ingress
             .push(from_value(own).expect("a valid rule"));
     });
-    let routed = json!({ "frontend": "front", "rule": rule("b.example.org", json!({ "source": "routed" })) });
+    let routed = with_tls(rule("b.example.org", Some("front")), json!({ "source": "routed" }));
     let attached = json!({ "selector": {}, "networks": [], "status": { "networks": { "back": {} } } });
     for (uid, stored) in [
         (1, json!({ "route": { "rules": [routed] } })),
@@ -396,29 +349,65 @@ fn certificates_and_the_networks_of_stored_frontends_are_in_use() {
 }
 
 #[test]
-fn endpoint_status_says_why_a_route_leads_nowhere() {
+fn editor_cannot_widen_a_shared_host_or_authenticate_outside_the_namespace() {
     let mut cluster = Cluster::with_two_colors();
-    let id = cluster
-        .store(&route("shop/site", "shop.test", "web"), ADMIN)
-        .expect("valid");
-    let status = |cluster: &Cluster| {
-        let route = cluster.state.claimant(id).expect("it is stored");
-        let status = EndpointStatus::of_rules(&cluster.state, route).remove(0);
-        format!("{}: {}", status.ready, status.problem.unwrap_or_default())
+    let with = |key: &str, value: Value| {
+        let mut changed = rule("bank.test", Some("web"));
+        changed[key] = value;
+        resource("shop/site", json!({ "route": { "rules": [changed] } }))
     };
-    assert_eq!(status(&cluster), "0: frontend shop/web does not exist");
-    for (app, network, port, expected) in [
-        ("web", "shop_default", 80, "2: "),
-        ("web", "shop_default", 81, "has no TCP port 80"),
-        ("wbe", "shop_default", 80, "matches no service"),
-        ("web", "shop_other", 80, "is attached to network shop_other"),
-    ] {
-        let mut web = frontend("shop/web", ("app", app), None);
-        if let Spec::Frontend(spec) = &mut web.spec {
-            spec.networks[0].name = network.to_string();
-            spec.ports[0].port = port;
-        }
-        cluster.store(&web, ADMIN).expect("valid");
-        assert!(status(&cluster).ends_with(expected), "{}", status(&cluster));
+    assert!(cluster.store(&route("bank/site", "bank.test", "web"), EDITOR).is_ok());
+    assert!(cluster.store(&route("shop/site", "bank.test", "web"), ADMIN).is_ok());
+    let with_method = with("conditions", json!({ "method": "POST" }));
+    cluster.assert_refused(&with_method, EDITOR, "of another namespace");
+    cluster.assert_refused(&with("is_stream", json!(true)), EDITOR, "of another namespace");
+
+    let forward = |backend: Value| {
+        let settings = json!({ "url": "http://auth/check", "backend": backend });
+        with("protections", json!({ "forward": settings }))
+    };
+    let local = json!({ "target": { "frontend": "auth", "port": 80 } });
+    assert!(cluster.store(&forward(local), EDITOR).is_ok());
+    let foreign = json!({ "target": { "namespace": "bank", "frontend": "auth", "port": 80 } });
+    for backend in [foreign, Value::Null] {
+        cluster.assert_refused(&forward(backend.clone()), EDITOR, "authentication service");
+        assert!(cluster.store(&forward(backend), ADMIN).is_ok());
     }
+}
+
+#[test]
+fn only_the_leader_writes_a_derived_route() {
+    let mut cluster = Cluster::new();
+    let source_type = json!({ "group": GATEWAY_API_GROUP, "kind": "httproutes" });
+    let source = resource("shop/site", json!({ "generic": { "generic_type": source_type, "body": "e30=" } }));
+    let uid = cluster.store(&source, EDITOR).expect("it is valid");
+    let attachment = json!({ "namespace": "edge", "gateway": "main", "listener": "http" });
+    let mut foreign = rule("**.test", Some("web"));
+    foreign["backends"][0]["target"]["namespace"] = json!("bank");
+    let spec = json!({ "route": { "attachments": [attachment], "rules": [foreign] } });
+    let mut derived = resource("shop/site_httproute", spec);
+    cluster.assert_refused(&derived, ADMIN, "cannot refer to namespace");
+    let owner = json!({ "kind": { "generic": source_type }, "name": "site", "uid": uid });
+    derived.metadata.owners = vec![from_value(owner).expect("a valid owner")];
+    derived.metadata.created_at = Timestamp(7);
+    cluster.assert_refused(&derived, ADMIN, "Gateway API");
+
+    let admitted = resources::put_derived(&cluster.state, &cluster.env, derived.clone()).expect("it is valid");
+    cluster.commit(&admitted.transaction);
+    let state = &cluster.state;
+    let named = state.routes_naming(&name("bank"), &name("web"));
+    assert_eq!(named, state.routes_attached_to(&name("edge"), &name("main")));
+    assert_eq!(named[0].created_at, Timestamp(7));
+    assert!(!state.has_ingress_rules());
+    let repeated = resources::put_derived(state, &cluster.env, derived.clone()).expect("it is valid");
+    assert!(repeated.transaction.ops.is_empty());
+    assert!(resources::delete(state, &cluster.env, &derived.key(), 0).is_err());
+    cluster.assert_refused(&route("shop/site_httproute", "shop.test", "web"), ADMIN, "Gateway API");
+    assert!(cluster.store(&route("bank/site", "bank.test", "web"), EDITOR).is_ok());
+
+    let orphaning = resources::delete_and_orphan(&cluster.state, &cluster.env, &source.key(), 0);
+    cluster.commit(&orphaning.expect("it exists").transaction);
+    let stored = cluster.state.resource(&derived.key());
+    assert!(stored.is_some_and(Resource::is_derived), "it is left to the collector");
+    assert!(resources::delete(&cluster.state, &cluster.env, &derived.key(), 0).is_ok());
 }

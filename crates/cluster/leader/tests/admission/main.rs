@@ -694,14 +694,12 @@ fn new_secret_version_rolls_out_to_unlisted_users() {
 fn with_acme(host: &str) -> ServiceSpec {
     let mut rule = IngressRule::new(HostPattern::Exact(host.to_string()), PathPattern::all(), Some(80));
     rule.tls = Some(IngressTls {
-        secret: SecretRef {
-            source: name(&host.replace('.', "-")),
-            id: None,
-        },
+        secret: SecretRef::new(name(&host.replace('.', "-"))),
         key: None,
         acme: Some(Acme {
             directory: "https://authority.test".to_string(),
             email: None,
+            dns: None,
         }),
     });
     let mut web = spec();

@@ -166,7 +166,7 @@ pub(super) fn mappings(frontend: Frontend<'_>) -> Vec<PortMapping> {
         return frontend.vip_ports.to_vec();
     }
     let rules = frontend.owner().into_iter().flat_map(|service| &service.spec.ingress);
-    let routed = rules.filter_map(|rule| Some((rule.port?, Protocol::Tcp)));
+    let routed = rules.filter_map(|rule| Some((rule.own_port()?, Protocol::Tcp)));
     let known: BTreeSet<(u16, Protocol)> = frontend
         .published
         .iter()

@@ -14,7 +14,7 @@ use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
 use gantry_model::object::Node;
 use gantry_model::resource::{FrontendSpec, ListedEndpoint, TrafficPolicy};
 use gantry_model::spec::{
-    ForwardAuth, HostPattern, IngressRule, LabelAffinity, Mount, MountKind, NetworkAttachment, PathPattern,
+    ForwardAuth, HostPattern, IngressRule, LabelAffinity, Mount, MountKind, NetworkAttachment,
     PortMapping, PortMode, PortSpec, Protections, ServiceAffinityRule, ServiceSpec, VolumeDevice,
 };
 use gantry_state::{Claimant, Source, State};
@@ -327,14 +327,14 @@ impl<'a> Finder<'a> {
         let IngressRule {
             host,
             path,
+            conditions,
+            is_stream,
             protections,
             // Validation keeps their frontends and secrets within the namespace.
             backends: _,
             filters: _,
             tls: _,
             // These affect only requests for the host and path.
-            conditions: _,
-            is_stream: _,
             sticky: _,
             timeout: _,
             request_timeout: _,
@@ -343,7 +343,13 @@ impl<'a> Finder<'a> {
             body_max: _,
         } = rule;
         if is_on_default_listeners {
-            self.host(host, path);
+            // A condition takes precedence over an older rule, and a connection carries the requests for all paths.
+            let requests = match (is_stream, conditions.is_default()) {
+                (true, _) => "TLS connections".to_string(),
+                (false, true) => format!("path {path}"),
+                (false, false) => format!("path {path} with {}", **conditions),
+            };
+            self.host(host, &requests);
         }
         let Protections {
             forward,
@@ -378,7 +384,7 @@ impl<'a> Finder<'a> {
             .push(format!("authentication service {place} ({method} {url})"));
     }
 
-    fn host(&mut self, host: &HostPattern, path: &PathPattern) {
+    fn host(&mut self, host: &HostPattern, requests: &str) {
         let setting = match host {
             HostPattern::Any => Some("ingress rule without a host".to_string()),
             HostPattern::Wildcard(_) | HostPattern::Suffix(_) => Some(format!("wildcard ingress host '{host}'")),
@@ -389,7 +395,7 @@ impl<'a> Finder<'a> {
                 .then(|| format!("ingress host '{name}' of another namespace")),
         };
         self.found
-            .extend(setting.map(|setting| format!("{setting} for path {path}")));
+            .extend(setting.map(|setting| format!("{setting} for {requests}")));
     }
 }
 

@@ -379,7 +379,10 @@ fn editor_cannot_widen_a_shared_host_or_authenticate_outside_the_namespace() {
 fn only_the_leader_writes_a_derived_route() {
     let mut cluster = Cluster::new();
     let source_type = json!({ "group": GATEWAY_API_GROUP, "kind": "httproutes" });
-    let source = resource("shop/site", json!({ "generic": { "generic_type": source_type, "body": "e30=" } }));
+    let source = resource(
+        "shop/site",
+        json!({ "generic": { "generic_type": source_type, "body": "e30=" } }),
+    );
     let uid = cluster.store(&source, EDITOR).expect("it is valid");
     let attachment = json!({ "namespace": "edge", "gateway": "main", "listener": "http" });
     let mut foreign = rule("**.test", Some("web"));

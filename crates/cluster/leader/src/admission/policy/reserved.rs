@@ -14,8 +14,8 @@ use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
 use gantry_model::object::Node;
 use gantry_model::resource::{FrontendSpec, ListedEndpoint, TrafficPolicy};
 use gantry_model::spec::{
-    ForwardAuth, HostPattern, IngressRule, LabelAffinity, Mount, MountKind, NetworkAttachment,
-    PortMapping, PortMode, PortSpec, Protections, ServiceAffinityRule, ServiceSpec, VolumeDevice,
+    ForwardAuth, HostPattern, IngressRule, LabelAffinity, Mount, MountKind, NetworkAttachment, PortMapping, PortMode,
+    PortSpec, Protections, ServiceAffinityRule, ServiceSpec, VolumeDevice,
 };
 use gantry_state::{Claimant, Source, State};
 

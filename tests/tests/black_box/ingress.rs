@@ -3,6 +3,8 @@
 //!
 //! nginx responds with the address that it was reached at, which identifies the replica that the ingress chose.
 
+mod changes;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -57,7 +57,9 @@ impl Site {
 
     /// Creates two routes for `/stored`: one for all hosts, which no service's rule backs up, and one with a certificate.
     fn create_route(&self, name: &str, frontend: &str) {
-        let _ = self.run(&format!("route create shop/{name} --host * --path /stored --frontend {frontend} --port 80"));
+        let _ = self.run(&format!(
+            "route create shop/{name} --host * --path /stored --frontend {frontend} --port 80"
+        ));
         let _ = self.run(&format!(
             "route create shop/{name}-tls --host sticky.test --path /stored --frontend {frontend} --port 80 --tls-secret certificate"
         ));
@@ -107,10 +109,13 @@ impl Site {
         self.until_routed("web", "http://unknown.test/stored");
         let nodes = self.cluster.agents();
         let secure = |node: &String| {
-            ["https://safe.test/", "https://sticky.test/stored"].map(|url| self.request(node, url, &["-k", "--fail"]).map(drop))
+            ["https://safe.test/", "https://sticky.test/stored"]
+                .map(|url| self.request(node, url, &["-k", "--fail"]).map(drop))
         };
         for node in &nodes {
-            until("HTTPS is served", || secure(node).into_iter().collect::<Result<(), String>>());
+            until("HTTPS is served", || {
+                secure(node).into_iter().collect::<Result<(), String>>()
+            });
         }
         let streams = nodes.iter().flat_map(|node| {
             [("/load", true), ("/stored", true), ("/stored", false), ("/slow", true)].map(|(path, keep_alive)| Stream {

@@ -271,6 +271,18 @@ fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
             "refused",
             "secret shop/users does not exist",
         ),
+        (
+            "sam",
+            "GET http://shop.test/api;v=1/users",
+            "not shown",
+            "may not read handles it",
+        ),
+        (
+            "",
+            "GET http://shop.test/api;v=1/users",
+            "rejected",
+            "as /api/users, which another rule protects",
+        ),
         ("sam", "GET http://shop.test/..", "rejected", "escapes the root"),
         (
             "sam",
@@ -295,8 +307,11 @@ fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
         ),
     ] {
         let explanation = explain(&state, user, request);
-        let hidden = if user == "sam" { "route bank" } else { "route shop" };
-        assert!(!format!("{explanation:?}").contains(hidden), "{explanation:?}");
+        let hidden = if user == "bea" { "route shop" } else { "route bank" };
+        assert!(
+            user.is_empty() || !format!("{explanation:?}").contains(hidden),
+            "{explanation:?}"
+        );
         let status = explanation.status.unwrap();
         assert!(
             status.label == label && status.reason.ends_with(reason),

@@ -87,7 +87,13 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
             explanation.matched = Some(winner.verdict(String::new()));
             let mut handling = Handling::new(state, winner.owner, &winner.rule, &visit);
             handling.steps.push(search.arrival(winner));
-            let status = search.tls_failure(reader, winner).unwrap_or_else(|| handling.follow());
+            let rejection = search.tls_failure(reader, winner).or_else(|| {
+                let reading = search.protected_reading(winner)?;
+                let reason =
+                    format!("status 400: a replica may read the path as {reading}, which another rule protects");
+                Some(Status::new(Failed, "rejected", reason))
+            });
+            let status = rejection.unwrap_or_else(|| handling.follow());
             explanation.steps = handling.steps;
             status
         }
@@ -291,8 +297,8 @@ struct Search<'a> {
     entrance: &'a Entrance<'a>,
     visit: &'a Visit,
     candidates: &'a [Candidate<'a>],
-    /// The most specific default rule that names the host.
-    claim: Option<&'a Candidate<'a>>,
+    /// The namespaces of the default rules that name the host most specifically.
+    owners: Vec<&'a Name>,
     /// Whether the default HTTPS listener passes the connection through.
     is_passed_through: bool,
 }
@@ -304,12 +310,15 @@ impl<'a> Search<'a> {
                 .iter()
                 .filter(|candidate| entrance.is_default && !candidate.is_attached())
         };
+        let first = defaults().next().map(|candidate| &candidate.rule.host);
+        let naming = defaults()
+            .filter(|candidate| Some(&candidate.rule.host) == first && candidate.rule.host != HostPattern::Any);
         let responder = defaults().find(|candidate| candidate.rule.is_stream || candidate.rule.tls.is_some());
         Self {
             entrance,
             visit,
             candidates,
-            claim: defaults().find(|candidate| candidate.rule.host != HostPattern::Any),
+            owners: naming.map(|candidate| candidate.owner.namespace).collect(),
             is_passed_through: visit.scheme == Some(Scheme::Https)
                 && responder.is_some_and(|candidate| candidate.rule.is_stream),
         }
@@ -319,6 +328,21 @@ impl<'a> Search<'a> {
         self.candidates
             .iter()
             .find(|candidate| self.rejection(candidate, request).is_none())
+    }
+
+    /// Returns another form of the path that a replica may read, if a rule with other protections gets that.
+    fn protected_reading(&self, winner: &Candidate<'_>) -> Option<String> {
+        url_path::readings(&self.visit.request.path).into_iter().find(|path| {
+            let mut request = self.visit.request.clone();
+            request.path.clone_from(path);
+            self.winner(&request).is_some_and(|other| {
+                let protections = &other.rule.protections;
+                let is_same =
+                    *protections == winner.rule.protections && other.owner.namespace == winner.owner.namespace;
+                let admits = other.rule.filters.fixed_response.is_none() && (protections.is_default() || is_same);
+                !admits && other.precedence != winner.precedence
+            })
+        })
     }
 
     /// Returns why a rule does not get the request, regardless of its precedence.
@@ -334,10 +358,7 @@ impl<'a> Search<'a> {
             let Some((_, listener)) = listener else {
                 return Some(format!("it is attached to another listener, {first}"));
             };
-            if self
-                .claim
-                .is_some_and(|claim| claim.owner.namespace != candidate.owner.namespace)
-            {
+            if !self.owners.is_empty() && !self.owners.contains(&candidate.owner.namespace) {
                 return Some("on the nodes' addresses, the host belongs to another namespace".to_string());
             }
             let expects_tls = self.visit.scheme.map(|scheme| scheme == Scheme::Https);

@@ -99,7 +99,11 @@ fn port_conflict(state: &State, service: &Service, tally: &Tally<'_>) -> Option<
     let contested: BTreeSet<(u16, Protocol, bool)> = (ready().flat_map(port_conflicts).filter(is_own))
         .map(|conflict| (conflict.port, conflict.protocol, conflict.service.is_none()))
         .collect();
-    let has_tls = service.spec.ingress.iter().any(|rule| rule.tls.is_some());
+    let has_tls = service
+        .spec
+        .ingress
+        .iter()
+        .any(|rule| rule.tls.is_some() || rule.is_stream);
     let described = contested.into_iter().filter_map(|(port, protocol, is_ingress)| {
         let mut published = service.ports.iter();
         let spec = published.find(|spec| spec.published == Some(port) && spec.protocol == protocol);

@@ -284,8 +284,8 @@ fn withholds_ingress_keys(state: &State) -> bool {
     let is_auto = state
         .cluster()
         .is_some_and(|cluster| cluster.config.ingress_nodes == IngressNodes::Auto);
-    let mut rules = state.all_claimants().flat_map(Claimant::rules);
-    is_auto && state.nodes().next().is_some() && rules.any(|rule| rule.tls.is_some())
+    let mut secrets = state.all_claimants().flat_map(Claimant::secrets);
+    is_auto && state.nodes().next().is_some() && secrets.next().is_some()
 }
 
 fn cluster(state: &State) -> Result<&ClusterRecord, ApiError> {

@@ -3,9 +3,9 @@
 use gantry_env::Env;
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerReference;
-use gantry_model::spec::{Application, Mode, ServiceSpec};
+use gantry_model::spec::{Application, IngressRule, Mode, ServiceSpec};
 use gantry_model::{ApiError, Name};
-use gantry_state::State;
+use gantry_state::{Source, State};
 
 use super::deletion::delete_service;
 use super::services::{put_service, put_workload};
@@ -149,5 +149,28 @@ fn others<'a>(state: &'a State, application: &'a Application, prune: bool) -> Ve
 pub(super) fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, ApiError> {
     gantry_reconcile::claims::check_conflicts(builder.state, builder.services().map(Into::into))?;
     volumes::check(&mut builder)?;
-    Ok(builder.finish())
+    let services = builder.services().filter(|service| !service.deleting);
+    let overridden: Vec<_> = services
+        .flat_map(|service| overridden_rules(builder.state, service))
+        .collect();
+    let mut decision = builder.finish();
+    for (service, warning) in overridden {
+        decision.warn(&service, warning);
+    }
+    Ok(decision)
+}
+
+/// Returns the service's name with a warning for each of its rules whose requests go to an older route.
+fn overridden_rules(state: &State, service: &Service) -> Vec<(Name, String)> {
+    let describe = |rule: &IngressRule| {
+        let mut others = state.claimants_of_route(rule);
+        let older =
+            others.find(|other| matches!(other.source, Source::Route(_)) && other.created_at < service.created_at)?;
+        let warning = format!(
+            "the older {} gets the requests for {rule} while it is served",
+            older.object()
+        );
+        Some((service.name.clone(), warning))
+    };
+    service.spec.ingress.iter().filter_map(describe).collect()
 }

@@ -108,9 +108,14 @@ impl Site {
     fn assert_changes_drop_nothing(&self, what: &str, event: impl FnOnce()) {
         self.until_routed("web", "http://unknown.test/stored");
         let nodes = self.cluster.agents();
+        let lab = &self.cluster.lab;
         let secure = |node: &String| {
-            ["https://safe.test/", "https://sticky.test/stored"]
-                .map(|url| self.request(node, url, &["-k", "--fail"]).map(drop))
+            [("safe.test", "/"), ("sticky.test", "/stored")].map(|(host, path)| {
+                let resolve = format!("{host}:443:{}", Lab::address(node));
+                let url = format!("https://{host}{path}");
+                let result = lab.exec("h1", &["curl", "-sSkf", "-m", "10", "--resolve", &resolve, &url]);
+                (result.code == 0).then_some(()).ok_or_else(|| format!("{url} at {node}: {}", result.err))
+            })
         };
         for node in &nodes {
             until("HTTPS is served", || {

@@ -279,7 +279,8 @@ impl<'a> Entrance<'a> {
 fn named_gateway<'a>(reader: &Reader<'a>, readable: &Namespaces, text: &str) -> Result<Claimant<'a>, ApiError> {
     let object = format!("gateway {text}");
     let names = text.split_once('/');
-    let Some((Ok(namespace), Ok(name))) = names.map(|(namespace, name)| (Name::new(namespace), Name::long(name))) else {
+    let Some((Ok(namespace), Ok(name))) = names.map(|(namespace, name)| (Name::new(namespace), Name::long(name)))
+    else {
         return Err(ApiError::invalid(object, "expected NAMESPACE/NAME"));
     };
     let mut attached = reader.state.routes_attached_to(&namespace, &name).into_iter();

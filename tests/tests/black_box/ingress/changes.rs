@@ -114,7 +114,9 @@ impl Site {
                 let resolve = format!("{host}:443:{}", Lab::address(node));
                 let url = format!("https://{host}{path}");
                 let result = lab.exec("h1", &["curl", "-sSkf", "-m", "10", "--resolve", &resolve, &url]);
-                (result.code == 0).then_some(()).ok_or_else(|| format!("{url} at {node}: {}", result.err))
+                (result.code == 0)
+                    .then_some(())
+                    .ok_or_else(|| format!("{url} at {node}: {}", result.err))
             })
         };
         for node in &nodes {

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use gantry_model::assignment::{Assignment, AssignmentKey, NodeAssignment, PodAssignment, ReplicaAssignment};
+use gantry_model::assignment::{
+    Assignment, AssignmentKey, FrontendIngress, NodeAssignment, PodAssignment, ReplicaAssignment,
+};
 use gantry_model::object::{ClusterRecord, LABEL_INGRESS, Node, Replica, StopCause, Suspension};
 use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
@@ -35,9 +37,15 @@ pub fn assignment(
             hashed.hash |= u64::from(credentials) | state.replica(*id).map_or(0, metadata_mark);
             hashed
         }),
-        AssignmentKey::Frontend(id) => shared
-            .is_routed_from(networks, *id)
-            .then(|| shared.assignment(state, key))?,
+        AssignmentKey::Frontend(id) => {
+            let hashed = shared
+                .is_routed_from(networks, *id)
+                .then(|| shared.assignment(state, key))??;
+            match shared.ingress.confidential.contains(id) && !ingress::runs_on(state, node) {
+                true => Some(without_rules(&hashed.assignment)),
+                false => Some(hashed),
+            }
+        }
         AssignmentKey::Peer(id) => (*id != node).then(|| shared.assignment(state, key))?,
         AssignmentKey::Data(id) => {
             let is_served = shared.ingress.needs(state, state.data(*id)?) && ingress::runs_on(state, node);
@@ -48,6 +56,14 @@ pub fn assignment(
             ingress::runs_on(state, node).then(|| shared.assignment(state, key))?
         }
     }
+}
+
+fn without_rules(assignment: &Assignment) -> HashedAssignment {
+    let mut assignment = assignment.clone();
+    if let Assignment::Frontend(frontend) = &mut assignment {
+        Arc::make_mut(frontend).ingress = Some(FrontendIngress::default());
+    }
+    HashedAssignment::new(assignment)
 }
 
 /// Returns the keys of all assignments that `node` may have, except peers.

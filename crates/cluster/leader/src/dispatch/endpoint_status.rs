@@ -1,11 +1,13 @@
 //! Where frontends and routes lead, and why they lead nowhere.
 
+use std::collections::BTreeSet;
+
 use gantry_model::cluster_network::is_cluster_name;
 use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{IngressRule, PortMapping, Protocol, SecretRef, WeightedBackend};
 use gantry_state::{Backend, Claimant, Frontend, State};
 
-use super::overlaps::Overlaps;
+use super::overlaps::{Overlaps, match_of};
 use super::routes::{attached_listener, named_frontend, secret_version};
 use super::targets::{is_attached, targets};
 
@@ -37,8 +39,12 @@ impl EndpointStatus {
     /// Returns the status of each rule of a stored route or a service.
     #[must_use]
     pub fn of_rules<'a>(overlaps: &mut Overlaps<'a>, route: Claimant<'a>) -> Vec<Self> {
+        let mut matches = BTreeSet::new();
         let of_rule = |rule| match overlaps.winner_over(route, rule) {
             Some(winner) => Self::broken(format!("the older {} gets the requests for {rule}", winner.object())),
+            None if !matches.insert(match_of(rule)) => {
+                Self::broken(format!("an earlier rule gets the requests for {rule}"))
+            }
             None => Self::of_rule(overlaps.state(), route, rule),
         };
         route.rules().map(of_rule).collect()

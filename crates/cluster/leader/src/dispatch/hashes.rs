@@ -51,6 +51,11 @@ pub fn assignment_hashes(
     frontends.sort_unstable();
     frontends.dedup();
     let keys = frontends.into_iter().map(AssignmentKey::Frontend).chain(others);
-    hashes.extend(keys.filter_map(|key| Some((key, shared.hash(state, &key)?))));
+    hashes.extend(keys.filter_map(|key| match key {
+        AssignmentKey::Frontend(id) if shared.ingress.confidential.contains(&id) => {
+            Some((key, assignment(state, shared, node, networks, &key)?.hash))
+        }
+        _ => Some((key, shared.hash(state, &key)?)),
+    }));
     hashes
 }

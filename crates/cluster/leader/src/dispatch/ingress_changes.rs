@@ -127,7 +127,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use gantry_model::id_map::mix;
-    use gantry_model::object::{LABEL_INGRESS, Node, NodeFacts};
+    use gantry_model::object::{LABEL_INGRESS, Node, NodeFacts, Service};
     use gantry_model::resource::{DataObject, Resource, Spec};
     use gantry_model::{DataId, NodeId, Timestamp};
     use gantry_state::{Key, Op, Outcome, Transaction};
@@ -144,6 +144,20 @@ mod tests {
             "joined_at": 0, "facts": NodeFacts::default(), "labels": { LABEL_INGRESS: runs_ingress.to_string() },
         });
         Op::put(from_value::<Node>(node).expect("a node"))
+    }
+
+    /// Writes a service whose rule names another frontend, and may have a password.
+    fn service(frontend: u64, has_password: bool) -> Op {
+        let rule = json!({
+            "host": "h0.test", "path": "/", "backends": [{ "target": { "frontend": format!("o{frontend}"), "port": 80 } }],
+            "protections": { "basic": { "users": Vec::from_iter(has_password.then_some("ann:hunter2")) } },
+        });
+        let template = json!({ "containers": [{ "name": "main", "spec": { "image": "i" } }] });
+        let service = json!({
+            "id": ServiceId(1), "namespace": "shop", "name": "web", "revision": 1, "created_at": 1, "updated_at": 1,
+            "spec": { "mode": { "replicated": { "replicas": 1 } }, "template": template, "ingress": [rule] },
+        });
+        Op::put(from_value::<Service>(service).expect("a service"))
     }
 
     /// Writes or deletes one of a few objects that refer to each other, or changes whether the node runs the ingress.
@@ -165,6 +179,7 @@ mod tests {
                 let alias = (choose(3) == 0).then(|| format!("o{}.shop.svc.cluster.local", choose(3)));
                 parse(json!({ "frontend": { "selector": {}, "networks": [], "external_name": alias } }))
             }
+            5 if choose(2) == 0 => return service(choose(3), choose(2) == 0),
             5 => {
                 let listener =
                     json!({ "name": "https", "port": 443, "protocol": "https", "host": "*", "certificates": [tls] });
@@ -225,9 +240,15 @@ mod tests {
                 held.extend(hashes(&delta));
                 held.retain(|key, _| !delta.remove.contains(key));
             }
-            assert_eq!(held, hashes(&full(&state).1), "step {index}");
+            let (_, expected) = full(&state);
+            assert_eq!(held, hashes(&expected), "step {index}");
             let private = held.range(AssignmentKey::Data(DataId(0))..).count();
-            assert!(private == 0 || super::super::runs_ingress(&state, HERE), "step {index}");
+            if !super::super::runs_ingress(&state, HERE) {
+                assert!(
+                    private == 0 && !format!("{expected:?}").contains("hunter2"),
+                    "step {index}"
+                );
+            }
             most = most.max(private);
         }
         assert!(most > 6, "the node must once have secrets, routes and gateways");

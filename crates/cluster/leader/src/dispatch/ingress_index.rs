@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::object::DataRecord;
-use gantry_model::spec::DataKind;
+use gantry_model::spec::{DataKind, IngressRule};
 use gantry_model::{DataId, Name, ServiceId};
 use gantry_state::{Change, Claimant, Source, State};
 
@@ -19,6 +19,8 @@ pub struct IngressIndex {
     pinned: BTreeSet<(DataId, ServiceId)>,
     /// The services that retain rules for outgoing revisions.
     retaining: BTreeSet<ServiceId>,
+    /// The services whose rules may contain credentials. Other nodes get their frontends without the rules.
+    pub confidential: BTreeSet<ServiceId>,
 }
 
 impl IngressIndex {
@@ -48,6 +50,9 @@ impl IngressIndex {
         } else if let Source::Service(service) = claimant.source {
             for id in claimant.secrets().filter_map(|secret| secret.id) {
                 set(&mut self.pinned, (id, service.id), is_present);
+            }
+            if claimant.live_rules().any(may_have_credentials) {
+                set(&mut self.confidential, service.id, is_present);
             }
             if service.retained().iter().any(|revision| !revision.ingress.is_empty()) {
                 set(&mut self.retaining, service.id, is_present);
@@ -97,6 +102,14 @@ pub fn key_of(claimant: Claimant<'_>) -> Option<AssignmentKey> {
         Source::Gateway(_) => Some(AssignmentKey::Gateway(claimant.id)),
         Source::Service(_) | Source::Frontend(_) => None,
     }
+}
+
+/// Returns whether a rule has password hashes, or values for the headers of a request.
+fn may_have_credentials(rule: &IngressRule) -> bool {
+    let of_backends = rule.backends.iter().map(|backend| &*backend.request_headers);
+    let mut changes = of_backends.chain([&rule.filters.request_headers]);
+    rule.protections.basic.iter().any(|basic| !basic.users.is_empty())
+        || changes.any(|changes| !changes.set.is_empty() || !changes.add.is_empty())
 }
 
 fn set<T: Ord>(index: &mut BTreeSet<T>, entry: T, is_present: bool) {

@@ -13,9 +13,9 @@ use gantry_model::spec::{Conditions, HostPattern, IngressRule, PathPattern};
 use gantry_state::{Claimant, Source, State};
 
 /// What [`IngressRule::has_same_match`] compares.
-type Match<'a> = (&'a HostPattern, &'a PathPattern, &'a Conditions, bool);
+pub(super) type Match<'a> = (&'a HostPattern, &'a PathPattern, &'a Conditions, bool);
 
-fn match_of(rule: &IngressRule) -> Match<'_> {
+pub(super) fn match_of(rule: &IngressRule) -> Match<'_> {
     (&rule.host, &rule.path, &*rule.conditions, rule.is_stream)
 }
 
@@ -63,9 +63,11 @@ impl<'a> Overlaps<'a> {
 
     /// Returns whether the rule of a stored route with this match is withdrawn in favor of another route.
     pub fn yields(&mut self, route: Claimant<'a>, rule: &'a IngressRule) -> bool {
-        let mut others = twins(self.state, route, rule).into_iter();
+        let others = twins(self.state, route, rule).into_iter();
+        let remaining = others.filter(|other| other.namespace != route.namespace || self.can_serve(*other, rule));
+        let successor = remaining.min_by_key(|other| other.rule_source());
         matches!(route.source, Source::Route(_))
-            && others.any(|other| other.namespace == route.namespace && self.can_serve(other, rule))
+            && successor.is_some_and(|successor| successor.namespace == route.namespace)
             && !self.can_serve(route, rule)
     }
 
@@ -103,6 +105,7 @@ impl<'a> Overlaps<'a> {
 fn is_orphaned(state: &State, route: Claimant<'_>, rule: &IngressRule) -> bool {
     let mut targets = rule.backends.iter().filter_map(|backend| backend.target.as_ref());
     rule.filters.fixed_response.is_none()
+        && rule.filters.redirect.is_none()
         && !rule.backends.is_empty()
         && targets.all(|target| {
             let namespace = target.namespace_or(route.namespace);

@@ -122,6 +122,7 @@ impl NodeSet {
         if keys.contains(&AssignmentKey::Node) && self.runs_ingress != ingress::runs_on(state, self.node) {
             self.runs_ingress = !self.runs_ingress;
             keys.extend(shared.ingress.keys(state));
+            keys.extend(shared.ingress.confidential.iter().copied().map(AssignmentKey::Frontend));
         }
         if pending.networks {
             let networks = shared.members.networks_of(self.node).cloned().unwrap_or_default();

@@ -98,6 +98,8 @@ fn an_older_route_of_another_namespace_wins_even_without_its_frontend() {
     let older = cluster.add_route("bank/site", "shop.test", "site");
     let newer = cluster.add_route("shop/site", "shop.test", "site");
     cluster.add_frontend("shop/site");
+    cluster.add_route("bank/newest", "shop.test", "teller");
+    cluster.add_frontend("bank/teller");
     assert_eq!(cluster.resolved(older), [None]);
     assert!(cluster.route_status(newer).contains("the older route bank/site"));
 }

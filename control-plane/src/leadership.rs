@@ -169,6 +169,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     handle.spawn(complete_deletions(context.clone()));
     handle.spawn(crate::kubernetes::check_api_services(context.clone()));
     handle.spawn(crate::kubernetes::poll_autoscalers(context.clone()));
+    handle.spawn(crate::kubernetes::control_gateways(context.clone(), term));
     handle.spawn(crate::kubernetes::collect_aggregated(context.clone()));
     handle.spawn(expire_previous_lease(context.clone()));
     handle.spawn(allocate_addresses(context.clone()));

@@ -15,6 +15,7 @@ mod data;
 pub mod document;
 pub mod events;
 pub mod front_proxy;
+pub mod gateway;
 pub mod handler;
 mod input;
 mod lengths;

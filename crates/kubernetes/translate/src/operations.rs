@@ -56,6 +56,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "Role" | "ClusterRole" => &crate::rbac::Roles,
         "RoleBinding" | "ClusterRoleBinding" => &crate::rbac::Bindings,
 
+        _ if crate::gateway::has_listeners(resource) => &crate::gateway::WithListeners,
         _ => &crate::handler::Stored,
     }
 }

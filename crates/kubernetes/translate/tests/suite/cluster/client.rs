@@ -108,7 +108,11 @@ impl Cluster {
             .map_err(|status| status.code)
     }
 
-    fn write(&mut self, object: &str, step: impl Fn(&mut Write<'_>) -> Result<(), Status>) -> Result<(), Status> {
+    pub(super) fn write(
+        &mut self,
+        object: &str,
+        step: impl Fn(&mut Write<'_>) -> Result<(), Status>,
+    ) -> Result<(), Status> {
         let (resource, key) = locate(object);
         self.env.advance(gantry_model::DurationMs(1));
         let mut answers = Vec::new();

@@ -3,6 +3,7 @@
 //! Containers start at once and become ready, unless their image is `app:broken`. They exit only on request.
 
 mod client;
+mod gateways;
 mod nodes;
 mod reports;
 
@@ -36,6 +37,8 @@ pub struct Cluster {
     env: Seeded,
     state: State,
     controller: Controller,
+    /// Runs once the Gateway API is installed.
+    gateways: Option<gantry_kube_translate::gateway::Controller>,
     /// The author of the writes.
     pub principal: Principal,
     /// The mutating webhook for the pods of workloads.
@@ -73,6 +76,7 @@ impl Cluster {
             env: Seeded::new(1, START),
             controller: Controller::begin(TERM, state.clone()),
             state,
+            gateways: None,
             principal: Principal::admin("test"),
             mutator: None,
             warnings: Vec::new(),
@@ -237,7 +241,12 @@ impl Cluster {
     fn settle(&mut self) {
         let mut steps = 0..STEPS_MAX;
         let is_settled = steps.any(|_| {
-            !(self.reconcile() || self.run_agents() || self.collect() || self.remove_volume() || self.rename_volume())
+            !(self.control_gateways()
+                || self.reconcile()
+                || self.run_agents()
+                || self.collect()
+                || self.remove_volume()
+                || self.rename_volume())
         });
         assert!(is_settled, "the cluster keeps changing: {}", self.pods());
     }
@@ -350,6 +359,9 @@ impl Cluster {
         let (outcome, changes) = self.state.apply(self.state.revision() + 1, TERM, transaction);
         assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
         self.controller.changed(self.state.clone(), &changes);
+        if let Some(gateways) = &mut self.gateways {
+            changes.iter().for_each(|change| gateways.observe(change));
+        }
         outcome
     }
 }

@@ -1,0 +1,148 @@
+//! What a rule does with its traffic: backends, filters and timeouts.
+
+use std::collections::BTreeSet;
+
+use gantry_kube_objects::Json;
+use gantry_model::spec::{
+    Cors, Filters, HeaderChanges, HostPattern, IngressRule, Mirror, PathPattern, PathRewrite, Redirect, Scheme,
+};
+use gantry_model::{DurationMs, go_duration};
+use serde_json::Value;
+
+use super::backends::Backends;
+use super::condition::Failure;
+use super::subject::{Type, number};
+
+/// How long a browser may cache a preflight response if the filter does not specify it.
+const CORS_MAX_AGE_SECONDS: u32 = 5;
+
+/// Returns a rule without backends that matches all traffic of a kind of route.
+pub(super) fn empty_rule(kind: Type) -> IngressRule {
+    IngressRule {
+        is_stream: !matches!(kind, Type::HttpRoute | Type::GrpcRoute),
+        ..IngressRule::new(HostPattern::Any, PathPattern::all(), None)
+    }
+}
+
+/// Translates a rule apart from its matches. Fails with a message if the ingress cannot carry it out.
+pub(super) fn translate(kind: Type, written: &Value, backends: &mut Backends<'_, '_>) -> Result<IngressRule, String> {
+    let mut rule = empty_rule(kind);
+    for reference in written.items("backendRefs") {
+        let mut backend = backends.resolve(reference);
+        for filter in reference.items("filters") {
+            match filter.text("type") {
+                "RequestHeaderModifier" => *backend.request_headers = headers(filter.at("requestHeaderModifier")),
+                "ResponseHeaderModifier" => *backend.response_headers = headers(filter.at("responseHeaderModifier")),
+                other => return Err(format!("a backend can only have header filters, not {other}")),
+            }
+        }
+        rule.backends.push(backend);
+    }
+    for filter in written.items("filters") {
+        add(&mut rule.filters, filter, backends)?;
+    }
+    let request = duration(written.at("timeouts.request"))?;
+    let backend_request = duration(written.at("timeouts.backendRequest"))?;
+    // A stream of gRPC may send its headers late, and its client sets the deadline.
+    if request.is_some() || backend_request.is_some() || kind == Type::GrpcRoute {
+        rule.timeout = DurationMs::ZERO;
+    }
+    rule.request_timeout = request.filter(|timeout| *timeout != DurationMs::ZERO);
+    rule.backend_timeout = backend_request.filter(|timeout| *timeout != DurationMs::ZERO);
+    Ok(rule)
+}
+
+fn add(filters: &mut Filters, filter: &Value, backends: &mut Backends<'_, '_>) -> Result<(), String> {
+    let text = |object: &Value, path: &str| object.at(path).as_str().map(str::to_string);
+    match filter.text("type") {
+        "RequestHeaderModifier" => {
+            filters.request_headers = headers(filter.at("requestHeaderModifier"));
+            let set = &mut filters.request_headers.set;
+            if let Some(position) = set.iter().position(|(name, _)| name.eq_ignore_ascii_case("host")) {
+                filters.rewrite_host = Some(set.remove(position).1);
+            }
+        }
+        "ResponseHeaderModifier" => filters.response_headers = headers(filter.at("responseHeaderModifier")),
+        "RequestRedirect" => {
+            let redirect = filter.at("requestRedirect");
+            filters.redirect = Some(Redirect {
+                scheme: match redirect.text("scheme") {
+                    "" => None,
+                    "http" => Some(Scheme::Http),
+                    "https" => Some(Scheme::Https),
+                    other => return Err(format!("unsupported scheme {other:?}")),
+                },
+                host: text(redirect, "hostname"),
+                port: number(redirect, "port"),
+                path: path(redirect.at("path"))?,
+                status: number(redirect, "statusCode").unwrap_or(302),
+            });
+        }
+        "URLRewrite" => {
+            filters.rewrite_host = text(filter, "urlRewrite.hostname").or(filters.rewrite_host.take());
+            filters.rewrite_path = path(filter.at("urlRewrite.path"))?;
+        }
+        "RequestMirror" => filters.mirrors.extend(mirror(filter.at("requestMirror"), backends)),
+        "CORS" => filters.cors = Some(cors(filter.at("cors"))),
+        "ExtensionRef" => {
+            let message = format!("unsupported filter of the kind {:?}", filter.text("extensionRef.kind"));
+            backends.unresolved.get_or_insert(Failure::new("InvalidKind", &message));
+            return Err(message);
+        }
+        other => return Err(format!("unsupported filter {other:?}")),
+    }
+    Ok(())
+}
+
+/// Of entries with equivalent names, the first counts.
+fn headers(modifier: &Value) -> HeaderChanges {
+    let [set, add] = ["set", "add"].map(|field| {
+        let mut names = BTreeSet::new();
+        let written = modifier.items(field).iter();
+        let first = written.filter(|header| names.insert(header.text("name").to_ascii_lowercase()));
+        Vec::from_iter(first.map(|header| (header.text("name").to_string(), header.text("value").to_string())))
+    });
+    let remove = modifier.strings("remove");
+    HeaderChanges { remove, set, add }
+}
+
+fn path(modifier: &Value) -> Result<Option<PathRewrite>, String> {
+    let text = |field: &str| modifier.text(field).to_string();
+    match modifier.text("type") {
+        "" => Ok(None),
+        "ReplaceFullPath" => Ok(Some(PathRewrite::Full(text("replaceFullPath")))),
+        "ReplacePrefixMatch" => Ok(Some(PathRewrite::Prefix(text("replacePrefixMatch")))),
+        other => Err(format!("unsupported path modifier {other:?}")),
+    }
+}
+
+/// A mirror with an invalid backend is left out, as the API requires.
+fn mirror(written: &Value, backends: &mut Backends<'_, '_>) -> Option<Mirror> {
+    let backend = backends.resolve(written.at("backendRef"));
+    let numerator = number(written, "fraction.numerator").or(number(written, "percent"));
+    backend.target.is_some().then(|| Mirror {
+        backend,
+        numerator: numerator.unwrap_or(100),
+        denominator: number(written, "fraction.denominator").unwrap_or(100),
+    })
+}
+
+fn cors(written: &Value) -> Cors {
+    let max_age = number::<u32>(written, "maxAge").unwrap_or(CORS_MAX_AGE_SECONDS);
+    Cors {
+        origins: written.strings("allowOrigins"),
+        methods: written.strings("allowMethods"),
+        headers: written.strings("allowHeaders"),
+        exposed_headers: written.strings("exposeHeaders"),
+        allows_credentials: written.is_true("allowCredentials"),
+        max_age: Some(DurationMs::secs(u64::from(max_age))),
+    }
+}
+
+fn duration(written: &Value) -> Result<Option<DurationMs>, String> {
+    let Some(text) = written.as_str() else { return Ok(None) };
+    let millis = go_duration::parse(text).and_then(|duration| u64::try_from(duration.as_millis()).ok());
+    millis
+        .map(|millis| Some(DurationMs(millis)))
+        .ok_or_else(|| format!("invalid timeout {text:?}"))
+}

@@ -1,0 +1,30 @@
+//! The controller of the Gateway API, whose objects are custom resources. See `docs/kubernetes/gateway-api.md`.
+//!
+//! It derives a native gateway from each Gateway of its classes and a native route from each attached route, and writes the statuses.
+//!
+//! **Invariant:** what it derives is a function of the state. Its memory only saves work, so a new leader finds nothing to write.
+//! **Invariant:** an object is evaluated again only if something that it has read changes.
+//! **Invariant:** a rule or listener that cannot be carried out keeps its traffic, so that none reaches a less specific one.
+//!
+//! Definitions differ between releases, so the defaults of the API are applied here too.
+
+mod backends;
+mod batch;
+mod class;
+mod condition;
+mod controller;
+mod filters;
+mod index;
+mod listener;
+mod matches;
+mod parent;
+mod policy;
+mod reader;
+mod reserved_ports;
+mod route;
+mod rules;
+mod subject;
+
+pub use controller::Controller;
+pub(crate) use reserved_ports::{WithListeners, has_listeners};
+pub use subject::is_installed;

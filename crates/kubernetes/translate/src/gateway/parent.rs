@@ -379,7 +379,10 @@ pub(super) fn report(
     let mut status = json!({});
     if subject.kind == Type::Gateway {
         let derived = state.resource(&subject.derived_key());
-        if let Some(gateway) = derived.filter(|stored| stored.is_derived()).and_then(Claimant::of_resource) {
+        if let Some(gateway) = derived
+            .filter(|stored| stored.is_derived())
+            .and_then(Claimant::of_resource)
+        {
             status.set_or_omit("addresses", addresses(state, gateway, document.spec()));
             note = pending_reason(state, gateway).unwrap_or(note);
         }

@@ -39,7 +39,9 @@ impl Handler for WithListeners {
         let stored = document::stored(write.state(), put.resource, &key);
         let stored = stored.map_or(Value::Null, |stored| document::value_of(put.resource, stored));
         let host_access = Attributes::new(verb::USE, resource::HOST_ACCESS, Scope::Cluster);
-        let namespace = write.state().resource(&ResourceKey::new(Kind::Namespace, "", &key.namespace));
+        let namespace = write
+            .state()
+            .resource(&ResourceKey::new(Kind::Namespace, "", &key.namespace));
         let may_approve = namespace.is_some_and(is_privileged)
             || Authorizer::new(write.state().rbac()).allows(write.principal, &host_access);
         let earlier = reserved(&stored);

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   table ─ apply ─→ every worker ─ acknowledged
-//!   client ── listener ── worker: connection → request → forward → upstream ── replica
+//!   client ── listener ── worker: connection ┬ request → forward ┬ upstream ── replica
+//!                                            └ relay ────────────┘
 //! ```
 //!
 //! There is one thread per core, each with its own reactor, client connections and upstream connections, so the request

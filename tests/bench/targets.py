@@ -70,6 +70,7 @@ class Target:
     def __init__(self, name, lab, host, url, netns=None, proxy_pids=(), header=None):
         self.name, self.lab, self.host, self.url = name, lab, host, url
         self.netns, self.proxy_pids, self.header = netns, list(proxy_pids), header
+        self.wrk_options = []
         self.rates, self.latencies, self.costs = [], [], []
 
     def command(self, *arguments):
@@ -79,7 +80,7 @@ class Target:
     def measure(self, seconds, keep_alive, path):
         closing = [] if keep_alive else ["-H", "Connection: close"]
         before = cpu_seconds(self.proxy_pids)
-        wrk = self.command("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", "--latency", *closing)
+        wrk = self.command("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", "--latency", *closing, *self.wrk_options)
         output = self.lab.run(self.host, [*wrk, self.url + path])
         if "Non-2xx" in output or "Socket errors" in output:
             print(f"  {self.name}: {output}", file=sys.stderr)
@@ -111,8 +112,8 @@ def proxies(lab, directory, server, workers):
     return [Target(name, lab, "h1", f"http://10.77.0.2:{port}/", proxy_pids=pids, header=HOST) for name, port, pids in kinds]
 
 
-def until_serves(lab, url):
-    until(url, lambda: lab.run("h1", ["curl", "-sf", "-H", f"Host: {HOST}", url], check=False), pause_s=0.05)
+def until_serves(lab, url, host=HOST):
+    until(url, lambda: lab.run("h1", ["curl", "-sf", "-H", f"Host: {host}", url], check=False), pause_s=0.05)
 
 
 def compare(title, targets, effort, keep_alive, path=""):
@@ -132,6 +133,6 @@ def table(title, targets):
     print(f"\n| {title} | requests/s | relative to direct | p99, ms | proxy CPU, µs per request |\n|---|---|---|---|---|")
     for target in targets:
         rate = statistics.median(target.rates)
-        cost = f"{statistics.median(target.costs):.0f}" if target.costs else "–"
+        cost = f"{statistics.median(target.costs):.1f}" if target.costs else "–"
         spread = f"{min(target.rates):.0f}–{max(target.rates):.0f}"
         print(f"| {target.name} | {rate:.0f} ({spread}) | {rate / base:.2f} | {statistics.median(target.latencies):.2f} | {cost} |")

@@ -1,5 +1,5 @@
-//! A standalone ingress for `tests/bench/ingress`: `standalone LISTEN WORKERS`. Each line of its input is a `SnapshotDelta` in JSON, as the
-//! agent would send it.
+//! A standalone ingress for `tests/bench/ingress`: `standalone LISTEN WORKERS FILE` serves the `SnapshotDelta` in a JSON file until it
+//! is killed.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use gantry_ingress::{Certificates, Config, Ingress, Table};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [listen, workers] = arguments.as_slice() else {
-        return Err("usage: standalone LISTEN WORKERS".into());
+    let [listen, workers, file] = arguments.as_slice() else {
+        return Err("usage: standalone LISTEN WORKERS FILE".into());
     };
     let config = Config {
         http: Some(listen.parse()?),
@@ -19,10 +19,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         ..Config::default()
     };
     let ingress = Ingress::new(config, Arc::new(System))?;
-    let mut table = Table::default();
-    for line in std::io::stdin().lines() {
-        table = table.updated(serde_json::from_str(&line?)?);
-        ingress.apply(table.clone(), Certificates::default()).await?;
-    }
+    let table = Table::default().updated(serde_json::from_slice(&std::fs::read(file)?)?);
+    ingress.apply(table, Certificates::default()).await?;
     std::future::pending().await
 }

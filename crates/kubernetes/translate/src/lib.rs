@@ -4,6 +4,7 @@
 //! API. Statuses and views are functions of the state. Out of scope: scheduling, rollouts, HTTP and the permission for a request.
 
 pub mod accounts;
+mod acme;
 pub mod admission;
 mod admission_policies;
 pub mod api_services;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::Json;
 use gantry_model::limits::RULES_MAX;
-use gantry_model::resource::{ClientValidation, GATEWAY_API_GROUP, Listener, ListenerProtocol};
+use gantry_model::resource::{ClientValidation, GATEWAY_API_GROUP, Kind, Listener, ListenerProtocol, ResourceKey};
 use gantry_model::spec::{HostPattern, IngressTls, Protocol};
 use serde_json::{Value, json};
 
@@ -12,6 +12,7 @@ use super::condition::{ACCEPTED, CONFLICTED, Condition, Failure, PROGRAMMED, RES
 use super::reader::{Namespaces, Reader};
 use super::reserved_ports;
 use super::subject::{Document, Type, number, text_or};
+use crate::acme;
 
 /// Maximum number of listeners of a Gateway with its sets.
 const LISTENERS_MAX: usize = 4096;
@@ -43,6 +44,8 @@ pub(super) struct Candidate {
     pub(super) unresolved: Option<Failure>,
     rejected: Option<Failure>,
     is_conflicted: bool,
+    /// Whether the cluster has yet to obtain its certificate.
+    pub(super) awaits_certificate: bool,
     ignored: Vec<String>,
 }
 
@@ -75,6 +78,7 @@ impl Candidate {
             unresolved: None,
             rejected: None,
             is_conflicted: false,
+            awaits_certificate: false,
             ignored: options.map(|key| format!("tls.options[{key}]")).collect(),
         };
         candidate.rejected = candidate.resolve(reader, listener).err();
@@ -92,7 +96,12 @@ impl Candidate {
             native.host = host_pattern(listener.text("hostname")).map_err(unsupported)?;
         }
         if protocol.terminates_tls() {
-            native.certificates = self.certificates(reader, listener.items("tls.certificateRefs"));
+            let references = listener.items("tls.certificateRefs");
+            let options = listener.at("tls.options");
+            native.certificates = match references.is_empty() && acme::is_requested(options) {
+                true => Vec::from_iter(self.issued_certificate(reader, options, &native.host)),
+                false => self.certificates(reader, references),
+            };
         }
         self.section.host = native.host.clone();
         self.section.terminates_tls = protocol.terminates_tls();
@@ -116,6 +125,34 @@ impl Candidate {
             }
         }
         certificates
+    }
+
+    /// Only a Gateway can order one, because the provider's secret and the certificate are in its namespace.
+    fn issued_certificate(
+        &mut self,
+        reader: &mut Reader<'_>,
+        options: &Value,
+        host: &HostPattern,
+    ) -> Option<IngressTls> {
+        self.ignored
+            .retain(|path| !acme::KEYS.iter().any(|key| *path == format!("tls.options[{key}]")));
+        let subject = reader.subject;
+        let issued = match acme::certificate(options, host) {
+            Ok(_) if subject.kind != Type::Gateway => Err("only the listeners of a Gateway can use ACME".to_string()),
+            Ok(tls) if tls.dns_secret().is_none() => Err(format!("a listener needs {}", acme::DNS_SECRET)),
+            issued => issued,
+        };
+        match issued {
+            Ok(tls) => {
+                let key = ResourceKey::new(Kind::Secret, &subject.namespace, tls.secret.source.as_str());
+                self.awaits_certificate = reader.resource(key).is_none();
+                Some(tls)
+            }
+            Err(why) => {
+                self.note(Failure::new("InvalidCertificateRef", format!("tls.options: {why}")));
+                None
+            }
+        }
     }
 
     fn allow_kinds(&mut self, written: &[Value], supported: &[Type]) {

@@ -377,6 +377,7 @@ pub(super) fn report(
     let mut unprogrammed = parent.unprogrammed.clone();
     let mut note = parent.note.clone();
     let mut status = json!({});
+    let mut pending = Failure::new("Pending", "its certificate is being ordered");
     if subject.kind == Type::Gateway {
         let derived = state.resource(&subject.derived_key());
         if let Some(gateway) = derived
@@ -385,6 +386,9 @@ pub(super) fn report(
         {
             status.set_or_omit("addresses", addresses(state, gateway, document.spec()));
             note = pending_reason(state, gateway).unwrap_or(note);
+            if let Some(order) = gateway.certificates().filter(|order| order.failures > 0) {
+                pending = Failure::new("Pending", order.reason.as_str());
+            }
         }
         status.set_or_omit("attachedListenerSets", parent.attached_sets);
         if state.gateway_nodes().next().is_none() {
@@ -403,7 +407,11 @@ pub(super) fn report(
         let name = &listener.section.name;
         let same = old.items("listeners").iter().find(|old| old.text("name") == name);
         let count = attached.count(&(subject.clone(), name.clone()));
-        listener.status(&stamp, same.unwrap_or(&Value::Null), count, parent.unserved.as_ref())
+        let unserved = parent
+            .unserved
+            .as_ref()
+            .or(listener.awaits_certificate.then_some(&pending));
+        listener.status(&stamp, same.unwrap_or(&Value::Null), count, unserved)
     });
     status.set_or_omit("listeners", Vec::from_iter(listeners));
     batch.set_status(document, status);

@@ -238,3 +238,34 @@ fn listener_sets_attach_where_they_are_allowed_and_the_older_one_keeps_a_host() 
     assert_eq!(served(&cluster), ["http", "default/newer/shop"]);
     assert_eq!(native_route(&cluster, "team", "httproute_a"), None);
 }
+
+#[test]
+fn a_listener_orders_its_certificate_only_by_dns() {
+    let https = |options: &str| {
+        let tls = format!("tls: {{options: {{gantry.io/acme: ops@shop.test, {options}}}}}");
+        format!("{{name: https, port: 443, protocol: HTTPS, hostname: a.shop.test, {tls}}}")
+    };
+    let by_dns = https("gantry.io/acme-dns: provider");
+    let mut cluster = start(&by_dns);
+    let [certificate] = edge(&cluster).listeners[0]
+        .certificates
+        .clone()
+        .try_into()
+        .expect("it has one");
+    assert_eq!(certificate.secret.source.as_str(), "tls-a.shop.test");
+    assert_eq!(
+        listener(&cluster, "Gateway/edge", 0),
+        "Accepted, Programmed=False/Pending, ResolvedRefs"
+    );
+    add_certificate(&mut cluster, "Secret/tls-a.shop.test");
+    assert_eq!(listener(&cluster, "Gateway/edge", 0), HEALTHY);
+
+    set_gateway(
+        &mut cluster,
+        &format!("{WITH_SETS}, listeners: [{HTTP}, {}]", https("")),
+    );
+    assert!(listener(&cluster, "Gateway/edge", 1).ends_with("ResolvedRefs=False/InvalidCertificateRef"));
+    set_gateway(&mut cluster, &format!("{WITH_SETS}, listeners: [{HTTP}]"));
+    set_listeners(&mut cluster, "more", &by_dns);
+    assert!(listener(&cluster, "ListenerSet/more", 0).ends_with("ResolvedRefs=False/InvalidCertificateRef"));
+}

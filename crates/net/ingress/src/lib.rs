@@ -14,7 +14,7 @@
 //!
 //! **Invariant:** client input is parsed by hyper and re-serialized. No byte of a request's framing is forwarded.
 //!
-//! **Invariant:** no timeout ends a stream that is active in either direction.
+//! **Invariant:** no timeout ends a stream that is active in either direction, unless its rule limits the whole response.
 //!
 //! The agent runs the ingress in a separate process ([`process`]) that survives agent restarts.
 //!

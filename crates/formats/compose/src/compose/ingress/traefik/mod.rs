@@ -1,0 +1,371 @@
+//! Translates Traefik labels into ingress rules, for services that opt in with `x-gantry: {traefik_labels: true}`.
+//!
+//! See `docs/ingress/traefik.md`.
+//!
+//! **Invariant:** a label that could restrict or protect a route is carried out or is an error, so a route is never served with less
+//! protection than its labels specify.
+
+mod label;
+mod middleware;
+mod priority;
+mod rule;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use gantry_model::spec::{
+    BackendRef, BackendTls, BackendTrust, HostPattern, IngressRule, PathPattern, ServiceSpec, StickyCookie,
+    UpstreamProtocol, WeightedBackend,
+};
+use gantry_model::{DurationMs, Name};
+
+use self::label::{Label, with_labels};
+use self::middleware::{Middlewares, local_name};
+use self::priority::Routed;
+use super::{default_cookie, only_port, tls};
+use crate::compose::scalar::boolean;
+use crate::compose::{Context, ParsedService};
+use crate::yaml::cursor::Cursor;
+
+/// The conventional names of the entry points for HTTP and HTTPS. They are defined outside the labels, so any other name may stand for
+/// a private address.
+const PLAIN_ENTRY_POINTS: [&str; 2] = ["web", "http"];
+const TLS_ENTRY_POINTS: [&str; 3] = ["websecure", "web-secure", "https"];
+
+/// Maximum number of rules from the labels of a project, whose priorities are compared in pairs.
+const RULES_MAX: usize = 4096;
+
+/// What the routers of a project share.
+struct Project<'a, 'c> {
+    root: &'a Cursor<'a>,
+    context: &'a Context<'c>,
+    middlewares: Middlewares,
+}
+
+/// The labels below `traefik.http.routers.NAME`.
+struct Router<'l, 'a> {
+    first: &'l Label<'a>,
+    rule: Option<&'l Label<'a>>,
+    service: Option<&'l Label<'a>>,
+    middlewares: Option<&'l Label<'a>>,
+    priority: Option<i64>,
+    /// A label that asks for TLS.
+    tls: Option<&'l Label<'a>>,
+    is_tls_only: bool,
+}
+
+/// The labels below `traefik.http.services.NAME`.
+#[derive(Clone, Default)]
+struct Backend {
+    port: Option<u16>,
+    protocol: UpstreamProtocol,
+    has_tls: bool,
+    sticky: Option<StickyCookie>,
+}
+
+/// Sets the rules of the services that have opted in and have none in `x-gantry`, and reports every label that cannot be honoured.
+pub(crate) fn translate(root: &Cursor<'_>, parsed: &mut [ParsedService], context: &Context<'_>) {
+    let opt_in = |at: &Cursor<'_>| at.read("x-gantry", |extension| extension.read("traefik_labels", boolean));
+    let is_default = opt_in(root).unwrap_or(false);
+    let Some(services) = root.get("services").filter(Cursor::is_map) else {
+        return;
+    };
+    let reads_labels = |service: &ParsedService| {
+        services.get(service.name.as_str()).is_some_and(|at| {
+            let has_rules = at.read("x-gantry", |extension| extension.get("ingress").map(drop));
+            opt_in(&at).unwrap_or(is_default) && has_rules.is_none()
+        })
+    };
+    let selected: Vec<&ParsedService> = parsed.iter().filter(|service| reads_labels(service)).collect();
+    if selected.is_empty() {
+        return;
+    }
+    let mut middlewares = Middlewares::default();
+    for at in services.all_entries() {
+        let active = parsed.iter().find(|service| service.name.as_str() == at.key());
+        let loaded = active.map(|service| loaded_labels(&service.spec)).unwrap_or_default();
+        with_labels(&at, &loaded, |labels| middlewares.define(labels));
+    }
+    let project = Project {
+        root,
+        context,
+        middlewares,
+    };
+    let mut all = Vec::new();
+    for service in selected {
+        let Some(at) = services.get(service.name.as_str()) else { continue };
+        let routed = with_labels(&at, &loaded_labels(&service.spec), |labels| project.rules(labels, service));
+        if service.spec.mode.is_job() && !routed.is_empty() {
+            at.error_with("a job cannot have ingress rules", "remove its Traefik labels");
+        }
+        all.extend(routed);
+        if all.len() > RULES_MAX {
+            return at.error(format!("the Traefik labels define more than {RULES_MAX} rules"));
+        }
+    }
+    check_priorities(&services, &all);
+    for routed in all {
+        if let Some(service) = parsed.iter_mut().find(|service| service.name == routed.service) {
+            service.spec.ingress.push(routed.rule);
+        }
+    }
+}
+
+fn loaded_labels(spec: &ServiceSpec) -> Vec<(&str, &str)> {
+    let labels = spec.template.first().spec.labels.iter().chain(&spec.labels);
+    labels.map(|(key, value)| (key.as_str(), value.as_str())).collect()
+}
+
+fn check_priorities(services: &Cursor<'_>, all: &[Routed]) {
+    for preferred in all {
+        let (Some(other), Some(at)) = (priority::inversion(preferred, all), services.get(preferred.service.as_str()))
+        else {
+            continue;
+        };
+        let message = format!(
+            "Traefik prefers router '{}' ({}), but the ingress prefers the more specific router '{}' ({})",
+            preferred.router, preferred.rule, other.router, other.rule
+        );
+        let protections = &preferred.rule.protections;
+        if protections.is_default() || *protections == other.rule.protections {
+            at.warn_with(message, "give the more specific router the higher priority");
+        } else {
+            at.error_with(message, "give both the same protections, or the more specific router the higher priority");
+        }
+    }
+}
+
+impl Project<'_, '_> {
+    /// Returns the rules that the labels of a service define, in order of decreasing priority.
+    fn rules(&self, labels: &[Label<'_>], service: &ParsedService) -> Vec<Routed> {
+        if labels.iter().any(|label| label.key == "traefik.enable" && !label.is_true()) {
+            return Vec::new();
+        }
+        let mut routers = BTreeMap::new();
+        let mut backends = BTreeMap::<&str, Backend>::new();
+        for label in labels {
+            match label.key.splitn(5, '.').collect::<Vec<_>>()[..] {
+                ["traefik", "http", "routers", name, option] => {
+                    routers.entry(name).or_insert(Router::new(label)).set(option, label);
+                }
+                ["traefik", "http", "services", name, option] => {
+                    backends.entry(name).or_default().set(option, label, &service.name);
+                }
+                // A middleware has no effect until a router refers to it.
+                ["traefik", "enable"] | ["traefik", "docker" | "swarm", ..] | ["traefik", "http", "middlewares", ..] => {}
+                ["traefik", _, ..] => label.reject("only HTTP routers and services are translated", "remove it"),
+                _ => {}
+            }
+        }
+        let has_tls = routers.values().any(|router| router.tls.is_some());
+        let mut all: Vec<Routed> = Vec::new();
+        for (name, router) in &routers {
+            let Some((priority, rules)) = self.router_rules(router, &backends, &service.spec) else {
+                continue;
+            };
+            for rule in rules {
+                // Over HTTPS, such a rule would lack the middlewares of the router with TLS, which redirects by itself.
+                let only_redirects = router.tls.is_none() && rule.filters.requires_https;
+                if only_redirects && (has_tls || rule.backends.is_empty()) {
+                    continue;
+                }
+                match all.iter_mut().find(|other| other.rule.has_same_match(&rule)) {
+                    Some(other) => merge(&mut other.rule, rule, router.first),
+                    None => all.push(Routed {
+                        service: service.name.clone(),
+                        router: (*name).to_string(),
+                        priority,
+                        rule,
+                    }),
+                }
+            }
+            if all.len() > RULES_MAX {
+                break;
+            }
+        }
+        all.sort_by_key(|routed| Reverse(routed.priority));
+        all
+    }
+
+    /// Returns the priority and the rules of a router.
+    fn router_rules(
+        &self,
+        router: &Router<'_, '_>,
+        backends: &BTreeMap<&str, Backend>,
+        spec: &ServiceSpec,
+    ) -> Option<(i64, Vec<IngressRule>)> {
+        let Some(label) = router.rule else {
+            router.first.reject("its router has no rule", "add a rule");
+            return None;
+        };
+        let matches = rule::parse(label.value).inspect_err(|reason| label.reject(reason, "change the rule"));
+        let mut template = IngressRule::new(HostPattern::Any, PathPattern::all(), None);
+        if router.service.is_none_or(|service| service.value != "noop@internal") {
+            let backend = router.backend(label, backends)?;
+            let port = backend.port.or_else(|| only_port(&label.at, spec))?;
+            let tls = BackendTls {
+                trust: BackendTrust::Unverified,
+                ..BackendTls::default()
+            };
+            template.backends.push(WeightedBackend {
+                protocol: backend.protocol,
+                tls: backend.has_tls.then(|| Box::new(tls)),
+                ..BackendRef::own(port).into()
+            });
+            template.sticky = backend.sticky;
+        }
+        let mut rules = Vec::new();
+        for found in matches.ok()? {
+            let mut rule = IngressRule {
+                host: found.host.unwrap_or(HostPattern::Any),
+                path: found.path.unwrap_or(PathPattern::all()),
+                conditions: found.conditions.into(),
+                ..template.clone()
+            };
+            if let Some(middlewares) = router.middlewares {
+                self.middlewares.apply(middlewares, &mut rule, self.context);
+            }
+            if let Some(requested) = router.tls {
+                let read = |at: &Cursor<'_>| Some(tls(at, &rule.host, self.context));
+                let Some(certificate) = self.root.read("x-gantry", |extension| extension.read("traefik_tls", read)) else {
+                    requested.reject(
+                        "its certificate comes from Traefik's static configuration",
+                        "add `traefik_tls: {acme: EMAIL}` or `traefik_tls: {secret: NAME}` to the top-level `x-gantry`",
+                    );
+                    return None;
+                };
+                rule.tls = certificate;
+            }
+            if router.is_tls_only {
+                rule.filters.requires_https = true;
+            }
+            rules.push(rule);
+        }
+        let length = i64::try_from(label.value.len()).unwrap_or(i64::MAX);
+        Some((router.priority.unwrap_or(length), rules))
+    }
+}
+
+/// Joins the rules of two routers that have the same match, and differ at most in that one is for HTTP and one for HTTPS.
+fn merge(first: &mut IngressRule, mut second: IngressRule, label: &Label<'_>) {
+    if first.tls.is_some() != second.tls.is_some() {
+        let tls = first.tls.take().or(second.tls.take());
+        for rule in [&mut *first, &mut second] {
+            rule.tls.clone_from(&tls);
+            rule.filters.requires_https = false;
+        }
+    }
+    if *first != second {
+        let reason = format!("another router has a different backend or middleware for {second}");
+        label.reject(&reason, "remove one of the routers");
+    }
+}
+
+impl<'l, 'a> Router<'l, 'a> {
+    const fn new(first: &'l Label<'a>) -> Self {
+        Self {
+            first,
+            rule: None,
+            service: None,
+            middlewares: None,
+            priority: None,
+            tls: None,
+            is_tls_only: false,
+        }
+    }
+
+    fn set(&mut self, option: &str, label: &'l Label<'a>) {
+        match option {
+            "rule" => self.rule = Some(label),
+            "service" => self.service = Some(label),
+            "middlewares" => self.middlewares = Some(label),
+            "priority" => match label.value.parse::<i64>() {
+                Ok(priority) => self.priority = Some(priority).filter(|priority| *priority != 0),
+                Err(_) => label.at.error(format!("invalid priority '{}'", label.value)),
+            },
+            "entrypoints" => self.set_entry_points(label),
+            "tls" if label.value.eq_ignore_ascii_case("false") => {}
+            "tls.options" if label.value != "default" => {
+                label.reject("TLS options may require client certificates", "remove it");
+            }
+            _ if option == "tls" || option.starts_with("tls.") => {
+                if option.starts_with("tls.domains") {
+                    label.ignore("each host gets the certificate of `x-gantry.traefik_tls`");
+                }
+                self.tls = Some(label);
+                self.is_tls_only = true;
+            }
+            "rulesyntax" => {}
+            _ if option.starts_with("observability.") => label.ignore("the ingress has its own access log and metrics"),
+            _ => label.reject("the ingress has no such router option", "remove it"),
+        }
+    }
+
+    fn set_entry_points(&mut self, label: &'l Label<'a>) {
+        let names = label.value.split(',').map(str::trim);
+        let (plain, others): (Vec<&str>, Vec<&str>) = names.partition(|name| PLAIN_ENTRY_POINTS.contains(name));
+        if !others.iter().all(|name| TLS_ENTRY_POINTS.contains(name)) {
+            label.reject(
+                "the route would be served on the public ports",
+                "use the entry points 'web' and 'websecure'",
+            );
+        } else if !others.is_empty() {
+            self.tls = Some(label);
+            self.is_tls_only |= plain.is_empty();
+        }
+    }
+
+    fn backend(&self, rule: &Label<'_>, backends: &BTreeMap<&str, Backend>) -> Option<Backend> {
+        let Some(service) = self.service else {
+            if backends.len() > 1 {
+                rule.reject("the labels define several services", "set the router's 'service'");
+                return None;
+            }
+            return Some(backends.values().next().cloned().unwrap_or_default());
+        };
+        let backend = backends.get(local_name(service.value).as_str()).cloned();
+        if backend.is_none() {
+            let reason = format!("the labels of this service do not define '{}'", service.value);
+            service.reject(&reason, "define its loadbalancer.server.port here");
+        }
+        backend
+    }
+}
+
+impl Backend {
+    fn set(&mut self, option: &str, label: &Label<'_>, service_name: &Name) {
+        match option.strip_prefix("loadbalancer.").unwrap_or_default() {
+            "server.port" => match label.value.parse() {
+                Ok(port) if port > 0 => self.port = Some(port),
+                Ok(_) | Err(_) => label.at.error(format!("invalid port '{}'", label.value)),
+            },
+            "server.scheme" if label.value == "h2c" => self.protocol = UpstreamProtocol::H2c,
+            "server.scheme" if label.value == "http" => {}
+            "server.scheme" if label.value == "https" => {
+                self.has_tls = true;
+                label.at.warn_with(
+                    "the certificate of the service is not verified",
+                    "to verify it, define the route in `x-gantry.ingress`",
+                );
+            }
+            "sticky" | "sticky.cookie" if !label.is_true() => {}
+            option if option.starts_with("sticky") => {
+                let default = || StickyCookie::named(default_cookie(service_name));
+                let cookie = self.sticky.get_or_insert_with(default);
+                match (option.trim_start_matches("sticky.cookie."), label.value.parse::<u32>()) {
+                    ("name", _) => cookie.name = label.value.to_string(),
+                    ("path", _) => cookie.path = Some(label.value.to_string()),
+                    ("maxage", Ok(seconds)) => cookie.max_age = (seconds > 0).then(|| DurationMs::secs(seconds.into())),
+                    ("sticky" | "sticky.cookie" | "httponly" | "secure", _) if label.is_true() => {}
+                    _ => label.ignore("the cookie is HttpOnly, SameSite=Lax, and Secure over HTTPS"),
+                }
+            }
+            "passhostheader" if label.is_true() => {}
+            option if option.starts_with("healthcheck.") => label.ignore("the ingress uses the service's 'healthcheck'"),
+            "strategy" | "responseforwarding.flushinterval" => {
+                label.ignore("the ingress prefers the less loaded replica, and does not buffer responses");
+            }
+            _ => label.reject("the ingress has no such service option", "remove it"),
+        }
+    }
+}

@@ -130,6 +130,9 @@ pub fn put(
         };
         handler.put(write, put)?;
     }
+    if resource.built_in_kind() == "IngressClass" && old.is_none() {
+        crate::network::follow_class(write, &key.name)?;
+    }
     if resource.built_in_kind() == "ServiceAccount" {
         crate::workloads::required::follow_account(write, old, &new)?;
     }

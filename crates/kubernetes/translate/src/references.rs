@@ -10,9 +10,10 @@ use gantry_model::spec::DataKind;
 use serde_json::Value;
 
 use crate::data::{may_get, plural};
+use crate::network::annotated_secrets;
 use crate::{ObjectKey, Write, pod};
 
-/// Checks a write. One that leaves the pod's spec or the certificates as they are, such as a change of scale, needs nothing.
+/// Checks a write. One that leaves the pod's spec or the Secrets of an Ingress as they are, such as a change of scale, needs nothing.
 pub(crate) fn check(
     write: &Write<'_>,
     resource: &ResourceType,
@@ -27,7 +28,9 @@ pub(crate) fn check(
         }
         _ => return Ok(()),
     };
-    if old.is_some_and(|old| old.at(path) == new.at(path)) {
+    let is_ingress = resource.built_in_kind() == "Ingress";
+    let is_same = |old: &Value| !is_ingress || annotated_secrets(old) == annotated_secrets(new);
+    if old.is_some_and(|old| old.at(path) == new.at(path) && is_same(old)) {
         return Ok(());
     }
     let key = ObjectKey::of(new);
@@ -36,7 +39,7 @@ pub(crate) fn check(
         return Ok(());
     }
     let references = match resource.built_in_kind() {
-        "Ingress" => certificates(new),
+        "Ingress" => ingress_secrets(new),
         _ => pod::references(resource, new, new.at(path))?,
     };
     let Some((kind, name)) = references.iter().find(|(kind, name)| !may_get(*kind, name)) else {
@@ -48,8 +51,9 @@ pub(crate) fn check(
     Err(Status::forbidden(resource, &key.name, why))
 }
 
-fn certificates(ingress: &Value) -> BTreeSet<(DataKind, String)> {
+fn ingress_secrets(ingress: &Value) -> BTreeSet<(DataKind, String)> {
     let names = ingress.items("spec.tls").iter().map(|tls| tls.text("secretName"));
     let names = names.filter(|name| !name.is_empty());
-    names.map(|name| (DataKind::Secret, name.to_string())).collect()
+    let names = names.map(str::to_string).chain(annotated_secrets(ingress));
+    names.map(|name| (DataKind::Secret, name)).collect()
 }

@@ -9,8 +9,10 @@ use crate::{Object, document, uid};
 
 /// The name of the built-in class.
 pub(super) const BUILT_IN: &str = "gantry";
+/// The usual class of ingress-nginx, which is served unless an IngressClass gives it to another controller.
+pub(super) const NGINX: &str = "nginx";
 /// The controller of the classes that the built-in ingress serves.
-const CONTROLLER: &str = "gantry.io/ingress";
+pub(super) const CONTROLLER: &str = "gantry.io/ingress";
 const ANNOTATION_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
 /// Gives a new Ingress without a class the newest stored default class, like the admission plugin DefaultIngressClass.
@@ -25,7 +27,7 @@ pub(super) fn set_default_class(state: &State, ingress: &mut Value) {
     }
 }
 
-fn named_class(ingress: &Value) -> Option<&str> {
+pub(super) fn named_class(ingress: &Value) -> Option<&str> {
     let annotation = &ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"];
     ingress.at("spec.ingressClassName").as_str().or(annotation.as_str())
 }
@@ -44,7 +46,7 @@ pub(super) fn foreign_class(state: &State, ingress: &Value) -> Option<String> {
     });
     let name = match class {
         Some(class) => Some(class.text("metadata.name")).filter(|_| class.text("spec.controller") != CONTROLLER),
-        None => named.filter(|name| *name != BUILT_IN),
+        None => named.filter(|name| ![BUILT_IN, NGINX].contains(name)),
     };
     name.map(str::to_string)
 }

@@ -32,7 +32,7 @@ pub(crate) use addresses::{IpAddresses, ServiceCidrs};
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
 pub use external::external_endpoint;
-pub(crate) use ingress::Ingresses;
+pub(crate) use ingress::{Ingresses, follow_class, secrets as annotated_secrets};
 pub(crate) use ingress_class::INGRESS_CLASSES;
 pub(crate) use policy::NetworkPolicies;
 pub(crate) use service::Services;

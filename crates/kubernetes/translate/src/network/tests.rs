@@ -74,7 +74,7 @@ impl Cluster {
 
     fn rules(&self, name: &str) -> Vec<&IngressRule> {
         match self.spec(Kind::Route, name) {
-            Some(Spec::Route(route)) => route.rules.iter().map(|entry| &entry.rule).collect(),
+            Some(Spec::Route(route)) => route.rules.iter().collect(),
             _ => Vec::new(),
         }
     }
@@ -201,7 +201,13 @@ fn an_ingress_gets_the_named_port_of_a_service_that_is_created_later() {
     cluster.service("web", json!({})).expect("it is valid");
     let rules = cluster.rules("site").into_iter();
     let rules: Vec<_> = rules
-        .map(|rule| (rule.to_string(), rule.port, rule.tls.is_some()))
+        .map(|rule| {
+            (
+                rule.to_string(),
+                rule.backend_refs().next().map(|to| to.port),
+                rule.tls.is_some(),
+            )
+        })
         .collect();
     assert_eq!(
         rules,

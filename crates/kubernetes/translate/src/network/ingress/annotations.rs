@@ -1,0 +1,182 @@
+//! Reads the annotations of ingress-nginx, and reports those of any controller that are left.
+//!
+//! **Invariant:** an annotation that may restrict access is carried out, or the Ingress is refused.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+
+use gantry_kube_objects::{FieldError, Json};
+use gantry_model::Name;
+use gantry_model::spec::SecretRef;
+use serde_json::Value;
+
+pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
+
+/// The ends of the domains of controllers' annotations.
+const CONTROLLERS: [&str; 4] = ["ingress.kubernetes.io", "nginx.org", "nginx.com", "haproxy.org"];
+
+/// Parts of the names of annotations that may restrict access.
+const RESTRICTIONS: [&str; 19] = [
+    "auth",
+    "whitelist",
+    "allowlist",
+    "allow-list",
+    "denylist",
+    "deny-list",
+    "blacklist",
+    "middlewares",
+    "snippet",
+    "modsecurity",
+    "owasp",
+    "waf",
+    "app-protect",
+    "jwt",
+    "inbound-cidrs",
+    "limit-connections",
+    "limit-req",
+    "rate-limit",
+    "tls.options",
+];
+
+/// The annotations of an Ingress that have not been read yet.
+pub(super) struct Annotations<'a> {
+    ingress: &'a Value,
+    unread: BTreeMap<&'a str, &'a str>,
+    warnings: Vec<String>,
+}
+
+impl<'a> Annotations<'a> {
+    pub(super) fn of(ingress: &'a Value) -> Self {
+        let all = ingress.at("metadata.annotations").as_object().into_iter().flatten();
+        let texts = all.map(|(key, value)| (key.as_str(), value.text("").trim()));
+        Self {
+            ingress,
+            unread: texts.filter(|(_, value)| !value.is_empty()).collect(),
+            warnings: Vec::new(),
+        }
+    }
+
+    pub(super) fn namespace(&self) -> &'a str {
+        self.ingress.text("metadata.namespace")
+    }
+
+    /// Returns whether any annotation of ingress-nginx is unread.
+    pub(super) fn has_any(&self) -> bool {
+        self.unread.keys().any(|key| key.starts_with(PREFIX))
+    }
+
+    /// Reads an annotation, which is named without [`PREFIX`]. An empty one counts as absent.
+    pub(super) fn text(&mut self, name: &str) -> Option<&'a str> {
+        self.unread.remove(format!("{PREFIX}{name}").as_str())
+    }
+
+    pub(super) fn read<T, E: Display>(
+        &mut self,
+        name: &str,
+        parse: impl FnOnce(&'a str) -> Result<T, E>,
+    ) -> Result<Option<T>, FieldError> {
+        let parsed = self.text(name).map(parse).transpose();
+        parsed.map_err(|error| self.invalid(name, error))
+    }
+
+    pub(super) fn flag(&mut self, name: &str) -> Result<Option<bool>, FieldError> {
+        self.read(name, |text| boolean(text).ok_or("must be true or false"))
+    }
+
+    /// Reads a number, which may have the unit of seconds.
+    pub(super) fn number<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, FieldError> {
+        self.read(name, |text| {
+            let digits = text.strip_suffix('s').unwrap_or(text);
+            digits.parse().map_err(|_| "must be a number that is not negative")
+        })
+    }
+
+    /// Reads a list with commas.
+    pub(super) fn list<T: FromStr<Err: Display>>(&mut self, name: &str) -> Result<Option<Vec<T>>, FieldError> {
+        self.read(name, |text| {
+            let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+            match items.map(str::parse).collect::<Result<Vec<T>, _>>() {
+                Ok(items) if items.is_empty() => Err("must list at least one value".to_string()),
+                parsed => parsed.map_err(|error| error.to_string()),
+            }
+        })
+    }
+
+    /// Reads `NAME` or `NAMESPACE/NAME`.
+    pub(super) fn secret(&mut self, name: &str) -> Result<Option<SecretRef>, FieldError> {
+        let own = self.namespace();
+        self.read(name, |text| match text.split_once('/').unwrap_or((own, text)) {
+            (namespace, name) if namespace == own => Name::new(name).map(SecretRef::new).map_err(|error| error.to_string()),
+            _ => Err(format!("must be a Secret of namespace {own}: copy it there")),
+        })
+    }
+
+    pub(super) fn invalid(&self, name: &str, reason: impl Display) -> FieldError {
+        let key = format!("{PREFIX}{name}");
+        FieldError::invalid(path(&key), &self.ingress["metadata"]["annotations"][&key], reason)
+    }
+
+    pub(super) fn warn(&mut self, name: &str, text: &str) {
+        self.warnings.push(format!("{}: {text}", path(&format!("{PREFIX}{name}"))));
+    }
+
+    /// Returns the warnings, with one for each unread annotation of a controller. Fails if one of those may restrict access.
+    pub(super) fn finish(mut self) -> Result<Vec<String>, FieldError> {
+        for (key, value) in self.unread {
+            let (domain, name) = key.split_once('/').unwrap_or_default();
+            if !CONTROLLERS.iter().any(|controller| domain.ends_with(controller)) {
+                continue;
+            }
+            let is_off = name.starts_with("enable-") && boolean(value) == Some(false);
+            if !is_off && RESTRICTIONS.iter().any(|restriction| name.contains(restriction)) {
+                return Err(FieldError::forbidden(
+                    path(key),
+                    "may restrict access, and the built-in ingress would not enforce it: remove it, or use the class of another controller",
+                ));
+            }
+            self.warnings
+                .push(format!("{}: has no effect on the built-in ingress", path(key)));
+        }
+        Ok(self.warnings)
+    }
+}
+
+fn path(key: &str) -> String {
+    format!("metadata.annotations[{key}]")
+}
+
+/// Parses a boolean like Go's `strconv.ParseBool`, or like nginx.
+pub(super) fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "t" | "1" | "on" => Some(true),
+        "false" | "f" | "0" | "off" => Some(false),
+        _ => None,
+    }
+}
+
+/// Replaces each variable of nginx, `$name`, `${name}` or `$1`, by what `replace` returns for its name.
+pub(super) fn expand(text: &str, replace: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+    let mut pieces = text.split('$');
+    let mut expanded = pieces.next().unwrap_or_default().to_string();
+    for piece in pieces {
+        let length = match piece.starts_with(|first: char| first.is_ascii_digit()) {
+            true => Some(1),
+            false => piece.find(|next: char| !next.is_ascii_alphanumeric() && next != '_'),
+        };
+        let braced = piece.strip_prefix('{').and_then(|inner| inner.split_once('}'));
+        let (name, rest) = braced.unwrap_or_else(|| piece.split_at(length.unwrap_or(piece.len())));
+        expanded += &replace(name).ok_or_else(|| format!("the variable ${name} is not supported here"))?;
+        expanded += rest;
+    }
+    Ok(expanded)
+}
+
+/// Returns the plain name of a variable that ingress-nginx also sets under another.
+pub(super) fn canonical(variable: &str) -> &str {
+    match variable {
+        "best_http_host" => "http_host",
+        "pass_access_scheme" => "scheme",
+        other => other,
+    }
+}

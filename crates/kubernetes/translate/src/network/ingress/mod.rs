@@ -1,0 +1,213 @@
+//! Ingresses, as routes of the built-in ingress. See `docs/ingress/migration.md`.
+//!
+//! A route names ports by number and includes the backends of canary Ingresses, so a write of those objects translates it again.
+
+mod annotations;
+mod canary;
+mod overridden;
+mod protections;
+mod rules;
+mod settings;
+
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_model::resource::{Kind, ResourceKey, RouteSpec, Spec};
+use gantry_state::{Change, Key, State, Table};
+use serde_json::{Value, json};
+
+use self::canary::Canary;
+use super::ingress_class::{BUILT_IN, CONTROLLER, foreign_class, named_class, set_default_class};
+use super::part::Part;
+use super::{changes_addresses, entry, has_written_addresses, keep_written_addresses, load_balancer_status};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
+
+pub(crate) use protections::secrets;
+
+pub(crate) struct Ingresses;
+
+impl Handler for Ingresses {
+    fn sources(&self) -> &'static [Source] {
+        &[
+            Source::Resources(Kind::Generic),
+            Source::Resources(Kind::Route),
+            Source::Table(Table::Node),
+            Source::Table(Table::Cluster),
+        ]
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let mut object = document::render(state, resource, entry)?;
+        let route = route_of(&entry.key);
+        object.value.set_default("status.loadBalancer", json!({}));
+        if route.stored(state).is_some() && !has_written_addresses(&object.value) {
+            let nodes = state
+                .cluster()
+                .map(|cluster| cluster.config.ingress_nodes)
+                .unwrap_or_default();
+            let (status, version) = load_balancer_status(state, |node| nodes.includes(node));
+            object.value.set("status.loadBalancer", status);
+            object.version = object
+                .version
+                .max(version)
+                .max(state.modified(&Key::Resource(route.resource_key())));
+        }
+        Some(object)
+    }
+
+    fn affected(&self, _: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        match &change.key {
+            Key::Resource(key) if key.kind == Kind::Route => {
+                vec![entry(
+                    resource,
+                    ObjectKey::new(key.namespace.as_str(), key.name.as_str()),
+                )]
+            }
+            _ if changes_addresses(change) => document::list(after, resource, None),
+            key => document::entry_of(resource, key).into_iter().collect(),
+        }
+    }
+
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put {
+            resource,
+            subresource,
+            old,
+            new,
+            ..
+        } = put;
+        let mut ingress = new.clone();
+        if old.is_none() {
+            set_default_class(write.state(), &mut ingress);
+        }
+        keep_written_addresses(write.state(), resource, old, &mut ingress);
+        document::put(write, resource, &ingress)?;
+        if subresource.is_empty() {
+            sync(write, &ingress)?
+                .into_iter()
+                .for_each(|warning| write.warn(warning));
+            for version in old.into_iter().chain([&ingress]) {
+                follow_canary(write, version)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        document::delete(write, resource, old, options)?;
+        route_of(&ObjectKey::of(old)).release(write)?;
+        follow_canary(write, old)
+    }
+}
+
+fn route_of(key: &ObjectKey) -> Part<'_> {
+    Part {
+        resource: ResourceType::named("Ingress"),
+        key,
+        kind: Kind::Route,
+    }
+}
+
+/// Updates the routes that lead to a Service that has just been written.
+pub(super) fn follow_service(write: &mut Write<'_>, service: &ObjectKey) -> Result<(), Status> {
+    for ingress in document::read_all(write.state(), "Ingress", Some(&service.namespace)) {
+        if backends(&ingress).any(|backend| backend.text("service.name") == service.name) {
+            refresh(write, &ingress)?;
+            follow_canary(write, &ingress)?;
+        }
+    }
+    Ok(())
+}
+
+/// Starts or stops serving the Ingresses that name an IngressClass that has just been written.
+pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Status> {
+    for ingress in document::read_all(write.state(), "Ingress", None) {
+        let key = ObjectKey::of(&ingress);
+        let is_served = route_of(&key).stored(write.state()).is_some();
+        if named_class(&ingress) == Some(class) && is_served == foreign_class(write.state(), &ingress).is_some() {
+            depend_on(write, &key);
+            let warnings = sync(write, &ingress)?;
+            for warning in warnings.into_iter().filter(|_| !is_served) {
+                write.warn(format!("Ingress {}/{}: {warning}", key.namespace, key.name));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// If an Ingress is or was a canary, updates the routes of those with the same host and path.
+fn follow_canary(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
+    if !canary::is_canary(ingress) {
+        return Ok(());
+    }
+    let namespace = ingress.text("metadata.namespace");
+    write.depend_on_all(ResourceType::named("Ingress"), namespace);
+    for main in canary::mains(write.state(), ingress) {
+        refresh(write, &main)?;
+    }
+    Ok(())
+}
+
+/// Translates an Ingress again if it has a route. The write of another object never exposes one that has none.
+fn refresh(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
+    let key = ObjectKey::of(ingress);
+    if route_of(&key).stored(write.state()).is_some() {
+        depend_on(write, &key);
+        sync(write, ingress)?;
+    }
+    Ok(())
+}
+
+fn depend_on(write: &mut Write<'_>, ingress: &ObjectKey) {
+    write.depend_on(Key::Resource(document::key_of(ResourceType::named("Ingress"), ingress)));
+}
+
+fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {
+    let paths = ingress
+        .items("spec.rules")
+        .iter()
+        .flat_map(|rule| rule.items("http.paths"));
+    paths
+        .map(|path| &path["backend"])
+        .chain([ingress.at("spec.defaultBackend")])
+}
+
+/// Writes the route of a stored Ingress, and returns the warnings.
+fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
+    let key = ObjectKey::of(ingress);
+    let route = route_of(&key);
+    let invalid = |error: FieldError| Status::invalid(route.resource, &key.name, &[error]);
+    if let Some(class) = foreign_class(write.state(), ingress) {
+        route.sync(write, None)?;
+        return Ok(vec![format!(
+            "spec.ingressClassName: the built-in ingress does not serve class {class:?}: use {BUILT_IN:?}, give that IngressClass the \
+             controller {CONTROLLER}, or run a controller for it"
+        )]);
+    }
+    if canary::is_canary(ingress) {
+        route.sync(write, None)?;
+        return canary::check(write.state(), ingress).map_err(invalid);
+    }
+    let mut canaries = canary::all(write.state(), &key.namespace);
+    canaries.retain(|other| canary::shares_path(other, ingress) && foreign_class(write.state(), other).is_none());
+    for source in canaries.iter().chain([ingress]) {
+        depend_on(write, &ObjectKey::of(source));
+        let names = backends(source).map(|backend| backend.text("service.name"));
+        for name in names.filter(|name| !name.is_empty()) {
+            write.depend_on(Key::Resource(ResourceKey::new(Kind::Frontend, &key.namespace, name)));
+        }
+    }
+    let canaries: Vec<Canary<'_>> = canaries.iter().filter_map(|other| Canary::read(other).ok()).collect();
+    let (rules, mut warnings) = rules::translate(write.state(), ingress, &canaries).map_err(invalid)?;
+    let spec = RouteSpec {
+        rules,
+        ..RouteSpec::default()
+    };
+    route.sync(write, (!spec.rules.is_empty()).then(|| Spec::Route(Box::new(spec))))?;
+    warnings.extend(overridden::report(write, route));
+    Ok(warnings)
+}

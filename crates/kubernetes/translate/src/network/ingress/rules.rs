@@ -1,0 +1,347 @@
+//! Translates the rules of an Ingress.
+//!
+//! **Invariant:** every path becomes a rule, even without a usable backend. Its requests would otherwise go to a less protected rule.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_kube_objects::{FieldError, Json};
+use gantry_model::Name;
+use gantry_model::cluster_network::is_cluster_name;
+use gantry_model::spec::{
+    BackendRef, HostPattern, IngressRule, IngressTls, PathPattern, PathRewrite, Protocol, RegexScope, SecretRef,
+    UpstreamProtocol, UrlRedirect, WeightedBackend, compile_regex,
+};
+use gantry_state::State;
+use serde_json::Value;
+
+use super::canary::Canary;
+use super::settings::{Settings, URL_PARTS};
+use crate::network::service_view;
+use crate::pod::network::number;
+use crate::{ObjectKey, document};
+
+/// The port of a rule for a named port of a Service that does not exist.
+const PORT_UNKNOWN: u16 = 80;
+
+/// The characters that make an `ImplementationSpecific` path a regular expression without an annotation. ingress-nginx also applies the
+/// annotation of another Ingress with the same host.
+const REGEX_OPERATORS: [char; 7] = ['*', '(', '[', '$', '?', '|', '\\'];
+
+/// Returns the rules of an Ingress, and the warnings.
+pub(super) fn translate(
+    state: &State,
+    ingress: &Value,
+    canaries: &[Canary<'_>],
+) -> Result<(Vec<IngressRule>, Vec<String>), FieldError> {
+    let (settings, warnings) = Settings::read(ingress)?;
+    let mut translation = Translation {
+        state,
+        ingress,
+        settings: &settings,
+        canaries,
+        listed_hosts: listed_hosts(ingress),
+        h2c_ports: BTreeMap::new(),
+        routed: BTreeSet::new(),
+        rules: Vec::new(),
+        warnings,
+    };
+    translation.run()?;
+    Ok((translation.rules, translation.warnings))
+}
+
+/// Returns the hosts of `spec.tls`, each with the index of its entry.
+fn listed_hosts(ingress: &Value) -> Vec<(usize, HostPattern)> {
+    let mut listed = Vec::new();
+    for (index, entry) in ingress.items("spec.tls").iter().enumerate() {
+        let patterns = entry
+            .items("hosts")
+            .iter()
+            .filter_map(|host| host.as_str()?.parse::<HostPattern>().ok());
+        listed.extend(patterns.map(|pattern| (index, pattern)));
+    }
+    listed
+}
+
+/// Returns the ports of a Service that speak HTTP/2 without TLS.
+fn h2c_ports(state: &State, key: &ObjectKey) -> BTreeSet<u16> {
+    let submitted = document::read(state, "Service", &key.namespace, &key.name).unwrap_or_default();
+    let ports = submitted.items("spec.ports").iter();
+    let h2c = ports.filter(|port| matches!(port.text("appProtocol"), "kubernetes.io/h2c" | "grpc"));
+    h2c.filter_map(|port| number(&port["port"])).collect()
+}
+
+struct Translation<'a> {
+    state: &'a State,
+    ingress: &'a Value,
+    settings: &'a Settings,
+    canaries: &'a [Canary<'a>],
+    listed_hosts: Vec<(usize, HostPattern)>,
+    /// By Service, so that each is read once.
+    h2c_ports: BTreeMap<ObjectKey, BTreeSet<u16>>,
+    /// The hosts and paths of `rules`.
+    routed: BTreeSet<(HostPattern, PathPattern)>,
+    rules: Vec<IngressRule>,
+    warnings: Vec<String>,
+}
+
+impl Translation<'_> {
+    fn run(&mut self) -> Result<(), FieldError> {
+        let ingress = self.ingress;
+        let settings = self.settings;
+        let mut hosts = BTreeSet::new();
+        for (index, rule) in ingress.items("spec.rules").iter().enumerate() {
+            let own: HostPattern = match rule.text("host") {
+                "" => HostPattern::Any,
+                text => text
+                    .parse()
+                    .map_err(|error| FieldError::invalid(format!("spec.rules[{index}].host"), &rule["host"], error))?,
+            };
+            // The aliases belong to the first host.
+            let is_first = rule["host"] == ingress["spec"]["rules"][0]["host"];
+            let aliases = settings.aliases.iter().filter(|alias| is_first && **alias != own);
+            for host in [&own].into_iter().chain(aliases) {
+                hosts.insert(host.clone());
+                self.add_app_root(host)?;
+                for (position, path) in rule.items("http.paths").iter().enumerate() {
+                    let at = format!("spec.rules[{index}].http.paths[{position}]");
+                    self.add_path(&at, host, rule, path)?;
+                }
+            }
+        }
+        if hosts.is_empty() {
+            hosts.insert(HostPattern::Any);
+        }
+        for host in &hosts {
+            if ingress.has("spec.defaultBackend")
+                && let Some(mut rule) = self.claim(host, PathPattern::all())?
+            {
+                rule.backends = vec![self.backend("spec.defaultBackend", ingress.at("spec.defaultBackend"))];
+                self.rules.push(rule);
+            }
+            self.add_www_redirect(host, &hosts)?;
+            self.add_passthrough(host)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a rule without backends, or `None` if an earlier one has the host and path.
+    fn claim(&mut self, host: &HostPattern, path: PathPattern) -> Result<Option<IngressRule>, FieldError> {
+        if !self.routed.insert((host.clone(), path.clone())) {
+            return Ok(None);
+        }
+        let settings = self.settings;
+        let mut rule = IngressRule {
+            host: host.clone(),
+            path,
+            ..settings.template.clone()
+        };
+        if !settings.passes_tls_through {
+            rule.tls = self.tls(host)?;
+        }
+        if settings.redirects_to_https && (rule.tls.is_some() || settings.passes_tls_through) {
+            rule.filters.requires_https = true;
+        }
+        Ok(Some(rule))
+    }
+
+    fn add_path(&mut self, at: &str, host: &HostPattern, parent: &Value, path: &Value) -> Result<(), FieldError> {
+        let text = path.text("path");
+        let target = self.settings.rewrite_target.as_ref().filter(|target| *target != text);
+        let pattern = self.pattern(path, self.settings.uses_regex || target.is_some());
+        let pattern = pattern.map_err(|error| FieldError::invalid(format!("{at}.path"), &path["path"], error))?;
+        let Some(mut rule) = self.claim(host, pattern)? else {
+            self.warnings
+                .push(format!("{at}: an earlier rule has the same host and path"));
+            return Ok(());
+        };
+        if let Some(target) = target {
+            let expression = match &rule.path {
+                PathPattern::Regex(expression, _) => expression.as_str(),
+                PathPattern::Prefix(_) | PathPattern::Exact(_) => "",
+            };
+            // The target replaces the whole path, not only the part that matches.
+            if target.starts_with("http://") || target.starts_with("https://") {
+                rule.filters.url_redirects.push(UrlRedirect {
+                    pattern: format!("(?i)^[^/]*//[^/]*(?:{expression})[^?]*"),
+                    location: target.clone(),
+                    status: 302,
+                });
+            } else {
+                rule.filters.rewrite_path = Some(PathRewrite::Regex {
+                    pattern: format!("(?i)^(?:{expression}).*"),
+                    replacement: target.clone(),
+                });
+            }
+        }
+        let at = format!("{at}.backend");
+        rule.backends = vec![self.backend(&at, &path["backend"])];
+        // As in ingress-nginx, a path has at most one canary.
+        let mut canaries = self.canaries.iter();
+        match canaries.find_map(|canary| Some((canary, canary.backend(parent, path)?))) {
+            Some((canary, backend)) => {
+                let backend = self.backend(&at, backend);
+                self.rules.extend(canary.split(rule, &backend));
+            }
+            None => self.rules.push(rule),
+        }
+        Ok(())
+    }
+
+    fn pattern(&self, path: &Value, is_regex: bool) -> Result<PathPattern, String> {
+        let text = path.text("path");
+        let has_operator = text.contains(REGEX_OPERATORS);
+        let directory = text.strip_suffix("/*").filter(|start| !start.contains(REGEX_OPERATORS));
+        let regex = |text: &str, scope: RegexScope| match compile_regex(text, scope) {
+            Ok(_) => Ok(PathPattern::Regex(text.to_string(), scope)),
+            Err(error) => Err(error.to_string()),
+        };
+        let literal = match (path.text("pathType"), directory) {
+            ("Exact", _) if !(is_regex && has_operator) => format!("={text}"),
+            _ if matches!(text, "" | "/") => return Ok(PathPattern::all()),
+            _ if is_regex => return regex(text, RegexScope::StartIgnoringCase),
+            // The notation of cloud load balancers.
+            ("ImplementationSpecific", Some(directory)) => format!("{directory}/"),
+            ("ImplementationSpecific", None) if has_operator => return regex(text, RegexScope::StartIgnoringCase),
+            // A prefix of nginx may end inside a segment.
+            ("ImplementationSpecific", None) if self.settings.is_for_nginx => {
+                return regex(&text.replace('.', r"\.").replace('+', r"\+"), RegexScope::Start);
+            }
+            _ => text.to_string(),
+        };
+        literal.parse().map_err(|_| {
+            "must be the path of a URL: percent-encode other characters, or use pathType ImplementationSpecific for a regular expression"
+                .to_string()
+        })
+    }
+
+    fn add_app_root(&mut self, host: &HostPattern) -> Result<(), FieldError> {
+        let settings = self.settings;
+        if let Some(root) = &settings.app_root
+            && let Some(rule) = self.claim(host, PathPattern::Exact("/".to_string()))?
+        {
+            self.add_redirect(rule, format!("${{scheme}}://${{http_host}}{root}"), 302);
+        }
+        Ok(())
+    }
+
+    fn add_www_redirect(&mut self, host: &HostPattern, hosts: &BTreeSet<HostPattern>) -> Result<(), FieldError> {
+        let (HostPattern::Exact(name), true) = (host, self.settings.redirects_www) else {
+            return Ok(());
+        };
+        let other = name.strip_prefix("www.");
+        let other = HostPattern::Exact(other.map_or_else(|| format!("www.{name}"), str::to_string));
+        if !hosts.contains(&other)
+            && let Some(rule) = self.claim(&other, PathPattern::all())?
+        {
+            self.add_redirect(rule, format!("${{scheme}}://{name}${{port}}${{request_uri}}"), 308);
+        }
+        Ok(())
+    }
+
+    /// Adds a rule that only redirects. The rule that it leads to has the protections.
+    fn add_redirect(&mut self, claimed: IngressRule, location: String, status: u16) {
+        let mut rule = IngressRule::new(claimed.host, claimed.path, None);
+        rule.tls = claimed.tls;
+        rule.filters.requires_https = claimed.filters.requires_https;
+        rule.filters.url_redirects.push(UrlRedirect {
+            pattern: URL_PARTS.to_string(),
+            location,
+            status,
+        });
+        self.rules.push(rule);
+    }
+
+    /// Passes the TLS connections for a host to the backend of its path `/`.
+    fn add_passthrough(&mut self, host: &HostPattern) -> Result<(), FieldError> {
+        if !self.settings.passes_tls_through {
+            return Ok(());
+        }
+        let is_root = |rule: &&IngressRule| rule.host == *host && rule.path == PathPattern::all();
+        let root = self.rules.iter().rfind(is_root);
+        let Some(root) = root.filter(|_| *host != HostPattern::Any) else {
+            return Err(FieldError::required(
+                "spec.rules",
+                "ssl-passthrough needs a host and the path / in each rule",
+            ));
+        };
+        let mut stream = IngressRule::new(host.clone(), PathPattern::all(), None);
+        stream.is_stream = true;
+        stream.protections.clone_from(&root.protections);
+        let backends = root.backends.iter().map(|backend| WeightedBackend {
+            target: backend.target.clone(),
+            ..WeightedBackend::invalid(backend.weight)
+        });
+        stream.backends = backends.collect();
+        self.rules.push(stream);
+        Ok(())
+    }
+
+    /// The support table reports a backend that is no Service.
+    fn backend(&mut self, at: &str, backend: &Value) -> WeightedBackend {
+        let Ok(frontend) = Name::new(backend.text("service.name")) else {
+            return WeightedBackend::invalid(1);
+        };
+        let Some((port, protocol)) = self.port(at, &backend["service"]) else {
+            self.warnings.push(format!(
+                "{at}: requests fail with 500, because Service {frontend} has no such TCP port"
+            ));
+            return WeightedBackend::invalid(1);
+        };
+        WeightedBackend {
+            protocol: self.settings.protocol.unwrap_or(protocol),
+            tls: self.settings.backend_tls.clone(),
+            ..BackendRef::named(frontend, port).into()
+        }
+    }
+
+    fn port(&mut self, at: &str, service: &Value) -> Option<(u16, UpstreamProtocol)> {
+        let key = ObjectKey::new(self.ingress.text("metadata.namespace"), service.text("name"));
+        let wanted = number(service.at("port.number"));
+        let name = service.text("port.name");
+        let Some(frontend) = service_view::frontend(self.state, &key) else {
+            return Some((wanted.unwrap_or(PORT_UNKNOWN), UpstreamProtocol::Http));
+        };
+        if frontend.external_name.is_some_and(is_cluster_name) && frontend.alias_of().is_none() {
+            self.warnings.push(format!(
+                "{at}: the external name is no Service of this namespace, so requests fail with 503: create the Ingress beside that Service"
+            ));
+        }
+        let mappings = service_view::mappings(frontend);
+        let mut candidates = mappings.iter().filter(|mapping| mapping.protocol == Protocol::Tcp);
+        let found = candidates.find(|mapping| Some(mapping.port) == wanted || mapping.name.as_deref() == Some(name));
+        let port = found
+            .map(|mapping| mapping.port)
+            .or(wanted.filter(|_| frontend.vip_ports.is_empty()))?;
+        let known = self.h2c_ports.entry(key.clone());
+        let is_h2c = known.or_insert_with(|| h2c_ports(self.state, &key)).contains(&port);
+        Some((
+            port,
+            if is_h2c {
+                UpstreamProtocol::H2c
+            } else {
+                UpstreamProtocol::Http
+            },
+        ))
+    }
+
+    /// Returns the certificate of the entry that lists the host, or else of one without hosts.
+    fn tls(&mut self, host: &HostPattern) -> Result<Option<IngressTls>, FieldError> {
+        let entries = self.ingress.items("spec.tls");
+        let text = host.to_string();
+        let listing = self.listed_hosts.iter().find(|(_, pattern)| pattern.matches(&text));
+        let listing = listing.map(|(index, _)| *index);
+        let Some(index) = listing.or_else(|| entries.iter().position(|entry| entry.items("hosts").is_empty())) else {
+            return Ok(None);
+        };
+        let path = format!("spec.tls[{index}].secretName");
+        let name = &entries[index]["secretName"];
+        if name.text("").is_empty() {
+            self.warnings.push(format!(
+                "{path}: there is no default certificate, so {host} is served over HTTP only"
+            ));
+            return Ok(None);
+        }
+        let source = Name::new(name.text("")).map_err(|error| FieldError::invalid(path, name, error))?;
+        Ok(Some(IngressTls::from_secret(SecretRef::new(source))))
+    }
+}

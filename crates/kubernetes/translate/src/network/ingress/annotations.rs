@@ -107,7 +107,9 @@ impl<'a> Annotations<'a> {
     pub(super) fn secret(&mut self, name: &str) -> Result<Option<SecretRef>, FieldError> {
         let own = self.namespace();
         self.read(name, |text| match text.split_once('/').unwrap_or((own, text)) {
-            (namespace, name) if namespace == own => Name::new(name).map(SecretRef::new).map_err(|error| error.to_string()),
+            (namespace, name) if namespace == own => {
+                Name::new(name).map(SecretRef::new).map_err(|error| error.to_string())
+            }
             _ => Err(format!("must be a Secret of namespace {own}: copy it there")),
         })
     }
@@ -118,7 +120,8 @@ impl<'a> Annotations<'a> {
     }
 
     pub(super) fn warn(&mut self, name: &str, text: &str) {
-        self.warnings.push(format!("{}: {text}", path(&format!("{PREFIX}{name}"))));
+        self.warnings
+            .push(format!("{}: {text}", path(&format!("{PREFIX}{name}"))));
     }
 
     /// Returns the warnings, with one for each unread annotation of a controller. Fails if one of those may restrict access.

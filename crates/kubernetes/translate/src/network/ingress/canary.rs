@@ -69,7 +69,8 @@ pub(super) fn check(state: &State, ingress: &Value) -> Result<Vec<String>, Field
     let mains = mains(state, ingress);
     let mut warnings = Vec::new();
     if mains.is_empty() || ingress.has("spec.defaultBackend") {
-        let warning = "spec: a canary only gets requests for a host, path and pathType that another Ingress of its namespace has";
+        let warning =
+            "spec: a canary only gets requests for a host, path and pathType that another Ingress of its namespace has";
         warnings.push(warning.to_string());
     }
     for (key, value) in ingress.string_map("metadata.annotations") {
@@ -119,7 +120,10 @@ impl<'a> Canary<'a> {
         Ok(Self {
             ingress,
             selectors,
-            weight: annotations.number::<u32>("canary-weight")?.unwrap_or(0).min(weight_total),
+            weight: annotations
+                .number::<u32>("canary-weight")?
+                .unwrap_or(0)
+                .min(weight_total),
             weight_total,
         })
     }

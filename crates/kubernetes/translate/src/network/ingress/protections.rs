@@ -124,7 +124,11 @@ fn forward(annotations: &mut Annotations<'_>) -> Result<Option<ForwardAuth>, Fie
 }
 
 fn url_template(text: &str) -> Result<String, String> {
-    let variable = |name: &str| VARIABLES.contains(&canonical(name)).then(|| format!("${}", canonical(name)));
+    let variable = |name: &str| {
+        VARIABLES
+            .contains(&canonical(name))
+            .then(|| format!("${}", canonical(name)))
+    };
     let url = expand(text, variable)?;
     match url.split_once("://") {
         Some(("http" | "https" | "$scheme", _)) => Ok(url),

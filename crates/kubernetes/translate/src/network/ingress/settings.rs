@@ -52,7 +52,8 @@ impl Settings {
         let passes_tls_through = annotations.flag("ssl-passthrough")?.unwrap_or(false);
         let template = template(&mut annotations, has_nginx_class.then_some(BODY_MAX))?;
         let checks = &template.protections;
-        if passes_tls_through && (checks.basic.is_some() || checks.forward.is_some() || !checks.rate_limits.is_empty()) {
+        if passes_tls_through && (checks.basic.is_some() || checks.forward.is_some() || !checks.rate_limits.is_empty())
+        {
             let reason = "authentication and rate limits cannot be enforced on encrypted connections: remove them, or this annotation";
             return Err(annotations.invalid("ssl-passthrough", reason));
         }
@@ -66,7 +67,9 @@ impl Settings {
             passes_tls_through,
             uses_regex: annotations.flag("use-regex")?.unwrap_or(false),
             rewrite_target: annotations.read("rewrite-target", |text| {
-                expand(text, |name| name.parse::<u8>().ok().map(|group| format!("${{{group}}}")))
+                expand(text, |name| {
+                    name.parse::<u8>().ok().map(|group| format!("${{{group}}}"))
+                })
             })?,
             app_root: annotations.read("app-root", |text| match text.starts_with('/') {
                 true => literal(text),
@@ -100,7 +103,9 @@ fn template(annotations: &mut Annotations<'_>, body_max: Option<ByteSize>) -> Re
 }
 
 fn seconds(annotations: &mut Annotations<'_>, name: &str) -> Result<Option<DurationMs>, FieldError> {
-    Ok(annotations.number::<u32>(name)?.map(|seconds| DurationMs::secs(seconds.into())))
+    Ok(annotations
+        .number::<u32>(name)?
+        .map(|seconds| DurationMs::secs(seconds.into())))
 }
 
 /// Parses a size of nginx, whose units are powers of 1024.
@@ -108,7 +113,9 @@ fn size(text: &str) -> Result<ByteSize, &'static str> {
     let lower = text.to_ascii_lowercase();
     let mut units = [("k", 10), ("m", 20), ("g", 30), ("", 0)].into_iter();
     let bytes = units.find_map(|(unit, shift)| lower.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes.map(ByteSize).ok_or("must be a size such as 8m, or 0 for no limit")
+    bytes
+        .map(ByteSize)
+        .ok_or("must be a size such as 8m, or 0 for no limit")
 }
 
 fn filters(annotations: &mut Annotations<'_>) -> Result<Filters, FieldError> {
@@ -117,17 +124,21 @@ fn filters(annotations: &mut Annotations<'_>) -> Result<Filters, FieldError> {
         cors: cors(annotations)?,
         ..Filters::default()
     };
-    filters.rewrite_host = annotations.read("upstream-vhost", |text| match text {
-        "$host" | "$http_host" | "$best_http_host" => Ok(None),
-        _ => literal(text).map(Some),
-    })?.flatten();
+    filters.rewrite_host = annotations
+        .read("upstream-vhost", |text| match text {
+            "$host" | "$http_host" | "$best_http_host" => Ok(None),
+            _ => literal(text).map(Some),
+        })?
+        .flatten();
     let prefix = annotations.read("x-forwarded-prefix", literal)?;
     let prefix = prefix.map(|prefix| ("x-forwarded-prefix".to_string(), prefix));
     filters.request_headers.set.extend(prefix);
     for (name, status) in [("temporal-redirect", 302), ("permanent-redirect", 301)] {
         let variable = |name: &str| {
             let group = canonical(name);
-            URL_PARTS.contains(&format!("<{group}>")).then(|| format!("${{{group}}}"))
+            URL_PARTS
+                .contains(&format!("<{group}>"))
+                .then(|| format!("${{{group}}}"))
         };
         if let Some(location) = annotations.read(name, |text| expand(text, variable))? {
             filters.url_redirects.push(UrlRedirect {
@@ -138,7 +149,9 @@ fn filters(annotations: &mut Annotations<'_>) -> Result<Filters, FieldError> {
         }
     }
     if let Some(target) = annotations.text("mirror-target") {
-        let origin = target.strip_suffix("$request_uri").map(|origin| origin.trim_end_matches('/'));
+        let origin = target
+            .strip_suffix("$request_uri")
+            .map(|origin| origin.trim_end_matches('/'));
         let origin = origin.filter(|origin| origin.matches('/').count() == 2);
         let backend = origin.and_then(|origin| protections::service_of(origin, annotations.namespace()));
         match backend.filter(|backend| backend.target.iter().all(|target| target.namespace.is_none())) {
@@ -179,12 +192,18 @@ fn affinity(annotations: &mut Annotations<'_>) -> Result<Option<StickyCookie>, F
     if annotations.read("affinity", check)?.is_none() {
         return Ok(None);
     }
-    if annotations.text("affinity-mode").is_some_and(|mode| mode != "persistent") {
+    if annotations
+        .text("affinity-mode")
+        .is_some_and(|mode| mode != "persistent")
+    {
         annotations.warn("affinity-mode", "has no effect: a session stays on its pod");
     }
     let expires = seconds(annotations, "session-cookie-expires")?;
     Ok(Some(StickyCookie {
-        name: annotations.text("session-cookie-name").unwrap_or("INGRESSCOOKIE").to_string(),
+        name: annotations
+            .text("session-cookie-name")
+            .unwrap_or("INGRESSCOOKIE")
+            .to_string(),
         path: annotations.text("session-cookie-path").map(str::to_string),
         max_age: seconds(annotations, "session-cookie-max-age")?.or(expires),
     }))

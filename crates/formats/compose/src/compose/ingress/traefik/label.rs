@@ -25,7 +25,8 @@ impl Label<'_> {
     }
 
     pub(super) fn ignore(&self, hint: &str) {
-        self.at.warn_with(format!("Traefik label '{}' has no effect", self.key), hint);
+        self.at
+            .warn_with(format!("Traefik label '{}' has no effect", self.key), hint);
     }
 }
 

@@ -29,7 +29,11 @@ const RESPONSE_HEADERS: [(&str, &str, Option<&str>); 9] = [
     ("browserxssfilter", "x-xss-protection", Some("1; mode=block")),
     ("custombrowserxssvalue", "x-xss-protection", None),
     ("contentsecuritypolicy", "content-security-policy", None),
-    ("contentsecuritypolicyreportonly", "content-security-policy-report-only", None),
+    (
+        "contentsecuritypolicyreportonly",
+        "content-security-policy-report-only",
+        None,
+    ),
     ("referrerpolicy", "referrer-policy", None),
     ("permissionspolicy", "permissions-policy", None),
 ];
@@ -92,7 +96,10 @@ impl Middlewares {
                 ),
             }
         }
-        label.reject(&format!("it has {MIDDLEWARES_MAX} or more middlewares"), "shorten its chains");
+        label.reject(
+            &format!("it has {MIDDLEWARES_MAX} or more middlewares"),
+            "shorten its chains",
+        );
     }
 }
 
@@ -114,7 +121,8 @@ impl Options {
     }
 
     fn required(&mut self, name: &str) -> Result<String, String> {
-        self.text(name).ok_or_else(|| format!("{}.{name} is missing", self.kind))
+        self.text(name)
+            .ok_or_else(|| format!("{}.{name} is missing", self.kind))
     }
 
     fn is_true(&mut self, name: &str) -> bool {
@@ -136,7 +144,9 @@ impl Options {
     fn map(&mut self, name: &str) -> Vec<(String, String)> {
         let prefix = format!("{}.{name}.", self.kind);
         let below = self.unread.extract_if(.., |key, _| key.starts_with(&prefix));
-        below.map(|(key, value)| (key[prefix.len()..].to_string(), value)).collect()
+        below
+            .map(|(key, value)| (key[prefix.len()..].to_string(), value))
+            .collect()
     }
 }
 
@@ -229,14 +239,21 @@ impl Chain<'_, '_> {
         let authority = rest.split(['/', '?']).next().unwrap_or_default();
         let default_port = if is_https { "443" } else { "80" };
         let (host, port) = authority.split_once(':').unwrap_or((authority, default_port));
-        let backend = match Name::new(host).ok().filter(|name| self.context.service_names.contains(name)) {
+        let backend = match Name::new(host)
+            .ok()
+            .filter(|name| self.context.service_names.contains(name))
+        {
             Some(service) => {
                 let port = port.parse().map_err(|_| format!("invalid port '{port}'"))?;
                 let mut backend = WeightedBackend::from(BackendRef::named(service, port));
                 let is_unverified = options.is_true("tls.insecureskipverify");
                 let tls = BackendTls {
                     server_name: Some(host.to_string()),
-                    trust: if is_unverified { BackendTrust::Unverified } else { BackendTrust::System },
+                    trust: if is_unverified {
+                        BackendTrust::Unverified
+                    } else {
+                        BackendTrust::System
+                    },
                     ..BackendTls::default()
                 };
                 backend.tls = is_https.then(|| Box::new(tls));
@@ -288,7 +305,12 @@ impl Chain<'_, '_> {
                 self.rule.retries = attempts.saturating_sub(1).min(INGRESS_RETRIES_MAX);
             }
             // The documented setup of oauth2-proxy, which serves this path on every host.
-            "errors" if options.unread.get("errors.query").is_some_and(|query| query.starts_with("/oauth2/")) => {
+            "errors"
+                if options
+                    .unread
+                    .get("errors.query")
+                    .is_some_and(|query| query.starts_with("/oauth2/")) =>
+            {
                 let page = options.required("query")?;
                 let page = page.replace("{url}", "$scheme://$http_host$escaped_request_uri");
                 self.sign_in = Some(format!("$scheme://$http_host{page}"));
@@ -312,7 +334,9 @@ impl Chain<'_, '_> {
                 regex(pattern, options.required("prefix")?.replace('$', "$$") + &replacement)
             }
             ("replacepath", _) => PathRewrite::Full(options.required("path")?),
-            (_, Some(_)) => return Err("a route can change its path only once, or strip and then add a prefix".to_string()),
+            (_, Some(_)) => {
+                return Err("a route can change its path only once, or strip and then add a prefix".to_string());
+            }
             ("stripprefix", None) => {
                 let prefixes = options.list("prefixes");
                 let path = self.rule.path.to_string();
@@ -379,7 +403,10 @@ fn headers(options: &mut Options, rule: &mut IngressRule) -> Result<(), String> 
             set(&mut filters.response_headers, header, &value);
         }
     }
-    let directives = [("stsincludesubdomains", "; includeSubDomains"), ("stspreload", "; preload")];
+    let directives = [
+        ("stsincludesubdomains", "; includeSubDomains"),
+        ("stspreload", "; preload"),
+    ];
     let directives = directives.map(|(option, text)| if options.is_true(option) { text } else { "" });
     if let Some(seconds) = options.parsed::<u64>("stsseconds")?.filter(|seconds| *seconds > 0) {
         let value = format!("max-age={seconds}{}", directives.concat());

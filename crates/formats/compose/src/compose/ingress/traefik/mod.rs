@@ -93,8 +93,12 @@ pub(crate) fn translate(root: &Cursor<'_>, parsed: &mut [ParsedService], context
     };
     let mut all = Vec::new();
     for service in selected {
-        let Some(at) = services.get(service.name.as_str()) else { continue };
-        let routed = with_labels(&at, &loaded_labels(&service.spec), |labels| project.rules(labels, service));
+        let Some(at) = services.get(service.name.as_str()) else {
+            continue;
+        };
+        let routed = with_labels(&at, &loaded_labels(&service.spec), |labels| {
+            project.rules(labels, service)
+        });
         if service.spec.mode.is_job() && !routed.is_empty() {
             at.error_with("a job cannot have ingress rules", "remove its Traefik labels");
         }
@@ -118,8 +122,10 @@ fn loaded_labels(spec: &ServiceSpec) -> Vec<(&str, &str)> {
 
 fn check_priorities(services: &Cursor<'_>, all: &[Routed]) {
     for preferred in all {
-        let (Some(other), Some(at)) = (priority::inversion(preferred, all), services.get(preferred.service.as_str()))
-        else {
+        let (Some(other), Some(at)) = (
+            priority::inversion(preferred, all),
+            services.get(preferred.service.as_str()),
+        ) else {
             continue;
         };
         let message = format!(
@@ -130,7 +136,10 @@ fn check_priorities(services: &Cursor<'_>, all: &[Routed]) {
         if protections.is_default() || *protections == other.rule.protections {
             at.warn_with(message, "give the more specific router the higher priority");
         } else {
-            at.error_with(message, "give both the same protections, or the more specific router the higher priority");
+            at.error_with(
+                message,
+                "give both the same protections, or the more specific router the higher priority",
+            );
         }
     }
 }
@@ -138,7 +147,10 @@ fn check_priorities(services: &Cursor<'_>, all: &[Routed]) {
 impl Project<'_, '_> {
     /// Returns the rules that the labels of a service define, in order of decreasing priority.
     fn rules(&self, labels: &[Label<'_>], service: &ParsedService) -> Vec<Routed> {
-        if labels.iter().any(|label| label.key == "traefik.enable" && !label.is_true()) {
+        if labels
+            .iter()
+            .any(|label| label.key == "traefik.enable" && !label.is_true())
+        {
             return Vec::new();
         }
         let mut routers = BTreeMap::new();
@@ -152,7 +164,9 @@ impl Project<'_, '_> {
                     backends.entry(name).or_default().set(option, label, &service.name);
                 }
                 // A middleware has no effect until a router refers to it.
-                ["traefik", "enable"] | ["traefik", "docker" | "swarm", ..] | ["traefik", "http", "middlewares", ..] => {}
+                ["traefik", "enable"]
+                | ["traefik", "docker" | "swarm", ..]
+                | ["traefik", "http", "middlewares", ..] => {}
                 ["traefik", _, ..] => label.reject("only HTTP routers and services are translated", "remove it"),
                 _ => {}
             }
@@ -227,7 +241,10 @@ impl Project<'_, '_> {
             }
             if let Some(requested) = router.tls {
                 let read = |at: &Cursor<'_>| Some(tls(at, &rule.host, self.context));
-                let Some(certificate) = self.root.read("x-gantry", |extension| extension.read("traefik_tls", read)) else {
+                let Some(certificate) = self
+                    .root
+                    .read("x-gantry", |extension| extension.read("traefik_tls", read))
+                else {
                     requested.reject(
                         "its certificate comes from Traefik's static configuration",
                         "add `traefik_tls: {acme: EMAIL}` or `traefik_tls: {secret: NAME}` to the top-level `x-gantry`",
@@ -361,7 +378,9 @@ impl Backend {
                 }
             }
             "passhostheader" if label.is_true() => {}
-            option if option.starts_with("healthcheck.") => label.ignore("the ingress uses the service's 'healthcheck'"),
+            option if option.starts_with("healthcheck.") => {
+                label.ignore("the ingress uses the service's 'healthcheck'")
+            }
             "strategy" | "responseforwarding.flushinterval" => {
                 label.ignore("the ingress prefers the less loaded replica, and does not buffer responses");
             }

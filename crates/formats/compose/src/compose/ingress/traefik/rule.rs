@@ -139,7 +139,11 @@ fn matcher(name: &str, values: &[&str]) -> Parsed {
         let is_regex = lower.ends_with("regexp");
         ValueMatch {
             name: key.to_string(),
-            value: if is_regex { format!(".*(?:{value}).*") } else { value.to_string() },
+            value: if is_regex {
+                format!(".*(?:{value}).*")
+            } else {
+                value.to_string()
+            },
             is_regex,
         }
     };
@@ -185,7 +189,10 @@ fn simple_matcher(name: &str, value: &str) -> Result<Match, String> {
 
 /// Returns the pattern for an expression of all hosts, of the subdomains of a domain, or of one host.
 fn host_regex(text: &str) -> Option<HostPattern> {
-    let text = text.trim_start_matches("(?i)").trim_start_matches('^').trim_end_matches('$');
+    let text = text
+        .trim_start_matches("(?i)")
+        .trim_start_matches('^')
+        .trim_end_matches('$');
     let (first, domain) = match text.strip_prefix('{') {
         // Version 2 writes `{NAME:EXPRESSION}.example.com`.
         Some(variable) => {
@@ -219,14 +226,20 @@ mod tests {
         for (rule, expect) in [
             ("Host(`a.b`) && PathPrefix(`/v1.0`)", Some(r"a.b~/v1\.0")),
             ("Host(\"a.b\") && Path(`/x`)", Some("a.b=/x")),
-            ("(Host(`a`) || Host(`b`)) && Path(`/x`, `/y`)", Some("a=/x a=/y b=/x b=/y")),
+            (
+                "(Host(`a`) || Host(`b`)) && Path(`/x`, `/y`)",
+                Some("a=/x a=/y b=/x b=/y"),
+            ),
             ("Host(`a`) || Host(`b`) && PathRegexp(`^/x+`)", Some("a/ b~/x+")),
             (r"PathRegexp(`\.(js|css)$`)", Some(r"*~.*(?:\.(js|css)$)")),
             (
                 "Method(`post`) && Header(`X-A`, `)&&`) && Query(`q`, `1`)",
                 Some("*/ [POST, header x-a=)&&, query q=1]"),
             ),
-            (r"HostRegexp(`^.+\.a\.b$`) || HostRegexp(`{name}.a.b`)", Some("**.a.b/ *.a.b/")),
+            (
+                r"HostRegexp(`^.+\.a\.b$`) || HostRegexp(`{name}.a.b`)",
+                Some("**.a.b/ *.a.b/"),
+            ),
             ("HostRegexp(`{any:.+}`)", Some("*/")),
             (r"HostRegexp(`^(a|b)\.c$`)", None),
             ("Path(`/{id:[0-9]+}`)", None),

@@ -18,6 +18,35 @@ fn a_second_ingress_for_a_host_and_path_is_accepted_with_a_warning() {
 }
 
 #[test]
+fn hosts_without_a_secret_get_certificates_on_request() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Ingress/site", SITE);
+    cluster.apply(
+        "Ingress/site",
+        "metadata: {annotations: {gantry.io/acme: ops@shop.test}}",
+    );
+    cluster.assert_warned("gantry.io/acme has no effect");
+    let due = |cluster: &Cluster| {
+        let due = gantry_leader::tasks::certificate::due(cluster.state(), gantry_model::Timestamp(0));
+        Vec::from_iter(due.iter().map(|order| format!("{} in {}", order.host, order.secret)))
+    };
+    cluster.apply("Ingress/site", "spec: {tls: [{hosts: [shop.test]}]}");
+    assert_eq!(due(&cluster), ["shop.test in tls-shop.test"]);
+
+    let wildcard = "spec: {tls: [{hosts: ['*.test']}]}";
+    assert!(
+        cluster.try_patch("Ingress/site", "", wildcard).is_err(),
+        "it needs a DNS provider"
+    );
+    cluster.apply(
+        "Ingress/site",
+        "metadata: {annotations: {gantry.io/acme-dns: provider}}",
+    );
+    cluster.apply("Ingress/site", wildcard);
+    assert_eq!(due(&cluster), ["*.test in wildcard-tls-test"]);
+}
+
+#[test]
 fn a_written_address_replaces_those_of_the_nodes_until_it_is_removed() {
     let balancer = "spec: {type: LoadBalancer, ports: [{port: 8080}]}";
     for (object, spec) in [("Service/balanced", balancer), ("Ingress/site", SITE)] {

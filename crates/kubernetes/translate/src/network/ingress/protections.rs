@@ -38,7 +38,12 @@ pub(crate) fn secrets(ingress: &Value) -> Vec<String> {
     let mut annotations = Annotations::of(ingress);
     let names = ["auth-secret", "proxy-ssl-secret"].into_iter();
     let secrets = names.filter_map(|name| annotations.secret(name).ok().flatten());
-    secrets.map(|secret| secret.source.to_string()).collect()
+    let provider = ingress["metadata"]["annotations"][crate::acme::DNS_SECRET].as_str();
+    let provider = provider.map(|name| name.trim().to_string());
+    secrets
+        .map(|secret| secret.source.to_string())
+        .chain(provider)
+        .collect()
 }
 
 pub(super) fn read(annotations: &mut Annotations<'_>) -> Result<Protections, FieldError> {

@@ -18,7 +18,7 @@ use super::canary::Canary;
 use super::settings::{Settings, URL_PARTS};
 use crate::network::service_view;
 use crate::pod::network::number;
-use crate::{ObjectKey, document};
+use crate::{ObjectKey, acme, document};
 
 /// The port of a rule for a named port of a Service that does not exist.
 const PORT_UNKNOWN: u16 = 80;
@@ -46,6 +46,11 @@ pub(super) fn translate(
         warnings,
     };
     translation.run()?;
+    let is_issued = |rule: &IngressRule| rule.tls.as_ref().is_some_and(|tls| tls.acme.is_some());
+    if acme::is_requested(ingress.at("metadata.annotations")) && !translation.rules.iter().any(is_issued) {
+        let warning = "spec.tls: gantry.io/acme has no effect: list a rule's host in an entry without a secretName";
+        translation.warnings.push(warning.to_string());
+    }
     Ok((translation.rules, translation.warnings))
 }
 
@@ -329,6 +334,13 @@ impl Translation<'_> {
         let entries = self.ingress.items("spec.tls");
         let text = host.to_string();
         let listing = self.listed_hosts.iter().find(|(_, pattern)| pattern.matches(&text));
+        let annotations = self.ingress.at("metadata.annotations");
+        let unnamed = listing.filter(|(index, _)| entries[*index].text("secretName").is_empty());
+        if let Some((index, listed)) = unnamed.filter(|_| acme::is_requested(annotations)) {
+            let invalid =
+                |why: String| FieldError::invalid(format!("spec.tls[{index}].hosts"), &entries[*index]["hosts"], why);
+            return acme::certificate(annotations, listed).map(Some).map_err(invalid);
+        }
         let listing = listing.map(|(index, _)| *index);
         let Some(index) = listing.or_else(|| entries.iter().position(|entry| entry.items("hosts").is_empty())) else {
             return Ok(None);

@@ -125,7 +125,7 @@ pub(super) fn resolve(
         server_ports: batch.write.server_ports,
         merged: Merged::default(),
         validations: BTreeMap::new(),
-        allows_node_ports: true,
+        allows_node_ports: requested_addresses(gateway.spec()).next().is_none(),
     };
     let rejection = check(gateway.spec(), &class);
     let mut own = translation.own_listeners(rejection.clone());
@@ -188,16 +188,22 @@ impl Translation<'_, '_> {
     fn own_listeners(&mut self, rejection: Option<Failure>) -> Parent {
         let subject = self.reader.subject;
         let mut listeners = Candidate::all(self.reader, self.gateway);
+        // Another user's listener must not take an administrator's Gateway off the nodes.
+        let is_approved = reserved_ports::has_approval(&self.gateway.body);
+        if is_approved {
+ listeners.iter_mut().for_each(|listener| self.check_port(listener));
+        }
         self.add(&mut listeners);
         let mut served = listeners.iter().filter(|listener| listener.native.is_some());
-        let reserved = served.find(|listener| self.is_reserved(listener));
+        let reserved = served.find(|listener| self.is_reserved(listener) && !is_approved);
         let note = reserved.map(|listener| {
             let port = listener.section.port;
             format!(
                 "it has no ports on the nodes' addresses, because port {port} needs an administrator or is the servers'"
             )
         });
-        self.allows_node_ports = note.is_none() && requested_addresses(self.gateway.spec()).next().is_none();
+        let note = note.filter(|_| self.allows_node_ports);
+        self.allows_node_ports &= note.is_none();
         let mut parent = match rejection {
             Some(rejection) => Parent::rejected(subject, listeners, rejection),
             None => Parent::new(subject, listeners),
@@ -239,7 +245,7 @@ impl Translation<'_, '_> {
         parents
     }
 
-    /// Keeps a set from taking a reserved port on the nodes. An administrator's Gateway shares the ports of HTTP and HTTPS.
+    /// Keeps a listener from taking a reserved port on the nodes. An administrator's Gateway shares the ports of HTTP and HTTPS.
     fn check_port(&self, listener: &mut Candidate) {
         let Some(native) = &listener.native else { return };
         let port = native.port;
@@ -375,7 +381,7 @@ pub(super) fn report(
     let state = batch.write.state();
     let old = document.body.at("status");
     let mut unprogrammed = parent.unprogrammed.clone();
-    let mut note = parent.note.clone();
+    let mut note = String::new();
     let mut status = json!({});
     let mut pending = Failure::new("Pending", "its certificate is being ordered");
     if subject.kind == Type::Gateway {
@@ -385,7 +391,9 @@ pub(super) fn report(
             .and_then(Claimant::of_resource)
         {
             status.set_or_omit("addresses", addresses(state, gateway, document.spec()));
-            note = pending_reason(state, gateway).unwrap_or(note);
+            let is_floating = gateway.frontend().is_some_and(|frontend| frontend.floating_address.is_some());
+            let own = (!is_floating).then(|| parent.note.clone());
+            note = pending_reason(state, gateway).or(own).unwrap_or_default();
             if let Some(order) = gateway.certificates().filter(|order| order.failures > 0) {
                 pending = Failure::new("Pending", order.reason.as_str());
             }

@@ -182,15 +182,14 @@ fn only_an_administrator_opens_a_low_port_on_the_nodes() {
         &format!("listeners: [{HTTP}, {{name: high, port: 8080, protocol: HTTP}}]"),
     );
     assert!(edge(&cluster).allows_node_ports && !cluster.get_custom("Gateway/edge").has("settings"));
-    let with_ssh = format!("listeners: [{HTTP}, {{name: ssh, port: 22, protocol: TCP}}]");
-    set_gateway(&mut cluster, &with_ssh);
-    assert!(!edge(&cluster).allows_node_ports);
+    let ssh = "{name: ssh, port: 22, protocol: TCP}";
+    set_gateway(&mut cluster, &format!("listeners: [{HTTP}, {ssh}]"));
+    assert!(edge(&cluster).allows_node_ports && served(&cluster) == ["http"]);
+    set_gateway(&mut cluster, &format!("listeners: [{ssh}]"));
+    assert!(!edge(&cluster).allows_node_ports && served(&cluster) == ["ssh"]);
     cluster.principal = admin;
-    set_gateway(&mut cluster, &format!("{with_ssh}, {WITH_SETS}"));
-    assert!(
-        !edge(&cluster).allows_node_ports,
-        "the administrator has not added the port"
-    );
+    set_gateway(&mut cluster, &format!("listeners: [{ssh}], {WITH_SETS}"));
+    assert!(!edge(&cluster).allows_node_ports, "the administrator has not added the port");
     set_gateway(&mut cluster, "listeners: [{name: api, port: 7420, protocol: TCP}]");
     assert!(!edge(&cluster).allows_node_ports, "it is the servers' port");
 

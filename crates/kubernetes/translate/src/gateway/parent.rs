@@ -191,7 +191,7 @@ impl Translation<'_, '_> {
         // Another user's listener must not take an administrator's Gateway off the nodes.
         let is_approved = reserved_ports::has_approval(&self.gateway.body);
         if is_approved {
- listeners.iter_mut().for_each(|listener| self.check_port(listener));
+            listeners.iter_mut().for_each(|listener| self.check_port(listener));
         }
         self.add(&mut listeners);
         let mut served = listeners.iter().filter(|listener| listener.native.is_some());
@@ -391,7 +391,9 @@ pub(super) fn report(
             .and_then(Claimant::of_resource)
         {
             status.set_or_omit("addresses", addresses(state, gateway, document.spec()));
-            let is_floating = gateway.frontend().is_some_and(|frontend| frontend.floating_address.is_some());
+            let is_floating = gateway
+                .frontend()
+                .is_some_and(|frontend| frontend.floating_address.is_some());
             let own = (!is_floating).then(|| parent.note.clone());
             note = pending_reason(state, gateway).or(own).unwrap_or_default();
             if let Some(order) = gateway.certificates().filter(|order| order.failures > 0) {

@@ -189,7 +189,10 @@ fn only_an_administrator_opens_a_low_port_on_the_nodes() {
     assert!(!edge(&cluster).allows_node_ports && served(&cluster) == ["ssh"]);
     cluster.principal = admin;
     set_gateway(&mut cluster, &format!("listeners: [{ssh}], {WITH_SETS}"));
-    assert!(!edge(&cluster).allows_node_ports, "the administrator has not added the port");
+    assert!(
+        !edge(&cluster).allows_node_ports,
+        "the administrator has not added the port"
+    );
     set_gateway(&mut cluster, "listeners: [{name: api, port: 7420, protocol: TCP}]");
     assert!(!edge(&cluster).allows_node_ports, "it is the servers' port");
 

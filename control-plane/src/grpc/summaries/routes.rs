@@ -92,14 +92,17 @@ pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
         }];
     }
     let mut summarize = summarizer(state, now);
+    let mut overlaps = Overlaps::of(state);
     let mut found = Vec::new();
     for route in routes {
         let statuses = Rule::all(route).filter_map(|row| {
-            let summary = summarize(row);
-            let is_broken = summary.endpoints.is_some_and(|endpoints| !endpoints.problem.is_empty());
-            let status = match matches!(route.source, Source::Service(_)) && !is_broken {
-                true => summary.certificate?.status,
-                false => summary.status,
+            let is_covered = matches!(route.source, Source::Service(_))
+                && route.named_frontends().next().is_none()
+                && overlaps.winner_over(route, row.ingress).is_none()
+                && EndpointStatus::refusal(state, route, row.ingress).is_none();
+            let status = match is_covered {
+                true => certificate(state, route, row.ingress.tls.as_ref()?, now).status,
+                false => summarize(row).status,
             };
             Some((row, status.filter(|status| is_problem(status.condition()))?))
         });
@@ -144,7 +147,7 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
     let serving = match reason {
         Some(reason) => Status::new(Failed, "broken", reason),
         None if !is_forwarded => Status::new(Healthy, "redirecting", ""),
-        None if ready == 0 && !endpoints.is_some_and(|status| status.is_external) => {
+        None if ready == 0 && endpoints.is_none_or(|status| !status.is_external) => {
             Status::new(Degraded, "no endpoints", "no replica is ready")
         }
         None => Status::new(Healthy, "serving", ""),
@@ -158,7 +161,17 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
         .filter_map(|attachment| attached_listener(state, attachment));
     let of_listeners = attached.flat_map(|(gateway, listener)| {
         let certificates = listener.certificates.iter();
-        certificates.map(move |tls| certificate(state, gateway, tls, now))
+        certificates.map(move |tls| {
+            let mut summary = certificate(state, gateway, tls, now);
+            // The caller may be unable to read the gateway's namespace.
+            if let Some(status) = &mut summary.status
+                && !status.reason.is_empty()
+                && gateway.namespace != row.route.namespace
+            {
+                status.reason = format!("the certificate belongs to {}", gateway.object());
+            }
+            summary
+        })
     });
     let certificate = own.into_iter().chain(of_listeners).min_by_key(|summary| {
         let status = summary.status.as_ref();

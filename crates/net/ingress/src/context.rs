@@ -10,6 +10,7 @@ use gantry_model::net::Cidr;
 
 use crate::access_log::AccessLog;
 use crate::limits::Limits;
+use crate::protection::ProtectionState;
 use crate::server_tls::ClientPolicy;
 
 /// State shared by all workers.
@@ -21,6 +22,7 @@ pub(crate) struct Shared {
     pub(crate) proxy_protocol: Vec<Cidr>,
     /// The policy of the listeners that do not ask for a client certificate.
     pub(crate) any_client: ClientPolicy,
+    pub(crate) protection: ProtectionState,
     pub(crate) log: Option<AccessLog>,
     /// Open connections and UDP sessions.
     pub(crate) connections: AtomicU64,

@@ -20,6 +20,7 @@ use crate::certificates::Certificates;
 use crate::context::Shared;
 use crate::event_loop::{self, Command, Position};
 use crate::limits::{Limits, WORKERS_MAX};
+use crate::protection::ProtectionState;
 use crate::server_tls::ClientPolicy;
 use crate::sockets::{self, SocketId, Sockets};
 use crate::stats::{Report, ResponseCounts};
@@ -102,6 +103,7 @@ impl Ingress {
             trusted: config.trusted.clone(),
             proxy_protocol: config.proxy_protocol.clone(),
             any_client: ClientPolicy::new(None),
+            protection: ProtectionState::default(),
             log,
             connections: 0.into(),
             by_client: Mutex::default(),

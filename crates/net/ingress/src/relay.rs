@@ -46,10 +46,7 @@ pub(crate) enum RelayError {
 
 /// Checks a client against the address lists of a rule.
 pub(crate) fn admit(rule: &Rule, client: IpAddr) -> Result<(), RelayError> {
-    let protections = &rule.spec.protections;
-    let is_denied = protections.deny.iter().any(|network| network.contains(client));
-    let is_allowed = protections.allow.is_empty() || protections.allow.iter().any(|network| network.contains(client));
-    (is_allowed && !is_denied && rule.refusal.is_none())
+    (crate::protection::admits(&rule.spec.protections, client) && rule.refusal.is_none())
         .then_some(())
         .ok_or(RelayError::Denied)
 }

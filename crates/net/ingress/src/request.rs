@@ -22,6 +22,7 @@ use crate::backends::Backend;
 use crate::client::{Client, InFlight};
 use crate::edits::HeaderEdits;
 use crate::forward::{ForwardError, Forwarded, Forwarding, Policy, forward};
+use crate::guard::{Admission, Guard};
 use crate::headers::{self, Outgoing};
 use crate::reply::{self, text};
 use crate::request_body::{BodyError, ClientBody};
@@ -53,6 +54,7 @@ pub(crate) async fn handle(
         upgrade,
         tried: Vec::new(),
         is_mirrored: false,
+        earlier_rule: None,
     };
     let routed = route(worker, client, request, &mut progress).await;
     let mut response = routed.unwrap_or_else(|error| bad_request(request, error));
@@ -82,6 +84,8 @@ struct Progress {
     /// The replicas that have failed.
     tried: Vec<ReplicaId>,
     is_mirrored: bool,
+    /// The rule that had the request before it started over.
+    earlier_rule: Option<Arc<Rule>>,
 }
 
 async fn route(
@@ -137,6 +141,7 @@ async fn route(
             }
             return Ok(response);
         }
+        progress.earlier_rule = Some(Arc::clone(rule));
     }
 }
 
@@ -159,10 +164,34 @@ impl Matched<'_> {
         if let Some(response) = self.refusal().or_else(|| self.https_redirect()) {
             return Some(self.own(response, progress));
         }
+        let guard = Guard {
+            worker: self.worker,
+            table: self.table,
+            scope: self.scope,
+            rule: self.rule,
+            host: self.target.host,
+            request: self.request,
+        };
+        if let Some(response) = guard.screen(progress.earlier_rule.as_deref(), progress.trace.started_us) {
+            return Some(self.own(response, progress));
+        }
         if spec.filters.cors.is_some() && cors::is_preflight(self.request.parts) {
             return Some(self.own(text(StatusCode::NO_CONTENT, ""), progress));
         }
-        self.serve(HeaderEdits::none(), progress).await
+        let mut admission = Admission::default();
+        if let Some(authentication) = &self.rule.authentication {
+            match Box::pin(guard.authenticate(authentication)).await {
+                Ok(admitted) => admission = admitted,
+                // The service may have been replaced together with the rule.
+                Err(response) if response.status().is_server_error() && !self.is_current() => return None,
+                Err(response) => return Some(self.own(response, progress)),
+            }
+        }
+        let mut response = self.serve(&admission.edits, progress).await?;
+        for cookie in admission.cookies {
+            response.headers_mut().append(SET_COOKIE, cookie);
+        }
+        Some(response)
     }
 
     /// Redirects or forwards a request that the protections have admitted with these edits.

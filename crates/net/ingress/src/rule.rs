@@ -5,12 +5,13 @@
 use std::sync::Arc;
 
 use gantry_model::object::DataRecord;
-use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence};
+use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence, Protections};
 use hyper::StatusCode;
 
 use crate::backends::{Backend, Backends, Setting};
 use crate::certificates::secret;
 use crate::filters::Filters;
+use crate::protection::Basic;
 use crate::snapshot::IngressSnapshot;
 
 /// A compiled rule.
@@ -25,6 +26,8 @@ pub(crate) struct Rule {
     pub(crate) backends: Backends,
     /// `None` if the rule has no filters.
     pub(crate) filters: Option<Box<Filters>>,
+    /// `None` if the rule has no authentication, or refuses all requests.
+    pub(crate) authentication: Option<Box<Authentication>>,
     /// `None` if it is invalid.
     matcher: Option<Matcher>,
     /// What the node had of each secret.
@@ -57,9 +60,8 @@ impl Rule {
         let backends: Vec<Backend> = keep_error(backends.collect(), &mut error).unwrap_or_default();
         let filters = (!spec.filters.is_default()).then(|| Filters::new(spec, setting, index, snapshot));
         let filters = filters.and_then(|filters| keep_error(filters, &mut error));
-        if !spec.protections.is_default() && !spec.is_stream {
-            error = Some("protections are not supported".to_string());
-        }
+        let authentication = Authentication::new(&spec.protections, setting, index, snapshot);
+        let authentication = keep_error(authentication, &mut error).flatten();
         let fixed = spec.filters.fixed_response.as_ref().map(|fixed| fixed.status);
         let refusal = fixed.or(error.is_some().then_some(500));
         Arc::new(Self {
@@ -70,6 +72,7 @@ impl Rule {
             error,
             backends: Backends::new(backends, &setting.source, previous.map(|previous| &previous.backends)),
             filters: filters.map(Box::new),
+            authentication,
             matcher,
             secrets,
         })
@@ -93,6 +96,41 @@ impl Rule {
         let is_same =
             (&self.setting.source.namespace, protections) == (&other.setting.source.namespace, &other.spec.protections);
         self.refusal.is_none() && (protections.is_default() || is_same)
+    }
+}
+
+/// The compiled authentication of a rule.
+pub(crate) struct Authentication {
+    pub(crate) basic: Option<Basic>,
+    /// The service of forward authentication, if it is a frontend.
+    pub(crate) service: Option<Backend>,
+}
+
+impl Authentication {
+    /// Returns `None` if the rule needs none, and fails if it cannot be enforced.
+    fn new(
+        spec: &Protections,
+        setting: &Setting,
+        index: usize,
+        snapshot: &IngressSnapshot,
+    ) -> Result<Option<Box<Self>>, String> {
+        if spec.basic.is_none() && spec.forward.is_none() {
+            return Ok(None);
+        }
+        let basic = spec
+            .basic
+            .as_ref()
+            .map(|basic| Basic::new(basic, snapshot))
+            .transpose()?;
+        let service = spec.forward.as_ref().and_then(|forward| forward.backend.as_ref());
+        let service = service
+            .map(|service| Backend::new(service, setting, index, snapshot))
+            .transpose()?;
+        if let Some(service) = service.as_ref().filter(|service| service.destination.is_none()) {
+            let reason = service.error.as_deref().unwrap_or("does not exist");
+            return Err(format!("authentication service {}: {reason}", service.name));
+        }
+        Ok(Some(Box::new(Self { basic, service })))
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Shared;
+use crate::external_client::ExternalClient;
 use crate::routing::Routing;
 use crate::slots::Slots;
 
@@ -14,6 +15,7 @@ use crate::slots::Slots;
 pub(crate) struct Worker {
     pub(crate) common: Arc<Shared>,
     pub(crate) routing: Routing,
+    pub(crate) external: ExternalClient,
     pub(crate) clock: Rc<dyn Fn() -> u64>,
     /// Cancelled to shut connections down gracefully.
     pub(crate) closing: CancellationToken,
@@ -29,6 +31,7 @@ impl Worker {
             slots: Rc::new(Slots::new(Arc::clone(&common), connections_max)),
             common,
             routing: Routing::default(),
+            external: ExternalClient::default(),
             clock: Rc::new(move || env.monotonic_us()),
             closing: CancellationToken::new(),
             udp_sessions_max: Cell::new(0),

@@ -1,0 +1,174 @@
+//! Basic authentication (RFC 7617).
+//!
+//! **Invariant:** no password is hashed on a worker's thread, and an unknown user takes as long as a wrong password.
+
+use std::collections::{BTreeMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use gantry_env::Env;
+use gantry_model::spec::BasicAuth;
+use hyper::HeaderMap;
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use tokio::sync::Semaphore;
+
+use super::htpasswd::{self, Hash};
+use super::rate::client_key;
+use crate::certificates::secret;
+use crate::edits::HeaderEdits;
+use crate::snapshot::IngressSnapshot;
+
+/// Maximum number of passwords that a node hashes at once.
+const HASHERS: usize = 2;
+/// The number of queues, among which the clients are spread. Each has one place in the queue for the hashers.
+const QUEUES: usize = 256;
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of remembered credentials, of 32 bytes each.
+const VERIFIED_MAX: usize = 16_384;
+/// Maximum length of encoded credentials, in bytes. The time of MD5-crypt grows with it.
+const CREDENTIALS_BYTES_MAX: usize = 1024;
+
+/// The reason why a request is not authenticated.
+pub(crate) enum BasicError {
+    /// The credentials are missing or wrong.
+    Unauthorized,
+    /// Too many passwords wait to be hashed.
+    Overloaded,
+}
+
+/// The users of a rule.
+pub(crate) struct Basic {
+    users: BTreeMap<String, Hash>,
+    /// The value of `WWW-Authenticate`.
+    pub(crate) challenge: HeaderValue,
+    user_header: Option<HeaderName>,
+    strips_authorization: bool,
+}
+
+impl Basic {
+    pub(crate) fn new(spec: &BasicAuth, snapshot: &IngressSnapshot) -> Result<Self, String> {
+        let mut users = BTreeMap::new();
+        if let Some(reference) = &spec.secret {
+            let text = secret(snapshot, reference).map(|record| htpasswd::text_of(record));
+            let parsed = text.and_then(|text| htpasswd::parse(&text).map_err(|error| error.to_string()));
+            users =
+                parsed.map_err(|reason| format!("secret {} for basic authentication: {reason}", reference.source))?;
+        }
+        if !spec.users.is_empty() || users.is_empty() {
+            let parsed = htpasswd::parse(&spec.users.join("\n"));
+            users.extend(parsed.map_err(|error| format!("the list of users for basic authentication: {error}"))?);
+        }
+        let realm = spec.realm.replace('\\', r"\\").replace('"', "\\\"");
+        let challenge = HeaderValue::try_from(format!("Basic realm=\"{realm}\""));
+        let user_header = spec.user_header.as_deref().map(HeaderName::try_from).transpose();
+        Ok(Self {
+            users,
+            challenge: challenge.map_err(|_| "invalid realm")?,
+            user_header: user_header.map_err(|_| "invalid header for the user's name")?,
+            strips_authorization: spec.strips_authorization,
+        })
+    }
+
+    /// Checks the credentials of a request, and returns the changes of its headers.
+    pub(crate) async fn check(
+        &self,
+        verifier: &Verifier,
+        headers: &HeaderMap,
+        client: IpAddr,
+    ) -> Result<HeaderEdits, BasicError> {
+        let (user, password) = credentials(headers).ok_or(BasicError::Unauthorized)?;
+        let own = self.users.get(&user);
+        let hash = own
+            .or_else(|| self.users.values().next())
+            .ok_or(BasicError::Unauthorized)?;
+        if !verifier.verify(hash, password, client).await? || own.is_none() {
+            return Err(BasicError::Unauthorized);
+        }
+        let mut edits = HeaderEdits::default();
+        edits.remove.extend(self.strips_authorization.then_some(AUTHORIZATION));
+        if let Some(name) = &self.user_header {
+            edits.remove.push(name.clone());
+            edits
+                .append
+                .extend(HeaderValue::try_from(user).ok().map(|user| (name.clone(), user)));
+        }
+        Ok(edits)
+    }
+}
+
+/// Returns the user and the password. With two headers, the replica could believe the other one.
+fn credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
+    let mut values = headers.get_all(AUTHORIZATION).iter();
+    let (scheme, encoded) = values.next()?.to_str().ok()?.split_once(' ')?;
+    if values.next().is_some() || !scheme.eq_ignore_ascii_case("basic") || encoded.len() > CREDENTIALS_BYTES_MAX {
+        return None;
+    }
+    let decoded = BASE64_STANDARD.decode(encoded.trim()).ok()?;
+    let mut parts = decoded.splitn(2, |byte| *byte == b':');
+    Some((String::from_utf8(parts.next()?.to_vec()).ok()?, parts.next()?.to_vec()))
+}
+
+/// Verifies the passwords of all rules of a node.
+pub(crate) struct Verifier {
+    key: hmac::Key,
+    /// The HMACs of the pairs of hash and password that match. A changed password has another hash, so no entry goes stale.
+    verified: Mutex<HashSet<Vec<u8>>>,
+    hasher: RandomState,
+    queues: Vec<tokio::sync::Mutex<()>>,
+    hashers: Arc<Semaphore>,
+}
+
+impl Verifier {
+    pub(super) fn new(env: &dyn Env) -> Self {
+        let mut key = [0; 32];
+        env.fill_random(&mut key);
+        Self {
+            key: hmac::Key::new(hmac::HMAC_SHA256, &key),
+            verified: Mutex::default(),
+            hasher: RandomState::new(),
+            queues: std::iter::repeat_with(tokio::sync::Mutex::default)
+                .take(QUEUES)
+                .collect(),
+            hashers: Arc::new(Semaphore::new(HASHERS)),
+        }
+    }
+
+    async fn verify(&self, hash: &Hash, password: Vec<u8>, client: IpAddr) -> Result<bool, BasicError> {
+        let pair = [hash.text.as_bytes(), password.as_slice()].join(&b':');
+        let tag = hmac::sign(&self.key, &pair).as_ref().to_vec();
+        let verified = || self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        if verified().contains(&tag) {
+            return Ok(true);
+        }
+        // A client that guesses passwords delays mostly itself.
+        let queue = &self.queues[self.hasher.hash_one(client_key(client)) as usize % QUEUES];
+        let waiting = async { (queue.lock().await, Arc::clone(&self.hashers).acquire_owned().await) };
+        let Ok((_turn, Ok(permit))) = tokio::time::timeout(QUEUE_TIMEOUT, waiting).await else {
+            return Err(BasicError::Overloaded);
+        };
+        // A browser sends many requests with the same password at once.
+        if verified().contains(&tag) {
+            return Ok(true);
+        }
+        let hash = hash.clone();
+        let hashing = tokio::task::spawn_blocking(move || {
+            // Held until the work ends, even if the client disconnects.
+            let _permit = permit;
+            hash.verify(&password)
+        });
+        let is_valid = hashing.await.map_err(|_| BasicError::Overloaded)?;
+        if is_valid {
+            let mut verified = verified();
+            if verified.len() >= VERIFIED_MAX {
+                verified.clear();
+            }
+            verified.insert(tag);
+        }
+        Ok(is_valid)
+    }
+}

@@ -128,7 +128,6 @@ fn read(
         configs: Default::default(),
         secrets: Default::default(),
         secret_sources: Default::default(),
-        traefik_labels: false,
         subnets: Default::default(),
         service_names: Default::default(),
         used: Default::default(),

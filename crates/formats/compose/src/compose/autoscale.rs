@@ -51,9 +51,18 @@ pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autos
     Some(autoscale)
 }
 
-/// Checks that a service that scales on requests has ingress rules, because only the ingress counts requests. `service`
-/// is the service's node.
-pub(crate) fn check_requests(service: &Cursor<'_>, spec: &ServiceSpec) {
+/// Checks that the services that scale on requests have ingress rules, because only the ingress counts requests.
+pub(crate) fn check_requests(root: &Cursor<'_>, parsed: &[super::ParsedService]) {
+    let Some(services) = root.get("services") else { return };
+    let scaled = parsed.iter().filter(|service| service.spec.autoscale.is_some());
+    for service in scaled {
+        if let Some(at) = services.get(service.name.as_str()) {
+            check_counted(&at, &service.spec);
+        }
+    }
+}
+
+fn check_counted(service: &Cursor<'_>, spec: &ServiceSpec) {
     let by_requests = spec
         .autoscale
         .as_ref()

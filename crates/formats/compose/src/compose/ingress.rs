@@ -29,17 +29,12 @@ const RENAMED: &[(&str, &str)] = &[
     ("url_redirects", "redirect"),
 ];
 
-/// Sets a service's rules from `x-gantry`, or from its Traefik labels if it has none there and has opted in.
+/// Sets a service's rules from `x-gantry`.
 pub(crate) fn extend(service: &Cursor<'_>, service_name: &Name, spec: &mut ServiceSpec, context: &Context<'_>) {
     let rules = service.read("x-gantry", |extension| {
         extension.read("ingress", |at| Some(rules(at, service_name, spec, context)))
     });
-    let reads_labels = traefik::opt_in(service).unwrap_or(context.traefik_labels);
-    match rules {
-        Some(rules) => spec.ingress = rules,
-        None if reads_labels => spec.ingress = traefik::rules(service, service_name, spec),
-        None => {}
-    }
+    spec.ingress = rules.unwrap_or_default();
     let job = spec.mode.is_job() && !spec.ingress.is_empty();
     if job {
         service.error_with("a job cannot have ingress rules", "remove them");

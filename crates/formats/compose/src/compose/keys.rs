@@ -616,6 +616,7 @@ pub(crate) const DISRUPTION: &[Key] = &[("max_unavailable", Supported)];
 pub(crate) const X_GANTRY_TOP: &[Key] = &[
     ("placement", Supported),
     ("traefik_labels", Supported),
+    ("traefik_tls", Supported),
     ("project_paths", Supported),
 ];
 pub(crate) const X_GANTRY_TOP_PLACEMENT: &[Key] = &[("strategy", Supported)];

@@ -97,8 +97,6 @@ pub(crate) struct Context<'c> {
     pub configs: BTreeSet<Name>,
     pub secrets: BTreeSet<Name>,
     pub secret_sources: SecretSources,
-    /// Whether Traefik labels are translated for services that do not set `x-gantry.traefik_labels`.
-    pub traefik_labels: bool,
     /// The configs and secrets used by an active service. Only their content is read.
     pub used: RefCell<BTreeSet<(data::Kind, Name)>>,
 }
@@ -160,8 +158,9 @@ pub(crate) fn application(
     root.check_keys(keys::TOP);
     let strategy = extension::namespace_strategy(root);
     declare(root, &mut context);
-    context.traefik_labels = traefik::opt_in(root).unwrap_or(false);
     let (mut parsed, inactive) = service::services(root, &context);
+    traefik::translate(root, &mut parsed, &context);
+    autoscale::check_requests(root, &parsed);
     for parsed_service in &mut parsed {
         let own = parsed_service.spec.placement.strategy;
         parsed_service.spec.placement.strategy = own.or(strategy);

@@ -7,8 +7,7 @@ use gantry_model::spec::{Dependency, DependencyCondition, PortMode, ServiceSpec,
 
 use super::scalar::{boolean, choice, key_name, labels, name, text};
 use super::{
-    Context, ParsedService, autoscale, deploy, extension, image, ingress, keys, names, network, ports, restart,
-    template,
+    Context, ParsedService, deploy, extension, image, ingress, keys, names, network, ports, restart, template,
 };
 use crate::diagnostic::Site;
 use crate::limits::{PORTS_MAX, SERVICES_MAX};
@@ -140,7 +139,6 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
     restart::allow_completion(at, &mut spec);
     restart::keep_unhealthy(at, &mut spec);
     ingress::extend(at, &name, &mut spec, context);
-    autoscale::check_requests(at, &spec);
     check_order(at, &spec);
     network::check(at, &spec);
     ParsedService {

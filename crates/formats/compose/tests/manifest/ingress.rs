@@ -219,8 +219,8 @@ fn each_traefik_router_gets_the_port_of_its_own_service() {
         "http.services.admin.loadbalancer.server.port=9000",
     ]);
     assert_eq!(diagnostics, Vec::<String>::new());
-    assert_eq!(shown(&rules), ["a/", "b/x"]);
-    assert_eq!((rules[0].port, rules[1].port), (Some(3000), Some(9000)));
+    assert_eq!(shown(&rules), ["b~/x", "a/"]);
+    assert_eq!((rules[0].own_port(), rules[1].own_port()), (Some(9000), Some(3000)));
     assert_eq!(translated(&["enable=False"]), (Vec::new(), Vec::new()));
 }
 
@@ -233,11 +233,11 @@ fn a_traefik_label_that_cannot_be_honoured_is_a_located_error() {
         "http.routers.w.tls.domains[0].main=a",
         "http.routers.w.entrypoints=websecure",
         "http.routers.w.entrypoints=web,internal",
-        "http.routers.w.priority=9",
+        "http.routers.w.tls.options=mutual@file",
         "http.routers.w.service=api@internal",
         "http.routers.x.rule=Host(`b`) && ClientIP(`10.0.0.0/8`)",
         "http.routers.x.entrypoints=web",
-        "http.services.w.loadbalancer.server.scheme=https",
+        "http.services.w.loadbalancer.serverstransport=mutual",
         "tcp.routers.x.rule=HostSNI(`*`)",
         "frontend.auth.basic=user",
     ] {
@@ -249,4 +249,88 @@ fn a_traefik_label_that_cannot_be_honoured_is_a_located_error() {
             "{label}: {diagnostics:?}"
         );
     }
+}
+
+/// Returns the rule of a router with these middlewares, which `labels` below `http.middlewares.` define.
+fn with_middlewares(names: &str, labels: &[&str]) -> (Option<IngressRule>, Vec<String>) {
+    let mut all = vec![format!("http.routers.w.middlewares={names}")];
+    all.extend(labels.iter().map(|label| format!("http.middlewares.{label}")));
+    let (mut rules, diagnostics) = translated(&all.iter().map(String::as_str).collect::<Vec<_>>());
+    (rules.pop(), diagnostics)
+}
+
+#[test]
+fn traefik_middlewares_become_protections_and_filters() {
+    let (rule, diagnostics) = with_middlewares(
+        "guard@docker,strip,add,secure,small",
+        &[
+            "guard.chain.middlewares=lan,slow,login,sso",
+            "lan.ipAllowList.sourceRange=10.0.0.0/8, 192.0.2.1",
+            "slow.rateLimit.average=6",
+            "slow.rateLimit.period=1m",
+            "login.basicAuth.users=ann:$$apr1$$salt$$hash",
+            "sso.forwardAuth.address=http://a:9091/verify",
+            "sso.forwardAuth.authResponseHeaders=Remote-User",
+            "strip.stripPrefix.prefixes=/api",
+            "add.addPrefix.prefix=/v1",
+            "secure.headers.stsSeconds=60",
+            "small.buffering.maxRequestBodyBytes=1000",
+        ],
+    );
+    assert_eq!(diagnostics, Vec::<String>::new());
+    let rule = rule.expect("a rule");
+    let protections = &rule.protections;
+    assert_eq!(protections.allow.len(), 2);
+    assert_eq!(protections.rate_limits[0].period, DurationMs::secs(60));
+    assert_eq!(protections.basic.as_ref().expect("users").users, ["ann:$apr1$salt$hash"]);
+    assert_eq!(rule.backend_refs().map(ToString::to_string).collect::<Vec<_>>(), [":80", "a:9091"]);
+    let rewrite = rule.filters.rewrite_path.as_ref().expect("a rewrite");
+    let regex = rewrite.regex().expect("a valid expression");
+    assert_eq!(rewrite.apply(regex.as_ref(), &rule.path, "/api/users"), "/v1/users");
+    assert_eq!(rule.filters.response_headers.set[0].1, "max-age=60");
+    assert_eq!(rule.body_max.map(|size| size.0), Some(1000));
+}
+
+#[test]
+fn a_traefik_middleware_without_an_equivalent_is_an_error_if_it_may_protect() {
+    for labels in [
+        &["m.digestAuth.users=a:b:c"][..],
+        &["m.plugin.bouncer.enabled=true"],
+        &["m.inFlightReq.amount=1"],
+        &["m.headers.allowedHosts=a"],
+        &["m.ipAllowList.sourceRange=10.0.0.0/8", "m.ipAllowList.ipStrategy.depth=2"],
+        &["m.chain.middlewares=m"],
+    ] {
+        let (rule, diagnostics) = with_middlewares("m", labels);
+        assert!(rule.is_none() && diagnostics[0].starts_with("error 8:9"), "{labels:?}: {diagnostics:?}");
+    }
+    let (rule, diagnostics) = with_middlewares("m", &["m.compress=true"]);
+    assert!(rule.is_some() && diagnostics[0].contains("has no effect"), "{diagnostics:?}");
+}
+
+#[test]
+fn a_traefik_router_with_tls_gets_the_projects_certificate_and_only_https() {
+    let loaded = load_texts(&["x-gantry: {traefik_labels: true, traefik_tls: {acme: ops@example.com}}
+services:
+  a:
+    image: i
+    expose: ['80']
+    x-gantry: {autoscale: {max: 3, requests_per_second: 10}}
+    labels: {traefik.http.routers.a.rule: 'Host(`a.test`)', traefik.http.routers.a.tls.certresolver: acme}
+"]);
+    assert_eq!(loaded.diagnostics.iter().map(line).collect::<Vec<_>>(), Vec::<String>::new());
+    let rule = &loaded.application.expect("valid").services["a"].ingress[0];
+    assert!(rule.filters.requires_https);
+    assert_eq!(rule.tls.as_ref().map(|tls| tls.secret.source.as_str()), Some("tls-a.test"));
+}
+
+#[test]
+fn a_traefik_priority_that_would_expose_a_protected_path_is_an_error() {
+    let (rules, diagnostics) = translated(&[
+        "http.routers.w.priority=100",
+        "http.routers.w.middlewares=lan",
+        "http.middlewares.lan.ipallowlist.sourcerange=10.0.0.0/8",
+        "http.routers.x.rule=Host(`a`) && PathPrefix(`/x`)",
+    ]);
+    assert!(rules.is_empty() && diagnostics[0].contains("Traefik prefers router 'w'"), "{diagnostics:?}");
 }

@@ -6,11 +6,12 @@ use std::str::FromStr;
 
 use gantry_model::net::Cidr;
 use gantry_model::spec::{
-    BackendRef, BackendTls, BackendTrust, BasicAuth, Cors, ForwardAuth, HeaderChanges, INGRESS_RETRIES_MAX,
-    IngressRule, PathRewrite, RateLimit, SecretRef, UrlRedirect, WeightedBackend,
+    BackendTrust, BasicAuth, Cors, ForwardAuth, HeaderChanges, INGRESS_RETRIES_MAX, IngressRule, PathRewrite,
+    RateLimit, SecretRef, UrlRedirect,
 };
 use gantry_model::{ByteSize, DurationMs, Name};
 
+use super::super::protections::service_of_url;
 use super::label::Label;
 use super::rule::escape;
 use crate::compose::{Context, data};
@@ -234,34 +235,18 @@ impl Chain<'_, '_> {
             return Err("the ingress authenticates before it changes the path, so list it first".to_string());
         }
         let url = options.required("address")?;
-        let (scheme, rest) = url.split_once("://").ok_or("address must be a URL")?;
-        let is_https = scheme == "https";
-        let authority = rest.split(['/', '?']).next().unwrap_or_default();
-        let default_port = if is_https { "443" } else { "80" };
-        let (host, port) = authority.split_once(':').unwrap_or((authority, default_port));
-        let backend = match Name::new(host)
-            .ok()
-            .filter(|name| self.context.service_names.contains(name))
+        let (_, rest) = url.split_once("://").ok_or("address must be a URL")?;
+        let host = rest.split(['/', '?', ':']).next().unwrap_or_default();
+        let mut backend = service_of_url(&url, self.context);
+        if backend.is_none() && !host.contains(['.', '[']) {
+            return Err(format!("'{host}' is no service of the project"));
+        }
+        if let Some(backend) = &mut backend
+            && options.is_true("tls.insecureskipverify")
+            && let Some(tls) = &mut backend.tls
         {
-            Some(service) => {
-                let port = port.parse().map_err(|_| format!("invalid port '{port}'"))?;
-                let mut backend = WeightedBackend::from(BackendRef::named(service, port));
-                let is_unverified = options.is_true("tls.insecureskipverify");
-                let tls = BackendTls {
-                    server_name: Some(host.to_string()),
-                    trust: if is_unverified {
-                        BackendTrust::Unverified
-                    } else {
-                        BackendTrust::System
-                    },
-                    ..BackendTls::default()
-                };
-                backend.tls = is_https.then(|| Box::new(tls));
-                Some(backend)
-            }
-            None if host.contains(['.', '[']) => None,
-            None => return Err(format!("'{host}' is no service of the project")),
-        };
+            tls.trust = BackendTrust::Unverified;
+        }
         // The ingress has its own trusted proxies and size limit, and passes on all cookies.
         for name in ["trustforwardheader", "maxresponsebodysize", "addauthcookiestoresponse"] {
             options.text(name);

@@ -282,8 +282,14 @@ fn traefik_middlewares_become_protections_and_filters() {
     let protections = &rule.protections;
     assert_eq!(protections.allow.len(), 2);
     assert_eq!(protections.rate_limits[0].period, DurationMs::secs(60));
-    assert_eq!(protections.basic.as_ref().expect("users").users, ["ann:$apr1$salt$hash"]);
-    assert_eq!(rule.backend_refs().map(ToString::to_string).collect::<Vec<_>>(), [":80", "a:9091"]);
+    assert_eq!(
+        protections.basic.as_ref().expect("users").users,
+        ["ann:$apr1$salt$hash"]
+    );
+    assert_eq!(
+        rule.backend_refs().map(ToString::to_string).collect::<Vec<_>>(),
+        [":80", "a:9091"]
+    );
     let rewrite = rule.filters.rewrite_path.as_ref().expect("a rewrite");
     let regex = rewrite.regex().expect("a valid expression");
     assert_eq!(rewrite.apply(regex.as_ref(), &rule.path, "/api/users"), "/v1/users");
@@ -298,30 +304,47 @@ fn a_traefik_middleware_without_an_equivalent_is_an_error_if_it_may_protect() {
         &["m.plugin.bouncer.enabled=true"],
         &["m.inFlightReq.amount=1"],
         &["m.headers.allowedHosts=a"],
-        &["m.ipAllowList.sourceRange=10.0.0.0/8", "m.ipAllowList.ipStrategy.depth=2"],
+        &[
+            "m.ipAllowList.sourceRange=10.0.0.0/8",
+            "m.ipAllowList.ipStrategy.depth=2",
+        ],
         &["m.chain.middlewares=m"],
     ] {
         let (rule, diagnostics) = with_middlewares("m", labels);
-        assert!(rule.is_none() && diagnostics[0].starts_with("error 8:9"), "{labels:?}: {diagnostics:?}");
+        assert!(
+            rule.is_none() && diagnostics[0].starts_with("error 8:9"),
+            "{labels:?}: {diagnostics:?}"
+        );
     }
     let (rule, diagnostics) = with_middlewares("m", &["m.compress=true"]);
-    assert!(rule.is_some() && diagnostics[0].contains("has no effect"), "{diagnostics:?}");
+    assert!(
+        rule.is_some() && diagnostics[0].contains("has no effect"),
+        "{diagnostics:?}"
+    );
 }
 
 #[test]
 fn a_traefik_router_with_tls_gets_the_projects_certificate_and_only_https() {
-    let loaded = load_texts(&["x-gantry: {traefik_labels: true, traefik_tls: {acme: ops@example.com}}
+    let loaded = load_texts(
+        &["x-gantry: {traefik_labels: true, traefik_tls: {acme: ops@example.com}}
 services:
   a:
     image: i
     expose: ['80']
     x-gantry: {autoscale: {max: 3, requests_per_second: 10}}
     labels: {traefik.http.routers.a.rule: 'Host(`a.test`)', traefik.http.routers.a.tls.certresolver: acme}
-"]);
-    assert_eq!(loaded.diagnostics.iter().map(line).collect::<Vec<_>>(), Vec::<String>::new());
+"],
+    );
+    assert_eq!(
+        loaded.diagnostics.iter().map(line).collect::<Vec<_>>(),
+        Vec::<String>::new()
+    );
     let rule = &loaded.application.expect("valid").services["a"].ingress[0];
     assert!(rule.filters.requires_https);
-    assert_eq!(rule.tls.as_ref().map(|tls| tls.secret.source.as_str()), Some("tls-a.test"));
+    assert_eq!(
+        rule.tls.as_ref().map(|tls| tls.secret.source.as_str()),
+        Some("tls-a.test")
+    );
 }
 
 #[test]
@@ -332,5 +355,8 @@ fn a_traefik_priority_that_would_expose_a_protected_path_is_an_error() {
         "http.middlewares.lan.ipallowlist.sourcerange=10.0.0.0/8",
         "http.routers.x.rule=Host(`a`) && PathPrefix(`/x`)",
     ]);
-    assert!(rules.is_empty() && diagnostics[0].contains("Traefik prefers router 'w'"), "{diagnostics:?}");
+    assert!(
+        rules.is_empty() && diagnostics[0].contains("Traefik prefers router 'w'"),
+        "{diagnostics:?}"
+    );
 }

@@ -12,8 +12,8 @@ use gantry_env::Env;
 use gantry_model::net::Cidr;
 use gantry_model::spec::{Protections, RateLimit, RuleSource};
 
-pub(crate) use self::basic::{Basic, BasicError};
 use self::basic::Verifier;
+pub(crate) use self::basic::{Basic, BasicError};
 use self::rate::Buckets;
 
 /// Returns whether the address lists admit a client.

@@ -3,6 +3,7 @@
 mod exchange;
 mod gateways;
 mod hostile;
+mod protections;
 mod replicas;
 mod rig;
 mod rules;

@@ -22,17 +22,14 @@ impl State {
         })
     }
 
-    /// The addresses of a gateway: its floating address, or else those of the nodes if it has all its ports there, and last its virtual IP.
+    /// The addresses of a gateway: its floating address, or else those of the nodes if it has ports there, and last its virtual IP.
     #[must_use]
     pub fn gateway_addresses(&self, id: ServiceId) -> Vec<IpAddr> {
         let Some(frontend) = self.frontend(id) else {
             return Vec::new();
         };
         let mut addresses = Vec::from_iter(frontend.floating_address.map(IpAddr::V4));
-        if addresses.is_empty()
-            && !frontend.published.is_empty()
-            && frontend.published.len() == frontend.vip_ports.len()
-        {
+        if addresses.is_empty() && !frontend.published.is_empty() {
             let nodes = self
                 .gateway_nodes()
                 .filter_map(|node| node.address.parse::<SocketAddr>().ok());

@@ -114,6 +114,7 @@ fn one_gateway_has_a_port_on_the_nodes_and_the_next_inherits_it() {
         (&before[1].networks, &before[1].vip_ports[..])
     );
     assert_eq!(after.ports.len(), 2);
+    assert_eq!(cluster.external_addresses(second), [NODE]);
 }
 
 #[test]

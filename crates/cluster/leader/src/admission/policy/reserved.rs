@@ -375,6 +375,8 @@ impl<'a> Finder<'a> {
             relays_denial: _,
         } = forward;
         let place = match backend.as_ref().map(|backend| &backend.target) {
+            // The proxy looks this host up among the rules of the namespace, and never connects to it.
+            None if matches!(url.split('/').nth(2), Some("$host" | "$http_host")) => return,
             None => "outside the cluster".to_string(),
             Some(Some(target)) if target.namespace_or(self.namespace) != self.namespace => format!("at {target}"),
             Some(_) => return,

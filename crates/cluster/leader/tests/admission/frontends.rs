@@ -368,7 +368,10 @@ fn editor_cannot_widen_a_shared_host_or_authenticate_outside_the_namespace() {
     };
     let local = json!({ "target": { "frontend": "auth", "port": 80 } });
     assert!(cluster.store(&forward(local), EDITOR).is_ok());
-    let on_own_host = with("protections", json!({ "forward": { "url": "https://$host/oauth2/auth" } }));
+    let on_own_host = with(
+        "protections",
+        json!({ "forward": { "url": "https://$host/oauth2/auth" } }),
+    );
     assert!(cluster.store(&on_own_host, EDITOR).is_ok());
     let foreign = json!({ "target": { "namespace": "bank", "frontend": "auth", "port": 80 } });
     for backend in [foreign, Value::Null] {

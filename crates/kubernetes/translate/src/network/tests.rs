@@ -221,7 +221,7 @@ fn an_ingress_for_another_controller_is_not_exposed() {
     let mut internal = ingress(json!({"number": 80}));
     internal.set(
         "metadata.annotations",
-        json!({"nginx.ingress.kubernetes.io/auth-url": "http://login"}),
+        json!({"nginx.ingress.kubernetes.io/auth-tls-secret": "default/clients"}),
     );
     assert_eq!(
         cluster
@@ -229,9 +229,9 @@ fn an_ingress_for_another_controller_is_not_exposed() {
             .map_err(|error| error.code),
         Err(422)
     );
-    internal.set("spec.ingressClassName", "nginx");
+    internal.set("spec.ingressClassName", "internal");
     cluster.create("Ingress", "site", internal).expect("it is only stored");
-    cluster.assert_warned("does not serve class \"nginx\"");
+    cluster.assert_warned("does not serve class \"internal\"");
     assert!(cluster.rules("site").is_empty());
 }
 

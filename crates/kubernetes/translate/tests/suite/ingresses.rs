@@ -14,7 +14,11 @@ fn a_second_ingress_for_a_host_and_path_is_accepted_with_a_warning() {
     cluster.apply("Ingress/old", SITE);
     cluster.skip(1);
     cluster.apply("Ingress/new", SITE);
-    cluster.assert_warned("the older Ingress default/old gets the requests for shop.test/");
+    let reason = "the older Ingress default/old gets the requests for shop.test/";
+    cluster.assert_warned(reason);
+    cluster.apply("Ingress/old", "metadata: {labels: {changed: 'true'}}");
+    let event = format!("Ingress/new Overridden: {reason} as long as it exists");
+    assert_eq!(cluster.events("Warning"), [event]);
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod deployments;
 mod events;
 mod gateways;
 mod in_place;
+mod ingress_nginx;
 mod ingresses;
 mod injection;
 mod jobs;

@@ -17,7 +17,7 @@ pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 const CONTROLLERS: [&str; 4] = ["ingress.kubernetes.io", "nginx.org", "nginx.com", "haproxy.org"];
 
 /// Parts of the names of annotations that may restrict access.
-const RESTRICTIONS: [&str; 19] = [
+const RESTRICTIONS: [&str; 20] = [
     "auth",
     "whitelist",
     "allowlist",
@@ -35,6 +35,7 @@ const RESTRICTIONS: [&str; 19] = [
     "inbound-cidrs",
     "limit-connections",
     "limit-req",
+    "limit-rp",
     "rate-limit",
     "tls.options",
 ];
@@ -131,8 +132,7 @@ impl<'a> Annotations<'a> {
             if !CONTROLLERS.iter().any(|controller| domain.ends_with(controller)) {
                 continue;
             }
-            let is_off = name.starts_with("enable-") && boolean(value) == Some(false);
-            if !is_off && RESTRICTIONS.iter().any(|restriction| name.contains(restriction)) {
+            if may_restrict(name, value) {
                 return Err(FieldError::forbidden(
                     path(key),
                     "may restrict access, and the built-in ingress would not enforce it: remove it, or use the class of another controller",
@@ -143,6 +143,12 @@ impl<'a> Annotations<'a> {
         }
         Ok(self.warnings)
     }
+}
+
+/// Returns whether an annotation, named without its domain, may restrict access.
+pub(super) fn may_restrict(name: &str, value: &str) -> bool {
+    let is_off = name.starts_with("enable-") && boolean(value) == Some(false);
+    !is_off && RESTRICTIONS.iter().any(|restriction| name.contains(restriction))
 }
 
 fn path(key: &str) -> String {

@@ -8,7 +8,7 @@ use gantry_model::spec::{BACKEND_WEIGHT_MAX, IngressRule, RegexScope, ValueMatch
 use gantry_state::State;
 use serde_json::Value;
 
-use super::annotations::{Annotations, PREFIX, boolean};
+use super::annotations::{Annotations, PREFIX, boolean, may_restrict};
 use crate::document;
 
 const KEY: &str = "nginx.ingress.kubernetes.io/canary";
@@ -76,6 +76,12 @@ pub(super) fn check(state: &State, ingress: &Value) -> Result<Vec<String>, Field
     for (key, value) in ingress.string_map("metadata.annotations") {
         let is_inherited = mains.iter().any(|main| main["metadata"]["annotations"][&key] == value);
         if key.starts_with(PREFIX) && !key.starts_with(KEY) && !is_inherited {
+            // Helm may create the canary first.
+            let is_missing = mains.iter().any(|main| main["metadata"]["annotations"][&key].is_null());
+            if is_missing && may_restrict(&key[PREFIX.len()..], &value) {
+                let reason = "a canary has the protections of the main Ingress: set it there";
+                return Err(FieldError::forbidden(format!("metadata.annotations[{key}]"), reason));
+            }
             warnings.push(format!(
                 "metadata.annotations[{key}]: has no effect on a canary: set it on the main Ingress"
             ));
@@ -108,7 +114,11 @@ impl<'a> Canary<'a> {
             }
         }
         if let Some(cookie) = annotations.text("canary-by-cookie") {
-            let cookie = cookie.replace('.', r"\.");
+            let escape = |byte: u8| match byte.is_ascii_alphanumeric() {
+                true => char::from(byte).to_string(),
+                false => format!(r"\x{byte:02x}"),
+            };
+            let cookie: String = cookie.bytes().map(escape).collect();
             for (value, is_canary) in choices {
                 select("cookie", format!("(?:.*; *)?{cookie}={value}(?:;.*)?"), true, is_canary);
             }

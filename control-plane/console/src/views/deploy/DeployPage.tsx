@@ -2,7 +2,7 @@
 
 import { ManifestFormat } from "@proto/manifests_pb";
 import { FileCode, FileUp, Lock, SlidersHorizontal } from "lucide-react";
-import { useMemo, useRef, useState } from "react";
+import { lazy, Suspense, useMemo, useRef, useState } from "react";
 import { useScopes } from "@/api/access";
 import { useStore } from "@/api/store";
 import { Badge } from "@/components/Badge";
@@ -16,8 +16,9 @@ import { draft, edit, parseVariables, toRequest } from "./draft";
 import { Editor, type EditorHandle } from "./Editor";
 import { EXAMPLES } from "./examples";
 import { useReview, type Review } from "./review";
-import { ReviewPanel } from "./ReviewPanel";
 import "./deploy.css";
+
+const ReviewPanel = lazy(async () => ({ default: (await import("./ReviewPanel")).ReviewPanel }));
 
 /** As in manifests.proto. */
 const TEXT_BYTES_MAX = 1024 * 1024;
@@ -75,12 +76,20 @@ function Workspace() {
         </div>
         <Status review={review} />
       </section>
-      <ReviewPanel
-        review={review}
-        isEmpty={isEmpty}
-        problem={parseVariables(fields.variables).problem}
-        onReveal={(range) => editor.current?.reveal(range)}
-      />
+      <Suspense
+        fallback={
+          <div className="card tool">
+            <Loading />
+          </div>
+        }
+      >
+        <ReviewPanel
+          review={review}
+          isEmpty={isEmpty}
+          problem={parseVariables(fields.variables).problem}
+          onReveal={(range) => editor.current?.reveal(range)}
+        />
+      </Suspense>
     </div>
   );
 }

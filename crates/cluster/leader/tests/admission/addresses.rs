@@ -114,6 +114,13 @@ fn one_gateway_has_a_port_on_the_nodes_and_the_next_inherits_it() {
         (&before[1].networks, &before[1].vip_ports[..])
     );
     assert_eq!(after.ports.len(), 2);
+    for port in &after.ports {
+        assert_eq!(
+            after.backends(port)[0].1,
+            port.target,
+            "each port leads to its own listener"
+        );
+    }
     assert_eq!(cluster.external_addresses(second), [NODE]);
 }
 

@@ -360,3 +360,15 @@ fn a_traefik_priority_that_would_expose_a_protected_path_is_an_error() {
         "{diagnostics:?}"
     );
 }
+
+#[test]
+fn traefik_labels_are_read_if_the_name_of_a_service_is_not_its_key() {
+    let text = "x-gantry: {traefik_labels: true}\nservices:\n  _web:\n    image: i\n    labels:\n      \
+                - traefik.http.routers.web.rule=Host(`a.test`)\n      - traefik.http.services.web.loadbalancer.server.port=80\n";
+    let application = load_texts(&[text]).application.expect("it is valid");
+    let rules = application
+        .services
+        .values()
+        .flat_map(|service| shown(&service.ingress));
+    assert_eq!(Vec::from_iter(rules), ["a.test/"]);
+}

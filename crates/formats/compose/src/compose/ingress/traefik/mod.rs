@@ -23,7 +23,7 @@ use self::label::{Label, with_labels};
 use self::middleware::{Middlewares, local_name};
 use self::priority::Routed;
 use super::{default_cookie, only_port, tls};
-use crate::compose::scalar::boolean;
+use crate::compose::scalar::{boolean, to_name};
 use crate::compose::{Context, ParsedService};
 use crate::yaml::cursor::Cursor;
 
@@ -70,10 +70,14 @@ pub(crate) fn translate(root: &Cursor<'_>, parsed: &mut [ParsedService], context
     let Some(services) = root.get("services").filter(Cursor::is_map) else {
         return;
     };
+    let entries = services.all_entries();
+    // The name of a service is not always its key.
+    let is_entry = |at: &Cursor<'_>, service: &ParsedService| to_name(at.key()).is_ok_and(|name| name == service.name);
+    let entry = |service: &ParsedService| entries.iter().find(|at| is_entry(at, service));
     let reads_labels = |service: &ParsedService| {
-        services.get(service.name.as_str()).is_some_and(|at| {
+        entry(service).is_some_and(|at| {
             let has_rules = at.read("x-gantry", |extension| extension.get("ingress").map(drop));
-            opt_in(&at).unwrap_or(is_default) && has_rules.is_none()
+            opt_in(at).unwrap_or(is_default) && has_rules.is_none()
         })
     };
     let selected: Vec<&ParsedService> = parsed.iter().filter(|service| reads_labels(service)).collect();
@@ -81,10 +85,10 @@ pub(crate) fn translate(root: &Cursor<'_>, parsed: &mut [ParsedService], context
         return;
     }
     let mut middlewares = Middlewares::default();
-    for at in services.all_entries() {
-        let active = parsed.iter().find(|service| service.name.as_str() == at.key());
+    for at in &entries {
+        let active = parsed.iter().find(|service| is_entry(at, service));
         let loaded = active.map(|service| loaded_labels(&service.spec)).unwrap_or_default();
-        with_labels(&at, &loaded, |labels| middlewares.define(labels));
+        with_labels(at, &loaded, |labels| middlewares.define(labels));
     }
     let project = Project {
         root,
@@ -93,10 +97,10 @@ pub(crate) fn translate(root: &Cursor<'_>, parsed: &mut [ParsedService], context
     };
     let mut all = Vec::new();
     for service in selected {
-        let Some(at) = services.get(service.name.as_str()) else {
+        let Some(at) = entry(service) else {
             continue;
         };
-        let routed = with_labels(&at, &loaded_labels(&service.spec), |labels| {
+        let routed = with_labels(at, &loaded_labels(&service.spec), |labels| {
             project.rules(labels, service)
         });
         if service.spec.mode.is_job() && !routed.is_empty() {

@@ -1,4 +1,4 @@
-//! A private Docker Engine on a lab host, with its own state directories.
+//! The docker CLI on a lab host, and a private Docker Engine with its own state directories.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,78 @@ const CLIENT: &str = "/usr/bin/docker";
 
 /// Timeout for Docker commands.
 const COMMAND_SECONDS_MAX: &str = "240";
+
+/// The current docker CLI with the plugins `compose` and `buildx`, as `deploy/setup` installs them. It works with any daemon.
+#[derive(Debug)]
+pub struct DockerCli<'a> {
+    lab: &'a Lab,
+    host: &'a str,
+    socket: Option<&'a str>,
+    prefix: PathBuf,
+    config: TempDir,
+}
+
+impl<'a> DockerCli<'a> {
+    /// Returns a client on `host` for the socket at the path `socket` of that host. Prints a skip message and returns `None` if the CLI is
+    /// not installed.
+    #[must_use]
+    pub fn new(lab: &'a Lab, host: &'a str, socket: &'a str) -> Option<Self> {
+        Self::with_contexts(lab, host).map(|client| Self {
+            socket: Some(socket),
+            ..client
+        })
+    }
+
+    /// Like [`new`](Self::new), for a client that finds its daemon through the contexts in [`config`](Self::config).
+    ///
+    /// # Panics
+    /// Panics if the configuration directory cannot be created.
+    #[must_use]
+    pub fn with_contexts(lab: &'a Lab, host: &'a str) -> Option<Self> {
+        let prefix = Path::new(&std::env::var_os("GANTRY_CACHE").unwrap_or_default()).join("docker");
+        if !prefix.join("bin/docker").exists() {
+            eprintln!("SKIP: the docker CLI is not installed: deploy/setup test");
+            return None;
+        }
+        let config = TempDir::new().expect("temporary directory");
+        std::os::unix::fs::symlink(prefix.join("cli-plugins"), config.path().join("cli-plugins")).expect("link the plugins");
+        Some(Self {
+            lab,
+            host,
+            socket: None,
+            prefix,
+            config,
+        })
+    }
+
+    /// Returns the client's own configuration directory, its `DOCKER_CONFIG`.
+    #[must_use]
+    pub fn config(&self) -> &Path {
+        self.config.path()
+    }
+
+    /// Runs `docker ARGUMENTS` without input.
+    ///
+    /// # Panics
+    /// Panics if the client cannot be run.
+    #[must_use]
+    pub fn run(&self, arguments: &[&str]) -> CommandOutput {
+        let output = self.command(arguments).stdin(Stdio::null()).output();
+        CommandOutput::of(&output.expect("docker can be run"))
+    }
+
+    /// Returns the command `docker ARGUMENTS` for further configuration.
+    #[must_use]
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = self.lab.command(self.host);
+        command.args(["timeout", COMMAND_SECONDS_MAX]);
+        command.arg(self.prefix.join("bin/docker")).args(arguments);
+        command.env("DOCKER_CONFIG", self.config());
+        command.env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST");
+        command.envs(self.socket.map(|socket| ("DOCKER_HOST", format!("unix://{socket}"))));
+        command
+    }
+}
 
 /// A Docker daemon. Stopped on drop.
 #[derive(Debug)]

@@ -25,7 +25,7 @@ mod wait;
 
 pub use cluster::{Cluster, ClusterSpec, binary};
 pub use debian::Debian;
-pub use docker::Docker;
+pub use docker::{Docker, DockerCli};
 pub use image::{busybox_rootfs, postgres_rootfs, program_rootfs, programs_rootfs, web_rootfs};
 pub use inspect::Container;
 pub use kubernetes::Kubernetes;

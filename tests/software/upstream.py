@@ -57,16 +57,22 @@ def debian_mirror():
     return run(["apt-get", "indextargets", "--format", "$(REPO_URI)", "Release: bookworm"]).split()[0]
 
 
-def prometheus():
-    """Returns the server of Debian 13, because that of Debian 12 is built without service discovery for Kubernetes."""
+def debian_packages(name, suite, *packages):
+    """Returns a directory with the files of packages from another release of Debian, without their dependencies."""
 
     def download(path):
         (path / "lists/partial").mkdir(parents=True)
-        (path / "sources.list").write_text(f"deb {debian_mirror()} trixie main\n")
+        (path / "sources.list").write_text(f"deb {debian_mirror()} {suite} main\n")
         apt = "apt-get -qq -o Dir::Etc::sourcelist=$PWD/sources.list -o Dir::Etc::sourceparts=- -o Dir::State::lists=$PWD/lists -o Dir::Cache=$PWD"
-        run(["sh", "-ec", f'cd "$0"; {apt} update; {apt} download prometheus; dpkg-deb --extract prometheus_*.deb .', path])
+        extract = 'for package in *.deb; do dpkg-deb --extract "$package" .; done'
+        run(["sh", "-ec", f'cd "$0"; {apt} update; {apt} download "$@"; {extract}; rm -r lists *.deb', path, *packages])
 
-    return cached("prometheus", download) / "usr/bin/prometheus"
+    return cached(name, download)
+
+
+def prometheus():
+    """Returns the server of Debian 13, because that of Debian 12 is built without service discovery for Kubernetes."""
+    return debian_packages("prometheus", "trixie", "prometheus") / "usr/bin/prometheus"
 
 
 def root_file_system():

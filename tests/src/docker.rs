@@ -47,7 +47,8 @@ impl<'a> DockerCli<'a> {
             return None;
         }
         let config = TempDir::new().expect("temporary directory");
-        std::os::unix::fs::symlink(prefix.join("cli-plugins"), config.path().join("cli-plugins")).expect("link the plugins");
+        std::os::unix::fs::symlink(prefix.join("cli-plugins"), config.path().join("cli-plugins"))
+            .expect("link the plugins");
         Some(Self {
             lab,
             host,

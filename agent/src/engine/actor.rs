@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use gantry_lifecycle::{ContainerEvent, RecoveredContainer, Stage};
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
-use gantry_model::{ApiError, DurationMs, Timestamp};
+use gantry_model::{ApiError, Cause, DurationMs, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -130,6 +130,7 @@ impl Actor {
         let view = ContainerView {
             record: Arc::new(record.clone()),
             is_removed: false,
+            has_failed_removal: false,
         };
         let (view, seen) = watch::channel(view);
         let actor = Self {
@@ -426,8 +427,9 @@ impl Actor {
     }
 
     fn on_start_failed(&mut self, failure: LaunchFailure) {
-        let error = ApiError::invalid(self.record.object(), failure.reason.clone());
         let exit_code = failure.exit_code;
+        let error =
+            ApiError::invalid(self.record.object(), failure.reason.clone()).caused_by(Cause::StartFailed(exit_code));
         let policy = self.record.policy();
         let now = self.now();
         self.record
@@ -476,6 +478,7 @@ impl Actor {
                 self.record.lifecycle.state.status = ContainerStatus::Exited;
                 self.record.lifecycle.state.error = error.to_string();
                 self.changed();
+                self.view.send_modify(|view| view.has_failed_removal = true);
             }
         }
         if let Some(reply) = reply {

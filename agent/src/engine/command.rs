@@ -1,7 +1,7 @@
 //! The requests that the engine sends to the actor of a container.
 
 use gantry_lifecycle::StopOptions;
-use gantry_model::container::NetworkMembership;
+use gantry_model::container::{NetworkMembership, RunSpec};
 use gantry_model::spec::{Resources, RestartPolicy};
 use gantry_model::{ApiError, ReplicaId};
 use tokio::sync::oneshot;
@@ -43,12 +43,30 @@ pub(crate) enum Command {
 }
 
 /// An update to a container. `None` fields are left unchanged.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct ContainerUpdate {
     /// Only the limits that are set are changed.
     pub(crate) resources: Option<Resources>,
     /// The restart policy, and whether an explicit stop disables it (`unless-stopped`).
     pub(crate) restart: Option<(RestartPolicy, bool)>,
+    /// See [`RunSpec::docker_config`].
+    pub(crate) docker_config: Option<String>,
+}
+
+impl ContainerUpdate {
+    /// Replaces the parts of a spec that are set.
+    pub(super) fn apply(self, spec: &mut RunSpec) {
+        if let Some((restart, unless_stopped)) = self.restart {
+            spec.restart = restart;
+            spec.unless_stopped = unless_stopped;
+        }
+        if let Some(resources) = self.resources {
+            spec.resources = resources;
+        }
+        if self.docker_config.is_some() {
+            spec.docker_config = self.docker_config;
+        }
+    }
 }
 
 /// Options for stopping a container.

@@ -11,7 +11,7 @@ use gantry_env::Env;
 use gantry_model::container::NetworkMode;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{Mount, MountKind, PortSpec, Protocol};
-use gantry_model::{ApiError, ReplicaId};
+use gantry_model::{ApiError, Cause, ReplicaId};
 use tokio::sync::{mpsc, watch};
 
 use super::command::Command;
@@ -70,6 +70,8 @@ pub(crate) struct ContainerView {
     pub(crate) record: Arc<Record>,
     /// Whether the container has been removed.
     pub(crate) is_removed: bool,
+    /// Whether the latest change was a removal that failed. The state has the reason.
+    pub(crate) has_failed_removal: bool,
 }
 
 /// The drivers for standalone containers.
@@ -119,6 +121,7 @@ impl EngineContext {
             Some(owner) if *owner != id => {
                 let reason = format!("the name is already in use by container {owner}");
                 Err(ApiError::conflict(format!("container {name}"), reason)
+                    .caused_by(Cause::Taken)
                     .hint(format!("remove it with `gantry rm {name}`, or use another name")))
             }
             Some(_) | None => {
@@ -175,13 +178,18 @@ impl EngineContext {
         if let Some(id) = table.names.get(plain) {
             return Ok(entry(*id));
         }
-        if let Some(found) = plain.parse().ok().and_then(entry) {
+        if let Some(found) = plain
+            .parse()
+            .ok()
+            .or_else(|| ReplicaId::from_hex(plain))
+            .and_then(entry)
+        {
             return Ok(Some(found));
         }
         if plain.is_empty() {
             return Ok(None);
         }
-        let mut matching = table.containers.keys().filter(|id| id.to_string().starts_with(plain));
+        let mut matching = table.containers.keys().filter(|id| id.has_prefix(plain));
         match (matching.next(), matching.next()) {
             (Some(id), None) => Ok(entry(*id)),
             (None, _) => Ok(None),
@@ -256,7 +264,7 @@ impl EngineContext {
             return Ok((Some(namespace_of(pid)), text.to_string()));
         };
         let record = entry.record();
-        let hostname = record.spec.container.hostname.clone().unwrap_or_else(|| id.to_string());
+        let hostname = record.spec.hostname(id);
         match record.spec.network {
             NetworkMode::Host => Ok((None, self.host_name.clone())),
             NetworkMode::Own(_) | NetworkMode::Container(_) => Ok((Some(namespace_of(pid)), hostname)),

@@ -199,7 +199,7 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
             Ok(on_no_network(network, hostname))
         }
         NetworkMode::Own(_) => {
-            let hostname = own_name.unwrap_or_else(|| record.id.to_string());
+            let hostname = record.spec.hostname(record.id);
             let own = match record.spec.ports.iter().any(|port| port.published == Some(DNS_PORT)) {
                 true => networks::dns_addresses(context).await,
                 false => Vec::new(),

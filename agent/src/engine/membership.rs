@@ -130,9 +130,14 @@ fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &
 fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr) -> AttachedContainer {
     // The ID is the default hostname, which programs advertise to their peers.
     let id = Name::from(record.id);
+    let short_id = record
+        .spec
+        .docker_config
+        .as_ref()
+        .and_then(|_| record.id.to_short_hex().parse().ok());
     AttachedContainer {
         name: name_of(record),
-        aliases: joined.aliases.iter().cloned().chain([id]).collect(),
+        aliases: joined.aliases.iter().cloned().chain([id]).chain(short_id).collect(),
         network: joined.network.clone(),
         address,
         static_address: joined.static_address,

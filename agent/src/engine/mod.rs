@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_env::{Env, FreshIds};
-use gantry_model::container::{Container, ContainerStatus, NetworkMembership, NetworkMode, RunSpec};
+use gantry_model::container::{Container, ContainerState, ContainerStatus, NetworkMembership, NetworkMode, RunSpec};
 use gantry_model::phase::Health;
 use gantry_model::spec::{ContainerSpec, NamespaceMode, PortMode, PortSpec, Protocol, RestartCondition};
 use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId, signal};
@@ -250,7 +250,8 @@ impl Engine {
             let mut shared = self
                 .context
                 .shared_mounts(&from.container, &spec.container.mounts)
-                .await?;
+                .await
+                .map_err(invalid_reference)?;
             shared.iter_mut().for_each(|mount| mount.read_only |= from.read_only);
             spec.container.mounts.extend(shared);
         }
@@ -369,7 +370,10 @@ impl Engine {
             let action = if then_start { "restart" } else { "stop" };
             self.context.journal.emit_container(&record, action, Attributes::new());
         }
-        Ok(self.to_container(&entry))
+        Ok(Container {
+            unchanged: !is_running && !then_start,
+            ..self.to_container(&entry)
+        })
     }
 
     /// Sends a signal to a container's init process.
@@ -434,10 +438,15 @@ impl Engine {
         Ok(removed)
     }
 
-    /// Waits for a condition and returns the container's last exit code.
-    pub(crate) async fn wait(&self, text: &str, until: WaitCondition) -> Result<i32, ApiError> {
-        let (id, entry) = self.find(text)?;
-        wait(id, entry.view, until).await
+    /// Starts to watch a container. The future misses no later change, and returns the state in which the condition holds.
+    pub(crate) fn wait(
+        &self,
+        text: &str,
+        until: WaitCondition,
+    ) -> Result<impl Future<Output = Result<ContainerState, ApiError>> + use<>, ApiError> {
+        let (_, entry) = self.find(text)?;
+        let exits = entry.record().lifecycle.exits;
+        Ok(wait(entry.view, exits, until))
     }
 
     /// Returns the IDs of all containers.
@@ -456,35 +465,51 @@ pub(crate) async fn wait_for_auto_removal(mut view: watch::Receiver<ContainerVie
     }
 }
 
-async fn wait(id: ReplicaId, mut view: watch::Receiver<ContainerView>, until: WaitCondition) -> Result<i32, ApiError> {
-    let before = view.borrow().record.lifecycle.exits;
+/// Waits for a condition. `exits` is the container's number of exits when the wait began.
+async fn wait(
+    mut view: watch::Receiver<ContainerView>,
+    exits: u64,
+    until: WaitCondition,
+) -> Result<ContainerState, ApiError> {
     let is_met = |view: &ContainerView| {
         let lifecycle = &view.record.lifecycle;
+        let state = &lifecycle.state;
         match until {
-            WaitCondition::NotRunning => lifecycle.is_stopped(),
-            WaitCondition::NextExit => lifecycle.exits > before,
-            WaitCondition::Removed => false,
+            WaitCondition::NotRunning => lifecycle.is_stopped() || lifecycle.exits > exits,
+            WaitCondition::NextExit => lifecycle.exits > exits,
+            WaitCondition::Removed => view.has_failed_removal,
             WaitCondition::Healthy => {
-                lifecycle.state.health == Health::Healthy || lifecycle.is_stopped() || lifecycle.has_no_health_check()
+                state.health == Health::Healthy || lifecycle.is_stopped() || lifecycle.has_no_health_check()
             }
         }
     };
-    let seen = view
-        .wait_for(|view| view.is_removed || is_met(view))
-        .await
-        .map(|view| Arc::clone(&view.record));
-    // If the actor exited during agent shutdown, use its last view.
-    let record = seen.unwrap_or_else(|_| Arc::clone(&view.borrow().record));
-    let state = &record.lifecycle.state;
+    let object = view.borrow().record.object();
+    let seen = view.wait_for(|view| view.is_removed || is_met(view)).await;
+    let record = seen
+        .map(|view| Arc::clone(&view.record))
+        .map_err(|_| ApiError::unavailable(&object, "the agent is shutting down").hint("wait again when it is back"))?;
+    let mut state = record.lifecycle.state.clone();
     if until == WaitCondition::Healthy && state.health != Health::Healthy {
-        let conflict = |reason| ApiError::conflict(format!("container {id}"), reason);
+        let conflict = |reason| ApiError::conflict(&object, reason);
         return Err(match record.lifecycle.has_no_health_check() {
             true => conflict("has no health check, so it never becomes healthy")
                 .hint("start it with --health-cmd, or wait for it to exit instead"),
             false => conflict("exited before becoming healthy"),
         });
     }
-    Ok(state.exit_code.unwrap_or(0))
+    if state.exit_code.is_none() && until != WaitCondition::Healthy {
+        // It has already been restarted.
+        state.exit_code = record.lifecycle.machine().last_exit().map(|exit| exit.code);
+    }
+    Ok(state)
+}
+
+/// A missing container that a new one refers to makes the spec invalid. Clients react to `NotFound` by pulling the image.
+fn invalid_reference(mut error: ApiError) -> ApiError {
+    if error.code == ErrorCode::NotFound {
+        error.code = ErrorCode::Invalid;
+    }
+    error
 }
 
 fn not_found(text: &str, node: &str) -> ApiError {
@@ -541,8 +566,13 @@ fn validate_spec(mut spec: RunSpec, image: &ReadyImage) -> Result<RunSpec, ApiEr
     }
     spec.validate()
         .map_err(|violations| violations.into_error(object.clone()))?;
+    for (key, value) in &image.config.labels {
+        let labels = &mut spec.container.labels;
+        labels.entry(key.clone()).or_insert_with(|| value.clone());
+    }
+    spec.exposed_ports.extend(image.config.exposed_ports.iter().cloned());
     if spec.publish_all {
-        let exposed = image.config.exposed_ports.iter().filter_map(|text| exposed(text));
+        let exposed = spec.exposed_ports.iter().filter_map(|text| exposed(text));
         let known: Vec<(u16, Protocol)> = spec.ports.iter().map(|port| (port.target, port.protocol)).collect();
         spec.ports
             .extend(exposed.filter(|port| !known.contains(&(port.target, port.protocol))));

@@ -43,21 +43,14 @@ impl Record {
     /// Returns the API view of the container.
     pub(crate) fn to_container(&self, node: &str) -> Container {
         Container {
-            id: self.id,
-            name: self.name.clone(),
-            node: node.to_string(),
-            service: None,
-            spec: self.spec.clone(),
             image_digest: self.image_digest.clone(),
-            image_pulled: false,
             command: self.command.clone(),
             created_at: self.created_at,
             address: self.on_networks().next().map(|(_, address)| address),
             addresses: self.on_networks().collect(),
             ports: self.ports.clone(),
             state: self.lifecycle.state.clone(),
-            written: None,
-            anonymous_volumes: Vec::new(),
+            ..Container::new(self.id, self.name.clone(), node.to_string(), self.spec.clone())
         }
     }
 

@@ -3,7 +3,7 @@
 use gantry_lifecycle::ContainerEvent;
 use gantry_model::container::RunSpec;
 use gantry_model::phase::Exit;
-use gantry_model::spec::{ContainerSpec, RestartCondition, RestartPolicy};
+use gantry_model::spec::ContainerSpec;
 use gantry_model::{ReplicaId, Timestamp};
 
 use super::record::Record;
@@ -11,24 +11,11 @@ use super::record::Record;
 pub(crate) fn run_spec(name: &str) -> RunSpec {
     RunSpec {
         name: Some(name.to_string()),
-        container: ContainerSpec {
+        ..RunSpec::new(ContainerSpec {
             image: "busybox".into(),
             command: Some(vec!["true".into()]),
             ..ContainerSpec::default()
-        },
-        resources: Default::default(),
-        restart: RestartPolicy {
-            condition: RestartCondition::None,
-            ..RestartPolicy::default()
-        },
-        unless_stopped: false,
-        network: Default::default(),
-        volumes_from: Vec::new(),
-        ports: Vec::new(),
-        publish_all: false,
-        auto_remove: false,
-        pull: Default::default(),
-        platform: None,
+        })
     }
 }
 

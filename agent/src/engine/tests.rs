@@ -289,11 +289,13 @@ async fn auto_remove_deletes_the_container_and_frees_its_name() {
         ..run_spec("once")
     };
     let id = agent.run(spec.clone()).await;
-    let engine = agent.engine.clone();
-    let waiting = tokio::spawn(async move { engine.wait(&id.to_string(), WaitCondition::Removed).await });
+    let waiting = agent.engine.wait(&id.to_hex(), WaitCondition::Removed).expect("found");
+    let next_exit = agent.engine.wait(&id.to_short_hex(), WaitCondition::NextExit);
     agent.machine.exit(id.0, 3);
-    assert_eq!(waiting.await.expect("no crash").expect("exited"), 3);
+    assert_eq!(waiting.await.expect("exited").exit_code, Some(3));
     agent.until_gone("once").await;
+    let state = next_exit.expect("found").await.expect("exited");
+    assert_eq!(state.exit_code, Some(3), "a wait that is polled late misses nothing");
     assert!(agent.machine.state().volumes_removed.contains(&id));
     // No caller would retry after a transient kernel error.
     let id = agent.run(spec.clone()).await;
@@ -598,6 +600,7 @@ async fn limits_and_policy_can_be_updated_while_running() {
     let changes = ContainerUpdate {
         resources: Some(pids.clone()),
         restart: Some((policy.clone(), true)),
+        docker_config: None,
     };
     let updated = agent.engine.update("web", changes).await.expect("updated");
     assert_eq!((&updated.spec.resources, &updated.spec.restart), (&pids, &policy));
@@ -606,7 +609,7 @@ async fn limits_and_policy_can_be_updated_while_running() {
 
     let limited = |resources| ContainerUpdate {
         resources: Some(resources),
-        restart: None,
+        ..ContainerUpdate::default()
     };
     let cpus = Resources {
         cpu_limit: Some(MilliCpu(500)),

@@ -61,13 +61,20 @@ fn to_container(shared: &Shared, record: &Record, index: usize, node: &str) -> C
     let image = record.images.get(&index);
     let started = image.and_then(|image| image.digest).map(|digest| digest.to_string());
     let words = [&own.spec.entrypoint, &own.spec.command];
+    let run = RunSpec {
+        name: Some(name.clone()),
+        resources: own.resources.clone(),
+        restart: spec.restart.clone().into_inner(),
+        network: match spec.host_network {
+            true => NetworkMode::Host,
+            false => NetworkMode::Own(networks.clone()),
+        },
+        ports: spec.ports.clone(),
+        ..RunSpec::new(own_container(shared, record, index))
+    };
     Container {
-        id,
-        name: name.clone(),
-        node: node.to_string(),
         service: Some(format!("{}/{}", item.namespace, item.service_name)),
         image_digest: started.or(own.spec.image_digest.clone()).unwrap_or_default(),
-        image_pulled: false,
         command: words.into_iter().flatten().flatten().cloned().collect(),
         created_at: observed.started_at.get().unwrap_or(observed.at),
         address,
@@ -77,25 +84,8 @@ fn to_container(shared: &Shared, record: &Record, index: usize, node: &str) -> C
             .collect(),
         ports: spec.ports.clone(),
         state: state(&observed),
-        written: None,
         anonymous_volumes: shared.drivers.volumes.anonymous(id),
-        spec: RunSpec {
-            name: Some(name),
-            container: own_container(shared, record, index),
-            resources: own.resources.clone(),
-            restart: spec.restart.clone().into_inner(),
-            unless_stopped: false,
-            volumes_from: Vec::new(),
-            network: match spec.host_network {
-                true => NetworkMode::Host,
-                false => NetworkMode::Own(networks),
-            },
-            ports: spec.ports.clone(),
-            publish_all: false,
-            auto_remove: false,
-            pull: Default::default(),
-            platform: None,
-        },
+        ..Container::new(id, name, node.to_string(), run)
     }
 }
 

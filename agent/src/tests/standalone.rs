@@ -360,12 +360,8 @@ fn files_of_a_never_started_container_are_accessible() {
             container: "fresh".into(),
             until: Until::NotRunning.into(),
         };
-        let code = client
-            .wait_container(waiting)
-            .await
-            .expect("it exits")
-            .into_inner()
-            .exit_code;
+        let mut waiting = client.wait_container(waiting).await.expect("watched").into_inner();
+        let code = waiting.message().await.expect("it exits").expect("a reply").exit_code;
         assert_eq!(code, 0, "the file copied in before the first start is present");
         remove(&mut client, "fresh").await;
         agent.stop().await;
@@ -480,15 +476,9 @@ fn copy_diff_top_stats_pause_and_commit_work() {
             container: started.id.to_string(),
             until: Until::NextExit.into(),
         };
-        let mut waiter = client.clone();
-        let waiting = tokio::spawn(async move { waiter.wait_container(waiting).await });
+        let mut waiting = client.wait_container(waiting).await.expect("watched").into_inner();
         remove(&mut client, "web").await;
-        let code = waiting
-            .await
-            .expect("no crash")
-            .expect("it exited")
-            .into_inner()
-            .exit_code;
+        let code = waiting.message().await.expect("it exited").expect("a reply").exit_code;
         assert_eq!(code, 137);
         assert!(
             log.message().await.expect("readable").is_none(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use gantry_lifecycle::{Attempt, ContainerAction, ContainerEvent, Operation};
 use gantry_model::ApiError;
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
-use gantry_model::spec::{Resources, RestartCondition, RestartPolicy, SwapLimit};
+use gantry_model::spec::{RestartCondition, SwapLimit};
 use gantry_rpc::task::JoinSetExt;
 use nix::libc;
 
@@ -30,6 +30,7 @@ impl Actor {
         let before = self.view.send_replace(ContainerView {
             record: Arc::new(self.record.clone()),
             is_removed: false,
+            has_failed_removal: false,
         });
         self.context.journal.emit_changes(&before.record, &self.record);
         self.save();
@@ -230,60 +231,52 @@ impl Actor {
         }
     }
 
-    pub(super) fn on_update(&mut self, changes: ContainerUpdate, reply: Reply) {
-        let ContainerUpdate { resources, restart } = changes;
-        let resources = resources.map(|changes| self.record.spec.resources.clone().merge(changes));
-        if let Err(error) = self.check_update(resources.as_ref(), restart.as_ref().map(|(policy, _)| policy)) {
+    pub(super) fn on_update(&mut self, mut changes: ContainerUpdate, reply: Reply) {
+        let current = &self.record.spec.resources;
+        changes.resources = changes.resources.map(|changes| current.clone().merge(changes));
+        if let Err(error) = self.check_update(&changes) {
             return respond(reply, Err(error));
         }
-        let (Some(resources), true) = (resources.clone(), self.record.lifecycle.has_process()) else {
-            self.apply_update(ContainerUpdate { resources, restart });
+        let (Some(resources), true) = (changes.resources.clone(), self.record.lifecycle.has_process()) else {
+            self.apply_update(changes);
             return respond(reply, Ok(()));
         };
         let context = Arc::clone(&self.context);
         let id = self.record.id;
         let before = self.record.spec.resources.clone();
         self.tasks.spawn_boxed(async move {
-            let result = context.runtime.update_resources(id, resources.clone()).await;
+            let result = context.runtime.update_resources(id, resources).await;
             if result.is_err()
                 && let Err(error) = context.runtime.update_resources(id, before).await
             {
                 tracing::warn!(%error, container = %id, "failed to roll back resource limits");
             }
-            let changes = Box::new(ContainerUpdate {
-                resources: Some(resources),
-                restart,
-            });
+            let changes = Box::new(changes);
             Outcome::ResourcesUpdated { changes, result, reply }
         });
     }
 
     /// Records new resource limits or a new restart policy.
     pub(super) fn apply_update(&mut self, changes: ContainerUpdate) {
-        let ContainerUpdate { resources, restart } = changes;
-        if let Some((restart, unless_stopped)) = restart {
-            self.record.spec.restart = restart;
-            self.record.spec.unless_stopped = unless_stopped;
-        }
-        if let Some(resources) = resources {
-            self.record.spec.resources = resources;
-        }
+        changes.apply(&mut self.record.spec);
         self.changed();
     }
 
-    fn check_update(&self, resources: Option<&Resources>, restart: Option<&RestartPolicy>) -> Result<(), ApiError> {
-        let restarts = restart.is_some_and(|policy| policy.condition != RestartCondition::None);
-        if self.record.spec.auto_remove && restarts {
+    fn check_update(&self, changes: &ContainerUpdate) -> Result<(), ApiError> {
+        let mut spec = self.record.spec.clone();
+        changes.clone().apply(&mut spec);
+        if spec.auto_remove && spec.restart.condition != RestartCondition::None {
             return Err(self.conflict("automatic removal conflicts with a restart policy", ""));
         }
-        let limits = resources.and_then(|resources| Some((resources.memory_swap_limit?, resources.memory_limit?)));
-        match limits {
-            Some((SwapLimit::Total(total), memory)) if total < memory => {
-                let reason = "memory+swap limit is lower than the memory limit";
-                Err(self.conflict(reason, "change --memory-swap as well"))
-            }
-            Some(_) | None => Ok(()),
+        if let (Some(SwapLimit::Total(total)), Some(memory)) =
+            (spec.resources.memory_swap_limit, spec.resources.memory_limit)
+            && total < memory
+        {
+            let reason = "memory+swap limit is lower than the memory limit";
+            return Err(self.conflict(reason, "change --memory-swap as well"));
         }
+        spec.validate()
+            .map_err(|violations| violations.into_error(self.record.object()))
     }
 
     /// Releases the network resources of an exited container. Pending commands run afterwards.

@@ -11,9 +11,13 @@ use gantry_proto::api::{
     ListContainersReply, ListContainersRequest, PruneContainersReply, PruneContainersRequest, StopContainerRequest,
     UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
 };
+use gantry_rpc::status::from_error;
+use gantry_rpc::task;
 use nix::libc;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
-use super::super::NodeService;
+use super::super::{NodeService, ResponseStream};
 use super::{ensure_image, replicas};
 use crate::engine::WaitCondition;
 use crate::engine::command::{ContainerUpdate, Stop};
@@ -45,8 +49,12 @@ pub(super) async fn start(service: &NodeService, container: &str) -> Result<Cont
         return replicas::start(service, container).await;
     }
     let (id, entry) = service.engine.find(container)?;
+    let unchanged = entry.record().lifecycle.machine().is_running();
     service.engine.start(id, &entry, None).await?;
-    Ok(service.engine.to_container(&entry))
+    Ok(Container {
+        unchanged,
+        ..service.engine.to_container(&entry)
+    })
 }
 
 fn parse_signal(text: &str) -> Result<i32, ApiError> {
@@ -109,18 +117,31 @@ pub(super) async fn pause(service: &NodeService, container: &str, is_paused: boo
     }
 }
 
-pub(super) async fn wait(
+pub(super) fn wait(
     service: &NodeService,
     request: &WaitContainerRequest,
-) -> Result<WaitContainerReply, ApiError> {
+) -> Result<ResponseStream<WaitContainerReply>, ApiError> {
     let until = match request.until() {
         WireUntil::Unspecified | WireUntil::NotRunning => WaitCondition::NotRunning,
         WireUntil::NextExit => WaitCondition::NextExit,
         WireUntil::Removed => WaitCondition::Removed,
         WireUntil::Healthy => WaitCondition::Healthy,
     };
-    let exit_code = service.engine.wait(&request.container, until).await?;
-    Ok(WaitContainerReply { exit_code })
+    let waiting = service.engine.wait(&request.container, until)?;
+    let (sender, responses) = mpsc::channel(1);
+    task::spawn(async move {
+        let state = tokio::select! {
+            state = waiting => state,
+            () = sender.closed() => return,
+        };
+        let reply = state.map(|state| WaitContainerReply {
+            exit_code: state.exit_code.unwrap_or(0),
+            error: state.error,
+        });
+        // The client may have disconnected.
+        drop(sender.send(reply.map_err(|error| from_error(&error))).await);
+    });
+    Ok(ReceiverStream::new(responses))
 }
 
 pub(super) async fn connect(service: &NodeService, request: ConnectNetworkRequest) -> Result<Container, ApiError> {
@@ -151,6 +172,7 @@ pub(super) async fn update(service: &NodeService, request: &UpdateContainerReque
     let changes = ContainerUpdate {
         resources,
         restart: restart.map(|policy| (policy, request.unless_stopped)),
+        docker_config: request.docker_config.clone(),
     };
     service.engine.update(&request.container, changes).await
 }

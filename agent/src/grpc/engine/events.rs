@@ -1,6 +1,6 @@
 //! Container, image and volume events of this node.
 
-use gantry_model::{ApiError, EngineEvent, Subject};
+use gantry_model::{ApiError, EngineEvent, Subject, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{EngineEvents, ImageInfo, WatchEventsRequest};
 use gantry_rpc::status::from_error;
@@ -21,21 +21,27 @@ pub(super) fn watch(
     let (history, mut receiver) = service.engine.context().journal.follow();
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let shutdown = service.shutdown.clone();
+    let clock = service.shared.clock.clone();
     let only_past = request.only_past;
+    let until = request.until_ms.map(Timestamp);
+    let period = Timestamp(request.since_ms.unwrap_or(0))..=until.unwrap_or(Timestamp(u64::MAX));
+    let is_wanted = move |event: &EngineEvent| period.contains(&event.at) && filters.matches(event);
+    let past = history.iter().map(AsRef::as_ref);
+    let past = batch(past.filter(|event| !request.only_new && is_wanted(event)));
     task::spawn(async move {
-        let past = history.iter().filter(|event| filters.matches(event));
-        let past = batch(past.map(AsRef::as_ref));
         if sender.send(Ok(past)).await.is_err() || only_past {
             return;
         }
         loop {
             let event = tokio::select! {
+                biased;
                 () = shutdown.cancelled() => return,
                 () = sender.closed() => return,
                 event = receiver.recv() => event,
+                () = clock.sleep_until(until), if until.is_some() => return,
             };
             let step = match event {
-                Ok(event) if filters.matches(&event) => Ok(batch(std::iter::once(event.as_ref()))),
+                Ok(event) if is_wanted(&event) => Ok(batch(std::iter::once(event.as_ref()))),
                 Ok(_) => continue,
                 Err(RecvError::Closed) => return,
                 Err(RecvError::Lagged(missed)) => {

@@ -77,6 +77,7 @@ fn ingress_report(report: gantry_ingress::Report) -> api::IngressReportReply {
 #[tonic::async_trait]
 impl Engine for NodeService {
     type StatsContainersStream = ResponseStream<api::StatsContainersReply>;
+    type WaitContainerStream = ResponseStream<WaitContainerReply>;
     type WatchEventsStream = ResponseStream<api::EngineEvents>;
     type CopyFromStream = ResponseStream<Chunk>;
     type ExportContainerStream = ResponseStream<Chunk>;
@@ -139,8 +140,8 @@ impl Engine for NodeService {
     async fn wait_container(
         &self,
         request: Request<WaitContainerRequest>,
-    ) -> Result<Response<WaitContainerReply>, Status> {
-        respond(containers::wait(self, &authorized(request)?).await)
+    ) -> Result<Response<Self::WaitContainerStream>, Status> {
+        respond(containers::wait(self, &authorized(request)?))
     }
 
     async fn remove_container(&self, request: Request<RemoveContainerRequest>) -> Result<Response<Empty>, Status> {

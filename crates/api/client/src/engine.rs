@@ -219,7 +219,7 @@ calls! {
     kill_container(KillContainerRequest) -> api::StandaloneContainer;
     pause_container(ContainerRequest) -> api::StandaloneContainer;
     unpause_container(ContainerRequest) -> api::StandaloneContainer;
-    wait_container(WaitContainerRequest) -> api::WaitContainerReply;
+    wait_container(WaitContainerRequest) -> Streaming<api::WaitContainerReply>;
     remove_container(RemoveContainerRequest) -> api::Empty;
     rename_container(RenameContainerRequest) -> api::StandaloneContainer;
     connect_network(ConnectNetworkRequest) -> api::StandaloneContainer;

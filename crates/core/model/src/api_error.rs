@@ -76,6 +76,8 @@ pub enum Cause {
     StreamBroken,
     /// A build failed at this line of its Dockerfile.
     DockerfileLine(u32),
+    /// A container failed to start with this exit code: 127 if its program is missing, 126 if that is not executable.
+    StartFailed(i32),
     /// The autoscaler owns the number of replicas.
     Autoscaled,
     /// A quota allows fewer replicas.

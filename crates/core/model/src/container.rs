@@ -3,14 +3,15 @@
 //! They share their id type with replicas: the node's runtime treats a standalone container as a replica without a
 //! service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::boxed_or_default::is_default;
 use crate::phase::Health;
 pub use crate::spec::PullPolicy;
-use crate::spec::{ContainerSpec, PortSpec, Resources, RestartPolicy, VolumeDevice};
+use crate::spec::{ContainerSpec, HealthCheck, PortSpec, Resources, RestartCondition, RestartPolicy, VolumeDevice};
 use crate::{ByteSize, Name, ReplicaId, Timestamp};
 
 /// The parameters of `gantry run`.
@@ -52,6 +53,75 @@ pub struct RunSpec {
     /// Image platform; defaults to the node's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<String>,
+    /// Ports that the container listens on, such as `80/tcp`. The node adds those of the image.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub exposed_ports: BTreeSet<String>,
+    /// Running containers on the node that this one reaches under further names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<Link>,
+    /// Whether standard input closes when the first attached client closes its own.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stdin_once: bool,
+    /// The initial height of the terminal; 0 for the default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub terminal_rows: u16,
+    /// The initial width of the terminal; 0 for the default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub terminal_columns: u16,
+    /// The JSON document from which a Docker client created the container. The node stores it for clients that compare it with their
+    /// own, and gives such a container the host name and the volume names that Docker would.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker_config: Option<String>,
+}
+
+impl RunSpec {
+    /// Returns the spec that `gantry run` has without options.
+    #[must_use]
+    pub fn new(container: ContainerSpec) -> Self {
+        Self {
+            name: None,
+            container,
+            resources: Resources::default(),
+            restart: RestartPolicy {
+                condition: RestartCondition::None,
+                ..RestartPolicy::default()
+            },
+            unless_stopped: false,
+            volumes_from: Vec::new(),
+            network: NetworkMode::default(),
+            ports: Vec::new(),
+            publish_all: false,
+            auto_remove: false,
+            pull: PullPolicy::default(),
+            platform: None,
+            exposed_ports: BTreeSet::new(),
+            links: Vec::new(),
+            stdin_once: false,
+            terminal_rows: 0,
+            terminal_columns: 0,
+            docker_config: None,
+        }
+    }
+
+    /// Returns the host name of a container with this spec and a network of its own.
+    #[must_use]
+    pub fn hostname(&self, id: ReplicaId) -> String {
+        match (&self.container.hostname, &self.docker_config) {
+            (Some(hostname), _) => hostname.clone(),
+            (None, Some(_)) => id.to_short_hex(),
+            (None, None) => id.to_string(),
+        }
+    }
+}
+
+/// Another container on the node, as in `docker run --link`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Link {
+    /// Container name or id prefix.
+    pub container: String,
+    /// The name under which it is reached.
+    pub alias: String,
 }
 
 /// A container whose mounts another container inherits.
@@ -203,9 +273,87 @@ pub struct Container {
     /// Size of the writable layer and the log, if requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written: Option<ByteSize>,
-    /// Anonymous volumes, once the container has started. Only set by inspect.
+    /// Anonymous volumes, once they exist. Only set by inspect and list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub anonymous_volumes: Vec<AnonymousVolume>,
+    /// The directory of each named volume on the node. Only set by inspect and list.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volume_paths: BTreeMap<String, String>,
+    /// The interface on each network of `addresses`. Only set by inspect and list.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub interfaces: BTreeMap<String, Interface>,
+    /// The image. Inspect sets all of it, and list its id and size.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub image: ImageDetails,
+    /// The container already was in the requested state. Only set in the reply to a start or stop.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unchanged: bool,
+}
+
+impl Container {
+    /// Returns a container that has never started.
+    #[must_use]
+    pub fn new(id: ReplicaId, name: String, node: String, spec: RunSpec) -> Self {
+        Self {
+            id,
+            name,
+            node,
+            service: None,
+            spec,
+            image_digest: String::new(),
+            image_pulled: false,
+            command: Vec::new(),
+            created_at: Timestamp(0),
+            address: None,
+            addresses: BTreeMap::new(),
+            ports: Vec::new(),
+            state: ContainerState::default(),
+            written: None,
+            anonymous_volumes: Vec::new(),
+            volume_paths: BTreeMap::new(),
+            interfaces: BTreeMap::new(),
+            image: ImageDetails::default(),
+            unchanged: false,
+        }
+    }
+}
+
+/// A container's interface on a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Interface {
+    /// The node's address on the network.
+    pub gateway: Ipv4Addr,
+    /// The length of the subnet's prefix in bits.
+    pub prefix_length: u8,
+    /// The hardware address, such as `02:42:ac:1e:00:02`.
+    pub mac_address: String,
+}
+
+/// The image of a container, and the settings that apply where the spec has none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ImageDetails {
+    /// Digest of the configuration (Docker's image id).
+    pub id: String,
+    /// Total stored size of the layers.
+    pub size: ByteSize,
+    /// `NAME=value`, in the image's order.
+    pub environment: Vec<String>,
+    /// The entrypoint.
+    pub entrypoint: Vec<String>,
+    /// The command.
+    pub command: Vec<String>,
+    /// `user` or `user:group`; empty for root.
+    pub user: String,
+    /// The working directory; empty for `/`.
+    pub working_dir: String,
+    /// Directories that get an anonymous volume.
+    pub volumes: BTreeSet<String>,
+    /// The health check.
+    pub healthcheck: Option<HealthCheck>,
+    /// Name or number of the stop signal.
+    pub stop_signal: Option<String>,
 }
 
 /// An anonymous volume of a container.

@@ -9,6 +9,8 @@ use std::str::FromStr;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::id_map::mix;
+
 /// Characters in the text form: 13 × 5 bits hold 64.
 pub const ID_TEXT_LENGTH: usize = 13;
 
@@ -153,6 +155,33 @@ id! {
 const SERVICE_BITS: u32 = 16;
 
 impl ReplicaId {
+    /// Returns the id as Docker's clients expect it: 64 hexadecimal digits. The first 16 are its value, and determine the others.
+    #[must_use]
+    pub fn to_hex(self) -> String {
+        let second = mix(self.0);
+        let third = mix(second);
+        format!("{:016x}{second:016x}{third:016x}{:016x}", self.0, mix(third))
+    }
+
+    /// Returns the first 12 digits of [`Self::to_hex`], which Docker's clients display.
+    #[must_use]
+    pub fn to_short_hex(self) -> String {
+        format!("{:012x}", self.0 >> 16)
+    }
+
+    /// Parses the result of [`Self::to_hex`], or at least its first 16 digits.
+    #[must_use]
+    pub fn from_hex(text: &str) -> Option<Self> {
+        let id = Self(u64::from_str_radix(text.get(..16)?, 16).ok()?);
+        id.to_hex().starts_with(text).then_some(id)
+    }
+
+    /// Returns whether the text form or the hexadecimal form starts with `prefix`.
+    #[must_use]
+    pub fn has_prefix(self, prefix: &str) -> bool {
+        encode(self.0).starts_with(prefix.as_bytes()) || self.to_hex().starts_with(prefix)
+    }
+
     /// Returns this id with the low bits of the service's id; see [`Self::locality_key`]. The prefix, which users type, stays
     /// random.
     #[must_use]
@@ -221,6 +250,17 @@ mod tests {
         assert_eq!(number.len(), 9, "a tag and eight bytes");
         assert_eq!(rmp_serde::from_slice::<ReplicaId>(&number).ok(), Some(id));
         assert!(serde_json::from_str::<ReplicaId>("\"no\"").is_err());
+    }
+
+    #[test]
+    fn the_hexadecimal_form_has_64_digits_and_round_trips() {
+        let id = ReplicaId(0x00ab_cdef_0123_4567);
+        let hex = id.to_hex();
+        assert_eq!((hex.len(), id.to_short_hex().as_str()), (64, "00abcdef0123"));
+        assert_eq!(ReplicaId::from_hex(&hex), Some(id));
+        assert_eq!(ReplicaId::from_hex(&format!("{}{}", &hex[..16], "0".repeat(48))), None);
+        assert!(id.has_prefix("00abcdef0123") && id.has_prefix(&id.to_string()[..5]));
+        assert!(!id.has_prefix("abcdef"));
     }
 
     #[test]

@@ -86,6 +86,7 @@ const fn remedy(cause: &Cause) -> Option<&'static str> {
         | Cause::LostIdentity
         | Cause::StreamBroken
         | Cause::Setting(_)
+        | Cause::StartFailed(_)
         | Cause::DockerfileLine(_) => return None,
         Cause::Autoscaled => "change its HorizontalPodAutoscaler",
         Cause::Quota | Cause::ReplicaQuota { .. } => {

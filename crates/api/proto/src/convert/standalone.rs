@@ -8,6 +8,12 @@ message! { container::Container => api::StandaloneContainer }
 
 message! { container::RunSpec => api::RunSpec }
 
+message! { container::Link => api::ContainerLink }
+
+message! { container::Interface => api::ContainerInterface }
+
+message! { container::ImageDetails => api::ContainerImageDetails }
+
 message! { container::ContainerState => api::ContainerState }
 
 message! { container::AnonymousVolume => api::AnonymousVolume }

@@ -119,6 +119,7 @@ async fn watch_node(global: &Global, args: &EventsArgs) -> Result<Option<Streami
     let request = WatchEventsRequest {
         filters: args.filter.clone(),
         only_past: !args.follow,
+        ..WatchEventsRequest::default()
     };
     engine.watch_events(request).await.map(Some)
 }

@@ -5,8 +5,9 @@ use super::container::check_settings;
 use super::field::{Field, collect};
 use super::resources::check_resources;
 use super::service::port;
+use crate::Name;
 use crate::container::RunSpec;
-use crate::limits::{PORTS_PER_SERVICE_MAX, SPEC_BYTES_MAX};
+use crate::limits::{ITEMS_MAX, PORTS_PER_SERVICE_MAX, SPEC_BYTES_MAX};
 use crate::spec::{ContainerSpec, DnsPolicy, Expansion, Mount, MountKind, ServiceLinks};
 
 impl RunSpec {
@@ -28,6 +29,12 @@ impl RunSpec {
             reject_replica_settings(root.key("container"), &self.container);
             check_resources(root.key("resources"), &self.resources);
             root.key("ports").list(&self.ports, PORTS_PER_SERVICE_MAX, port);
+            root.key("links").list(&self.links, ITEMS_MAX, |at, link| {
+                // It is written to /etc/hosts.
+                if let Err(error) = Name::long(&link.alias) {
+                    at.key("alias").reject(error);
+                }
+            });
             root.encoded(self, SPEC_BYTES_MAX);
         })
     }

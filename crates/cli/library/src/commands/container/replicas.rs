@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use gantry_client::{Client, Engine};
+use gantry_client::{Client, Engine, next_message};
 use gantry_model::object::Replica;
 use gantry_model::phase::{Health, ObservedContainer, RunState};
 use gantry_model::spec::Resources;
@@ -74,7 +74,9 @@ impl Action {
                 engine.kill_container(request).await?;
             }
             Self::Wait(until) => {
-                let reply = engine.wait_container(WaitContainerRequest { container, until }).await?;
+                let mut replies = engine.wait_container(WaitContainerRequest { container, until }).await?;
+                let reply = next_message(&mut replies).await?;
+                let reply = reply.ok_or_else(|| ApiError::unavailable(name, "the node ended the wait early"))?;
                 return Ok(format!("{}\n", reply.exit_code));
             }
             Self::Remove { force, volumes } => {

@@ -213,6 +213,7 @@ pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         resources,
         restart,
         unless_stopped,
+        docker_config: None,
     };
     args.named.each(global, Action::Update(Box::new(request))).await
 }

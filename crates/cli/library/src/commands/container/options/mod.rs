@@ -163,7 +163,6 @@ impl ContainerOptions {
         }
         Ok(RunSpec {
             name: self.name.clone(),
-            container,
             resources,
             restart,
             unless_stopped,
@@ -174,6 +173,7 @@ impl ContainerOptions {
             auto_remove: self.rm,
             pull: self.pull,
             platform: self.platform.clone(),
+            ..RunSpec::new(container)
         })
     }
 }

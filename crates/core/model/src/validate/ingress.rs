@@ -187,6 +187,9 @@ impl IngressRoutes {
                 positive(at.key("period"), Some(limit.period));
                 at.key("exempt").count(limit.exempt.len(), NETWORKS_MAX);
             });
+        if let Some(status) = protections.rate_limit_status {
+            at.key("rate_limit_status").within(status, 400_u16..=599);
+        }
         if let Some(basic) = &protections.basic {
             basic_auth(at.key("basic"), basic);
         }
@@ -200,6 +203,12 @@ impl IngressRoutes {
             let at = at.key("fixed_response");
             at.key("status").within(response.status, 400_u16..=599);
             at.key("reason").length(response.reason.len(), MESSAGE_BYTES_MAX);
+        }
+        if let Some(status) = filters.https_status {
+            redirect_status(at.key("https_status"), status);
+        }
+        if let Some(value) = &filters.hsts {
+            header_value(at.key("hsts"), value);
         }
         at.key("url_redirects")
             .list(&filters.url_redirects, ENTRIES_MAX, |at, redirect| {

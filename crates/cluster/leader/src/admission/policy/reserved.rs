@@ -356,6 +356,7 @@ impl<'a> Finder<'a> {
             deny: _,
             allow: _,
             rate_limits: _,
+            rate_limit_status: _,
             basic: _,
         } = &**protections;
         if let Some(forward) = forward {

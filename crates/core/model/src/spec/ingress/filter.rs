@@ -21,9 +21,15 @@ pub struct Filters {
     /// The answer to every request, for a rule that cannot be carried out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fixed_response: Option<FixedResponse>,
-    /// Whether a request without TLS is redirected to the same URL over HTTPS, with status 308.
+    /// Whether a request without TLS is redirected to the same URL over HTTPS.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub requires_https: bool,
+    /// The status of that redirect, instead of 308. One of [`REDIRECT_STATUSES`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub https_status: Option<u16>,
+    /// Whether a `GET` request is redirected with 301 instead of 308, and with 302 instead of 307.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_legacy_get_statuses: bool,
     /// The first of these that matches answers the request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub url_redirects: Vec<UrlRedirect>,
@@ -36,12 +42,18 @@ pub struct Filters {
     /// The path that the backend receives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rewrite_path: Option<PathRewrite>,
+    /// Whether `X-Forwarded-Prefix` is the first group of that rewrite's regular expression. Without a match, the header is removed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub forwards_prefix: bool,
     /// Changes of the request's headers.
     #[serde(skip_serializing_if = "is_default")]
     pub request_headers: HeaderChanges,
     /// Changes of the response's headers.
     #[serde(skip_serializing_if = "is_default")]
     pub response_headers: HeaderChanges,
+    /// The value of `Strict-Transport-Security`, which only responses over HTTPS get (RFC 6797, 7.2).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hsts: Option<String>,
     /// The backends that get copies of the changed request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<Mirror>,
@@ -51,6 +63,24 @@ pub struct Filters {
 }
 
 static_default!(Filters);
+
+impl Filters {
+    /// Returns the status of the redirect to HTTPS for a request with this method.
+    #[must_use]
+    pub fn https_status_for(&self, method: &str) -> u16 {
+        self.status_for(method, self.https_status.unwrap_or(308))
+    }
+
+    /// Returns the status that a request with this method gets from a redirect with `status`.
+    #[must_use]
+    pub fn status_for(&self, method: &str, status: u16) -> u16 {
+        match (self.has_legacy_get_statuses && method == "GET", status) {
+            (true, 307) => 302,
+            (true, 308) => 301,
+            _ => status,
+        }
+    }
+}
 
 /// An error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

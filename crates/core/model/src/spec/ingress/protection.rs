@@ -23,6 +23,9 @@ pub struct Protections {
     /// The limits, all of which apply.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rate_limits: Vec<RateLimit>,
+    /// The status for a request above a limit, instead of 429. From 400 to 599.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate_limit_status: Option<u16>,
     /// Basic authentication (RFC 7617).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub basic: Option<BasicAuth>,

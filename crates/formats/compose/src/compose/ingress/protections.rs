@@ -26,6 +26,7 @@ pub(super) fn read(rule: &Cursor<'_>, service_name: &Name, context: &Context<'_>
         rate_limits: rule.read_or_default("rate_limit", |at| {
             one_or_many(at).iter().filter_map(rate_limit).collect()
         }),
+        rate_limit_status: None,
         basic: rule.read("basic_auth", |at| basic_auth(at, service_name, context)),
         forward: rule.read("forward_auth", |at| forward_auth(at, context)),
     }

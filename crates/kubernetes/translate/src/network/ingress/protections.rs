@@ -55,10 +55,13 @@ pub(super) fn read(annotations: &mut Annotations<'_>) -> Result<Protections, Fie
     if annotations.text("satisfy").is_some_and(|satisfy| satisfy != "all") {
         annotations.warn("satisfy", "has no effect: a request must pass all protections");
     }
+    let rate_limits = rate_limits(annotations)?;
     Ok(Protections {
         deny: annotations.list("denylist-source-range")?.unwrap_or_default(),
         allow: networks(annotations, ["allowlist-source-range", "whitelist-source-range"])?,
-        rate_limits: rate_limits(annotations)?,
+        // The default of the controller's `limit-req-status-code`.
+        rate_limit_status: (!rate_limits.is_empty()).then_some(503),
+        rate_limits,
         basic: basic(annotations)?,
         forward: forward(annotations)?,
     })

@@ -181,7 +181,7 @@ fn candidates<'a>(state: &'a State, host: &str) -> Vec<Candidate<'a>> {
     let mut overlaps = Overlaps::of(state);
     for owner in state.all_claimants() {
         let rules: Vec<Cow<'a, IngressRule>> = match owner.source {
-            Source::Service(service) if !service.retained().is_empty() => {
+            Source::Service(service) if service.deleting || !service.retained().is_empty() => {
                 service_rules(state, service).0.into_iter().map(Cow::Owned).collect()
             }
             _ => owner.rules().map(Cow::Borrowed).collect(),

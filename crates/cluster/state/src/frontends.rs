@@ -176,12 +176,10 @@ impl<'a> Claimant<'a> {
         matches!(self.source, Source::Service(service) if service.deleting)
     }
 
-    /// Returns whether it and another claimant may have rules with the same match, of which the older gets the requests. The services of
-    /// a namespace come from one manifest, in which that is a mistake.
+    /// Returns whether it and another claimant may have rules with the same match, of which the older gets the requests.
     #[must_use]
     pub fn may_overlap(self, other: Claimant<'_>) -> bool {
         match (self.source, other.source) {
-            (Source::Service(_), Source::Service(_)) => false,
             (Source::Service(_), _) | (_, Source::Service(_)) => self.namespace == other.namespace,
             (_, _) => true,
         }

@@ -1,11 +1,13 @@
 //! Applies an application to its namespace.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use gantry_env::Env;
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerReference;
-use gantry_model::spec::{Application, IngressRule, Mode, ServiceSpec};
+use gantry_model::spec::{Application, Mode, ServiceSpec};
 use gantry_model::{ApiError, Name};
-use gantry_state::{Source, State};
+use gantry_state::{Claimant, State};
 
 use super::deletion::delete_service;
 use super::services::{put_service, put_workload};
@@ -149,10 +151,7 @@ fn others<'a>(state: &'a State, application: &'a Application, prune: bool) -> Ve
 pub(super) fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, ApiError> {
     gantry_reconcile::claims::check_conflicts(builder.state, builder.services().map(Into::into))?;
     volumes::check(&mut builder)?;
-    let services = builder.services().filter(|service| !service.deleting);
-    let overridden: Vec<_> = services
-        .flat_map(|service| overridden_rules(builder.state, service))
-        .collect();
+    let overridden = overridden_rules(builder.state, builder.services().map(Into::into).collect());
     let mut decision = builder.finish();
     for (service, warning) in overridden {
         decision.warn(&service, warning);
@@ -160,17 +159,25 @@ pub(super) fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, Ap
     Ok(decision)
 }
 
-/// Returns the service's name with a warning for each of its rules whose requests go to an older route.
-fn overridden_rules(state: &State, service: &Service) -> Vec<(Name, String)> {
-    let describe = |rule: &IngressRule| {
-        let mut others = state.claimants_of_route(rule);
-        let older =
-            others.find(|other| matches!(other.source, Source::Route(_)) && other.created_at < service.created_at)?;
-        let warning = format!(
-            "the older {} gets the requests for {rule} while it is served",
-            older.object()
-        );
-        Some((service.name.clone(), warning))
-    };
-    service.spec.ingress.iter().filter_map(describe).collect()
+/// Returns a warning for each rule of the `decided` services whose requests go to an older service or route, with the service's name.
+fn overridden_rules<'a>(state: &'a State, mut decided: Vec<Claimant<'a>>) -> Vec<(Name, String)> {
+    let replaced: BTreeSet<_> = decided.iter().map(|service| service.id).collect();
+    decided.retain(|service| !service.is_deleting() && service.rules().next().is_some());
+    decided.sort_by_cached_key(|service| service.rule_source());
+    let mut oldest = BTreeMap::new();
+    let mut warnings = Vec::new();
+    for service in decided {
+        for rule in service.rules() {
+            let first = *oldest.entry(rule.to_string()).or_insert(service);
+            let stored = state.claimants_of_route(rule);
+            let stored = stored.filter(|other| !other.is_deleting() && !replaced.contains(&other.id));
+            let winner = stored.chain([first]).min_by_key(|other| other.rule_source());
+            if let Some(older) = winner.filter(|winner| winner.id != service.id) {
+                let older = older.object();
+                let warning = format!("the older {older} gets the requests for {rule} while it is served");
+                warnings.push((service.name.clone(), warning));
+            }
+        }
+    }
+    warnings
 }

@@ -52,7 +52,10 @@ pub fn has_rules(state: &State, frontend: Frontend<'_>) -> bool {
 /// revision differs.
 #[must_use]
 pub fn service_rules(state: &State, service: &Service) -> (Vec<IngressRule>, Vec<PreviousRoute>) {
+    let is_taken = |rule: &IngressRule| state.claimants_of_route(rule).any(|claimant| !claimant.is_deleting());
     let mut rules = service.spec.ingress.clone();
+    // It would keep the requests of its successor while its replicas stop.
+    rules.retain(|rule| !service.deleting || !is_taken(rule));
     let is_live = |replica: &&Replica| replica.is_endpoint() && replica.node.is_some_and(|node| state.is_ready(node));
     let endpoints: Vec<&Replica> = state.replicas_of(service.id).filter(is_live).collect();
     if endpoints.iter().all(|replica| replica.revision == service.revision) {
@@ -61,8 +64,7 @@ pub fn service_rules(state: &State, service: &Service) -> (Vec<IngressRule>, Vec
     let retained = service.retained().iter();
     let serving = retained.filter(|revision| endpoints.iter().any(|replica| replica.revision == revision.revision));
     for rule in serving.flat_map(|revision| &revision.ingress) {
-        let is_taken = state.claimants_of_route(rule).any(|claimant| !claimant.is_deleting());
-        if !is_taken && !rules.iter().any(|existing| existing.has_same_match(rule)) {
+        if !is_taken(rule) && !rules.iter().any(|existing| existing.has_same_match(rule)) {
             rules.push(rule.clone());
         }
     }

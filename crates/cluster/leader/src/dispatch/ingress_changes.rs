@@ -115,10 +115,13 @@ impl IngressChanges {
         }
     }
 
-    /// Notes the routes that may start or cease to yield to this one.
+    /// Notes the routes, and the services being deleted, that may start or cease to yield to this one.
     fn note_twins(&mut self, state: &State, claimant: Claimant<'_>) {
         let others = claimant.rules().flat_map(|rule| twins(state, claimant, rule));
         self.stored.extend(others.filter_map(key_of));
+        let same = claimant.default_rules().flat_map(|rule| state.claimants_of_route(rule));
+        self.services
+            .extend(same.filter(|other| other.is_deleting()).map(|other| other.id));
     }
 }
 

@@ -1,9 +1,10 @@
 //! Exclusive claims under concurrent admission and rollback.
 
 use gantry_env::Env;
+use gantry_leader::dispatch::{EndpointStatus, Overlaps};
 use gantry_leader::{Clocks, Controller, VolatileState, admission};
 use gantry_model::object::{NodeFacts, RolloutState};
-use gantry_model::spec::{FailureAction, HostPattern, IngressRule, PathPattern, ServiceSpec};
+use gantry_model::spec::{Application, FailureAction, HostPattern, IngressRule, PathPattern, ServiceSpec};
 use gantry_model::{DurationMs, ReplicaId};
 use gantry_reconcile::{NoAcks, View, reconcile};
 use gantry_state::{Outcome, PreconditionFailure, Transaction};
@@ -48,14 +49,6 @@ fn later_of_two_conflicting_claims_is_rejected() {
             "networks",
             json!({ "a": { "network": "a", "ipv6_address": "fd00::10" } }),
         ),
-        ServiceSpec {
-            ingress: vec![IngressRule::new(
-                HostPattern::Exact("shop.example".into()),
-                PathPattern::all(),
-                Some(80),
-            )],
-            ..spec()
-        },
     ] {
         let (mut cluster, mut second) = race(&spec);
         let (outcome, _) = cluster.state.apply(cluster.state.revision() + 1, 1, &second);
@@ -84,7 +77,7 @@ fn concurrent_vip_allocations_do_not_conflict() {
     );
 }
 
-/// Specs that each claim a different exclusive resource.
+/// Specs that each claim something else. The last one's ingress rule is exclusive only between namespaces.
 fn claiming() -> [ServiceSpec; 3] {
     let rule = IngressRule::new(HostPattern::Exact("shop.example".into()), PathPattern::all(), Some(80));
     let mut specs = [
@@ -154,7 +147,7 @@ fn automatic_rollback_restores_claims() {
 
 #[test]
 fn rollback_does_not_take_another_services_claim() {
-    for former in claiming() {
+    for former in claiming().into_iter().take(2) {
         let mut cluster = failing_after(&former);
         cluster.apply(&application(&[("two", former)]));
         let refused = admission::rollback(&cluster.state, &cluster.env, &cluster.service("one"), 1);
@@ -168,6 +161,43 @@ fn rollback_does_not_take_another_services_claim() {
             "{message}"
         );
     }
+}
+
+#[test]
+fn the_older_of_two_services_gets_a_match_until_it_is_deleted() {
+    let [_, _, routed] = claiming();
+    let mut cluster = Cluster::new();
+    let elsewhere = Application {
+        namespace: "bank".parse().expect("a name"),
+        ..application(&[("web", routed.clone())])
+    };
+    let concurrent = admission::apply(&cluster.state, &cluster.env, &elsewhere, false).expect("nothing is taken");
+    cluster.apply(&application(&[("old", routed.clone())]));
+    let (outcome, _) = cluster
+        .state
+        .apply(cluster.state.revision() + 1, 1, &concurrent.transaction);
+    assert!(matches!(outcome, Outcome::Rejected(PreconditionFailure::Claimed(_))));
+    assert!(admission::apply(&cluster.state, &cluster.env, &elsewhere, false).is_err());
+
+    cluster.env.advance(DurationMs::secs(1));
+    let renamed = application(&[("new", routed)]);
+    let decision = admission::apply(&cluster.state, &cluster.env, &renamed, false).expect("they may overlap");
+    let expected = "the older service shop/old gets the requests for shop.example/";
+    assert!(decision.warnings().concat().contains(expected));
+    cluster.commit(&decision.transaction);
+    let ids = ["old", "new"].map(|name| cluster.service(name).id);
+    let reason = |cluster: &Cluster| {
+        let newer = cluster.state.claimant(ids[1]).expect("it exists");
+        EndpointStatus::of_rules(&mut Overlaps::of(&cluster.state), newer)
+            .remove(0)
+            .problem
+    };
+    assert_eq!(reason(&cluster).as_deref(), Some(expected));
+
+    let pruned = admission::apply(&cluster.state, &cluster.env, &renamed, true).expect("it is valid");
+    cluster.commit(&pruned.transaction);
+    let served = ids.map(|id| cluster.assigned(id).ingress.unwrap_or_default().rules.len());
+    assert_eq!((served, reason(&cluster)), ([0, 1], None));
 }
 
 #[test]
@@ -191,7 +221,7 @@ fn rollback_does_not_take_the_ingress_port() {
 /// Both find the claim free in the state that the pass reads.
 #[test]
 fn only_one_of_two_conflicting_rollbacks_succeeds_in_a_pass() {
-    for former in claiming() {
+    for former in claiming().into_iter().take(2) {
         let mut cluster = failing_after(&former);
         fail_after(&mut cluster, "two", &former);
         let mut controller = Controller::begin(1, cluster.state.clone());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::spec::IngressRule;
 use gantry_model::{ApiError, Name, ServiceId};
-use gantry_state::{Claimant, Source, State};
+use gantry_state::{Claimant, State};
 
 /// Maximum number of services and routes with one match. A change of one of them resends all.
 const OVERLAPPING_MAX: usize = 16;
@@ -13,10 +13,8 @@ const OVERLAPPING_MAX: usize = 16;
 /// Tracks the ingress rules of stored services and of services being admitted.
 pub struct RouteAllocator<'a> {
     state: &'a State,
-    /// The services being admitted, by what their rules match.
-    rules: BTreeMap<String, String>,
-    /// The keys of `rules` by service.
-    claimed: BTreeMap<ServiceId, Vec<String>>,
+    /// The services being admitted, which are of one namespace, by what their rules match.
+    admitted: BTreeMap<String, BTreeSet<ServiceId>>,
     /// Services whose stored rules no longer count.
     released: BTreeSet<ServiceId>,
 }
@@ -26,8 +24,7 @@ impl<'a> RouteAllocator<'a> {
     pub const fn of(state: &'a State) -> Self {
         Self {
             state,
-            rules: BTreeMap::new(),
-            claimed: BTreeMap::new(),
+            admitted: BTreeMap::new(),
             released: BTreeSet::new(),
         }
     }
@@ -38,10 +35,10 @@ impl<'a> RouteAllocator<'a> {
         self.released.extend(services);
     }
 
-    /// Claims the matches of a service's rules, replacing its previous ones.
+    /// Claims the matches of a service's rules instead of its stored ones.
     ///
     /// # Errors
-    /// Fails if another service, or a route of another namespace, has the same match.
+    /// Fails if another namespace has the same match, or too many of its own services and routes.
     pub fn claim(
         &mut self,
         object: &str,
@@ -49,20 +46,12 @@ impl<'a> RouteAllocator<'a> {
         id: ServiceId,
         rules: &[IngressRule],
     ) -> Result<(), ApiError> {
-        for key in self.claimed.remove(&id).unwrap_or_default() {
-            self.rules.remove(&key);
-        }
         self.released.insert(id);
-        let may_overlap =
-            |other: Claimant<'_>| matches!(other.source, Source::Route(_)) && other.namespace == namespace;
         for rule in rules {
-            let key = rule.to_string();
-            if let Some(owner) = self.rules.get(&key) {
-                return Err(taken(object, owner, rule));
-            }
-            self.check(object, rule, &may_overlap)?;
-            self.claimed.entry(id).or_default().push(key.clone());
-            self.rules.insert(key, object.to_string());
+            let admitted = self.admitted.entry(rule.to_string()).or_default();
+            admitted.insert(id);
+            let count = admitted.len();
+            self.check(object, rule, count, &|other| other.namespace == namespace)?;
         }
         Ok(())
     }
@@ -75,73 +64,46 @@ impl<'a> RouteAllocator<'a> {
         self.released.insert(route.id);
         let object = route.object();
         for rule in route.default_rules() {
-            self.check(&object, rule, &|other| route.may_overlap(other))?;
+            self.check(&object, rule, 1, &|other| route.may_overlap(other))?;
         }
         Ok(())
     }
 
+    /// `admitted` is the number of those being admitted that have the rule's match.
     fn check(
         &self,
         object: &str,
         rule: &IngressRule,
+        admitted: usize,
         may_overlap: &dyn Fn(Claimant<'_>) -> bool,
     ) -> Result<(), ApiError> {
         let holds = |holder: &Claimant<'_>| !holder.is_deleting() && !self.released.contains(&holder.id);
-        for (index, holder) in self.state.claimants_of_route(rule).filter(holds).enumerate() {
-            if index + 1 >= OVERLAPPING_MAX || !may_overlap(holder) {
-                return Err(taken(object, &holder.object(), rule));
+        let holders: Vec<Claimant<'_>> = self.state.claimants_of_route(rule).filter(holds).collect();
+        let reason = match holders.iter().find(|holder| !may_overlap(**holder)) {
+            Some(holder) => format!("requests for {rule} are already routed to {}", holder.object()),
+            None if holders.len() + admitted > OVERLAPPING_MAX => {
+                format!("more than {OVERLAPPING_MAX} services and routes have a rule for {rule}")
             }
-        }
-        Ok(())
+            None => return Ok(()),
+        };
+        Err(ApiError::conflict(object, reason).hint("give it another host or path, or remove the other rule"))
     }
-}
-
-fn taken(object: &str, owner: &str, rule: &IngressRule) -> ApiError {
-    let reason = if owner == object {
-        format!("has two ingress rules for {rule}")
-    } else {
-        format!("requests for {rule} are already routed to {owner}")
-    };
-    ApiError::conflict(object, reason).hint("give it another host or path, or remove the rule of that service")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn rule(host: &str, path: &str) -> IngressRule {
-        let host = host.parse().expect("a host");
-        let path = path.parse().expect("a path");
-        IngressRule::new(host, path, Some(80))
-    }
-
     #[test]
-    fn a_host_and_path_belong_to_one_service() {
+    fn a_limited_number_of_services_can_have_one_match() {
         let state = State::default();
-        let mut taken = RouteAllocator::of(&state);
-        let shop = Name::new("shop").expect("a name");
-        let web = "service shop/web";
-        let api = "service shop/api";
-        assert_eq!(
-            taken.claim(web, &shop, ServiceId(1), &[rule("a", "/"), rule("b", "/")]),
-            Ok(())
-        );
-        assert_eq!(taken.claim(api, &shop, ServiceId(2), &[rule("a", "/api")]), Ok(()));
-        let refused = taken
-            .claim(api, &shop, ServiceId(2), &[rule("A", "/")])
-            .expect_err("web has it");
-        assert!(refused.reason.contains(web) && refused.object == api, "{refused}");
-        assert_eq!(
-            taken.claim(web, &shop, ServiceId(1), &[rule("b", "/")]),
-            Ok(()),
-            "a service keeps its own route"
-        );
-        assert_eq!(
-            taken.claim(api, &shop, ServiceId(2), &[rule("a", "/")]),
-            Ok(()),
-            "the route was released"
-        );
-        let twice = taken.claim(web, &shop, ServiceId(1), &[rule("c", "/"), rule("c", "/")]);
-        assert!(twice.is_err_and(|error| error.reason.contains("two")));
+        let mut allocator = RouteAllocator::of(&state);
+        let shop = Name::new("shop").unwrap();
+        let rules = [IngressRule::new("a".parse().unwrap(), "/".parse().unwrap(), Some(80))];
+        let mut claim = |id| allocator.claim("service shop/web", &shop, ServiceId(id), &rules);
+        for id in (1..=16).chain([1]) {
+            assert_eq!(claim(id), Ok(()));
+        }
+        assert!(claim(17).is_err());
     }
 }

@@ -19,7 +19,7 @@ use gantry_image_spec::digest_of;
 use gantry_model::{Digest, Timestamp};
 use sha2::{Digest as _, Sha256};
 
-use crate::compress::Compression;
+use gantry_archive::compression::Compression;
 use crate::error::{ImageError, Result};
 use crate::limits::DOCUMENT_BYTES_MAX;
 

@@ -16,7 +16,7 @@ use gantry_image_spec::HashingWriter;
 use gantry_model::{ByteSize, Digest, Timestamp};
 
 use crate::blobs::{StageWriter, create_layer_dir};
-use crate::compress::Compression;
+use gantry_archive::compression::Compression;
 use crate::diff::{DiffMode, write_layer};
 use crate::error::{ImageError, Result};
 use crate::gzip::GzipWriter;

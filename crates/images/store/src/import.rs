@@ -9,7 +9,7 @@ use gantry_model::{ImageReference, Timestamp};
 
 use crate::batch::{Batch, NewImage};
 use crate::blobs::{StagedBlob, read_source};
-use crate::compress::{decompress, to_storable};
+use gantry_archive::compression::{decompress, to_storable};
 use crate::config::ImportOptions;
 use crate::document::{Manifest, to_json};
 use crate::error::{ImageError, Result};

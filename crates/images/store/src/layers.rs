@@ -17,7 +17,7 @@ use gantry_image_spec::Descriptor;
 use gantry_model::Digest;
 
 use crate::blobs::{check_digest, create_layer_dir};
-use crate::compress::decompress;
+use gantry_archive::compression::decompress;
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedGuard;

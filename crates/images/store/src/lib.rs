@@ -15,7 +15,6 @@ mod batch;
 mod blobs;
 mod catalog;
 mod commit;
-mod compress;
 mod config;
 mod diff;
 mod document;
@@ -48,7 +47,6 @@ mod verify;
 mod write;
 
 pub use commit::{CommittedLayer, LayerCompression, UpperLayer, Workspace};
-pub use compress::decompress_any;
 pub use config::{ImageConfig, ImportOptions, rfc3339};
 pub use document::parse_config;
 pub use error::{ImageError, Result};

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use crate::batch::{Batch, NewImage};
 use crate::blobs::{StagedBlob, check_digest};
-use crate::compress::{Compression, decompress, to_storable};
+use gantry_archive::compression::{Compression, decompress, to_storable};
 use crate::config::ImageConfig;
 use crate::document::{Document, Index, Manifest, invalid, json, to_json};
 use crate::error::{ImageError, Result};

@@ -9,7 +9,7 @@ use gantry_model::Digest;
 
 use crate::attestation::REFERENCE_DIGEST;
 use crate::commit::GZIP_LEVEL;
-use crate::compress::Compression;
+use gantry_archive::compression::Compression;
 use crate::document::{Document, to_json};
 use crate::error::{ImageError, Result};
 use crate::gzip::GzipWriter;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use gantry_image_spec::Descriptor;
 use gantry_model::Digest;
 
-use crate::compress::decompress;
+use gantry_archive::compression::decompress;
 use crate::config::ImageConfig;
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};

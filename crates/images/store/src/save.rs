@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::blobs::StagedBlob;
-use crate::compress::{Compression, decompress};
+use gantry_archive::compression::{Compression, decompress};
 use crate::document::{Index, Manifest, to_json};
 use crate::error::{ImageError, Result};
 use crate::load::{ANNOTATION_NAME, ANNOTATION_REF};

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::attestation;
 use crate::batch::{Batch, NewImage};
 use crate::commit::LayerCompression;
-use crate::compress::Compression;
+use gantry_archive::compression::Compression;
 use crate::document::{Index, Manifest, invalid, to_json};
 use crate::error::{ImageError, Result};
 use crate::lease::{GcNode, Lease};

@@ -7,8 +7,9 @@
 //!
 //! Only reading and writing archives is portable. The rest needs Linux.
 //!
-//! Out of scope: compression and choosing the root.
+//! Out of scope: compressing, and choosing the root.
 
+pub mod compression;
 #[cfg(target_os = "linux")]
 mod copy;
 #[cfg(target_os = "linux")]

@@ -5,9 +5,9 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 
+use gantry_archive::compression::decompress_any;
 use gantry_archive::limits::Limits;
 use gantry_archive::{ExtractError, ExtractOptions, Extractor, TarReader, is_tar_header};
-use gantry_image_store::decompress_any;
 
 use crate::cancel::Cancel;
 use crate::copy::{Owner, ensure_dir};

@@ -4,15 +4,18 @@ use std::io::{self, BufRead, BufReader, Read};
 
 /// The compression of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Compression {
+pub enum Compression {
+    /// Uncompressed.
     None,
+    /// gzip.
     Gzip,
+    /// Zstandard.
     Zstd,
 }
 
 impl Compression {
     /// Detects the compression from the magic numbers of RFC 1952 and RFC 8878.
-    pub(crate) fn detect(start: &[u8]) -> Self {
+    pub fn detect(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, 0x08, ..] => Self::Gzip,
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
@@ -21,7 +24,7 @@ impl Compression {
     }
 
     /// Returns the media type of a layer with this compression.
-    pub(crate) const fn layer_media_type(self) -> &'static str {
+    pub const fn layer_media_type(self) -> &'static str {
         match self {
             Self::None => "application/vnd.oci.image.layer.v1.tar",
             Self::Gzip => "application/vnd.oci.image.layer.v1.tar+gzip",
@@ -35,7 +38,7 @@ const XZ_MEMORY_KIB_MAX: u32 = 1 << 20;
 
 /// Returns a reader whose output can be stored as a layer: xz and bzip2, which are not valid layer compressions, are
 /// decompressed.
-pub(crate) fn to_storable<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub fn to_storable<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut start = Vec::with_capacity(6);
     let mut source = source;
     (&mut source).take(6).read_to_end(&mut start)?;
@@ -53,7 +56,7 @@ pub(crate) fn to_storable<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read
 const BUFFER_BYTES: usize = 128 << 10;
 
 /// Detects the compression and returns a reader of the decompressed bytes.
-pub(crate) fn decompress<'a>(source: impl Read + 'a) -> io::Result<(Compression, Box<dyn Read + 'a>)> {
+pub fn decompress<'a>(source: impl Read + 'a) -> io::Result<(Compression, Box<dyn Read + 'a>)> {
     let mut start = Vec::with_capacity(4);
     let mut source = source;
     (&mut source).take(4).read_to_end(&mut start)?;

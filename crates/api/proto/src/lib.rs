@@ -3,12 +3,14 @@
 //! **Invariant:** no message contains the serde form of a model type, which is the stored format.
 //! Out of scope: connections, certificates and the mapping of errors to status codes (`rpc`).
 
+mod context;
 mod convert;
 mod frames;
 mod parts;
 mod schema;
 pub mod session;
 
+pub use context::context_messages;
 pub use convert::{Convert, DecodeError, parse_id};
 pub use frames::{FrameDecoder, decode_frame, encode_frames};
 pub use parts::Reassembler;

@@ -35,6 +35,8 @@ struct Rule {
     is_exception: bool,
     /// Tokens for the whole path; `/` is an ordinary token.
     tokens: Vec<Token>,
+    /// The normalized pattern, with its `!`.
+    pattern: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,6 +98,11 @@ impl IgnoreRules {
         Ok(Self { rules })
     }
 
+    /// Returns the normalized patterns in order.
+    pub fn patterns(&self) -> impl Iterator<Item = &str> {
+        self.rules.iter().map(|rule| rule.pattern.as_str())
+    }
+
     /// Whether there are no rules.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -150,6 +157,7 @@ impl Rule {
         Ok(Self {
             is_exception,
             tokens: tokens(&cleaned)?,
+            pattern: format!("{}{cleaned}", if is_exception { "!" } else { "" }),
         })
     }
 

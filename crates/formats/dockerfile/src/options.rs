@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_image_spec::Platform;
+use gantry_model::spec::BuildSpec;
 
 use crate::ignore::IgnoreRules;
 
@@ -40,6 +41,22 @@ impl PlanOptions {
             target_platform: None,
             ignore: None,
             all_stages: false,
+        }
+    }
+
+    /// Returns the options of a build on this machine's architecture, apart from the target platform. Arguments without a value are
+    /// omitted.
+    #[must_use]
+    pub fn for_spec(spec: &BuildSpec) -> Self {
+        let args = spec.args.iter();
+        let args = args.filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
+        let host = Platform::host();
+        Self {
+            target: spec.target.clone(),
+            build_args: args.collect(),
+            labels: spec.labels.clone(),
+            named_contexts: spec.additional_contexts.keys().cloned().collect(),
+            ..Self::new(Platform::new(&host.os, &host.architecture, ""))
         }
     }
 }

@@ -8,7 +8,7 @@ use gantry_dockerfile::{
     Stage, StageId, parse, plan,
 };
 use gantry_image_store::{HistoryEntry, UpperLayer, rfc3339};
-use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
+use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult, MAIN_CONTEXT};
 use gantry_model::{ApiError, Cause, DurationMs, Timestamp};
 
 use crate::base::config_of;
@@ -155,18 +155,9 @@ fn platforms(request: &BuildRequest) -> Result<Vec<Option<Platform>>> {
 }
 
 fn plan_graph(request: &BuildRequest, platform: Option<Platform>) -> std::result::Result<Graph, BuildFailure> {
-    let spec = &request.spec;
-    let own = Platform::host();
-    let mut options = PlanOptions::new(Platform::new(&own.os, &own.architecture, ""));
-    options.target = spec.target.clone();
-    let given = spec
-        .args
-        .iter()
-        .filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
-    options.build_args = given.collect();
-    options.labels = spec.labels.clone();
-    let contexts = spec.additional_contexts.keys().chain(&request.contexts);
-    options.named_contexts = contexts.filter(|name| !name.is_empty()).cloned().collect();
+    let mut options = PlanOptions::for_spec(&request.spec);
+    options.named_contexts.extend(request.contexts.iter().cloned());
+    options.named_contexts.remove(MAIN_CONTEXT);
     options.target_platform = platform;
     let dockerfile = parse(&request.dockerfile).map_err(first_error)?;
     plan(&dockerfile, options).map_err(first_error)

@@ -341,3 +341,25 @@ pub struct Ulimit {
     /// The hard limit.
     pub hard: i64,
 }
+
+impl Ulimit {
+    /// Parses `NAME=SOFT[:HARD]`, the value of `--ulimit`.
+    ///
+    /// # Errors
+    /// Returns the reason if the text is invalid.
+    pub fn parse_named(text: &str) -> Result<(String, Self), String> {
+        let (name, limits) = text.split_once('=').ok_or("missing value")?;
+        let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
+        let number = |part: &str| match part.parse::<i64>() {
+            Ok(limit @ -1..) => Ok(limit),
+            _ if part == "unlimited" => Ok(-1),
+            _ => Err(format!("invalid limit '{part}'")),
+        };
+        let soft = number(soft)?;
+        let hard = number(hard)?;
+        if hard != -1 && (soft == -1 || soft > hard) {
+            return Err("the soft limit exceeds the hard limit".to_string());
+        }
+        Ok((name.to_string(), Self { soft, hard }))
+    }
+}

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use gantry_diagnostics::suggest::{did_you_mean, nearest};
 use gantry_image_spec::Platform;
 use gantry_model::ImageReference;
+use gantry_model::spec::{BuildCache, BuildSpec};
 
 use crate::ast::{CheckOptions, Dockerfile};
 use crate::config::Config;
@@ -272,6 +273,27 @@ impl Graph {
     #[must_use]
     pub fn stage(&self, id: StageId) -> &Stage {
         &self.stages[id.0 as usize]
+    }
+
+    /// Returns the registries of the base images, and of the image contexts and caches in `spec`.
+    #[must_use]
+    pub fn registries(&self, spec: &BuildSpec) -> BTreeSet<String> {
+        let mut images: Vec<ImageReference> = Vec::new();
+        for stage in self.needed.iter().map(|id| self.stage(*id)) {
+            if let Base::Image(image) = &stage.base {
+                images.push(image.clone());
+            }
+            for source in &stage.sources {
+                if let Source::Image(image) = source {
+                    images.push(image.clone());
+                }
+            }
+        }
+        let contexts = spec.additional_contexts.values();
+        images.extend(contexts.filter_map(|context| context.strip_prefix("docker-image://")?.parse().ok()));
+        let caches = spec.cache_from.iter().chain(&spec.cache_to);
+        images.extend(caches.filter_map(|cache| cache.parse::<BuildCache>().ok()?.reference()?.parse().ok()));
+        images.iter().map(|image| image.registry().to_string()).collect()
     }
 
     /// Suggests a stage whose name is similar to that of a nonexistent image.

@@ -324,20 +324,8 @@ fn host(text: &str) -> Result<(String, String), ApiError> {
 }
 
 fn ulimit(text: &str) -> Result<(String, Ulimit), ApiError> {
-    let invalid = || invalid_option("--ulimit", text, "--ulimit nofile=1024:4096; -1 is unlimited");
-    let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
-    let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    let number = |part: &str| {
-        part.parse::<i64>()
-            .ok()
-            .filter(|limit| *limit >= -1)
-            .ok_or_else(invalid)
-    };
-    let limit = Ulimit {
-        soft: number(soft)?,
-        hard: number(hard)?,
-    };
-    Ok((name.to_string(), limit))
+    Ulimit::parse_named(text)
+        .map_err(|_| invalid_option("--ulimit", text, "--ulimit nofile=1024:4096; -1 is unlimited"))
 }
 
 fn allow(spec: &mut BuildSpec, entitlements: &[String]) -> Result<(), ApiError> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use gantry_dockerfile::{Base, Diagnostic, Graph, IgnoreRules, PlanOptions, Platform, Source, Span};
+use gantry_dockerfile::{Diagnostic, Graph, IgnoreRules, PlanOptions, Platform, Span};
 use gantry_model::build::BuildResult;
 use gantry_model::spec::BuildSpec;
 use gantry_model::{ApiError, Cause};
@@ -28,7 +28,7 @@ pub struct DockerfileSource {
 
 /// The result of planning on the client.
 pub struct LocalPlan {
-    /// Registries of base images.
+    /// Registries of base images and caches.
     pub registries: BTreeSet<String>,
 }
 
@@ -103,7 +103,7 @@ pub fn plan(text: &DockerfileSource, spec: &BuildSpec, contexts: &Contexts) -> R
         output::warn(&format!("--build-arg {name} is not used by any ARG in the Dockerfile"));
     }
     Ok(LocalPlan {
-        registries: registries(&graph),
+        registries: graph.registries(spec),
     })
 }
 
@@ -138,20 +138,12 @@ pub fn check(text: &DockerfileSource, spec: &BuildSpec, contexts: &Contexts) -> 
 
 fn options(text: &DockerfileSource, spec: &BuildSpec, contexts: &Contexts) -> Result<PlanOptions, ApiError> {
     // Use this machine's architecture as a stand-in. The node plans again with its own.
-    let mut options = PlanOptions::new(Platform::new("linux", std::env::consts::ARCH, ""));
-    options.target.clone_from(&spec.target);
-    let value = |name: &String, value: &Option<String>| value.clone().or_else(|| std::env::var(name).ok());
-    let args = spec
-        .args
-        .iter()
-        .filter_map(|(name, given)| Some((name.clone(), value(name, given)?)));
-    options.build_args = args.collect();
-    options.named_contexts = spec
-        .additional_contexts
-        .keys()
-        .cloned()
-        .chain(contexts.additional_names())
-        .collect();
+    let mut options = PlanOptions::for_spec(spec);
+    for (name, _) in spec.args.iter().filter(|(_, value)| value.is_none()) {
+        let value = std::env::var(name).ok();
+        options.build_args.extend(value.map(|value| (name.clone(), value)));
+    }
+    options.named_contexts.extend(contexts.additional_names());
     options.ignore = Some(text.ignore.clone());
     if let Some(platform) = spec.platforms.first() {
         let platform: Result<Platform, _> = platform.parse();
@@ -159,21 +151,6 @@ fn options(text: &DockerfileSource, spec: &BuildSpec, contexts: &Contexts) -> Re
         options.target_platform = Some(platform.map_err(invalid)?);
     }
     Ok(options)
-}
-
-fn registries(graph: &Graph) -> BTreeSet<String> {
-    let mut registries = BTreeSet::new();
-    for stage in graph.needed.iter().map(|id| graph.stage(*id)) {
-        if let Base::Image(image) = &stage.base {
-            registries.insert(image.registry().to_string());
-        }
-        for source in &stage.sources {
-            if let Source::Image(image) = source {
-                registries.insert(image.registry().to_string());
-            }
-        }
-    }
-    registries
 }
 
 /// Returns the build result, or prints the failed step with its Dockerfile line.

@@ -108,13 +108,8 @@ async fn request(
         hosts.insert(reference.registry().to_string());
     }
     for cache in spec.cache_from.iter().chain(&spec.cache_to) {
-        let cache: BuildCache = cache.parse().map_err(|error: gantry_model::spec::BuildCacheError| {
-            ApiError::invalid("build cache", error.to_string())
-        })?;
-        let reference = cache
-            .reference()
-            .and_then(|reference| reference.parse::<ImageReference>().ok());
-        hosts.extend(reference.map(|reference| reference.registry().to_string()));
+        let cache = cache.parse::<BuildCache>();
+        cache.map_err(|error| ApiError::invalid("build cache", error.to_string()))?;
     }
     Ok(BuildRequest {
         spec,

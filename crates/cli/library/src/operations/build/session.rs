@@ -12,10 +12,10 @@ use gantry_env::{Env, System};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult};
 use gantry_model::spec::BuildSecret;
 use gantry_model::{ApiError, DurationMs};
-use gantry_proto::Convert;
+use gantry_proto::{Convert, context_messages};
 use gantry_proto::api::build_input::Input;
 use gantry_proto::api::build_output::Output;
-use gantry_proto::api::{BuildInput, BuildOutput, ContextEntries, FileChunk, SecretReply};
+use gantry_proto::api::{BuildInput, BuildOutput, FileChunk, SecretReply};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -35,9 +35,6 @@ const INPUTS_MAX: usize = 16;
 
 /// Maximum file bytes per message.
 const CHUNK_BYTES: usize = 1 << 20;
-
-/// Maximum context entries per message: a few megabytes of JSON, below the message size limit.
-const ENTRIES_PER_MESSAGE: usize = 10_000;
 
 /// Maximum number of queued content requests.
 const REQUESTS_MAX: usize = 1024;
@@ -261,18 +258,8 @@ fn send_all(
     }
     let ContextListing { entries, files } = walk()?;
     for (context, entries) in &entries {
-        let chunk_count = entries.len().div_ceil(ENTRIES_PER_MESSAGE).max(1);
-        for part in 0..chunk_count {
-            let end = entries.len().min((part + 1) * ENTRIES_PER_MESSAGE);
-            let batch = &entries[part * ENTRIES_PER_MESSAGE..end];
-            let message = ContextEntries {
-                context: context.clone(),
-                entries: batch.iter().map(Convert::to_proto).collect(),
-                last: part + 1 == chunk_count,
-            };
-            if !send(Input::Entries(message)) {
-                return Ok(());
-            }
+        if !context_messages(context, entries).all(|message| send(Input::Entries(message))) {
+            return Ok(());
         }
     }
     while let Some(digests) = requests.blocking_recv() {

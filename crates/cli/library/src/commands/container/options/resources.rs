@@ -294,23 +294,5 @@ fn oom_score(score: i32) -> Result<i32, ApiError> {
 
 fn ulimit(text: &str) -> Result<(String, Ulimit), ApiError> {
     let hint = "use NAME=SOFT or NAME=SOFT:HARD, such as nofile=1024:4096; -1 is unlimited";
-    let to_error = |reason: String| invalid("--ulimit", text, reason, hint);
-    let (name, limits) = text
-        .split_once('=')
-        .ok_or_else(|| to_error("missing value".to_string()))?;
-    let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    let number = |part: &str| match part {
-        "unlimited" => Ok(-1),
-        part => part
-            .parse::<i64>()
-            .ok()
-            .filter(|value| *value >= -1)
-            .ok_or_else(|| to_error(format!("invalid limit '{part}'"))),
-    };
-    let soft = number(soft)?;
-    let hard = number(hard)?;
-    if hard != -1 && (soft == -1 || soft > hard) {
-        return Err(to_error("the soft limit exceeds the hard limit".to_string()));
-    }
-    Ok((name.to_string(), Ulimit { soft, hard }))
+    Ulimit::parse_named(text).map_err(|reason| invalid("--ulimit", text, reason, hint))
 }

@@ -112,7 +112,8 @@ impl BaseImages for BaseImageProvider {
     }
 
     fn ensure(&self, wanted: &BaseImageRequest<'_>, progress: &dyn Fn(&str, u64, u64)) -> Result<Digest, ApiError> {
-        if let Some(digest) = self.find_local(wanted).filter(|_| !wanted.fresh) {
+        let may_be_stale = wanted.fresh && wanted.reference.digest().is_none();
+        if let Some(digest) = self.find_local(wanted).filter(|_| !may_be_stale) {
             return Ok(digest);
         }
         if let Some(digest) = self.fetch_from_cluster(wanted)? {
@@ -199,6 +200,10 @@ impl NetworkAttachment for Namespace {
 
     fn addresses(&self) -> Vec<IpAddr> {
         vec![IpAddr::V4(self.attachment.address)]
+    }
+
+    fn gateway(&self) -> Option<IpAddr> {
+        Some(self.attachment.gateway.into())
     }
 
     fn resolv_conf(&self) -> Vec<u8> {

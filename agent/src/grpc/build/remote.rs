@@ -16,8 +16,8 @@ use gantry_model::build::{BuildEvent, BuildRequest, ContextEntry};
 use gantry_model::{ApiError, Digest};
 use gantry_proto::Convert;
 use gantry_proto::api::{
-    BuildInput, BuildOutput, CachePart, ContextEntries, FileChunk, NeedFiles, SecretReply, SshData, build_input,
-    build_output,
+    BuildInput, BuildOutput, CachePart, ContextEntries, FileChunk, NeedContext, NeedFiles, SecretReply, SshData,
+    build_input, build_output,
 };
 use gantry_rpc::task;
 use tokio::sync::mpsc;
@@ -42,7 +42,6 @@ pub(super) struct RemoteClient {
     output: Output,
     contents: Arc<Contents>,
     cancel: Cancel,
-    secrets: BTreeSet<String>,
     ssh: BTreeSet<String>,
     connections: AtomicU32,
     /// The next ID for the agent's own steps. These count down, while the executor's count up from 0.
@@ -55,6 +54,8 @@ pub(super) struct RemoteClient {
 struct Inbox {
     entries: BTreeMap<String, Vec<ContextEntry>>,
     complete: BTreeSet<String>,
+    /// Contexts that the client has been asked to list.
+    requested: BTreeSet<String>,
     /// Files that were requested but not yet received.
     awaited: BTreeSet<Digest>,
     arriving: BTreeMap<Digest, Incoming>,
@@ -70,7 +71,6 @@ impl RemoteClient {
             output,
             contents,
             cancel,
-            secrets: request.spec.secrets.iter().map(|secret| secret.id.clone()).collect(),
             ssh: super::ssh_ids(request),
             connections: AtomicU32::new(0),
             steps: AtomicU32::new(u32::MAX),
@@ -255,7 +255,17 @@ impl Client for RemoteClient {
         let _ = self.send_blocking(build_output::Output::Event(event.to_proto()));
     }
 
-    fn entries(&self, context: &str) -> Result<Vec<ContextEntry>, ApiError> {
+    fn entries(&self, context: &str, paths: &[String]) -> Result<Vec<ContextEntry>, ApiError> {
+        let is_unlisted = {
+            let mut inbox = self.inbox();
+            !inbox.entries.contains_key(context) && inbox.requested.insert(context.to_string())
+        };
+        if is_unlisted {
+            self.send_blocking(build_output::Output::NeedContext(NeedContext {
+                context: context.to_string(),
+                paths: paths.to_vec(),
+            }))?;
+        }
         self.wait(|inbox| {
             let is_complete = inbox.complete.contains(context);
             is_complete.then(|| inbox.entries.get(context).cloned().unwrap_or_default())
@@ -281,9 +291,6 @@ impl Client for RemoteClient {
     }
 
     fn secret(&self, id: &str) -> Result<Option<Vec<u8>>, ApiError> {
-        if !self.secrets.contains(id) {
-            return Ok(None);
-        }
         self.send_blocking(build_output::Output::NeedSecret(id.to_string()))?;
         self.wait(|inbox| inbox.secrets.get(id).cloned())
     }

@@ -1,11 +1,11 @@
 //! Runs a build: plans it, loads base images, executes stages concurrently and exports the image.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_dockerfile::{
-    Base, Config, Diagnostic, Graph, History, Inherited, Operation, PlanOptions, Platform, ResolvedStage, Source,
-    Stage, StageId, parse, plan,
+    Base, Config, Diagnostic, Graph, History, Inherited, Input, Mount, Operation, PlanOptions, Platform, ResolvedStage,
+    Source, Stage, StageId, parse, plan,
 };
 use gantry_image_store::{HistoryEntry, UpperLayer, rfc3339};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult, MAIN_CONTEXT};
@@ -218,7 +218,42 @@ fn resolve(work: &BuildJob<'_>) -> std::result::Result<BTreeMap<StageId, Announc
     for stage in stages.values_mut() {
         announce(work, stage);
     }
+    work.reads.get_or_init(|| reads(work, &stages));
     Ok(stages)
+}
+
+/// Returns the paths and patterns that the stages read, each with its source.
+fn reads(work: &BuildJob<'_>, stages: &BTreeMap<StageId, AnnouncedStage>) -> BTreeSet<(Source, String)> {
+    let mut reads = BTreeSet::new();
+    for (id, stage) in stages {
+        if let Base::Context { name, .. } = &work.graph.stage(*id).base {
+            reads.insert((Source::Named(name.clone()), "/".to_string()));
+        }
+        for step in &stage.resolved.steps {
+            for input in step.operation.inputs() {
+                if let Input::Files {
+                    from, pattern: path, ..
+                }
+                | Input::Tree { from, path } = input
+                {
+                    reads.insert((from.clone(), path.to_string()));
+                }
+            }
+            // The initial content of a cache mount is no input, because it does not affect the cache key.
+            let Operation::Run(run) = &step.operation else { continue };
+            for mount in &run.mounts {
+                if let Mount::Cache {
+                    from: Some(from),
+                    source,
+                    ..
+                } = mount
+                {
+                    reads.insert((from.clone(), source.clone()));
+                }
+            }
+        }
+    }
+    reads
 }
 
 fn announce(work: &BuildJob<'_>, stage: &mut AnnouncedStage) {

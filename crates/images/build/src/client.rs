@@ -15,11 +15,11 @@ pub trait Client: Send + Sync {
     /// Reports a progress event.
     fn event(&self, event: BuildEvent);
 
-    /// Waits for and returns the entries of a context.
+    /// Waits for and returns the entries of a context. The client may omit those outside `paths`, unless that is empty.
     ///
     /// # Errors
     /// Returns an error if the client disconnected or has no such context.
-    fn entries(&self, context: &str) -> Result<Vec<ContextEntry>, ApiError>;
+    fn entries(&self, context: &str, paths: &[String]) -> Result<Vec<ContextEntry>, ApiError>;
 
     /// Requests file contents and waits until all are in [`crate::Contents`].
     ///
@@ -118,6 +118,11 @@ pub trait NetworkAttachment: Send + Debug {
 
     /// Its addresses.
     fn addresses(&self) -> Vec<IpAddr>;
+
+    /// The node's address as seen from the namespace, if it has one.
+    fn gateway(&self) -> Option<IpAddr> {
+        None
+    }
 
     /// The content of `/etc/resolv.conf` in the namespace.
     fn resolv_conf(&self) -> Vec<u8>;

@@ -34,7 +34,7 @@ pub(crate) struct Layout<'a> {
 impl<'a> Layout<'a> {
     /// Opens the layout announced as the given context.
     pub(crate) fn open(builder: &'a Builder, client: &'a dyn Client, lease: &'a Lease, context: &str) -> Result<Self> {
-        let entries = client.entries(context)?;
+        let entries = client.entries(context, &[])?;
         Ok(Self {
             tree: ContextTree::new(context, entries, Arc::clone(&builder.contents))?,
             client,

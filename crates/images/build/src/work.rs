@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use gantry_dockerfile::{Graph, Key, Platform, Source, StageId};
 use gantry_image_store::{ConfigDocument, GcNode, Lease, Workspace};
@@ -23,6 +23,9 @@ use crate::error::{BuildError, Result};
 use crate::layout::{self, Layout};
 use crate::overlay::{Layers, View};
 use crate::tree::{ContextTree, RootTree, SourceMatch, Tree, resolve};
+
+/// Maximum number of paths that a request for a context names.
+const PATHS_MAX: usize = 500;
 
 /// The chain ID of a stage's or image's top layer; `None` for an empty tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +84,8 @@ pub(crate) struct BuildJob<'a> {
     changed: Condvar,
     /// The step that reports the context transfer; taken by the first caller.
     pub(crate) context_step: Mutex<Option<u32>>,
+    /// The paths and patterns that the steps read from each source; set before the first step starts.
+    pub(crate) reads: OnceLock<BTreeSet<(Source, String)>>,
 }
 
 impl<'a> BuildJob<'a> {
@@ -111,6 +116,7 @@ impl<'a> BuildJob<'a> {
             finished: Mutex::default(),
             changed: Condvar::new(),
             context_step: Mutex::default(),
+            reads: OnceLock::new(),
         }
     }
 
@@ -361,13 +367,30 @@ impl<'a> BuildJob<'a> {
         if let Some(step) = step {
             self.started(step);
         }
-        let entries = self.client.entries(name)?;
+        let entries = self.client.entries(name, &self.paths_read(name))?;
         let tree = Arc::new(ContextTree::new(name, entries, Arc::clone(&self.builder.contents))?);
         if let Some(step) = step {
             self.done(step, false);
         }
         contexts.insert(name.to_string(), Arc::clone(&tree));
         Ok(tree)
+    }
+
+    /// Returns the paths that the build reads from a context, or none if it may need all of it.
+    fn paths_read(&self, context: &str) -> Vec<String> {
+        let source = match context {
+            "" => Source::Context,
+            name => Source::Named(name.to_string()),
+        };
+        let reads = self.reads.get().into_iter().flatten();
+        let paths = reads.filter(|(from, _)| *from == source);
+        let paths: Vec<String> = paths.map(|(_, path)| path.trim_matches('/').to_string()).collect();
+        let is_whole = |path: &String| matches!(path.as_str(), "" | ".") || path.contains("..") || path.contains("**");
+        // A context is listed once for all platforms, which may read different paths.
+        if self.request.spec.platforms.len() > 1 || paths.len() > PATHS_MAX || paths.iter().any(is_whole) {
+            return Vec::new();
+        }
+        paths
     }
 
     /// Fetches the missing contents under the given paths from the client.

@@ -19,9 +19,9 @@ use gantry_image_spec::digest_of;
 use gantry_model::{Digest, Timestamp};
 use sha2::{Digest as _, Sha256};
 
-use gantry_archive::compression::Compression;
 use crate::error::{ImageError, Result};
 use crate::limits::DOCUMENT_BYTES_MAX;
+use gantry_archive::compression::Compression;
 
 /// Unpacked layers contain set-user-ID programs, which must be inaccessible to users of the host.
 const STORE_MODE: u32 = 0o700;

@@ -16,13 +16,13 @@ use gantry_image_spec::HashingWriter;
 use gantry_model::{ByteSize, Digest, Timestamp};
 
 use crate::blobs::{StageWriter, create_layer_dir};
-use gantry_archive::compression::Compression;
 use crate::diff::{DiffMode, write_layer};
 use crate::error::{ImageError, Result};
 use crate::gzip::GzipWriter;
 use crate::layer_record::{LayerRecord, chain_id};
 use crate::lease::{GcNode, Lease};
 use crate::store::Store;
+use gantry_archive::compression::Compression;
 
 /// The gzip level. With zlib on Debian's `/usr/bin`, level 6 takes 2.8 times as long for 10 % less output, and the user
 /// is waiting.

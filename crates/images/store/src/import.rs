@@ -9,12 +9,12 @@ use gantry_model::{ImageReference, Timestamp};
 
 use crate::batch::{Batch, NewImage};
 use crate::blobs::{StagedBlob, read_source};
-use gantry_archive::compression::{decompress, to_storable};
 use crate::config::ImportOptions;
 use crate::document::{Manifest, to_json};
 use crate::error::{ImageError, Result};
 use crate::limits::Limits;
 use crate::store::{ImageInfo, Store};
+use gantry_archive::compression::{decompress, to_storable};
 
 use gantry_model::Digest;
 

@@ -17,7 +17,6 @@ use gantry_image_spec::Descriptor;
 use gantry_model::Digest;
 
 use crate::blobs::{check_digest, create_layer_dir};
-use gantry_archive::compression::decompress;
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedGuard;
@@ -26,6 +25,7 @@ use crate::limits::Limits;
 use crate::pipeline::{channel, pump};
 use crate::store::{Store, lookup};
 use crate::unpack::unpack_layer;
+use gantry_archive::compression::decompress;
 
 /// Maximum number of layers unpacked in parallel. More threads than CPUs help only while some wait for the disk.
 const PARALLEL_LAYERS_MAX: usize = 4;

@@ -14,12 +14,12 @@ use serde::Deserialize;
 
 use crate::batch::{Batch, NewImage};
 use crate::blobs::{StagedBlob, check_digest};
-use gantry_archive::compression::{Compression, decompress, to_storable};
 use crate::config::ImageConfig;
 use crate::document::{Document, Index, Manifest, invalid, json, to_json};
 use crate::error::{ImageError, Result};
 use crate::limits::{DOCUMENT_BYTES_MAX, INDEX_DEPTH_MAX, Limits};
 use crate::store::{ImageInfo, Store};
+use gantry_archive::compression::{Compression, decompress, to_storable};
 
 const WHAT: &str = "the image archive";
 /// The annotation in which containerd and Docker 25 and later store the full reference.

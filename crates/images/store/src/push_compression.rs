@@ -9,12 +9,12 @@ use gantry_model::Digest;
 
 use crate::attestation::REFERENCE_DIGEST;
 use crate::commit::GZIP_LEVEL;
-use gantry_archive::compression::Compression;
 use crate::document::{Document, to_json};
 use crate::error::{ImageError, Result};
 use crate::gzip::GzipWriter;
 use crate::lease::{GcNode, Lease};
 use crate::store::{CompressedBlobs, Store};
+use gantry_archive::compression::Compression;
 
 /// The media type suffix of an uncompressed layer, in both OCI and Docker formats.
 const PLAIN: &str = ".tar";

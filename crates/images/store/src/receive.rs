@@ -12,7 +12,6 @@ use std::time::Duration;
 use gantry_image_spec::Descriptor;
 use gantry_model::Digest;
 
-use gantry_archive::compression::decompress;
 use crate::config::ImageConfig;
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};
@@ -21,6 +20,7 @@ use crate::layers::{LayerPlan, plan};
 use crate::lease::{GcNode, Lease};
 use crate::pipeline::{channel, pump};
 use crate::store::Store;
+use gantry_archive::compression::decompress;
 
 /// How long a transfer waits for another of the same blob before it receives a copy of its own. Any registry can list any blob, and
 /// send it as slowly as it likes.

@@ -13,12 +13,12 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::blobs::StagedBlob;
-use gantry_archive::compression::{Compression, decompress};
 use crate::document::{Index, Manifest, to_json};
 use crate::error::{ImageError, Result};
 use crate::load::{ANNOTATION_NAME, ANNOTATION_REF};
 use crate::manifests::ManifestInfo;
 use crate::store::{Selector, Store, select};
+use gantry_archive::compression::{Compression, decompress};
 
 const WHAT: &str = "the image archive";
 

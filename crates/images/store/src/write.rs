@@ -12,11 +12,11 @@ use serde_json::Value;
 use crate::attestation;
 use crate::batch::{Batch, NewImage};
 use crate::commit::LayerCompression;
-use gantry_archive::compression::Compression;
 use crate::document::{Index, Manifest, invalid, to_json};
 use crate::error::{ImageError, Result};
 use crate::lease::{GcNode, Lease};
 use crate::store::{ImageInfo, Store};
+use gantry_archive::compression::Compression;
 
 /// The family of media types that a manifest uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

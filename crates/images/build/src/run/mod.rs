@@ -133,6 +133,11 @@ fn network(
 fn host_files(work: &BuildJob<'_>, hostname: &str, attached: Option<&dyn NetworkAttachment>) -> Result<Vec<HostFile>> {
     let mut extra = Vec::new();
     for (name, address) in &work.request.spec.extra_hosts {
+        if address == "host-gateway" {
+            let gateway = attached.and_then(NetworkAttachment::gateway);
+            extra.push((name.clone(), gateway.unwrap_or(IpAddr::from([127, 0, 0, 1]))));
+            continue;
+        }
         let address: IpAddr = address.parse().map_err(|_| {
             BuildError::rejected(
                 format!("invalid IP address {address:?} for host {name:?}"),

@@ -180,7 +180,7 @@ impl Client for TestClient {
         self.recording.lock().expect("lock").events.push(event);
     }
 
-    fn entries(&self, context: &str) -> Result<Vec<ContextEntry>, ApiError> {
+    fn entries(&self, context: &str, _paths: &[String]) -> Result<Vec<ContextEntry>, ApiError> {
         let missing = || ApiError::not_found(format!("context {context}"), "was not provided");
         let root = self.contexts.get(context).ok_or_else(missing)?;
         let mut entries = Vec::new();

@@ -12,10 +12,10 @@ use gantry_env::{Env, System};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult};
 use gantry_model::spec::BuildSecret;
 use gantry_model::{ApiError, DurationMs};
-use gantry_proto::{Convert, context_messages};
 use gantry_proto::api::build_input::Input;
 use gantry_proto::api::build_output::Output;
 use gantry_proto::api::{BuildInput, BuildOutput, FileChunk, SecretReply};
+use gantry_proto::{Convert, context_messages};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -178,6 +178,8 @@ impl Session {
     async fn apply(&mut self, output: Output) -> Result<(), Failure> {
         match output {
             Output::Event(event) => self.progress.apply(BuildEvent::from_proto(event)?, System.monotonic()),
+            // The contexts are listed without waiting for a request.
+            Output::NeedContext(_) => {}
             Output::NeedFiles(files) => {
                 // A closed channel means that the call has ended with its own error.
                 let _ = self.file_requests.send(files.digests).await;

@@ -1,0 +1,81 @@
+//! The gRPC API as one caller, and the containers that this caller sees.
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use gantry_model::Name;
+use gantry_proto::api::engine_client::EngineClient;
+use gantry_rpc::REPLY_BYTES_MAX;
+
+/// What a client sees as its containers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// The standalone containers of one node.
+    Node,
+    /// The replicas of a namespace, on all nodes.
+    Namespace(Name),
+}
+
+/// What requests are translated for. Clones share the channel.
+#[derive(Clone)]
+pub struct Backend {
+    pub(crate) scope: Scope,
+    pub(crate) channel: Channel,
+    /// Equal for all connections of one caller to one node, and different for any other in this process.
+    pub(crate) caller: Arc<str>,
+    /// Where build contexts are kept in unnamed files. Without it, there are no builds.
+    pub(crate) spool_dir: Option<Arc<Path>>,
+}
+
+/// The transport of gRPC clients, in this process or to a server.
+#[derive(Clone)]
+pub(crate) struct Channel(Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>);
+
+impl Backend {
+    /// Creates a backend that makes gRPC calls through `call`. That function adds the caller's credential and selects the node, and
+    /// reports a transport error as a response with a gRPC status.
+    pub fn new(scope: Scope, call: impl Fn(Request) -> BoxFuture<'static, Response> + Send + Sync + 'static) -> Self {
+        Self {
+            scope,
+            channel: Channel(Arc::new(call)),
+            caller: Arc::default(),
+            spool_dir: None,
+        }
+    }
+
+    /// Allows builds. `caller` identifies the caller and the node, because a build spans several connections.
+    #[must_use]
+    pub fn with_builds(self, caller: &str, spool_dir: &Path) -> Self {
+        Self {
+            caller: caller.into(),
+            spool_dir: Some(spool_dir.into()),
+            ..self
+        }
+    }
+
+    /// Returns a client of the node's engine.
+    pub(crate) fn engine(&self) -> EngineClient<Channel> {
+        EngineClient::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+}
+
+impl tower::Service<Request<tonic::body::Body>> for Channel {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<tonic::body::Body>) -> Self::Future {
+        (self.0)(request.map(Body::new)).map(Ok).boxed()
+    }
+}

@@ -1,0 +1,5 @@
+//! Builds.
+
+use crate::endpoint::Endpoint;
+
+pub(crate) const ENDPOINTS: &[Endpoint] = &[];

@@ -1,0 +1,5 @@
+//! Images.
+
+use crate::endpoint::Endpoint;
+
+pub(crate) const ENDPOINTS: &[Endpoint] = &[];

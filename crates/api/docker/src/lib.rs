@@ -1,0 +1,31 @@
+//! Translates the Docker Engine API into calls of Gantry's gRPC API. See `docs/design/docker.md`.
+//!
+//! [`handle`] responds to one request, and [`serve`] to those on a Unix socket. Both call a [`Backend`], which has the caller's identity.
+//!
+//! **Invariant:** this crate authorizes nothing and stores nothing. Permissions, limits and the audit log are those of the gRPC calls.
+//! **Invariant:** a query string is never logged, because some clients repeat a container's environment in it.
+
+mod backend;
+mod build;
+pub mod containers;
+mod endpoint;
+mod error;
+mod hijack;
+mod images;
+mod json;
+mod networks;
+mod query;
+mod request;
+mod response;
+mod router;
+mod scoped;
+mod socket;
+mod streams;
+mod system;
+#[cfg(test)]
+mod testing;
+mod volumes;
+
+pub use backend::{Backend, Scope};
+pub use router::handle;
+pub use socket::serve;

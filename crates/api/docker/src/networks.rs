@@ -1,0 +1,5 @@
+//! Networks.
+
+use crate::endpoint::Endpoint;
+
+pub(crate) const ENDPOINTS: &[Endpoint] = &[];

@@ -1,0 +1,5 @@
+//! The replicas and services of a namespace.
+
+use crate::endpoint::Endpoint;
+
+pub(crate) const ENDPOINTS: &[Endpoint] = &[];

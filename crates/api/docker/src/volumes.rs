@@ -1,0 +1,5 @@
+//! Volumes.
+
+use crate::endpoint::Endpoint;
+
+pub(crate) const ENDPOINTS: &[Endpoint] = &[];

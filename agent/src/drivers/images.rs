@@ -269,11 +269,22 @@ impl NodeImages {
         let (info, _) = self.store.manifest(digest).ok()?;
         let facts = ManifestMetadata {
             volumes: self.declared_volumes(digest),
+            exposed_ports: self.exposed_ports(digest),
             ..facts_of(info)
         };
         let facts: api::ManifestMetadata = facts.to_proto();
         self.all_facts().insert(digest, facts.clone());
         Some(facts)
+    }
+
+    /// The lowest ports that an image declares with `EXPOSE`, among which a proxy chooses.
+    fn exposed_ports(&self, digest: Digest) -> Vec<String> {
+        let ports = self.store.config(digest).map(|config| config.exposed_ports);
+        let mut ports = Vec::from_iter(ports.unwrap_or_default());
+        // Shorter numbers are lower.
+        ports.sort_by_key(String::len);
+        let lowest = ports.iter().take(gantry_model::limits::IMAGE_PORTS_MAX);
+        lowest.map(|port| truncate_identifier(port)).collect()
     }
 
     /// The paths that an image declares with `VOLUME`, bounded because they are replicated. The leader only needs to know whether
@@ -441,6 +452,7 @@ fn facts_of(info: ManifestInfo) -> ManifestMetadata {
         kind: info.kind,
         blobs: blobs.collect(),
         volumes: Vec::new(),
+        exposed_ports: Vec::new(),
         manifests: manifests.into_iter().collect(),
         subject: info.subject.map(|subject| subject.digest),
         artifact_type: info.artifact_type.as_deref().map(truncate_identifier),

@@ -68,12 +68,13 @@ impl Usage {
 
 fn size(image: &ImageRecord) -> usize {
     let manifest = &image.manifest;
-    let volumes: usize = manifest
+    let declared: usize = manifest
         .volumes
         .iter()
-        .map(|path| size_of::<String>() + path.len())
+        .chain(&manifest.exposed_ports)
+        .map(|text| size_of::<String>() + text.len())
         .sum();
-    RECORD_BYTES + volumes + REFERENCE_BYTES * (manifest.blobs.len() + manifest.manifests.len())
+    RECORD_BYTES + declared + REFERENCE_BYTES * (manifest.blobs.len() + manifest.manifests.len())
 }
 
 /// The usage of one node while a transaction is being decided.

@@ -116,6 +116,8 @@ pub const MANIFEST_REFERENCES_MAX: usize = 3000;
 pub const IMAGE_VOLUMES_MAX: usize = 1024;
 /// Length of those paths together, in bytes.
 pub const IMAGE_VOLUMES_BYTES_MAX: usize = 64 << 10;
+/// `EXPOSE` ports in an agent's description of one image.
+pub const IMAGE_PORTS_MAX: usize = 32;
 
 const _: () = assert!(ARGUMENT_BYTES_MAX < STRING_BYTES_MAX && STRING_BYTES_MAX < SPEC_BYTES_MAX);
 const _: () =

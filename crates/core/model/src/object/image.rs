@@ -45,6 +45,9 @@ pub struct ManifestMetadata {
     /// The paths that its configuration declares with `VOLUME`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// The ports that its configuration declares with `EXPOSE`, such as `80/tcp`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exposed_ports: Vec<String>,
     /// The manifests that an index lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub manifests: Vec<Digest>,

@@ -6,7 +6,7 @@ use super::Violations;
 use super::field::{Field, collect};
 use crate::floating_pool::FLOATING_ADDRESSES_MAX;
 use crate::limits::{
-    CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX,
+    CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_PORTS_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX,
     LABELS_MAX, MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
     TOKEN_LIFETIME_MIN,
 };
@@ -160,6 +160,10 @@ impl ImageRecord {
             at.key("volumes").count(manifest.volumes.len(), IMAGE_VOLUMES_MAX);
             let bytes = manifest.volumes.iter().map(String::len).sum();
             at.key("volumes").length(bytes, IMAGE_VOLUMES_BYTES_MAX);
+            at.key("exposed_ports").count(manifest.exposed_ports.len(), IMAGE_PORTS_MAX);
+            for port in &manifest.exposed_ports {
+                at.key("exposed_ports").length(port.len(), IDENTIFIER_BYTES_MAX);
+            }
             at.count(manifest.blobs.len() + manifest.manifests.len(), MANIFEST_REFERENCES_MAX);
         })
     }

@@ -246,7 +246,7 @@ impl Agent {
             dynamic_info: watch::Sender::new(NodeDynamicInfo {
                 tunnels,
                 volumes: volumes.last_used(),
-                devices: scans::device_names(),
+                devices: drivers::cdi::names(),
                 ..NodeDynamicInfo::default()
             }),
         });

@@ -125,6 +125,7 @@ impl PodTokens {
             let request = IssuePodTokenRequest {
                 replica_id: pod.to_string(),
                 projection: projection.to_proto(),
+                docker_socket: false,
             };
             async move {
                 let mut client = SessionClient::new(channel).with_limits();

@@ -34,7 +34,7 @@ pub struct NodeDynamicInfo {
     pub reclaimed_copies: Vec<String>,
     /// What the node has done for each move that it has a record of.
     pub volume_moves: BTreeMap<MoveId, MoveReport>,
-    /// CDI device names, and the Docker socket.
+    /// CDI device names.
     pub devices: Vec<String>,
     /// The destinations of the machine's own routes.
     pub routed_networks: Vec<Ipv4Net>,

@@ -1,9 +1,7 @@
 //! Keeps the parts of the node's report up to date that change without the agent: devices, routes and shipped files.
 
-use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 
-use gantry_model::spec::DOCKER_SOCKET;
 use tokio::sync::watch;
 
 use crate::drivers::cdi;
@@ -13,21 +11,12 @@ use crate::limits::{DEVICES_POLL_INTERVAL, DISK_POLL_INTERVAL, ROUTES_POLL_INTER
 use crate::node::context::Shared;
 use crate::node::report::NodeDynamicInfo;
 
-/// Returns the CDI device names, and the Docker socket if the node has one.
-pub(crate) fn device_names() -> Vec<String> {
-    let mut names = cdi::names();
-    if std::fs::metadata(DOCKER_SOCKET).is_ok_and(|found| found.file_type().is_socket()) {
-        names.push(DOCKER_SOCKET.to_string());
-    }
-    names
-}
-
 /// Keeps the device list up to date, since a vendor's toolkit may write CDI specs after the agent has started. Never
 /// returns.
 pub(crate) async fn monitor_devices(dynamic_info: &watch::Sender<NodeDynamicInfo>) {
     loop {
         tokio::time::sleep(DEVICES_POLL_INTERVAL.to_std()).await;
-        let devices = blocking(device_names).await;
+        let devices = blocking(cdi::names).await;
         dynamic_info.send_if_modified(|dynamic_info| {
             std::mem::replace(&mut dynamic_info.devices, devices) != dynamic_info.devices
         });

@@ -165,7 +165,7 @@ impl Layer {
             auditor.describe(&method.rule.requirement());
         }
         let (credential, identity) = self.identify(caller, request.headers(), auditor).await?;
-        if matches!(credential, Credential::Account(_)) {
+        if matches!(credential, Credential::Account(_)) && identity.principal.docker_socket_namespace().is_none() {
             return Err(denied(&identity, "service accounts can only use the Kubernetes API"));
         }
         let method = method.ok_or_else(|| unknown_method(&identity))?;

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use gantry_auth::resource::{
     BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, KEYS, METRICS, NODES, NODES_PROXY,
-    NOTIFICATIONS, REGISTRY_TOKENS, SERVERS,
+    NOTIFICATIONS, REGISTRY_TOKENS, REPLICAS, SERVERS,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 use gantry_auth::{Attributes, Scope};
@@ -140,6 +140,8 @@ fn cluster(name: &str) -> Option<Method> {
         "ListProjectDirectories" => read(requests::list_project_directories),
         "ListEvents" => read(requests::list_events),
         "WatchEvents" => stream(by_request(requests::watch_events), Audit::Read),
+        // Its handler omits the other namespaces.
+        "WatchWorkloads" => stream(Rule::Fixed(WATCH, REPLICAS, Scope::Shared), Audit::Read),
         "ListImages" => unary(Rule::Fixed(LIST, IMAGES, Scope::Shared), Audit::Read),
         "ListTokens" => cluster_list(JOIN_TOKENS),
         "ListRegistryTokens" => cluster_list(REGISTRY_TOKENS),

@@ -1,4 +1,4 @@
-//! The watches of endpoints through the Kubernetes API: those that are open on this server, and what it knows of the whole cluster.
+//! The watches of endpoints through the Kubernetes API and Docker sockets: those that are open on this server, and what it knows of the whole cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

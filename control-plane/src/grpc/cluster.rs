@@ -27,7 +27,7 @@ use crate::context::{Context, Cost};
 use crate::current_call::Call;
 use crate::operations::{
     applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes, plan,
-    releases, services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery,
+    releases, services, settings, suspension, tags, tokens, volume_backups, volume_moves, volume_recovery, workloads,
 };
 use crate::watch_engine::ResponseStream;
 use crate::{identities, lookup};
@@ -80,6 +80,7 @@ fn actor<T>(request: &Request<T>) -> Result<String, Status> {
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     type WatchEventsStream = ResponseStream<api::EventBatch>;
+    type WatchWorkloadsStream = ResponseStream<api::Workloads>;
     type LogsStream = ResponseStream<LogRecord>;
     type ExecStream = ResponseStream<ExecOutput>;
     type PortForwardStream = ResponseStream<api::PortForwardOutput>;
@@ -119,6 +120,13 @@ impl Cluster for ClusterService {
 
     async fn watch_events(&self, request: Request<api::EventsRequest>) -> RpcResult<Self::WatchEventsStream> {
         Ok(Response::new(events::watch(&self.context, request.into_inner())))
+    }
+
+    async fn watch_workloads(
+        &self,
+        request: Request<api::WatchWorkloadsRequest>,
+    ) -> RpcResult<Self::WatchWorkloadsStream> {
+        respond(workloads::watch(&self.context, request.get_ref().mode()).await)
     }
 
     async fn list_images(&self, _: Request<Empty>) -> RpcResult<api::ImageCatalog> {

@@ -10,7 +10,7 @@ use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State, Transa
 use gantry_telemetry::SPAN_TARGET;
 use tracing::Instrument;
 
-use super::editors;
+use super::{editors, workloads};
 use crate::admission::{Extent, TransactionReview};
 use crate::context::{Context, Cost};
 use crate::current_call::Call;
@@ -156,6 +156,8 @@ impl Context {
         Call::check_images(call.as_deref(), state, decision)?;
         if has_host_access {
             policy::raise_levels(state, self.env.as_ref(), decision)?;
+        } else if let Some(call) = &call {
+            workloads::check_docker_sockets(call, state, &decision.transaction)?;
         }
         policy::check_write(state, &mut decision.transaction, has_host_access)?;
         gantry_kube_translate::operations::check_limits(state, &mut decision.transaction)?;

@@ -37,3 +37,4 @@ pub mod version;
 pub mod volume_backups;
 pub mod volume_moves;
 pub mod volume_recovery;
+pub mod workloads;

@@ -1,4 +1,4 @@
-//! Issues the tokens that the pods of a node mount.
+//! Issues the tokens that the pods of a node mount, and those of their Docker sockets.
 //!
 //! **Invariant:** nothing is written, and only a refusal needs a quorum. A token from a stale state is harmless, because its claims are
 //! checked whenever it is used.
@@ -19,9 +19,14 @@ pub(super) async fn issue(
     request: IssuePodTokenRequest,
 ) -> Result<IssuePodTokenReply, ApiError> {
     let replica: ReplicaId = gantry_proto::parse_id("replica_id", &request.replica_id)?;
-    let projection = TokenProjection::from_proto(request.projection).map_err(|error| error.within("projection"))?;
+    let projection = (!request.docker_socket).then(|| TokenProjection::from_proto(request.projection));
+    let projection = projection.transpose().map_err(|error| error.within("projection"))?;
     let issue_from = |state: &State| -> Result<IssuePodTokenReply, ApiError> {
-        let token = accounts::issue_to_pod(state, context.env.now(), node, replica, &projection)?;
+        let now = context.env.now();
+        let token = match &projection {
+            Some(projection) => accounts::issue_to_pod(state, now, node, replica, projection)?,
+            None => accounts::issue_to_docker_socket(state, now, node, replica)?,
+        };
         Ok(IssuePodTokenReply {
             token: token.text,
             renew_after_ms: token.renew_after.0,

@@ -297,7 +297,7 @@ fn resources(table: &mut Table) {
 
 fn reads(table: &mut Table) {
     table.service = "gantry.api.v1.Cluster";
-    table.add_empty("ClusterStatus GetClusterConfig ListImages", ANY_VIEWER);
+    table.add_empty("ClusterStatus GetClusterConfig ListImages WatchWorkloads", ANY_VIEWER);
     table.add_empty("ListTokens ListRegistryTokens ListIdentities", CLUSTER_ADMINS);
     // The first field of each of these requests is the namespace.
     let methods = "ListNamespaces ListProjectDirectories FindReplicas ListEvents WatchEvents";

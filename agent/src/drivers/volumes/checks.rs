@@ -2,7 +2,6 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use gantry_model::spec::DOCKER_SOCKET_HINT;
 use gantry_sys::Errno;
 use gantry_sys::path::open_subpath;
 
@@ -24,7 +23,7 @@ pub(super) fn docker_socket(source: &Path) -> Result<(), String> {
     let socket = source.ancestors().find(|path| path.ends_with("docker.sock"));
     match socket.filter(|socket| !socket.exists() || socket.is_dir()) {
         Some(socket) => Err(format!(
-            "this node has no Docker socket at {} ({DOCKER_SOCKET_HINT})",
+            "this node has no Docker socket at {}: start the daemon that serves it",
             socket.display()
         )),
         None => Ok(()),

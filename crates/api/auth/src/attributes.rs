@@ -54,6 +54,8 @@ pub mod resource {
     pub const SERVICES: &str = "services";
     /// The replica count of a service.
     pub const SERVICES_SCALE: &str = "services/scale";
+    /// The labels of a service and its containers, also those that are confidential.
+    pub const SERVICES_LABELS: &str = "services/labels";
     /// The backups of a volume.
     pub const VOLUMES_SNAPSHOTS: &str = "volumes/snapshots";
     /// Replicas.
@@ -119,6 +121,7 @@ pub mod resource {
     pub const ALL: &[&str] = &[
         SERVICES,
         SERVICES_SCALE,
+        SERVICES_LABELS,
         VOLUMES_SNAPSHOTS,
         REPLICAS,
         REPLICAS_LOG,

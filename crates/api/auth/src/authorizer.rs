@@ -7,7 +7,7 @@ use gantry_model::resource::{
 };
 use gantry_model::{ApiError, Name};
 
-use crate::built_in::aggregation_labels;
+use crate::built_in::{DOCKER_SOCKET, aggregation_labels};
 use crate::principal::GROUP_TASKS;
 use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, default_role, resource, verb};
 
@@ -147,14 +147,17 @@ impl<'a> Authorizer<'a> {
         if principal.is_in(GROUP_TASKS) {
             return self.built_in_rules("edit").unwrap_or_default();
         }
+        let is_in_scope = |own: &str| match scope {
+            Scope::Cluster => false,
+            Scope::Namespace(requested) => own == requested.as_str(),
+            Scope::Shared => true,
+        };
         let mut rules = Vec::new();
+        if principal.docker_socket_namespace().is_some_and(is_in_scope) {
+            rules.extend(&DOCKER_SOCKET.rules);
+        }
         for &(namespace, binding) in &self.bindings {
-            let is_in_scope = namespace.is_none_or(|own| match scope {
-                Scope::Cluster => false,
-                Scope::Namespace(requested) => own.as_str() == requested.as_str(),
-                Scope::Shared => true,
-            });
-            if is_in_scope && applies(binding, principal) {
+            if namespace.is_none_or(|own| is_in_scope(own.as_str())) && applies(binding, principal) {
                 rules.extend(self.role_rules(namespace, &binding.role).unwrap_or_default());
             }
         }

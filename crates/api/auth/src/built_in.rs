@@ -9,7 +9,7 @@ use gantry_model::resource::{Kind, RoleSpec, Rule, WILDCARD};
 
 use crate::resource::{
     AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, IMAGES, IMAGES_CONTENT, METRICS, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC,
-    REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE, VOLUMES_SNAPSHOTS,
+    REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_LABELS, SERVICES_SCALE, VOLUMES_SNAPSHOTS,
 };
 use crate::verb::{CREATE, DELETE, DELETE_COLLECTION, GET, IMPERSONATE, LIST, PATCH, UPDATE, WATCH};
 
@@ -120,7 +120,7 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
             &[Kind::Frontend.plural(), Kind::Route.plural(), Kind::Gateway.plural()],
         ),
         Rule::new(&[GET, LIST, WATCH], &[SECRETS]),
-        Rule::new(&[GET], &[IMAGES_CONTENT]),
+        Rule::new(&[GET], &[IMAGES_CONTENT, SERVICES_LABELS]),
         Rule::new(&[UPDATE], &[SERVICES_SCALE, REPLICAS]),
         Rule::new(&[CREATE, LIST], &[VOLUMES_SNAPSHOTS]),
         Rule::new(&[CREATE], &[REPLICAS_EXEC, REPLICAS_PORT_FORWARD, BUILDS]),
@@ -156,6 +156,14 @@ static ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
         &[("authorization.k8s.io", "localsubjectaccessreviews")],
     ));
     RoleSpec::from(rules)
+});
+
+/// What the account of a Docker socket may do in its own namespace without a binding.
+pub(crate) static DOCKER_SOCKET: LazyLock<RoleSpec> = LazyLock::new(|| {
+    RoleSpec::from(vec![
+        Rule::new(&[GET, LIST, WATCH], &[SERVICES, REPLICAS, NODES]),
+        Rule::new(&[GET], &[REPLICAS_LOG, SERVICES_LABELS]),
+    ])
 });
 
 static CLUSTER_ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {

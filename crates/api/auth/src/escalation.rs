@@ -4,6 +4,7 @@ use gantry_model::resource::{Kind, Resource, RoleRef, Rule, Spec};
 use gantry_model::{ApiError, Name};
 
 use crate::authorizer::denied;
+use crate::built_in::DOCKER_SOCKET;
 use crate::{Attributes, Authorizer, Principal, Scope, resource, verb};
 
 impl Authorizer<'_> {
@@ -68,6 +69,19 @@ impl Authorizer<'_> {
         }
         let allowed = self.authorize(principal, &Attributes::of_key(verb::DELETE, &stored.key()));
         allowed.map_err(|denial| denial.hint("changing the owners of an object needs the permission to delete it"))
+    }
+
+    /// Checks that a principal who gives a container the Docker socket may itself read what the socket shows.
+    ///
+    /// # Errors
+    /// [`gantry_model::ErrorCode::Denied`], naming a permission that the principal lacks.
+    pub fn check_docker_socket(&self, principal: &Principal, namespace: &Name) -> Result<(), ApiError> {
+        let scope = Scope::of(namespace.as_str());
+        let mut granted = DOCKER_SOCKET.rules.iter().flat_map(|rule| expand(rule, &scope));
+        let allowed = granted.try_for_each(|permission| self.authorize(principal, &permission));
+        allowed.map_err(|denial| {
+            denial.hint("the Docker socket has that permission: remove its mount, or ask for the role edit")
+        })
     }
 
     /// Checks that the principal has `exemption`, or every permission of `role` in the same scope. A missing role could later be

@@ -18,4 +18,4 @@ pub use attributes::{Attributes, Scope, resource, verb};
 pub use authorizer::Authorizer;
 pub use built_in::{DEFAULT_ROLES, built_in_role, default_role};
 pub use paths::OPEN_PATHS;
-pub use principal::{GROUP_AUTHENTICATED, GROUP_MASTERS, Principal};
+pub use principal::{GROUP_AUTHENTICATED, GROUP_DOCKER_SOCKETS, GROUP_MASTERS, Principal};

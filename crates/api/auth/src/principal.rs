@@ -12,6 +12,9 @@ pub const GROUP_AUTHENTICATED: &str = "system:authenticated";
 /// The group of the leader's tasks, which has the role `edit` in every namespace and nothing else.
 pub(crate) const GROUP_TASKS: &str = "system:tasks";
 
+/// The group of a service account that calls on behalf of a Docker socket. It may read the workloads of its own namespace.
+pub const GROUP_DOCKER_SOCKETS: &str = "system:docker-sockets";
+
 /// A caller. Only the names of users contain no colon, so a user cannot be mistaken for another kind of caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
@@ -71,6 +74,13 @@ impl Principal {
     #[must_use]
     pub fn is_in(&self, group: &str) -> bool {
         self.groups.iter().any(|own| own == group)
+    }
+
+    /// Returns the namespace of the Docker socket that calls; `None` for any other caller.
+    #[must_use]
+    pub fn docker_socket_namespace(&self) -> Option<&str> {
+        let account = self.name.strip_prefix("system:serviceaccount:")?;
+        self.is_in(GROUP_DOCKER_SOCKETS).then_some(account.split_once(':')?.0)
     }
 
     /// Returns whether a subject of a binding names the principal or one of its groups.

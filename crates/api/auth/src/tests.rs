@@ -307,3 +307,41 @@ fn a_user_can_grant_only_what_they_have() {
     assert!(!may_write(&[bind("", "admin")], member()));
     assert!(may_write(&[bind("", "cluster-admin")], member()));
 }
+
+#[test]
+fn a_docker_socket_reads_only_its_namespace_until_it_is_bound() {
+    let account = "system:serviceaccount:shop:docker-socket.proxy";
+    let socket = Principal {
+        name: account.to_string(),
+        groups: vec![GROUP_AUTHENTICATED.to_string(), crate::GROUP_DOCKER_SOCKETS.to_string()],
+    };
+    let may = |resources: &[Resource], verb: &str, resource: &str, namespace: &str| {
+        let permission = Attributes::new(verb, resource, Scope::of(namespace));
+        Authorizer::new(resources).allows(&socket, &permission)
+    };
+    assert!(may(&[], "watch", "replicas", "shop") && may(&[], "get", "replicas/log", "shop"));
+    for (verb, resource, namespace) in [
+        ("watch", "replicas", "bank"),
+        ("watch", "replicas", ""),
+        ("get", "secrets", "shop"),
+        ("get", "configs", "shop"),
+        ("update", "services", "shop"),
+        ("create", "replicas/exec", "shop"),
+    ] {
+        assert!(!may(&[], verb, resource, namespace), "{verb} {resource} {namespace}");
+    }
+    let subject = Subject::User(account.to_string());
+    let bound = [binding("bank", RoleRef::ClusterRole(name("view")), subject)];
+    assert!(may(&bound, "watch", "replicas", "bank") && !may(&bound, "get", "services/labels", "bank"));
+}
+
+#[test]
+fn mounting_the_docker_socket_needs_its_permissions() {
+    let may_mount = |resources: &[Resource]| {
+        let checked = Authorizer::new(resources).check_docker_socket(&alice(), &name("shop"));
+        checked.is_ok()
+    };
+    let writer = role("shop", vec![Rule::new(&["create", "update"], &["services"])]);
+    assert!(may_mount(&[bind("shop", "edit")]));
+    assert!(!may_mount(&[bind("bank", "edit")]) && !may_mount(&[writer, bind("shop", "custom")]));
+}

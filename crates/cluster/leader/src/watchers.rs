@@ -1,4 +1,4 @@
-//! Tracks the clients that watch endpoints through the Kubernetes API on any server, and the state revision that each has been sent.
+//! Tracks the clients that watch endpoints through the Kubernetes API or a Docker socket on any server, and the state revision that each has been sent.
 //!
 //! Such a client may be a proxy that connects to replicas directly, so a drain waits for it as it does for the nodes.
 //!

@@ -81,7 +81,9 @@ fn host_paths<'a>(state: &State, service: &'a Service) -> Vec<HostPath<'a>> {
     let nodes: Vec<NodeId> = allowed.map(|node| node.id).take(2).collect();
     let mut paths = Vec::new();
     for mount in spec.containers().flat_map(|container| &container.mounts) {
-        if let MountKind::Bind { source, .. } = &mount.kind {
+        if let MountKind::Bind { source, .. } = &mount.kind
+            && !mount.is_docker_socket()
+        {
             paths.push(HostPath {
                 service,
                 path: Path::new(source),

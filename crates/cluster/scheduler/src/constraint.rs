@@ -9,8 +9,8 @@ use std::str::FromStr;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Node;
 use gantry_model::spec::{
-    Constraint, ConstraintKey, ConstraintOp, ConstraintSet, DOCKER_SOCKET, Placement, ServiceSpec, Taint, TaintEffect,
-    Toleration, version_parts,
+    Constraint, ConstraintKey, ConstraintOp, ConstraintSet, Placement, ServiceSpec, Taint, TaintEffect, Toleration,
+    version_parts,
 };
 use gantry_model::system_ports::host_of;
 
@@ -145,7 +145,6 @@ pub(crate) fn describe(
             None => format!("{does} not satisfy any of the alternative constraints"),
         },
         StaticFilterFailure::Taint(taint) => format!("{has} the taint {taint}"),
-        StaticFilterFailure::Device(name) if name == DOCKER_SOCKET => format!("{has} no Docker socket"),
         StaticFilterFailure::Device(name) => format!("{has} no device {name}"),
         StaticFilterFailure::Platform => format!(
             "image is for {}, node is {}/{}",

@@ -1,7 +1,7 @@
 //! Aggregates per-node filter failures into one explanation, with the closest miss and a hint.
 
 use gantry_model::explain::{Explanation, Filter, NODES_NAMED_MAX, NodeRejection, WaitReason};
-use gantry_model::spec::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, ServiceSpec};
+use gantry_model::spec::ServiceSpec;
 use gantry_model::{ByteSize, MilliCpu, NodeId, Timestamp, plural};
 
 use crate::constraint::{StaticFilterFailure, describe};
@@ -403,9 +403,6 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
     let cpu = ctx.reservation.cpu;
     let memory = ctx.reservation.memory;
     match filter_failure {
-        FilterFailure::Static(StaticFilterFailure::Device(device)) if device == DOCKER_SOCKET => {
-            DOCKER_SOCKET_HINT.to_string()
-        }
         // The request would not fit even on an empty node.
         FilterFailure::Cpu { .. } if cpu > used.cpu_allocatable && used.cpu_allocatable > MilliCpu::ZERO => {
             let all = used.cpu_allocatable;

@@ -25,8 +25,7 @@ pub struct LoadResult {
     pub is_deployable: bool,
     /// The image source of each service. Empty if there is no application.
     pub images: BTreeMap<Name, ImageSource>,
-    /// The bind sources that the caller must check, as absolute paths: those relative to the project, and the Docker socket. Each
-    /// comes with its first position.
+    /// The bind sources that are relative to the project, as absolute paths. Each comes with its first position.
     pub project_paths: BTreeMap<String, Location>,
     /// All diagnostics, in file order.
     pub diagnostics: Vec<Diagnostic>,

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use gantry_diagnostics::{Diagnostic, Severity, Source};
-use gantry_model::spec::is_docker_socket;
 use gantry_model::{ApiError, Cause};
 
 use crate::diagnostic::{Location, Sink};
@@ -60,8 +59,8 @@ pub fn load_text(source: Source, options: Options) -> (LoadResult, Declarations)
 
 /// Returns an error for each project-relative mount and each build.
 fn directory_errors(loaded: &LoadResult, declarations: &Declarations) -> Vec<Diagnostic> {
-    let mounts = loaded.project_paths.iter().filter(|(path, _)| !is_docker_socket(path));
-    let mounts = mounts.map(|(_, at)| (at.clone(), "a relative bind mount", "use a named volume or a config"));
+    let mounts = loaded.project_paths.values();
+    let mounts = mounts.map(|at| (at.clone(), "a relative bind mount", "use a named volume or a config"));
     let builds = loaded.images.iter().filter(|(_, source)| source.build.is_some());
     let builds = builds.map(|(name, _)| {
         let service = declarations.0.get(&("service", name.to_string()));

@@ -3,7 +3,7 @@
 //! **Invariant:** a token is valid only while its account and the object that it is bound to exist in the given state, and the
 //! credential of the user who led to it is not revoked.
 
-use gantry_auth::{GROUP_AUTHENTICATED, Principal};
+use gantry_auth::{GROUP_AUTHENTICATED, GROUP_DOCKER_SOCKETS, Principal};
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
@@ -30,6 +30,9 @@ const CLAIM_BINDING: &str = "kubernetes.io";
 
 /// The claim with the id of the replica that a token was mounted into.
 const CLAIM_REPLICA: &str = "gantry/replica";
+
+/// The claim with the id of the replica for whose Docker socket an agent holds a token.
+const CLAIM_DOCKER_SOCKET: &str = "gantry/docker-socket";
 
 /// The claim with the credential of the user who requested a token, directly or through other tokens.
 const CLAIM_CREATOR: &str = "gantry/creator";
@@ -127,7 +130,14 @@ pub fn principal(namespace: &str, name: &str) -> Principal {
 #[must_use]
 pub fn authenticate(state: &State, token: &AccountToken, now: Timestamp) -> Option<Holder> {
     let claims = token.verify(state.cluster()?)?;
-    let mut holder = holder(state, &claims)?;
+    let mut holder = match claims[CLAIM_DOCKER_SOCKET].as_str() {
+        Some(id) => docker_socket_holder(
+            state,
+            id.parse().ok()?,
+            Timestamp(claims["exp"].as_u64()?.saturating_mul(1000)),
+        )?,
+        None => holder(state, &claims)?,
+    };
     holder.expires_at = holder.expires_at.min(creator_end(state, &claims[CLAIM_CREATOR])?);
     (now < holder.expires_at).then_some(holder)
 }
@@ -175,6 +185,23 @@ fn holder(state: &State, claims: &Value) -> Option<Holder> {
         audiences: claims.strings("aud"),
         pod: binding.has("pod").then(pod),
         expires_at: expiry.min(pod_end.unwrap_or(NEVER)),
+    })
+}
+
+/// Returns the holder of the token of a replica's Docker socket. Its account needs no stored object.
+fn docker_socket_holder(state: &State, id: ReplicaId, expiry: Timestamp) -> Option<Holder> {
+    let replica = live_replica(state, id)?;
+    pods::spec_of(state, replica).filter(|spec| spec.mounts_docker_socket())?;
+    let service = state.service(replica.service)?;
+    let owner = service.owner.and_then(|owner| state.service(owner)).unwrap_or(service);
+    let mut principal = principal(replica.namespace.as_str(), &owner.docker_socket_account());
+    principal.groups.push(GROUP_DOCKER_SOCKETS.into());
+    Some(Holder {
+        principal,
+        uid: String::new(),
+        audiences: vec![ISSUER.into()],
+        pod: None,
+        expires_at: expiry.min(grace_end(state, replica).unwrap_or(NEVER)),
     })
 }
 
@@ -288,6 +315,34 @@ pub fn issue_to_pod(
     Ok(PodToken {
         text: account_token::sign(cluster, &claims),
         renew_after: DurationMs(nominal.0 / 100 * RENEWAL_PERCENT).min(RENEWAL_INTERVAL_MAX),
+    })
+}
+
+/// Issues the token with which the agent of `node` serves the Docker socket of a replica. It ends with the replica, and otherwise has the
+/// longest lifetime that the cluster allows, because open streams end with it.
+///
+/// # Errors
+/// Fails if the node runs no such replica that mounts the socket.
+pub fn issue_to_docker_socket(
+    state: &State,
+    now: Timestamp,
+    node: NodeId,
+    id: ReplicaId,
+) -> Result<PodToken, ApiError> {
+    let is_local = state.replica(id).is_some_and(|replica| replica.node == Some(node));
+    let is_valid = docker_socket_holder(state, id, NEVER).is_some_and(|holder| now < holder.expires_at);
+    let denied = || {
+        ApiError::denied(
+            format!("replica {id}"),
+            "is not meant to have a Docker socket on this node",
+        )
+    };
+    let cluster = state.cluster().filter(|_| is_local && is_valid).ok_or_else(denied)?;
+    let lifetime = cluster.config.max_token_ttl;
+    let claims = json!({CLAIM_DOCKER_SOCKET: id.to_string(), "exp": now.after(lifetime).millis() / 1000});
+    Ok(PodToken {
+        text: account_token::sign(cluster, &claims),
+        renew_after: DurationMs(lifetime.0 / 100 * RENEWAL_PERCENT).min(RENEWAL_INTERVAL_MAX),
     })
 }
 

@@ -1,7 +1,4 @@
-//! `pre_start`, `volumes_from`, shared namespaces, image mounts and the Docker socket, with real containers.
-
-use std::os::unix::net::UnixListener;
-use std::path::Path;
+//! `pre_start`, `volumes_from`, shared namespaces and image mounts, with real containers.
 
 use gantry_tests::{Cluster, ClusterSpec, busybox_rootfs, until};
 
@@ -142,50 +139,4 @@ fn containers_share_volumes_and_namespaces_and_mount_images() {
     let _ = cluster.gantry(&["delete", "-n", "shop", "--volumes", "once"]).ok();
     let _ = cluster.gantry_on(&home, &["volume", "prune", "-f"]).ok();
     assert_eq!(shell(cluster, "heir", "cat /kept/file"), "left");
-}
-
-#[test]
-fn the_docker_socket_is_mounted_only_where_it_exists_and_never_created() {
-    const SOCKET: &str = "/var/run/docker.sock";
-    if Path::new(SOCKET).exists() {
-        println!("SKIP: this machine has a Docker socket, which all hosts would see");
-        return;
-    }
-    let cluster = &start();
-    let service = format!("  proxy: {{<<: *base, scale: 2, volumes: ['{SOCKET}:{SOCKET}']}}\n");
-    let path = manifest(cluster, &service);
-    let checked = cluster.gantry(&["check", "-f", &path]);
-    assert!(
-        checked.err.contains("only on a node that has a Docker socket"),
-        "{}",
-        checked.err
-    );
-    let _ = checked.ok();
-    for command in ["plan", "apply"] {
-        let error = cluster.gantry(&[command, "-f", &path]).fails_with(1);
-        for part in ["no node has a Docker socket", "shop.yaml:4:", "x-gantry.ingress"] {
-            assert!(error.contains(part), "{error}");
-        }
-    }
-
-    // Hosts share the machine's /run, so this one gets its own.
-    let node = &cluster.agents()[1];
-    let private = "for name in gantry gantry-lab netns; do mkdir -p /srv/run/$name; mount --rbind /run/$name /srv/run/$name; done; \
-                   mount --rbind /srv/run /run";
-    let _ = cluster.lab.exec(node, &["sh", "-ec", private]).ok();
-    let socket = cluster.lab.srv(node, "run/docker.sock");
-    let volume = format!("{SOCKET}:{SOCKET}");
-    let error = cluster
-        .gantry_on(node, &["run", "--rm", "-v", &volume, "busybox:v1", "true"])
-        .fails_with(125);
-    assert!(error.contains("has no Docker socket") && !socket.exists(), "{error}");
-
-    let _listener = UnixListener::bind(&socket).expect("a free path");
-    until("the node to report its socket", || {
-        let output = cluster.gantry(&["apply", "-f", &path]);
-        if output.code == 0 { Ok(()) } else { Err(output.err) }
-    });
-    for replica in cluster.until_ready("proxy", 2) {
-        assert_eq!(cluster.host_of(&replica), *node);
-    }
 }

@@ -135,7 +135,9 @@ impl Route {
         self.with_output(match (service, name) {
             // It holds a past state, and clients resume it.
             ("Resources", "Watch") => Output::Prompt,
-            ("Cluster", "WatchEvents") | ("Summaries" | "Session" | "Relay", _) if is_stream => Output::Pausable,
+            ("Cluster", "WatchEvents" | "WatchWorkloads") | ("Summaries" | "Session" | "Relay", _) if is_stream => {
+                Output::Pausable
+            }
             // Each has its own connection to a node.
             ("Engine", _) | ("Cluster", "BackUpVolume" | "ListVolumeSnapshots" | "RestoreVolume") => Output::Relayed,
             _ if is_stream => Output::Relayed,

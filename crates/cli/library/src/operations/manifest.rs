@@ -201,14 +201,9 @@ fn load_for(global: &Global, sources: &[Source], options: Options, purpose: Purp
     }
     if let Some(application) = loaded.application {
         let images = loaded.images;
-        let (sockets, paths): (BTreeMap<_, _>, _) = loaded
-            .project_paths
-            .into_iter()
-            .partition(|(path, _)| gantry_model::spec::is_docker_socket(path));
         let project = Project {
-            docker_sockets: sockets.into_values().collect(),
             directory: options.base_dir,
-            paths,
+            paths: loaded.project_paths,
             sources: loaded.sources,
         };
         return Ok(Manifest {
@@ -293,8 +288,6 @@ pub struct Project {
     pub directory: PathBuf,
     /// The absolute path of each source, with its first position in the manifest.
     pub paths: BTreeMap<String, Location>,
-    /// The first position of each path by which the Docker socket is mounted.
-    pub docker_sockets: Vec<Location>,
     /// The manifests that those positions refer to.
     pub sources: Vec<Source>,
 }

@@ -152,11 +152,33 @@ pub(super) fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, Ap
     gantry_reconcile::claims::check_conflicts(builder.state, builder.services().map(Into::into))?;
     volumes::check(&mut builder)?;
     let overridden = overridden_rules(builder.state, builder.services().map(Into::into).collect());
+    let sockets: Vec<_> = builder.services().filter_map(describe_docker_socket).collect();
     let mut decision = builder.finish();
     for (service, warning) in overridden {
         decision.warn(&service, warning);
     }
+    for (service, line) in sockets {
+        let is_own = |change: &&mut Change| change.kind == "service" && change.name == service.as_str();
+        if let Some(change) = decision.changes.iter_mut().find(is_own)
+            && (change.action == Action::Create || change.rollout)
+        {
+            change.details.push(line);
+        }
+    }
     Ok(decision)
+}
+
+/// Returns the service's name with what its mount of the Docker socket means, if it has one.
+fn describe_docker_socket(service: &Service) -> Option<(Name, String)> {
+    let namespace = &service.namespace;
+    service.spec.mounts_docker_socket().then(|| {
+        let line = format!(
+            "Docker socket: shows the replicas of namespace {namespace}, read-only and without access to the node; \
+             for more, bind a role to system:serviceaccount:{namespace}:{}",
+            service.docker_socket_account()
+        );
+        (service.name.clone(), line)
+    })
 }
 
 /// Returns a warning for each rule of the `decided` services whose requests go to an older service or route, with the service's name.

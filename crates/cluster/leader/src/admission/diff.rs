@@ -134,6 +134,7 @@ fn describe_mount(mount: &Mount) -> serde_json::Result<String> {
             let on_node = node_name.as_ref().map(|name| format!(" ({name})"));
             key.unwrap_or_else(|| "anonymous volume".to_string()) + &on_node.unwrap_or_default()
         }
+        MountKind::Bind { .. } if mount.is_docker_socket() => "Docker socket".to_string(),
         MountKind::Bind { source, .. } => format!("host path {source}"),
         MountKind::Tmpfs { .. } => "tmpfs".to_string(),
     }];

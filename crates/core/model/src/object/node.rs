@@ -75,7 +75,7 @@ pub struct NodeFacts {
     /// Generic resources.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub generic: Vec<GenericResource>,
-    /// CDI device names (`vendor.com/class=name`), and the Docker socket if the node has it; `None` if the agent is too old to report them.
+    /// CDI device names (`vendor.com/class=name`); `None` if the agent is too old to report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices: Option<Vec<String>>,
     /// Labels of the agent's own configuration (`engine.labels.*`).

@@ -50,7 +50,7 @@ pub struct Replica {
     /// Whether traffic is withheld until the rollout switches over.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
-    /// Whether clients of the Kubernetes API watched its endpoint when it was stopped. They may be proxies that still send it requests.
+    /// Whether clients of the Kubernetes API or of a Docker socket watched its endpoint when it was stopped. They may be proxies that still send it requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_watched: bool,
     /// The state that the agent last reported.

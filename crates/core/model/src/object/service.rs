@@ -76,6 +76,12 @@ pub struct Service {
 }
 
 impl Service {
+    /// Returns the name of the service account with which the Docker socket of its replicas acts. A one-off command has that of its service.
+    #[must_use]
+    pub fn docker_socket_account(&self) -> String {
+        format!("docker-socket.{}", self.spec.one_off_of().unwrap_or(&self.name))
+    }
+
     /// Creates a service at its first revision, without networks or ports.
     #[must_use]
     pub fn new(id: ServiceId, namespace: Name, name: Name, spec: Arc<ServiceSpec>, now: Timestamp) -> Self {

@@ -1,19 +1,68 @@
-//! Bind mounts of the Docker socket, which exists only on nodes that also run Docker. Such a node lists it among its devices.
+//! Mounts of the Docker socket. In a replica, the agent serves that socket, and nothing of the node is mounted.
+//!
+//! **Invariant:** admission exempts exactly the mounts that the agent replaces, because both ask [`Mount::is_docker_socket`] about the
+//! stored spec. Whatever else leads to that path, such as a subpath, `..`, a placeholder or a symbolic link, is host access.
 
 use std::path::Path;
 
-/// The path of the socket, and its name among the devices of a node.
-pub const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+use super::{Mount, MountKind, ServiceSpec};
 
-/// What to use instead of the socket.
-pub const DOCKER_SOCKET_HINT: &str = "Gantry does not serve the Docker API: use x-gantry.ingress instead of a proxy that reads labels, \
-     `gantry logs` or a logging driver instead of a log collector, `gantry stats` or the metrics instead of a monitor, and \
-     x-gantry.cron instead of a scheduler; otherwise install Docker on a node";
+/// The paths of the socket, with and without the symbolic link `/var/run`.
+const PATHS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
-/// Returns whether a host path is [`DOCKER_SOCKET`], with or without the `/var` of the symlink `/var/run`.
-#[must_use]
-pub fn is_docker_socket(path: &str) -> bool {
-    [DOCKER_SOCKET, "/run/docker.sock"]
-        .iter()
-        .any(|socket| Path::new(path) == Path::new(socket))
+impl Mount {
+    /// Returns whether this is a bind mount of the Docker socket as a whole.
+    #[must_use]
+    pub fn is_docker_socket(&self) -> bool {
+        let is_socket = |source: &str| PATHS.iter().any(|path| Path::new(source) == Path::new(path));
+        matches!(&self.kind, MountKind::Bind { source, subpath: None, .. } if is_socket(source))
+    }
+}
+
+impl ServiceSpec {
+    /// Returns whether a container mounts the Docker socket.
+    #[must_use]
+    pub fn mounts_docker_socket(&self) -> bool {
+        let mut mounts = self.containers().flat_map(|container| &container.mounts);
+        mounts.any(Mount::is_docker_socket)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_socket(source: &str, subpath: Option<&str>) -> bool {
+        let mut kind = MountKind::bind(source.to_string(), true);
+        if let Some(part) = kind.subpath_mut() {
+            *part = subpath.map(str::to_string);
+        }
+        let mount = Mount {
+            target: "/socket".to_string(),
+            read_only: false,
+            kind,
+        };
+        mount.is_docker_socket()
+    }
+
+    #[test]
+    fn only_the_whole_socket_is_replaced() {
+        for source in ["/var/run/docker.sock", "/run/docker.sock", "//var/./run/docker.sock/"] {
+            assert!(is_socket(source, None), "{source}");
+            assert!(!is_socket(source, Some("part")), "{source}");
+        }
+        assert!(!is_socket("/var/run", Some("docker.sock")));
+        for source in [
+            "/var/run",
+            "/run/docker.sock/..",
+            "/run/docker.sock/../../etc",
+            "/run/../run/docker.sock",
+            "/run/docker.sock.d",
+            "/run/gantry/docker.sock",
+            "/run/{{.Service.Name}}.sock",
+            "run/docker.sock",
+        ] {
+            assert!(!is_socket(source, None), "{source}");
+        }
+    }
 }

@@ -49,7 +49,6 @@ pub use build_cache::{BuildCache, BuildCacheError};
 pub use confidential::{HIDDEN, LABEL_CONFIDENTIAL};
 pub use container::{ContainerSpec, DeviceSpec, DnsPolicy, NamespaceMode, Ulimit, User, UserNamespace, WritableLayer};
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
-pub use docker_socket::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, is_docker_socket};
 pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
 pub use health::{HealthCheck, HealthTest};
 pub use identity::{Identity, LABEL_COMPLETION_INDEX, PodNaming, object_uid, pod_uid};

@@ -8,9 +8,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Autoscale, Balance, Behavior, ContainerSpec, CronSpec, DataKind, IngressRule, JobSpec, Join, JoinSource, MountKind,
+    Autoscale, Balance, Behavior, ContainerSpec, CronSpec, DataKind, IngressRule, JobSpec, Join, JoinSource,
     NamespaceMode, Placement, PolicyRule, PortMode, PortSpec, ReplicaTemplate, RestartPolicy, Stateful, UpdateConfig,
-    is_docker_socket,
 };
 use crate::boxed_or_default::static_default;
 use crate::net::Ipv4Net;
@@ -215,11 +214,10 @@ impl ServiceSpec {
         all
     }
 
-    /// Returns the devices that the containers request by CDI name, and the Docker socket if they mount it.
+    /// Returns the devices that the containers request by CDI name.
     pub fn named_devices(&self) -> impl Iterator<Item = &str> {
         let by_name = self.containers().flat_map(|container| container.cdi_devices.iter());
-        let socket = self.mounts_docker_socket().then_some(super::DOCKER_SOCKET);
-        by_name.map(String::as_str).chain(socket)
+        by_name.map(String::as_str)
     }
 
     /// Returns whether changing from `self` to `other` requires replacing the replicas.
@@ -319,13 +317,6 @@ impl ServiceSpec {
     #[must_use]
     pub fn one_off_of(&self) -> Option<&Name> {
         self.job.one_off.as_ref().map(|one_off| &one_off.service)
-    }
-
-    /// Returns whether a container mounts the Docker socket of its node.
-    #[must_use]
-    pub fn mounts_docker_socket(&self) -> bool {
-        let mut mounts = self.containers().flat_map(|container| &container.mounts);
-        mounts.any(|mount| matches!(&mount.kind, MountKind::Bind { source, .. } if is_docker_socket(source)))
     }
 }
 

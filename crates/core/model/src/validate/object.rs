@@ -6,9 +6,9 @@ use super::Violations;
 use super::field::{Field, collect};
 use crate::floating_pool::FLOATING_ADDRESSES_MAX;
 use crate::limits::{
-    CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_PORTS_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX,
-    LABELS_MAX, MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
-    TOKEN_LIFETIME_MIN,
+    CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_PORTS_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX,
+    LABELS_BYTES_MAX, LABELS_MAX, MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX,
+    SIZE_MAX, TOKEN_LIFETIME_MIN,
 };
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
 use crate::pools::{POOLS_MAX, ROUTED_NETWORKS_MAX};
@@ -160,7 +160,8 @@ impl ImageRecord {
             at.key("volumes").count(manifest.volumes.len(), IMAGE_VOLUMES_MAX);
             let bytes = manifest.volumes.iter().map(String::len).sum();
             at.key("volumes").length(bytes, IMAGE_VOLUMES_BYTES_MAX);
-            at.key("exposed_ports").count(manifest.exposed_ports.len(), IMAGE_PORTS_MAX);
+            at.key("exposed_ports")
+                .count(manifest.exposed_ports.len(), IMAGE_PORTS_MAX);
             for port in &manifest.exposed_ports {
                 at.key("exposed_ports").length(port.len(), IDENTIFIER_BYTES_MAX);
             }

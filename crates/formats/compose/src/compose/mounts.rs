@@ -270,7 +270,7 @@ fn is_path(source: &str) -> bool {
 }
 
 /// Makes a bind source absolute, resolving relative paths against the project directory and `~` against `HOME`. Records
-/// sources that belong to the project, and the Docker socket.
+/// sources that belong to the project.
 pub(super) fn node_path(at: &Cursor<'_>, source: &str, context: &Context<'_>) -> Option<String> {
     let path = match source.strip_prefix('~') {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => {
@@ -288,7 +288,7 @@ pub(super) fn node_path(at: &Cursor<'_>, source: &str, context: &Context<'_>) ->
         return None;
     }
     let path = path.to_string_lossy().into_owned();
-    if bind_source::is_project_relative(source) || gantry_model::spec::is_docker_socket(&path) {
+    if bind_source::is_project_relative(source) {
         let mut paths = context.project_paths.borrow_mut();
         paths.entry(path.clone()).or_insert_with(|| at.site());
     }

@@ -515,6 +515,8 @@ impl<'a> Checker<'a> {
             read_only: _,
         } = mount;
         match kind {
+            // The agent mounts a socket of its own instead, whatever the other fields are.
+            MountKind::Bind { .. } if mount.is_docker_socket() => {}
             MountKind::Bind {
                 source,
                 create_host_path: _,

@@ -11,7 +11,6 @@ mod tables;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::spec::is_docker_socket;
 use serde_json::{Map, Value, json};
 
 use self::shape::{Field, Writer, as_written};
@@ -258,8 +257,7 @@ fn extensions(root: &Cursor<'_>, context: &Context<'_>) -> Map<String, Value> {
     let mut extensions: Map<_, _> = entries
         .map(|entry| (entry.key.clone(), as_written(&entry.value)))
         .collect();
-    let mut paths = context.project_paths.take();
-    paths.retain(|path, _| !is_docker_socket(path));
+    let paths = context.project_paths.take();
     if !paths.is_empty()
         && let own @ (Value::Null | Value::Object(_)) = extensions.entry("x-gantry").or_insert(Value::Null)
     {

@@ -16,10 +16,9 @@ use gantry_client::Client;
 use gantry_compose::{Diagnostic, Severity};
 use gantry_model::object::{ImageRecord, NodeStatus};
 use gantry_model::spec::{
-    Application, Constraint, ContainerSpec, DOCKER_SOCKET, DOCKER_SOCKET_HINT, Delivery, Mount, MountKind,
-    ProjectMount, ServiceSpec, VolumeSpec,
+    Application, Constraint, ContainerSpec, Delivery, Mount, MountKind, ProjectMount, ServiceSpec, VolumeSpec,
 };
-use gantry_model::{ErrorCode, Name, NodeId};
+use gantry_model::{Name, NodeId};
 use gantry_proto::api::ImportImageStart;
 use gantry_proto::api::import_image_start::Format;
 
@@ -57,26 +56,13 @@ pub struct Binds {
 /// Rewrites the project-relative bind mounts of `application`.
 ///
 /// # Errors
-/// When no server responds, or a source is missing, unreadable or too large, or is a Docker socket that no node has; those are printed with their positions.
+/// When no server responds, or a source is missing, unreadable or too large; those are printed with their positions.
 pub async fn resolve(
     global: &Global,
     client: &Client,
     application: &mut Application,
     project: &Project,
 ) -> Result<Binds, Failure> {
-    if application.services.values().any(ServiceSpec::mounts_docker_socket) {
-        let is_missing = match client.nodes().await {
-            // For a user who may not list the nodes, admission and placement decide.
-            Err(error) if error.code == ErrorCode::Denied => false,
-            nodes => nodes?.iter().all(|node| node.lacks_device(DOCKER_SOCKET)),
-        };
-        if is_missing {
-            let errors = project.at_docker_sockets(Severity::Error, "no node has a Docker socket");
-            project.print(&errors);
-            emit_diagnostics(global, &errors)?;
-            return Err(Failure::REPORTED);
-        }
-    }
     if project.paths.is_empty() {
         return Ok(Binds::default());
     }
@@ -182,17 +168,6 @@ impl Project {
             .collect();
         let warning = |path: &Path| self.missing(Severity::Warning, path);
         self.print(&missing.into_iter().filter_map(warning).collect::<Vec<_>>());
-        self.print(&self.at_docker_sockets(
-            Severity::Warning,
-            "the service can run only on a node that has a Docker socket",
-        ));
-    }
-
-    fn at_docker_sockets(&self, severity: Severity, message: &str) -> Vec<Diagnostic> {
-        let locations = self.docker_sockets.iter();
-        locations
-            .map(|at| at.diagnostic(severity, message.to_string(), DOCKER_SOCKET_HINT))
-            .collect()
     }
 
     /// Returns the node-level names that the writable directories have if they are stored in volumes.

@@ -50,7 +50,7 @@ impl Bridge for LocalBridge {
         self.network.adopt(container, address, ports);
     }
 
-    async fn ready(&self, avoid: Vec<Ipv4Net>) -> Result<Ipv4Addr, ApiError> {
+    async fn ready(&self, avoid: Vec<Ipv4Net>) -> Result<Gateway, ApiError> {
         let gateway = self.network.ensure(&avoid).await?;
         // The containers of a previous agent may use its forwarder.
         if self.forwarder.was_started()
@@ -58,7 +58,7 @@ impl Bridge for LocalBridge {
         {
             tracing::warn!(%error, "failed to take over the DNS forwarder for containers");
         }
-        Ok(gateway.address)
+        Ok(gateway)
     }
 
     async fn repair_drift(&self) {

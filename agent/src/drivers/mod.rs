@@ -448,6 +448,11 @@ pub trait Network: Send + Sync + 'static {
     /// Creates a replica's network namespace.
     async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, ApiError>;
 
+    /// Waits until the rules and names have the container at `address` on a network, or no longer have it there.
+    async fn wait_for_membership(&self, _address: Ipv4Addr, _network: &str, _is_member: bool) -> Result<(), ApiError> {
+        Ok(())
+    }
+
     /// Deletes a replica's network namespace. Succeeds if it does not exist.
     async fn detach(&self, replica: ReplicaId) -> Result<(), ApiError>;
 
@@ -515,8 +520,8 @@ pub trait Bridge: Send + Sync + 'static {
     /// Adopts a container from the previous agent. Must be called before any other method.
     fn adopt(&self, container: ReplicaId, address: Ipv4Addr, ports: Vec<LocalPort>);
 
-    /// Creates the shared network infrastructure if it is missing, and returns the gateway address.
-    async fn ready(&self, avoid: Vec<Ipv4Net>) -> Result<Ipv4Addr, ApiError>;
+    /// Creates the shared network infrastructure if it is missing, and returns the gateway.
+    async fn ready(&self, avoid: Vec<Ipv4Net>) -> Result<gantry_netplan::Gateway, ApiError>;
 
     /// Undoes external changes to the network. Runs until cancelled.
     async fn repair_drift(&self) {

@@ -73,13 +73,10 @@ impl ServiceNetwork {
         result
     }
 
-    /// Waits until the DNS server knows the replica. Otherwise its first lookups would miss its services and its own servers.
-    async fn wait_for_names(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<(), ApiError> {
+    /// Waits until the DNS server has a plan that knows a container. Otherwise its first lookups would miss its services and its own servers.
+    async fn wait_for_names(&self, is_current: &(dyn Fn(&Plan) -> bool + Sync)) -> Result<(), ApiError> {
         let mut receiver = self.served.subscribe();
-        let has_replica = |served: &ServedNames| {
-            let plan = served.plan.as_ref();
-            plan.is_some_and(|plan| plan.replicas.get(&replica) == Some(&address))
-        };
+        let has_replica = |served: &ServedNames| served.plan.as_deref().is_some_and(is_current);
         let wait = async { receiver.wait_for(has_replica).await.is_ok() };
         if tokio::time::timeout(NAMES_SERVED_TIMEOUT.to_std(), wait).await.is_ok() {
             return Ok(());
@@ -172,7 +169,8 @@ impl Network for ServiceNetwork {
     }
 
     async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, ApiError> {
-        self.wait_for_names(replica, address).await?;
+        self.wait_for_names(&|plan: &Plan| plan.replicas.get(&replica) == Some(&address))
+            .await?;
         // The replica was placed at the moment in which the node got a larger subnet.
         let subnet = self.served.borrow().plan.as_ref().map(|plan| plan.gateway.subnet);
         if let Some(subnet) = subnet.filter(|subnet| !subnet.contains(address)) {
@@ -180,6 +178,14 @@ impl Network for ServiceNetwork {
             return Err(ApiError::conflict("node network", reason).hint("restart the service to replace this replica"));
         }
         Ok(self.datapath.attach(replica, address).await?)
+    }
+
+    async fn wait_for_membership(&self, address: Ipv4Addr, network: &str, is_member: bool) -> Result<(), ApiError> {
+        let is_current = |plan: &Plan| {
+            let client = plan.zone.clients.get(&address);
+            client.is_some_and(|client| client.networks.contains(network)) == is_member
+        };
+        self.wait_for_names(&is_current).await
     }
 
     async fn detach(&self, replica: ReplicaId) -> Result<(), ApiError> {

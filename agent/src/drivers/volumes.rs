@@ -91,6 +91,8 @@ pub struct NamedVolume {
     pub device: Option<VolumeDevice>,
     /// Whether it was an anonymous volume of a deleted container.
     pub anonymous: bool,
+    /// Whether a replica has mounted it.
+    pub was_used_by_service: bool,
 }
 
 impl LocalVolumes {
@@ -411,6 +413,7 @@ impl LocalVolumes {
                 anonymous: is_generated && labels.is_none(),
                 labels: labels.unwrap_or_default(),
                 device: device_of(&dir),
+                was_used_by_service: dir.join(USED).exists(),
                 path,
                 name,
             })

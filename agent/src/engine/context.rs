@@ -40,6 +40,8 @@ pub(crate) struct EngineContext {
     /// The node's event log.
     pub(crate) journal: Journal,
     pub(super) relays: Relays,
+    /// Held while a local network is created or removed.
+    pub(super) network_changes: tokio::sync::Mutex<()>,
     table: Mutex<Table>,
 }
 
@@ -99,6 +101,7 @@ impl EngineContext {
             node,
             host_name,
             relays: Relays::default(),
+            network_changes: tokio::sync::Mutex::default(),
             table: Mutex::default(),
         }
     }

@@ -1,7 +1,9 @@
 //! Standalone containers on cluster networks. The node allocates their addresses from its own subnet and reports them
 //! to the leader. The leader announces the containers to all nodes on the network and sends the network to this node.
 //!
-//! **Invariant:** a container joins a network only if a service on it marks it `attachable`, or it is a user-defined
+//! A local network (`local_networks`) skips the leader.
+//!
+//! **Invariant:** a container joins a cluster network only if a service on it marks it `attachable`, or it is a user-defined
 //! network.
 //! **Invariant:** its address is outside the range that the scheduler assigns to replicas.
 
@@ -16,7 +18,7 @@ use gantry_netplan::dns_servers;
 use super::context::EngineContext;
 use super::record::Record;
 use crate::limits::{NETWORK_ACK_POLL_INTERVAL, NETWORK_ACK_TIMEOUT};
-use crate::node::report::NodeDynamicInfo;
+use crate::node::report::{LocalNetwork, NodeDynamicInfo};
 
 /// A container's attachment to cluster networks.
 pub(super) struct Membership {
@@ -41,6 +43,17 @@ pub(super) async fn join(
     let node = node.ok_or_else(|| leader_unreachable(first))?;
     let address = allocate_address(context, record, networks, &node)?;
     for joined in networks {
+        let local = context
+            .shared
+            .dynamic_info
+            .borrow()
+            .local_networks
+            .get(&joined.network)
+            .cloned();
+        if let Some(local) = local {
+            check_local_address(joined, &local)?;
+            continue;
+        }
         wait_for_network(context, &joined.network).await?;
         check_attachable(context, &joined.network)?;
         wait_for_static_address(context, joined).await?;
@@ -49,10 +62,38 @@ pub(super) async fn join(
     if let Some(namespace) = namespace {
         driver.share(record.id, namespace).await?;
     }
+    let namespace = driver.attach(record.id, address).await?;
+    for joined in networks {
+        driver
+            .wait_for_membership(address, &key_of(context, &joined.network), true)
+            .await?;
+    }
     Ok(Membership {
-        namespace: driver.attach(record.id, address).await?,
+        namespace,
         address,
         gateway: gateway_of(&node),
+    })
+}
+
+/// Returns the name of a network in the data path.
+fn key_of(context: &EngineContext, network: &str) -> String {
+    match context
+        .shared
+        .dynamic_info
+        .borrow()
+        .local_networks
+        .contains_key(network)
+    {
+        true => LocalNetwork::key(network),
+        false => network.to_string(),
+    }
+}
+
+fn check_local_address(joined: &NetworkMembership, network: &LocalNetwork) -> Result<(), ApiError> {
+    let is_inside = |address: &Ipv4Addr| network.static_subnets.iter().any(|subnet| subnet.contains(*address));
+    let outside = joined.static_address.filter(|address| !is_inside(address));
+    outside.map_or(Ok(()), |address| {
+        Err(address_refused(joined, address, "it is in no subnet of the network"))
     })
 }
 
@@ -79,8 +120,17 @@ pub(super) async fn leave(context: &EngineContext, record: &Record) -> Result<()
 
 /// Disconnects a running container from one network, and returns whether that was its last one.
 pub(super) async fn leave_network(context: &EngineContext, record: &Record, network: &str) -> Result<bool, ApiError> {
+    let key = key_of(context, network);
     remove_attachments(context, |id, name| id == record.id && name == network);
     if is_member(context, record.id) {
+        if let Some(address) = record.addresses.cluster {
+            context
+                .shared
+                .drivers
+                .network
+                .wait_for_membership(address, &key, false)
+                .await?;
+        }
         return Ok(false);
     }
     context.shared.drivers.network.leave(record.id).await?;
@@ -202,7 +252,8 @@ fn allocate_address(
     }
     taken.ok_or_else(|| {
         let reason = format!("the standalone container address pool {pool} is exhausted");
-        ApiError::exhausted(object(), reason).hint("remove unused containers")
+        ApiError::exhausted(object(), reason)
+            .hint("stop unused containers, or give the node a larger subnet with `gantry agent --max-replicas 3800`")
     })
 }
 
@@ -253,7 +304,7 @@ async fn wait_for_static_address(context: &EngineContext, joined: &NetworkMember
 fn address_refused(joined: &NetworkMembership, address: Ipv4Addr, reason: &str) -> ApiError {
     let reason = format!("cannot use address {address}: {reason}");
     ApiError::conflict(format!("network {}", joined.network), reason)
-        .hint("choose a free address in the subnet of a network from `gantry network create --subnet`")
+        .hint("choose a free address in the subnet of a network that was created with --subnet")
 }
 
 fn leader_unreachable(network: &str) -> ApiError {

@@ -16,6 +16,7 @@ mod context;
 pub(crate) mod filters;
 pub(crate) mod journal;
 mod launch;
+pub(crate) mod local_networks;
 mod membership;
 mod names;
 mod networks;
@@ -97,7 +98,11 @@ impl Engine {
         shutdown: CancellationToken,
     ) -> Result<Self, ApiError> {
         let store = drivers.store.clone();
-        let found = blocking(move || store.load()).await?;
+        let (found, networks) = blocking(move || (store.load(), store.load_networks())).await;
+        let found = found?;
+        shared
+            .dynamic_info
+            .send_modify(|dynamic_info| dynamic_info.local_networks = networks);
         let engine = Self {
             context: Arc::new(EngineContext::new(shared, drivers, env, node, host_name)),
             tasks: Arc::default(),

@@ -161,7 +161,10 @@ pub(super) fn adopt(context: &EngineContext, record: &Record) {
 /// Returns the addresses on which the node serves DNS to containers.
 pub(super) async fn dns_addresses(context: &EngineContext) -> Vec<IpAddr> {
     let bridge = context.bridge.ready(context.cluster_pools()).await.ok();
-    let addresses = bridge.into_iter().chain(membership::gateway(context));
+    let addresses = bridge
+        .map(|gateway| gateway.address)
+        .into_iter()
+        .chain(membership::gateway(context));
     addresses.map(IpAddr::V4).collect()
 }
 
@@ -259,7 +262,7 @@ async fn gateway(context: &EngineContext, addresses: &Addresses) -> Option<Ipv4A
         return membership::gateway(context);
     }
     addresses.bridge?;
-    context.bridge.ready(context.cluster_pools()).await.ok()
+    Some(context.bridge.ready(context.cluster_pools()).await.ok()?.address)
 }
 
 /// Returns the contents of `/etc/resolv.conf`. On cluster networks it points to the node's DNS server.

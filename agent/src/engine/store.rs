@@ -6,15 +6,18 @@
 //! The record written before a start matters only until the next reboot. It has its own file so that starts never wait
 //! for the disk: after a power loss that file may be corrupt, but the main record is intact.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use gantry_env::{WriteOptions, sync_dir, write_atomic};
+use gantry_model::container::network_id;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 
 use super::record::Record;
+use crate::node::report::LocalNetwork;
 
 /// The main record.
 const RECORD: &str = "record.json";
@@ -89,6 +92,48 @@ impl RecordStore {
     pub(crate) fn remove(&self, id: ReplicaId) -> Result<(), ApiError> {
         let dir = self.container(id);
         ignore_not_found(gantry_sys::tree::remove_all(&dir)).map_err(|error| io_error("remove", &dir, &error))
+    }
+
+    fn network_dir(&self) -> PathBuf {
+        self.dir.with_file_name("networks")
+    }
+
+    /// Durably saves a local network in `networks/ID`, next to the containers.
+    pub(crate) fn save_network(&self, name: &str, network: &LocalNetwork) -> Result<(), ApiError> {
+        let dir = self.network_dir();
+        let save = || -> io::Result<()> {
+            DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+            write_atomic(
+                &dir.join(network_id(name)),
+                &serde_json::to_vec(&(name, network))?,
+                WriteOptions::PRIVATE,
+            )
+        };
+        save().map_err(|error| io_error("write to", &dir, &error))
+    }
+
+    /// Removes a local network. A power loss may bring it back.
+    pub(crate) fn remove_network(&self, name: &str) -> Result<(), ApiError> {
+        let path = self.network_dir().join(network_id(name));
+        ignore_not_found(fs::remove_file(&path)).map_err(|error| io_error("remove", &path, &error))
+    }
+
+    /// Returns the readable local networks by name.
+    pub(crate) fn load_networks(&self) -> BTreeMap<String, LocalNetwork> {
+        let load = |entry: fs::DirEntry| {
+            let path = entry.path();
+            let read = || -> io::Result<(String, LocalNetwork)> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
+            let network = read()
+                .inspect_err(|error| tracing::error!(%error, path = %path.display(), "failed to read a local network"));
+            // An interrupted write leaves a temporary file.
+            network.ok().filter(|(name, _)| path.ends_with(network_id(name)))
+        };
+        fs::read_dir(self.network_dir())
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(load)
+            .collect()
     }
 
     /// Lists the containers that have a directory, each with its record if it is readable.

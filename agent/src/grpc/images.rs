@@ -63,6 +63,11 @@ pub(super) async fn import(
     let Some(import_image_chunk::Chunk::Start(start)) = first_message(&mut input, "image import").await?.chunk else {
         return Err(no_start("image import"));
     };
+    let action = if start.format() == ImportFormat::Rootfs {
+        "import"
+    } else {
+        "load"
+    };
     let uploads = service.images.uploads();
     let _upload = uploads.begin().await;
     let store = Arc::clone(service.images.store());
@@ -80,7 +85,7 @@ pub(super) async fn import(
     }
     let images: Vec<_> = imported.iter().map(wire_info).collect();
     service.images.refresh();
-    emit_image_events(service, "load", &images);
+    emit_image_events(service, action, &images);
     Ok(ImportImageReply {
         images,
         node: service.node.clone(),
@@ -89,17 +94,15 @@ pub(super) async fn import(
 
 fn import_from(store: &Store, start: &ImportImageStart, source: impl Read) -> Result<Vec<ImageInfo>, ApiError> {
     match start.format() {
-        ImportFormat::Rootfs if start.untagged => Err(ApiError::invalid(
-            "image import",
-            "only an archive can be imported untagged",
-        )),
         ImportFormat::Rootfs => {
-            let reference = parse_reference(&start.reference)?;
+            let reference = (!start.untagged)
+                .then(|| parse_reference(&start.reference))
+                .transpose()?;
             let options = ImportOptions {
                 comment: Some(start.message.clone()).filter(|message| !message.is_empty()),
                 ..import_options(&start.changes)?
             };
-            let image = store.import_rootfs(source, &reference, &options)?;
+            let image = store.import_rootfs(source, reference.as_ref(), &options)?;
             Ok(vec![image])
         }
         ImportFormat::Archive if start.untagged => Ok(store.load_untagged(source)?),

@@ -96,6 +96,31 @@ impl Registries {
         Ok(api::Chunk { data: manifest.bytes })
     }
 
+    /// Describes the manifest that a reference has in its registry.
+    pub(crate) async fn inspect(&self, request: &PullImageRequest) -> Result<api::RemoteImage, ApiError> {
+        let transfer = self.transfer(&request.reference, &request.registry_auth, request.plain_http)?;
+        let manifest = transfer
+            .client
+            .fetch_manifest(&transfer.reference, &transfer.keychain)
+            .await?;
+        Ok(api::RemoteImage {
+            digest: manifest.digest.to_string(),
+            size_bytes: manifest.bytes.len() as u64,
+            platforms: manifest.platforms().iter().map(ToString::to_string).collect(),
+            media_type: manifest.media_type,
+        })
+    }
+
+    /// Checks that a registry accepts the credentials.
+    pub(crate) async fn check_login(&self, request: api::CheckLoginRequest) -> Result<api::Empty, ApiError> {
+        let auth = request
+            .auth
+            .ok_or_else(|| ApiError::invalid("login", "missing credentials"))?;
+        let keychain = Keychain::of(&request.registry, RegistryAuth::from_proto(auth)?);
+        self.client.check_login(&request.registry, &keychain).await?;
+        Ok(api::Empty {})
+    }
+
     /// Pushes images from the store. The final response lists them.
     pub(crate) fn push(&self, request: PushImageRequest) -> Result<ResponseStream<TransferProgress>, ApiError> {
         let transfer = self.transfer(&request.reference, &request.registry_auth, request.plain_http)?;

@@ -5,19 +5,48 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_datapath::TunnelStatus;
-use gantry_model::container::AttachedContainer;
+use gantry_model::assignment::NodeAssignment;
+use gantry_model::container::{AttachedContainer, network_id};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts};
 use gantry_model::volume_copy::VolumeCopy;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MoveReport};
-use gantry_model::{ByteSize, MoveId, ReplicaId, Timestamp};
+use gantry_model::{ByteSize, MoveId, Name, ReplicaId, Timestamp};
+use gantry_netplan::{LocalDomain, NodeNetwork};
+use serde::{Deserialize, Serialize};
+
+/// A network that connects only standalone containers of this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LocalNetwork {
+    /// Creation time.
+    pub created_at: Timestamp,
+    /// Whether it has no external connectivity.
+    pub internal: bool,
+    /// Labels.
+    pub labels: BTreeMap<String, String>,
+    /// The subnets from which containers may request static addresses.
+    pub static_subnets: Vec<Ipv4Net>,
+    /// The settings that a Docker client has requested, which it expects to read back.
+    pub docker: serde_json::Value,
+}
+
+impl LocalNetwork {
+    /// Returns the name of a local network in the data path. The name of a cluster network never starts with `_`.
+    #[must_use]
+    pub fn key(name: &str) -> String {
+        format!("_{:.16}", network_id(name))
+    }
+}
 
 /// The changing part of the node's information.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeDynamicInfo {
     /// The state of the encrypted tunnels.
     pub tunnels: TunnelStatus,
-    /// Standalone containers on cluster networks, keyed by container and network.
+    /// The local networks by name. The leader learns neither of them nor of their members.
+    pub local_networks: BTreeMap<String, LocalNetwork>,
+    /// Standalone containers on local and cluster networks, keyed by container and network.
     pub attached: BTreeMap<(ReplicaId, String), AttachedContainer>,
     /// The DNS servers that those containers have chosen. The leader does not need them.
     pub attached_dns: BTreeMap<ReplicaId, Vec<IpAddr>>,
@@ -57,6 +86,31 @@ impl NodeDynamicInfo {
         matching.map(|(_, attached)| attached)
     }
 
+    /// Adds the attached containers and their local networks to the node's network.
+    pub(crate) fn add_containers(&self, network: &mut NodeNetwork, node: &NodeAssignment) {
+        for ((id, name), attached) in &self.attached {
+            let mut attached = attached.clone();
+            if let Some(local) = self.local_networks.get(name) {
+                attached.network = LocalNetwork::key(name);
+                let domain = LocalDomain {
+                    suffix: name.parse().unwrap_or_else(|_| Name::from(*id)),
+                    is_internal: local.internal,
+                };
+                network.local.entry(attached.network.clone()).or_insert(domain);
+            } else {
+                attached
+                    .static_address
+                    .take_if(|address| !node.static_addresses.contains(address));
+            }
+            network.add_attached(*id, &attached);
+        }
+        for (id, servers) in &self.attached_dns {
+            if let Some(container) = network.replicas.get_mut(id) {
+                container.dns.clone_from(servers);
+            }
+        }
+    }
+
     /// Replaces the conditions that `is_replaced` selects with `current`. Returns whether anything changed.
     pub fn replace_conditions(
         &mut self,
@@ -72,12 +126,13 @@ impl NodeDynamicInfo {
     #[must_use]
     pub fn merge_into(&self, facts: &NodeFacts) -> NodeFacts {
         let [first, second] = self.tunnels.keys;
+        let is_on_cluster = |member: &&AttachedContainer| !self.local_networks.contains_key(&member.network);
         NodeFacts {
             tunnel_key: first,
             second_tunnel_key: second,
             has_kernel_wireguard: self.tunnels.is_in_kernel,
             tunnel_renewed_in: self.tunnels.rotated_in,
-            attached: self.attached.values().cloned().collect(),
+            attached: self.attached.values().filter(is_on_cluster).cloned().collect(),
             volumes: self.volumes.clone(),
             volume_backups: self.volume_backups.clone(),
             volume_sizes: self.volume_sizes.clone(),

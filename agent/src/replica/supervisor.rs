@@ -456,27 +456,14 @@ impl Supervisor {
             epoch: self.epoch,
             number: self.set.number(),
         };
-        let attached_dns = {
-            let dynamic_info = self.shared.dynamic_info.borrow();
-            self.attached.clone_from(&dynamic_info.attached);
-            dynamic_info.attached_dns.clone()
-        };
         let network = self.network.build(&self.set, self.shared.outbox.terminated());
+        let dynamic_info = self.shared.dynamic_info.borrow();
+        self.attached.clone_from(&dynamic_info.attached);
         let network = network.zip(self.set.node()).map(|(mut network, node)| {
-            for ((id, _), attached) in &self.attached {
-                let mut attached = attached.clone();
-                attached.static_address = attached
-                    .static_address
-                    .filter(|address| node.static_addresses.contains(address));
-                network.add_attached(*id, &attached);
-            }
-            for (id, servers) in attached_dns {
-                if let Some(container) = network.replicas.get_mut(&id) {
-                    container.dns = servers;
-                }
-            }
+            dynamic_info.add_containers(&mut network, node);
             Arc::new(network)
         });
+        drop(dynamic_info);
         self.channels.desired.send_replace(DesiredNetwork { set, network });
     }
 

@@ -450,8 +450,10 @@ impl Bridge for FakeHost {
         state.published.extend(ports);
     }
 
-    async fn ready(&self, _avoid: Vec<Ipv4Net>) -> Result<Ipv4Addr, ApiError> {
-        Ok(Ipv4Addr::new(172, 30, 0, 1))
+    async fn ready(&self, _avoid: Vec<Ipv4Net>) -> Result<gantry_netplan::Gateway, ApiError> {
+        let address = Ipv4Addr::new(172, 30, 0, 1);
+        let subnet = Ipv4Net::new(address, 16);
+        Ok(gantry_netplan::Gateway { address, subnet })
     }
 
     async fn attach(&self, container: ReplicaId, _avoid: Vec<Ipv4Net>) -> Result<LocalAttachment, ApiError> {

@@ -322,6 +322,13 @@ impl Session for Server {
         Err(Status::unimplemented("this server renders no pods"))
     }
 
+    async fn list_attachable_networks(
+        &self,
+        _: Request<gantry_proto::api::Empty>,
+    ) -> Result<Response<gantry_proto::api::ListNetworksReply>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
     async fn issue_pod_token(&self, _: Request<IssuePodTokenRequest>) -> Result<Response<IssuePodTokenReply>, Status> {
         Err(Status::unimplemented("this server knows no service accounts"))
     }

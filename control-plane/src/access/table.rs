@@ -251,7 +251,8 @@ fn relayed(name: &str) -> Method {
         "TopContainer" => stream(by_request(replicas::top), Audit::Read),
         "StatsContainers" => stream(by_request(replicas::stats), Audit::Read),
         "WaitContainer" | "ListContainers" | "WatchEvents" | "ListVolumes" | "InspectVolume" | "ListImages"
-        | "InspectImage" | "ImageHistory" | "DiskUsage" | "IngressReport" | "Logs" => stream(proxy, Audit::Read),
+        | "ListNetworks" | "InspectNetwork" | "InspectImage" | "ImageHistory" | "DiskUsage" | "IngressReport"
+        | "Logs" => stream(proxy, Audit::Read),
         _ => stream(proxy, Audit::Before),
     }
 }

@@ -3,6 +3,7 @@
 //! The two `Open` methods bypass tonic (see `stream`), which handles all other calls.
 
 mod hello;
+mod networks;
 mod open;
 mod origin;
 mod pod_list;
@@ -21,6 +22,7 @@ use std::task::{Context as TaskContext, Poll};
 
 use futures::future::BoxFuture;
 use gantry_model::NodeId;
+use gantry_proto::api::{Empty, ListNetworksReply};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply, AuthorizeScrapeRequest,
@@ -201,9 +203,14 @@ impl Session for SessionService {
         Ok(Response::new(reply))
     }
 
-    async fn list_pods(&self, request: Request<gantry_proto::api::Empty>) -> Result<Response<ListPodsReply>, Status> {
+    async fn list_pods(&self, request: Request<Empty>) -> Result<Response<ListPodsReply>, Status> {
         let reply = pod_list::of_node(&self.0.context, agent_id(&request)?).await;
         reply.map(Response::new).map_err(|error| from_error(&error))
+    }
+
+    async fn list_attachable_networks(&self, request: Request<Empty>) -> Result<Response<ListNetworksReply>, Status> {
+        agent_id(&request)?;
+        Ok(Response::new(networks::attachable(&self.0.context.raft.state())))
     }
 
     async fn issue_pod_token(

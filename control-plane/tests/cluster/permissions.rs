@@ -143,7 +143,8 @@ fn members(table: &mut Table) {
     table.add_empty("Offer Forward", NODE);
     table.service = "gantry.internal.v1.Session";
     table.add_empty(
-        "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape ListPods IssuePodToken PullAtStart",
+        "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape ListPods IssuePodToken PullAtStart \
+        ListAttachableNetworks",
         NODE,
     );
 }
@@ -550,6 +551,7 @@ fn nodes(table: &mut Table) {
         WaitContainer RemoveContainer RenameContainer ConnectNetwork DisconnectNetwork UpdateContainer ListContainers \
         InspectContainer PruneContainers WatchEvents ListVolumes CreateVolume InspectVolume RemoveVolume UndeleteVolume PruneVolumes \
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
+        ListNetworks InspectNetwork CreateNetwork RemoveNetwork ImportImage ExportImage RemoveImage InspectRemoteImage CheckLogin \
         InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec";
     table.add_empty(methods, CLUSTER_ADMINS);
     replica_access(table);

@@ -21,7 +21,7 @@ pub(crate) fn layer(input: &[u8]) -> bool {
     let before = snapshot(&outside);
 
     let store = Store::open(dir.path().join("store")).expect("an empty store opens");
-    let reference = "fuzz:1".parse().expect("a valid reference");
+    let reference: gantry_model::ImageReference = "fuzz:1".parse().expect("a valid reference");
     let mut images = store.load(archive.as_slice()).unwrap_or_default();
     images.extend(store.import_rootfs(archive.as_slice(), &reference, &ImportOptions::default()));
     let unpacked = images.iter().filter(|image| store.unpack(image.digest).is_ok()).count();

@@ -130,7 +130,7 @@ mod tests {
             },
             ..Default::default()
         };
-        let reference = WEB.parse().expect("a reference");
+        let reference: ImageReference = WEB.parse().expect("a reference");
         // Two zero blocks terminate a tar archive.
         let image = store.import_rootfs(&[0; 1024][..], &reference, &options);
         image.expect("imported").digest

@@ -30,7 +30,8 @@ pub(super) fn spec(spec: Option<api::RunSpec>) -> Result<RunSpec, ApiError> {
 }
 
 pub(super) async fn create(service: &NodeService, request: CreateContainerRequest) -> Result<Container, ApiError> {
-    let spec = ensure_image::pin_image_id(service, spec(request.spec)?);
+    let mut spec = ensure_image::pin_image_id(service, spec(request.spec)?);
+    super::networks::resolve(service, &mut spec).await;
     let is_local = ensure_image::is_local(service, &spec);
     let image = ensure_image::image(service, &spec, &request.registry_auth, None).await?;
     let mut container = if request.start {
@@ -151,7 +152,8 @@ pub(super) async fn connect(service: &NodeService, request: ConnectNetworkReques
     });
     let joined = NetworkMembership {
         aliases: aliases.collect::<Result<_, _>>()?,
-        ..NetworkMembership::new(request.network)
+        static_address: Option::<std::net::Ipv4Addr>::from_proto(request.static_address)?,
+        network: request.network,
     };
     service.engine.connect(&request.container, joined).await
 }

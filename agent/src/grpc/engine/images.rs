@@ -1,14 +1,15 @@
 //! RPC handlers to list, inspect, tag, remove and verify this node's images.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_image_store::{Finding, GcPolicy, ImageInfo, PruneOptions, Selector, Store};
 use gantry_model::object::LocalImage;
-use gantry_model::{ApiError, ByteSize, Digest, DurationMs, Timestamp};
+use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ImageReference, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{
-    self, Empty, PruneImagesReply, PruneImagesRequest, PullImageRequest, PushImageRequest, TagImageRequest,
-    TransferProgress,
+    self, Empty, PruneImagesReply, PruneImagesRequest, PullImageRequest, PushImageRequest, RemoveImageReply,
+    RemoveImageRequest, TagImageRequest, TransferProgress,
 };
 use gantry_rpc::task;
 use tokio::sync::mpsc;
@@ -86,7 +87,9 @@ fn with_events(
 pub(super) async fn list(service: &NodeService) -> Result<api::ListLocalImagesReply, ApiError> {
     let shared = Arc::clone(&service.shared);
     let containers = service.engine.images();
+    let pinned = service.images.pinned().all();
     let images = with_store(service, move |store| {
+        let pinned = with_children(store, &pinned);
         let replicas = image_users::of_replicas(&shared, store)?;
         let count = |digest: Digest| {
             let standalone = containers.iter().filter(|used| **used == digest).count();
@@ -95,7 +98,7 @@ pub(super) async fn list(service: &NodeService) -> Result<api::ListLocalImagesRe
         Ok(store
             .list()
             .iter()
-            .map(|info| local(info, count(info.digest)))
+            .map(|info| local(store, info, count(info.digest), &pinned))
             .collect::<Vec<_>>())
     });
     Ok(api::ListLocalImagesReply {
@@ -103,8 +106,19 @@ pub(super) async fn list(service: &NodeService) -> Result<api::ListLocalImagesRe
     })
 }
 
-fn local(info: &ImageInfo, users: u32) -> LocalImage {
+/// Returns the images, and those that the indexes among them list.
+fn with_children(store: &Store, digests: &BTreeSet<Digest>) -> BTreeSet<Digest> {
+    digests.iter().flat_map(|digest| store.images_below(*digest)).collect()
+}
+
+fn local(store: &Store, info: &ImageInfo, users: u32, pinned: &BTreeSet<Digest>) -> LocalImage {
     LocalImage {
+        labels: store
+            .config(info.digest)
+            .map(|config| config.labels)
+            .unwrap_or_default(),
+        repo_digests: store.repo_digests(info),
+        is_pinned: pinned.contains(&info.digest),
         digest: info.digest.to_string(),
         config_digest: info.config_digest.to_string(),
         references: info.references.iter().map(ToString::to_string).collect(),
@@ -163,6 +177,96 @@ pub(super) async fn tag(service: &NodeService, request: TagImageRequest) -> Resu
     events::emit_image_events(service, "tag", &named);
     service.images.record(named).await;
     Ok(Empty {})
+}
+
+/// Removes a name, or an image with its names, by the rules of `docker rmi`.
+pub(super) async fn remove(service: &NodeService, request: RemoveImageRequest) -> Result<RemoveImageReply, ApiError> {
+    let _guard = service.images.lock_for_removal().await;
+    let pinned = service.images.pinned().all();
+    let records = service.engine.records();
+    let removed = service.with_used_images(move |store, mut used| {
+        // The same image may be stored with compressed and with original layers.
+        let id = store.info(find(store, &request.image)?)?.config_digest;
+        let mut copies = store.list();
+        copies.retain(|info| info.config_digest == id);
+        let is_among = |digests: &BTreeSet<Digest>| copies.iter().any(|info| digests.contains(&info.digest));
+        let containers = records.iter();
+        let containers =
+            containers.filter(|record| copies.iter().any(|info| info.digest.to_string() == record.image_digest));
+        let user = match containers.min_by_key(|record| record.lifecycle.is_stopped()) {
+            Some(record) if !record.lifecycle.is_stopped() => Some(ImageUser::Running(record.object())),
+            _ if is_among(&with_children(store, &pinned)) => Some(ImageUser::Cluster),
+            Some(record) => Some(ImageUser::Stopped(record.object())),
+            None => is_among(&used).then(|| ImageUser::Running("a replica".to_string())),
+        };
+        let tag = match store.find(&request.image)? {
+            Selector::Reference(reference) if reference.digest().is_none() => Some(reference),
+            Selector::Reference(_) | Selector::Digest(_) => None,
+        };
+        let tags: Vec<ImageReference> = copies.iter().flat_map(|info| info.references.clone()).collect();
+        let is_last = tag.is_none() || tags.len() == 1;
+        if is_last {
+            check_removal(&request, tag.is_some(), &tags, user.as_ref())?;
+        }
+        used.extend(pinned);
+        let mut removed = Vec::new();
+        for tag in tag.map_or(tags, |tag| vec![tag]) {
+            removed.push(store.remove(&tag.into(), &used)?);
+        }
+        let untagged = copies
+            .iter()
+            .filter(|info| is_last && user.is_none() && store.info(info.digest).is_ok());
+        for info in untagged {
+            removed.push(store.remove(&info.digest.into(), &used)?);
+        }
+        Ok(removed)
+    });
+    let removed = removed.await?;
+    service.images.refresh();
+    let untagged = removed.iter().flat_map(|removed| &removed.untagged);
+    let deleted = removed.iter().flat_map(|removed| &removed.deleted);
+    let untagged: Vec<String> = untagged.map(ToString::to_string).collect();
+    let deleted: Vec<String> = deleted.map(ToString::to_string).collect();
+    events::emit_removal_events(service, &untagged, &deleted);
+    Ok(RemoveImageReply { untagged, deleted })
+}
+
+/// What keeps the content of an image on the node.
+enum ImageUser {
+    Running(String),
+    Stopped(String),
+    Cluster,
+}
+
+/// Checks a request that would leave an image without its `tags`.
+fn check_removal(
+    request: &RemoveImageRequest,
+    is_by_tag: bool,
+    tags: &[ImageReference],
+    user: Option<&ImageUser>,
+) -> Result<(), ApiError> {
+    let refuse =
+        |reason: String, hint: &str| Err(ApiError::conflict(format!("image {}", request.image), reason).hint(hint));
+    let repositories: BTreeSet<String> = tags.iter().map(ImageReference::name).collect();
+    match user {
+        Some(ImageUser::Cluster) if !is_by_tag => refuse(
+            "is stored on this node for the cluster".to_string(),
+            "remove it from all nodes with `gantry image rm`",
+        ),
+        Some(ImageUser::Running(user)) if !is_by_tag || !request.force => refuse(
+            format!("is used by {user}, which is running"),
+            "remove the container first",
+        ),
+        Some(ImageUser::Stopped(user)) if !request.force || tags.is_empty() => refuse(
+            format!("is used by {user}, which has stopped"),
+            "remove the container first; --force removes only the image's names",
+        ),
+        _ if repositories.len() > 1 && !request.force => refuse(
+            "is referenced in multiple repositories".to_string(),
+            "name a tag, or add --force",
+        ),
+        _ => Ok(()),
+    }
 }
 
 pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) -> Result<PruneImagesReply, ApiError> {

@@ -8,6 +8,7 @@ mod ensure_image;
 mod events;
 mod files;
 pub(super) mod images;
+mod networks;
 mod replicas;
 mod stats;
 pub(super) mod volumes;
@@ -86,6 +87,7 @@ impl Engine for NodeService {
     type ExecStream = ResponseStream<api::ExecOutput>;
     type PullImageStream = ResponseStream<TransferProgress>;
     type PushImageStream = ResponseStream<TransferProgress>;
+    type ExportImageStream = ResponseStream<Chunk>;
     type BuildStream = ResponseStream<BuildOutput>;
 
     async fn create_container(
@@ -210,6 +212,29 @@ impl Engine for NodeService {
         respond(events::watch(self, &authorized(request)?))
     }
 
+    async fn list_networks(&self, request: Request<Empty>) -> Result<Response<api::ListNetworksReply>, Status> {
+        authorized(request)?;
+        respond(networks::list(self).await)
+    }
+
+    async fn inspect_network(
+        &self,
+        request: Request<api::NetworkRequest>,
+    ) -> Result<Response<api::EngineNetwork>, Status> {
+        respond(networks::inspect(self, &authorized(request)?.network).await)
+    }
+
+    async fn create_network(
+        &self,
+        request: Request<api::EngineNetwork>,
+    ) -> Result<Response<api::EngineNetwork>, Status> {
+        respond(networks::create(self, authorized(request)?).await)
+    }
+
+    async fn remove_network(&self, request: Request<api::NetworkRequest>) -> Result<Response<Empty>, Status> {
+        respond(networks::remove(self, &authorized(request)?.network).await)
+    }
+
     async fn list_volumes(
         &self,
         request: Request<ListVolumesRequest>,
@@ -318,6 +343,38 @@ impl Engine for NodeService {
 
     async fn tag_image(&self, request: Request<TagImageRequest>) -> Result<Response<Empty>, Status> {
         respond(images::tag(self, authorized(request)?).await)
+    }
+
+    async fn import_image(
+        &self,
+        request: Request<Streaming<api::ImportImageChunk>>,
+    ) -> Result<Response<ImportImageReply>, Status> {
+        respond(super::images::import(self, authorized(request)?).await)
+    }
+
+    async fn export_image(
+        &self,
+        request: Request<api::ExportImageRequest>,
+    ) -> Result<Response<Self::ExportImageStream>, Status> {
+        respond(super::images::export(self, authorized(request)?))
+    }
+
+    async fn remove_image(
+        &self,
+        request: Request<api::RemoveImageRequest>,
+    ) -> Result<Response<api::RemoveImageReply>, Status> {
+        respond(images::remove(self, authorized(request)?).await)
+    }
+
+    async fn inspect_remote_image(
+        &self,
+        request: Request<PullImageRequest>,
+    ) -> Result<Response<api::RemoteImage>, Status> {
+        respond(self.registries.inspect(&authorized(request)?).await)
+    }
+
+    async fn check_login(&self, request: Request<api::CheckLoginRequest>) -> Result<Response<Empty>, Status> {
+        respond(self.registries.check_login(authorized(request)?).await)
     }
 
     async fn prune_images(&self, request: Request<PruneImagesRequest>) -> Result<Response<PruneImagesReply>, Status> {

@@ -4,7 +4,7 @@
 //! may still run does. The volume of a terminated replica is removed only when a user names it explicitly.
 
 use gantry_model::claim_volumes::claim_of;
-use gantry_model::container::Volume;
+use gantry_model::container::{LABEL_SEEDED, Volume};
 use gantry_model::spec::{VolumeDevice, is_anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, ReplicaId, Subject};
@@ -19,6 +19,7 @@ use crate::drivers::Volumes;
 use crate::drivers::volumes::NamedVolume;
 use crate::engine::filters::has_label;
 use crate::engine::journal::Attributes;
+use crate::host::blocking;
 use crate::node::report::NodeDynamicInfo;
 use crate::volume_users;
 
@@ -26,7 +27,19 @@ use crate::volume_users;
 pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume>, ApiError> {
     let named = service.volumes.named(sizes).await;
     let users = volume_users::list(&service.shared, &service.engine)?;
+    let view = service.shared.cluster_view.load_full();
+    let is_of_service = |volume: &NamedVolume| {
+        let name = &volume.name;
+        volume.was_used_by_service
+            || is_anonymous_volume(name)
+            || claim_of(name).is_some()
+            || volume.labels.contains_key(LABEL_SEEDED)
+            || service.shared.volume_gate.check_unreserved(name).is_err()
+            || view.node.iter().any(|node| node.unverified_volumes.contains(name))
+            || users.iter().any(|user| user.service.is_some() && user.mounts(name))
+    };
     let volume = |named_volume: NamedVolume| Volume {
+        is_of_service: is_of_service(&named_volume),
         users: volume_users::names(users.iter().filter(|user| user.mounts(&named_volume.name))),
         containers: volume_users::names(
             users
@@ -61,8 +74,8 @@ fn check_unused(service: &NodeService, volume: &str) -> Result<(), ApiError> {
     Err(ApiError::conflict(format!("volume {volume}"), reason).hint(hint))
 }
 
-async fn find(service: &NodeService, name: &str, sizes: bool) -> Result<Volume, ApiError> {
-    let found = all(service, sizes)
+async fn find(service: &NodeService, name: &str) -> Result<Volume, ApiError> {
+    let found = all(service, false)
         .await?
         .into_iter()
         .find(|volume| volume.name == name);
@@ -96,19 +109,19 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
         name if name.is_empty() => format!("{}-0", ReplicaId(service.engine.context().env.random_u64())),
         name => name,
     };
-    if name.parse::<Name>().is_err() {
+    if Name::long(&name).is_err() {
         let reason = "invalid name: expected a-z, A-Z, 0-9, '_', '.', '-', starting with a letter or digit";
         return Err(ApiError::invalid(format!("volume '{name}'"), reason));
     }
     let device = VolumeDevice::from_options(&request.options.into_iter().collect())
         .map_err(|(reason, hint)| ApiError::invalid(format!("volume {name}"), reason).hint(hint))?;
     let labels = request.labels.into_iter().collect();
-    let is_new = find(service, &name, false).await.is_err();
+    let is_new = find(service, &name).await.is_err();
     service.volumes.create(name.clone(), labels, device).await?;
     if is_new {
         emit(service, &name, "create");
     }
-    let created = find(service, &name, false).await?;
+    let created = find(service, &name).await?;
     service.shared.dynamic_info.send_modify(|dynamic_info| {
         dynamic_info.volumes.entry(name).or_insert(created.created_at);
     });
@@ -116,11 +129,14 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
 }
 
 pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<LocalVolume, ApiError> {
-    Ok(find(service, name, true).await?.to_proto())
+    let mut volume = find(service, name).await?;
+    let path = std::path::PathBuf::from(&volume.path);
+    volume.size = Some(ByteSize(blocking(move || gantry_sys::tree::size_bytes(&path)).await));
+    Ok(volume.to_proto())
 }
 
 pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest) -> Result<Empty, ApiError> {
-    let volume = match find(service, &request.name, false).await {
+    let volume = match find(service, &request.name).await {
         Err(error) if request.force && error.code == ErrorCode::NotFound => return Ok(Empty {}),
         found => found?,
     };
@@ -152,13 +168,13 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
 }
 
 pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalVolume, ApiError> {
-    let copy = find(service, name, false).await?;
+    let copy = find(service, name).await?;
     if CopyKind::of(name) == CopyKind::Current {
         return Err(ApiError::conflict(format!("volume {name}"), "is not deleted"));
     }
     let name = service.volumes.undelete(copy.name).await?;
     emit(service, &name, "create");
-    let volume = find(service, &name, false).await?;
+    let volume = find(service, &name).await?;
     let _ = service.shared.disk.take_deletion_mark(volume.path.as_ref());
     if !volume.anonymous {
         let report = |dynamic_info: &mut NodeDynamicInfo| {

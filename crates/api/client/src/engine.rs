@@ -229,6 +229,9 @@ calls! {
     inspect_container(ContainerRequest) -> api::StandaloneContainer;
     prune_containers(PruneContainersRequest) -> api::PruneContainersReply;
     watch_events(WatchEventsRequest) -> Streaming<api::EngineEvents>;
+    list_networks(Empty) -> api::ListNetworksReply;
+    inspect_network(NetworkRequest) -> api::EngineNetwork;
+    remove_network(NetworkRequest) -> api::Empty;
     list_volumes(ListVolumesRequest) -> api::ListVolumesReply;
     create_volume(CreateVolumeRequest) -> api::LocalVolume;
     inspect_volume(VolumeRequest) -> api::LocalVolume;

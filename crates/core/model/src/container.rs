@@ -4,11 +4,14 @@
 //! service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hasher;
 use std::net::Ipv4Addr;
 
+use fnv::FnvHasher;
 use serde::{Deserialize, Serialize};
 
 use crate::boxed_or_default::is_default;
+use crate::id_map::mix;
 use crate::phase::Health;
 pub use crate::spec::PullPolicy;
 use crate::spec::{ContainerSpec, HealthCheck, PortSpec, Resources, RestartCondition, RestartPolicy, VolumeDevice};
@@ -182,6 +185,15 @@ impl NetworkMode {
 /// cluster network has this name.
 pub const BRIDGE: &str = "bridge";
 
+/// Returns the ID of a network in Docker's API: 64 hexadecimal digits that depend only on its name.
+#[must_use]
+pub fn network_id(name: &str) -> String {
+    let mut hasher = FnvHasher::default();
+    hasher.write(name.as_bytes());
+    let [first, second, third, fourth] = [0, 1, 2, 3].map(|lane| mix(mix(hasher.finish()) ^ lane));
+    format!("{first:016x}{second:016x}{third:016x}{fourth:016x}")
+}
+
 /// Label of a volume that stores a project directory. Its value is the namespace.
 pub const LABEL_SEEDED: &str = "gantry.seeded-by";
 
@@ -189,7 +201,7 @@ pub const LABEL_SEEDED: &str = "gantry.seeded-by";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMembership {
-    /// The network's name in the cluster, or [`BRIDGE`].
+    /// The name of a local network of the node or of a cluster network, or [`BRIDGE`].
     pub network: String,
     /// The container's aliases on the network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -399,6 +411,9 @@ pub struct Volume {
     /// Those of the users that are standalone containers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<String>,
+    /// Whether it holds data of a service or a claim, even if no replica mounts it now.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_of_service: bool,
 }
 
 /// The state of a container.

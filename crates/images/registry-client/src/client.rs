@@ -17,7 +17,7 @@ use crate::error::{Cause, RequestTarget, Result};
 use crate::headers;
 use crate::limits::{MANIFEST_BYTES_MAX, PAGES_MAX};
 use crate::manifest::{ACCEPT, FetchedManifest, ManifestDocument};
-use crate::options::{Keychain, Options};
+use crate::options::{Keychain, Options, registry_key};
 use crate::payload::Payload;
 use crate::transport::auth::Scope;
 use crate::transport::{Call, Transport, lock, not_a_registry};
@@ -67,6 +67,7 @@ impl Client {
     /// # Errors
     /// Fails if the host is unreachable, rejects the credentials, or is not a registry.
     pub async fn check_login(&self, registry: &str, keychain: &Keychain) -> Result<()> {
+        let registry = &registry_key(registry);
         let endpoint = Endpoint::origin(registry, &self.transport.options)?;
         let target = RequestTarget::new(registry, "", "login");
         let mut call = self.transport.get(&target, &endpoint, keychain, "");

@@ -60,6 +60,17 @@ impl FetchedManifest {
         self.digest == digest || entries.iter().flatten().any(|entry| entry.digest == digest)
     }
 
+    /// Returns the platforms of the images that an index lists.
+    #[must_use]
+    pub fn platforms(&self) -> Vec<Platform> {
+        let document = ManifestDocument::parse(&self.bytes).ok();
+        let entries = document.and_then(|document| document.manifests).into_iter().flatten();
+        entries
+            .filter(Entry::is_image)
+            .filter_map(|entry| entry.platform)
+            .collect()
+    }
+
     /// Selects the entry of an index that a pull for `platform` would use. Returns its digest and its kind.
     ///
     /// # Errors

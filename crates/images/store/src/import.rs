@@ -21,15 +21,15 @@ use gantry_model::Digest;
 const WHAT: &str = "the root filesystem";
 
 impl Store {
-    /// Creates an image tagged `reference` from a root filesystem tar, which may be compressed. The tar is stored
+    /// Creates an image, tagged `reference` if there is one, from a root filesystem tar, which may be compressed. The tar is stored
     /// unchanged, so that the same input produces the same image; xz and bzip2 input is stored decompressed.
     ///
     /// # Errors
     /// Fails if the tar cannot be read up to its end marker or is too large, or if the options are invalid.
-    pub fn import_rootfs(
+    pub fn import_rootfs<'a>(
         &self,
         source: impl Read,
-        reference: &ImageReference,
+        reference: impl Into<Option<&'a ImageReference>>,
         options: &ImportOptions,
     ) -> Result<ImageInfo> {
         // Report invalid options before the long transfer, not after it.
@@ -55,7 +55,8 @@ impl Store {
             )],
         ));
         let digest = batch.add_bytes(&manifest)?;
-        batch.commit(vec![NewImage::named(digest, vec![reference.clone()])])?;
+        let references = reference.into().into_iter().cloned().collect();
+        batch.commit(vec![NewImage::named(digest, references)])?;
         self.info(digest)
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::document::{Manifest, parse_config};
 use crate::error::Result;
 use crate::manifests::ManifestInfo;
-use crate::store::{Store, lookup};
+use crate::store::{ImageInfo, Store, lookup};
 
 /// The details of an image, with Docker's field names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,20 +95,11 @@ impl Store {
         let bytes = self.blobs.read_document(info.digest)?;
         let manifest = ManifestInfo::parse(&bytes)?;
         let config = self.config_document(info.digest)?;
-        let (repo_digests, indexes, chain) = {
+        let (indexes, chain) = {
             let state = self.state();
             let catalog = &state.catalog;
-            let mut digests: Vec<_> = info
-                .references
-                .iter()
-                .map(|name| {
-                    let target = catalog.tags.get(name).copied().unwrap_or(info.digest);
-                    format!("{}@{}", name.familiar_repository(), catalog.public_digest(name, target))
-                })
-                .collect();
-            digests.dedup();
             let indexes = catalog.indexes_with(info.digest).collect();
-            (digests, indexes, lookup(catalog, info.digest)?.1.chain.clone())
+            (indexes, lookup(catalog, info.digest)?.1.chain.clone())
         };
         let dirs = chain.iter().rev().map(|chain| self.blobs.layer_path(*chain));
         let is_unpacked = chain.iter().all(|chain| self.blobs.has_layer(*chain));
@@ -119,7 +110,7 @@ impl Store {
                 .iter()
                 .map(gantry_model::ImageReference::familiar)
                 .collect(),
-            repo_digests,
+            repo_digests: self.repo_digests(&info),
             created: config.created,
             author: config.author.unwrap_or_default(),
             architecture: config.architecture,
@@ -138,6 +129,23 @@ impl Store {
                 .map(|path| path.display().to_string())
                 .collect(),
         })
+    }
+
+    /// Returns the repositories of an image, each with the digest that its tag resolves to.
+    #[must_use]
+    pub fn repo_digests(&self, info: &ImageInfo) -> Vec<String> {
+        let state = self.state();
+        let digests = info.references.iter().map(|name| {
+            let target = state.catalog.tags.get(name).copied().unwrap_or(info.digest);
+            format!(
+                "{}@{}",
+                name.familiar_repository(),
+                state.catalog.public_digest(name, target)
+            )
+        });
+        let mut digests: Vec<String> = digests.collect();
+        digests.dedup();
+        digests
     }
 
     /// Returns an image's build history, newest step first.

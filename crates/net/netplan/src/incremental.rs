@@ -168,6 +168,7 @@ impl NodeNetwork {
             attached,
             user_defined,
             internal,
+            local,
             host,
         } = self;
         (*node, *encryption, *key_epoch) == (other.node, other.encryption, other.key_epoch)
@@ -175,6 +176,7 @@ impl NodeNetwork {
             && (replica_pools, service_pools) == (&other.replica_pools, &other.service_pools)
             && (zone, attached, user_defined, internal)
                 == (&other.zone, &other.attached, &other.user_defined, &other.internal)
+            && *local == other.local
             && *transitional == other.transitional
             && *held_ports == other.held_ports
             && *peers == other.peers
@@ -202,6 +204,7 @@ impl NodeNetwork {
             attached: self.attached.clone(),
             user_defined: self.user_defined.clone(),
             internal: self.internal.clone(),
+            local: self.local.clone(),
             zone: self.zone.clone(),
             host: self.host.clone(),
             replica_pools: self.replica_pools.clone(),

@@ -164,6 +164,9 @@ fn facts(network: &NodeNetwork) -> BTreeMap<&str, NetworkProperties<'_>> {
     for name in &network.internal {
         facts.entry(name.as_str()).or_default().internal = true;
     }
+    for (key, local) in &network.local {
+        facts.entry(key).or_default().internal = local.is_internal;
+    }
     facts
 }
 

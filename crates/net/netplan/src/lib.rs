@@ -49,7 +49,7 @@ pub use host::{HAS_SOCKET, Host, HostListener};
 pub use ipv6::{ipv6_equivalent, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 pub use key::Key;
 pub use mtu::MtuSearch;
-pub use network::{LocalReplica, NodeNetwork, Peer, dns_servers};
+pub use network::{LocalDomain, LocalReplica, NodeNetwork, Peer, dns_servers};
 pub use plan::{Gateway, Plan};
 pub use probes::ProbeAddresses;
 pub use render::{render_allow_lists, render_commands, render_ipv6, render_known_clients, render_nft};

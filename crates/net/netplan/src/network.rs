@@ -57,8 +57,19 @@ pub struct NodeNetwork {
     pub user_defined: BTreeSet<Name>,
     /// The user-defined networks without external access.
     pub internal: BTreeSet<Name>,
+    /// The networks that only this node has and that have containers attached. No cluster network has such a key.
+    pub local: BTreeMap<String, LocalDomain>,
     /// Ports of host programs and of Gantry itself.
     pub host: Host,
+}
+
+/// The settings of a network that only this node has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalDomain {
+    /// The suffix of its containers' qualified names.
+    pub suffix: Name,
+    /// Whether it has no external access.
+    pub is_internal: bool,
 }
 
 /// A peer node.
@@ -134,6 +145,7 @@ impl NodeNetwork {
             attached: BTreeSet::new(),
             user_defined: node.user_defined.clone(),
             internal: node.internal.clone(),
+            local: BTreeMap::new(),
             host: Host::default(),
         }
     }
@@ -212,6 +224,9 @@ impl NodeNetwork {
     /// Returns the namespace that owns a network (or else the first one that shares it), and whether the network has
     /// IPv6. A user-defined network without services is its own namespace.
     pub(crate) fn known_network(&self, name: &str) -> Option<(&Name, bool)> {
+        if let Some(local) = self.local.get(name) {
+            return Some((&local.suffix, false));
+        }
         let attached_services = || {
             self.services
                 .values()

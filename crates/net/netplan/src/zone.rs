@@ -347,11 +347,14 @@ impl Zone {
             || containers.any(|container| container.static_address == Some(address)))
     }
 
-    /// Adds the names of a standalone container, except those that a service already has on the network.
+    /// Adds the names of a standalone container, except those that a service has on the network. Containers may share an alias.
     fn add_attached(&mut self, attached: &AttachedContainer, namespace: &Name, ipv6: bool) {
         let own = std::iter::once(&attached.name).chain(&attached.aliases);
-        let is_free = |name: &String| self.entries_on(&attached.network, name).is_none();
-        let names: Vec<String> = own.map(|name| lowercase(name.to_string())).filter(is_free).collect();
+        let is_free = |name: &String| {
+            let mut entries = self.entries_on(&attached.network, name).into_iter().flatten();
+            entries.all(|entry| entry.service.is_standalone)
+        };
+        let names: BTreeSet<String> = own.map(|name| lowercase(name.to_string())).filter(is_free).collect();
         if names.is_empty() {
             return;
         }

@@ -38,6 +38,7 @@ message! { container::NetworkMembership => api::NetworkMembership }
 
 message! { container::Volume => api::LocalVolume {
     name, node, path, created_at as created_at_ms, size as size_bytes, labels, device, anonymous, users, containers,
+    is_of_service,
 } }
 
 message! { container::ContainerStats => api::ContainerStats }

@@ -176,6 +176,7 @@ async fn connect(global: &Global, args: &ConnectArgs) -> Outcome {
         container: args.container.clone(),
         network: args.network.clone(),
         aliases: args.alias.clone(),
+        static_address: None,
     };
     explain_refusal(global, &args.container, engine.connect_network(request).await.map(drop)).await
 }

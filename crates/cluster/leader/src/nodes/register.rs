@@ -175,7 +175,12 @@ impl<'a> Registration<'a> {
         let cluster = self.counted.as_ref().map_or_else(|| cluster(self.state), Ok)?;
         check_address(&cluster.config, node_info)?;
         let prefix = subnet_prefix(&cluster.config, node_info)?;
-        let subnet = self.allocate_subnet(node_info, prefix)?;
+        let is_enlarged = node_info.facts.prefers_large_subnet && prefix <= pools::SUBNET_BLOCK_PREFIX;
+        let large = is_enlarged.then(|| self.allocate_subnet(node_info, prefix.min(LARGE_SUBNET_PREFIX)));
+        let subnet = match large {
+            Some(Ok(subnet)) => subnet,
+            Some(Err(_)) | None => self.allocate_subnet(node_info, prefix)?,
+        };
         let at = self.transaction.at;
         let absent = Precondition::Absent(Key::Node(node_info.id));
         self.transaction.require.push(absent);
@@ -307,6 +312,9 @@ fn rejoined(known: &Node, node_info: &NodeInfo, now: Timestamp) -> Node {
         ..known.clone()
     }
 }
+
+/// The prefix length for a node that prefers a large subnet, which has addresses for 255 standalone containers.
+const LARGE_SUBNET_PREFIX: u8 = 20;
 
 /// Returns the prefix length of the smallest subnet that holds the node's replicas, and is no smaller than the default.
 fn subnet_prefix(config: &ClusterConfig, node_info: &NodeInfo) -> Result<u8, ApiError> {
@@ -576,6 +584,36 @@ mod tests {
             &Transaction::new(Timestamp(2), vec![Op::put(Object::from(record))]),
         );
         assert_eq!(registered(&mut state, &node_info(3, "c")).subnet, added);
+    }
+
+    #[test]
+    fn a_large_subnet_is_only_a_preference() {
+        let mut state = state();
+        let mut preferring = node_info(1, "a");
+        preferring.facts.prefers_large_subnet = true;
+        assert_eq!(
+            registered(&mut state, &preferring).subnet.prefix(),
+            24,
+            "the pool is too small"
+        );
+
+        let mut record = state.cluster().expect("it is initialised").clone();
+        record
+            .config
+            .replica_pools
+            .push("172.20.0.0/16".parse().expect("a network"));
+        write(
+            &mut state,
+            &Transaction::new(Timestamp(2), vec![Op::put(Object::from(record))]),
+        );
+        assert_eq!(
+            registered(&mut state, &preferring).subnet.prefix(),
+            24,
+            "addresses never change"
+        );
+        let mut other = node_info(2, "b");
+        other.facts.prefers_large_subnet = true;
+        assert_eq!(registered(&mut state, &other).subnet.prefix(), LARGE_SUBNET_PREFIX);
     }
 
     #[test]

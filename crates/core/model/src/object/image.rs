@@ -1,6 +1,6 @@
 //! The cluster's images and their locations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -122,4 +122,13 @@ pub struct LocalImage {
     /// Number of containers and replicas on the node that use the image.
     #[serde(default)]
     pub users: u32,
+    /// The labels of the image's configuration.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Its repositories, each with the digest that its tag resolves to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repo_digests: Vec<String>,
+    /// Whether the node stores the image for the cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pinned: bool,
 }

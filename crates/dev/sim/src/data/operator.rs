@@ -395,5 +395,6 @@ fn listed(name: &str) -> Volume {
         anonymous: false,
         users: Vec::new(),
         containers: Vec::new(),
+        is_of_service: true,
     }
 }

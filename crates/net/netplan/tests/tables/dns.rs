@@ -241,3 +241,30 @@ fn a_container_may_list_more_servers_than_a_resolver_uses() {
     };
     assert_eq!(gantry_netplan::dns_servers(&container).len(), 4);
 }
+
+#[test]
+fn local_networks_are_isolated_and_their_containers_share_aliases() {
+    let mut network = network();
+    let address = |host| Ipv4Addr::new(10, 128, 1, host);
+    for (key, host, is_internal) in [("_a", 240, false), ("_a", 241, false), ("_b", 242, true)] {
+        let suffix = name("shop_default");
+        let domain = gantry_netplan::LocalDomain { suffix, is_internal };
+        network.local.insert(key.to_string(), domain);
+        let container = AttachedContainer {
+            static_address: None,
+            name: name(&format!("web-{host}")),
+            aliases: vec![name("web")],
+            network: key.to_string(),
+            address: address(host),
+        };
+        network.add_attached(ReplicaId(host.into()), &container);
+    }
+    let plan = network.plan();
+    let lookup = |host, name| plan.zone.lookup(address(host), name);
+    assert_eq!(lookup(240, "web"), Some(vec![address(240), address(241)]));
+    assert_eq!(lookup(240, "web-241.shop_default"), Some(vec![address(241)]));
+    assert_eq!(lookup(242, "web-241"), None);
+    assert_eq!(plan.ruleset.sets["net__a"].elements.len(), 2);
+    let is_confined = |host| plan.zone.clients[&address(host)].confined;
+    assert_eq!([is_confined(240), is_confined(242)], [false, true]);
+}

@@ -49,8 +49,8 @@ pub(crate) struct Actor {
     tasks: JoinSet<Outcome>,
     /// The image from the last start, while it can be reused for the next one.
     image: Option<ReadyImage>,
-    /// A client to attach to the next start.
-    attach: Option<AttachRequest>,
+    /// The clients to attach to the next start.
+    clients: Vec<AttachRequest>,
     /// Callers waiting for the start in progress.
     start_waiters: Vec<Reply>,
     /// Callers waiting for the container to exit.
@@ -142,7 +142,7 @@ impl Actor {
             task: None,
             tasks: JoinSet::new(),
             image,
-            attach: None,
+            clients: Vec::new(),
             start_waiters: Vec::new(),
             exit_waiters: Vec::new(),
             pending: VecDeque::new(),
@@ -208,6 +208,13 @@ impl Actor {
         }
         match command {
             Command::Start { watcher, reply } => self.on_start(watcher, reply),
+            Command::Attach { client, exits } => {
+                // The caller may have disconnected.
+                let _ = exits.send(self.record.lifecycle.exits);
+                self.clients.retain(|client| !client.started.is_closed());
+                self.clients.push(client);
+                self.attach_to_process();
+            }
             Command::Stop {
                 stop,
                 then_start,
@@ -326,7 +333,7 @@ impl Actor {
             }
             (None, Stage::Idle | Stage::Backoff { .. } | Stage::Ended(_)) => {
                 self.start_waiters.push(reply);
-                self.attach = watcher;
+                self.clients.extend(watcher);
                 self.step(ContainerEvent::Start);
             }
             (None, Stage::Preparing { .. } | Stage::Starting) => self.start_waiters.push(reply),
@@ -421,6 +428,7 @@ impl Actor {
         // The journal must show the start before the signal of a stop that was waiting for it.
         self.changed();
         actions.into_iter().for_each(|action| self.begin(action));
+        self.attach_to_process();
         for reply in std::mem::take(&mut self.start_waiters) {
             respond(reply, Ok(()));
         }
@@ -436,6 +444,7 @@ impl Actor {
             .lifecycle
             .start_failed(failure.into(), exit_code, &policy, now);
         self.image = None;
+        self.clients.clear();
         // Update the record first, so that callers see the reason there too.
         self.release();
         for reply in std::mem::take(&mut self.start_waiters) {

@@ -19,6 +19,11 @@ pub(crate) enum Command {
         watcher: Option<AttachRequest>,
         reply: Reply,
     },
+    /// Attach a client to the current run, or else to the next one. `exits` receives the number of exits before that run.
+    Attach {
+        client: AttachRequest,
+        exits: oneshot::Sender<u64>,
+    },
     /// Stop the container, and restart it if `then_start` is set.
     Stop { stop: Stop, then_start: bool, reply: Reply },
     /// Send a signal to the init process.

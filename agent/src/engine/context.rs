@@ -12,15 +12,16 @@ use gantry_model::container::NetworkMode;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{Mount, MountKind, PortSpec, Protocol};
 use gantry_model::{ApiError, Cause, ReplicaId};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
-use super::command::Command;
+use super::command::{Command, removed_error};
 use super::journal::Journal;
 use super::names;
 use super::ports::{PortAllocator, cluster_owner};
 use super::record::Record;
 use super::relay::Relays;
 use super::store::RecordStore;
+use crate::container::attach::AttachRequest;
 use crate::data_dir::Record as ReplicaRecord;
 use crate::drivers::dns::DNS_PORT;
 use crate::drivers::{Bridge, Runtime};
@@ -63,6 +64,14 @@ impl ContainerHandle {
     /// Returns the container's current record.
     pub(crate) fn record(&self) -> Arc<Record> {
         Arc::clone(&self.view.borrow().record)
+    }
+
+    /// Attaches a client to the current run, or else to the next one. Returns the number of exits before that run.
+    pub(crate) async fn attach(&self, client: AttachRequest) -> Result<u64, ApiError> {
+        let (exits, registered) = oneshot::channel();
+        // If the actor has exited, this drops `exits`.
+        drop(self.commands.send(Command::Attach { client, exits }).await);
+        registered.await.map_err(|_| removed_error(self.record().id))
     }
 }
 

@@ -4,7 +4,6 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
-use std::sync::Arc;
 
 use gantry_model::ApiError;
 use gantry_model::container::NetworkMode;
@@ -16,7 +15,7 @@ use tokio::sync::Mutex;
 use super::context::EngineContext;
 use super::networks::{self, Attachment};
 use super::record::{Addresses, Record};
-use crate::container::attach::AttachRequest;
+use crate::container::attach::{AttachRequest, launch_attached};
 use crate::container::files;
 use crate::drivers::dns::DNS_PORT;
 use crate::drivers::{
@@ -51,7 +50,7 @@ pub(super) async fn launch(
     context: &EngineContext,
     record: Record,
     ready: Option<ReadyImage>,
-    attach: Option<AttachRequest>,
+    clients: Vec<AttachRequest>,
     dir_lock: &Mutex<()>,
 ) -> Result<Launched, LaunchFailure> {
     let store = context.store.clone();
@@ -84,10 +83,7 @@ pub(super) async fn launch(
     };
     let runtime = context.runtime.as_ref();
     let attempt = record.lifecycle.attempt();
-    let running = match attach {
-        Some(attach) => attach.launch(runtime, launch, attempt).await?,
-        None => runtime.launch(Arc::new(launch), attempt).await?,
-    };
+    let running = launch_attached(clients, runtime, launch, attempt).await?;
     Ok(Launched {
         running,
         addresses: attachment
@@ -269,7 +265,7 @@ fn options(context: &EngineContext, record: &Record) -> Result<LaunchOptions, Ap
             uts: peer(&container.uts)?,
             cgroup: peer(&container.cgroup)?,
         },
-
+        console_size: Some((record.spec.terminal_rows, record.spec.terminal_columns)).filter(|size| container.tty && *size != (0, 0)),
         ..LaunchOptions::default()
     })
 }

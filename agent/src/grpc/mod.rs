@@ -173,6 +173,15 @@ impl NodeService {
         })
     }
 
+    /// Emits an event of a standalone container. Replicas have none.
+    fn emit(&self, container: ReplicaId, action: &str, attributes: &[(&str, String)]) {
+        if let Ok(Some((_, entry))) = self.engine.try_find(&container.to_string()) {
+            let attributes = attributes.iter().map(|(name, value)| ((*name).to_string(), value.clone()));
+            let journal = &self.engine.context().journal;
+            journal.emit_container(&entry.record(), action, attributes.collect());
+        }
+    }
+
     async fn record(&self, text: &str) -> Result<Record, ApiError> {
         let wanted = text.to_string();
         let record = self.shared.on_disk(move |disk| disk.find_record(&wanted));

@@ -11,7 +11,7 @@ use gantry_model::{DurationMs, ReplicaId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::container::attach::AttachRequest;
+use crate::container::attach::{AttachRequest, launch_attached};
 use crate::drivers::{LaunchFailure, LaunchSpec, Runtime, StartedContainer};
 
 /// How long a prepared container waits for its client, which attaches as soon as the preparation begins.
@@ -82,7 +82,7 @@ impl Handover {
         let Some(client) = client.filter(|client| !client.started.is_closed()) else {
             return Err(LaunchFailure::not_run("its client has disconnected".to_string()));
         };
-        let launched = client.launch(runtime, launch.clone(), attempt).await;
+        let launched = launch_attached(vec![client], runtime, launch.clone(), attempt).await;
         launched.map_err(|failure| LaunchFailure {
             retryable: false,
             ..failure

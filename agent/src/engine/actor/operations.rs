@@ -79,14 +79,32 @@ impl Actor {
         let context = Arc::clone(&self.context);
         let record = self.record.clone();
         let image = self.image.take();
-        let attach = self.attach.take();
+        let clients = std::mem::take(&mut self.clients);
         let dir_lock = Arc::clone(&self.dir_lock);
         let network_lock = Arc::clone(&self.network_lock);
         self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
-            let started = launch::launch(&context, record, image, attach, &dir_lock).await;
+            let started = launch::launch(&context, record, image, clients, &dir_lock).await;
             Outcome::Started(started.map(Box::new))
         });
+    }
+
+    /// Attaches the waiting clients if the container has a process.
+    pub(super) fn attach_to_process(&mut self) {
+        if !self.record.lifecycle.has_process() {
+            return;
+        }
+        let id = self.record.id;
+        let has_stdin = self.record.spec.container.stdin_open || self.record.spec.container.tty;
+        for client in std::mem::take(&mut self.clients) {
+            let runtime = Arc::clone(&self.context.runtime);
+            self.tasks.spawn_boxed(async move {
+                let streams = client.open(runtime.as_ref(), id, has_stdin).await;
+                // The client may have disconnected.
+                drop(client.started.send(streams));
+                Outcome::Done
+            });
+        }
     }
 
     fn operate(&mut self, attempt: Attempt, operation: Operation) {

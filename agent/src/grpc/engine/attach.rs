@@ -82,6 +82,7 @@ async fn serve(
         start_standalone(service, start, id, entry, sender).await?
     } else {
         match service.engine.try_find(&start.container)? {
+            Some((id, entry)) if start.awaits_start => await_start(service, start, id, entry, sender).await?,
             Some((id, entry)) => attach_standalone(service, start, id, entry, sender).await?,
             None if start.start_existing => start_one_off(service, start, &mut abandon, sender).await?,
             None => attach_replica(service, start, sender).await?,
@@ -161,6 +162,32 @@ async fn start_one_off(
             .await;
             Ok(None)
         }
+    }
+}
+
+/// Attaches to the current run of a standalone container, or to the next one that another call starts.
+async fn await_start(
+    service: &NodeService,
+    start: &AttachStart,
+    id: ReplicaId,
+    entry: ContainerHandle,
+    sender: &Sender,
+) -> Result<Attached, ApiError> {
+    let (client, starting) = attach_request(start);
+    let exits = entry.attach(client).await?;
+    service.emit(id, "attach", &[]);
+    send_container(sender, service.engine.to_container(&entry)).await;
+    let session = AttachTarget {
+        id,
+        runtime: service.standalone.clone(),
+        owns_stdin: entry.record().spec.stdin_once,
+        view: Some((entry.view, exits)),
+        handover: None,
+    };
+    // The call that starts the container reports a failure. A shutdown ends the actor, which drops the client.
+    tokio::select! {
+        started = starting => Ok(started.ok().and_then(Result::ok).map(|streams| (session, streams))),
+        () = sender.closed() => Ok(None),
     }
 }
 
@@ -283,6 +310,9 @@ async fn forward_streams(
             end = &mut exited => break end?,
             input_end = &mut feeding, if !input_done => {
                 input_done = true;
+                if input_end == InputEnd::Detached {
+                    service.emit(session.id, "detach", &[]);
+                }
                 if input_end != InputEnd::Eof {
                     return Ok(());
                 }
@@ -303,7 +333,8 @@ async fn forward_streams(
         (false, Some(_)) => pumping.await,
         (false, None) => drain(pumping, sender).await,
     }
-    if let Some((view, _)) = &session.view {
+    // A client that has left the start to another call also waits for the removal in another call.
+    if let Some((view, _)) = session.view.as_ref().filter(|_| !start.awaits_start) {
         wait_for_auto_removal(view.clone()).await;
     }
     send_exit(sender, code, failure).await;

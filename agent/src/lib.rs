@@ -308,6 +308,7 @@ impl Agent {
             readers: grpc::TransferLimiter::default(),
             forwarded: Default::default(),
             copies: Default::default(),
+            execs: Default::default(),
             builder,
             diagnostics: grpc::Diagnostics {
                 node: member.id,

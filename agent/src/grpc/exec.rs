@@ -4,6 +4,8 @@
 //! asynchronously. If the caller disconnects without detaching, the command and all its descendants are killed, unless it was
 //! started to survive that.
 
+pub(super) mod instances;
+
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -14,10 +16,10 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::FusedFuture;
 use gantry_model::{ApiError, ReplicaId};
-use gantry_proto::api::{ExecInput, ExecOutput, ExecStart, TerminalSize, exec_input, exec_output};
+use gantry_proto::api::{CreateExecRequest, ExecInput, ExecInstance, ExecOutput, ExecStart, ResizeTerminalRequest, TerminalSize, exec_input, exec_output};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
-use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError};
+use gantry_runtime::{ExecSession, ExecSpec, ExecStreams, Handle, HandleError};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tokio::sync::{mpsc, oneshot};
@@ -25,8 +27,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
+use self::instances::{Instances, Run};
 use super::streams::{InputEnd, Output, Outputs, Stdin, dimensions, drain};
-use super::{NodeService, ResponseStream, STREAM_BUFFER, Sender, first_message, no_start};
+use super::{NodeService, ResponseStream, STREAM_BUFFER, Sender, Target, first_message, no_start};
 use crate::drivers::AttachedOutput;
 use crate::drivers::handle_error::to_api_error;
 use crate::host::blocking;
@@ -43,10 +46,10 @@ pub(super) async fn open(
         return Err(no_start("exec"));
     };
     let target = service.container_of(&start.replica, &start.container).await?;
-    if target.is_paused {
-        let object = format!("container {}", target.name);
-        return Err(ApiError::conflict(object, "is paused").hint("unpause it with `gantry unpause`"));
+    if !start.instance.is_empty() {
+        target.check_running()?;
     }
+    check_unpaused(&target)?;
     let id = target.id;
     let containers = target.containers;
     let handle = blocking(move || containers.handle(id))
@@ -55,41 +58,90 @@ pub(super) async fn open(
             reason: "has no running container".to_string(),
             ..error
         })?;
+    let run = match start.instance.as_str() {
+        "" => None,
+        instance => Some(Run::begin(service, id, instance, &start.command)?),
+    };
     let options = Options {
-        size: start.size,
+        instances: service.execs.clone(),
+        instance: start.instance.clone(),
         survives_disconnect: start.survives_disconnect,
     };
-    let is_detached = start.detached;
     let cancel = service.shutdown.child_token();
-    let session = if is_detached {
-        start_detached(id, handle, spec(start)).await?
-    } else {
-        start_session(id, handle, spec(start), cancel.clone()).await?
-    };
+    let is_detached = start.detached;
+    let session = start_session(id, handle, start, run, cancel.clone()).await?;
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     // The channel has capacity for these messages, and a disconnected caller does not need them.
     let send = |output| drop(sender.try_send(Ok(ExecOutput { output: Some(output) })));
     match session {
+        Session::Running(started, _) if is_detached => {
+            if let Ok((_, outputs, _)) = split(started.streams) {
+                task::spawn(outputs.discard());
+            }
+            send(exec_output::Output::ExitCode(0));
+        }
         Session::Running(started, exit) => {
             task::spawn(serve(started, exit, options, input, sender, cancel));
         }
         Session::Detached => send(exec_output::Output::ExitCode(0)),
         Session::CannotRun { code, reason } => {
-            send(exec_output::Output::Stderr(reason.into()));
+            // Docker's clients read the reason from standard output.
+            send(match options.instance.as_str() {
+                "" => exec_output::Output::Stderr(reason.into()),
+                _ => exec_output::Output::Stdout(reason.into()),
+            });
             send(exec_output::Output::ExitCode(code));
         }
     }
     Ok(ReceiverStream::new(responses))
 }
 
+fn check_unpaused(target: &Target) -> Result<(), ApiError> {
+    if target.is_paused {
+        let object = format!("container {}", target.name);
+        return Err(ApiError::conflict(object, "is paused").hint("unpause it with `gantry unpause`"));
+    }
+    Ok(())
+}
+
+/// Creates an exec instance in a running container.
+pub(super) async fn create(service: &NodeService, request: CreateExecRequest) -> Result<ExecInstance, ApiError> {
+    let target = service.target(&request.container).await?;
+    target.check_running()?;
+    check_unpaused(&target)?;
+    let command = request.start.as_ref().map(|start| start.command.join(" "));
+    let action = format!("exec_create: {}", command.unwrap_or_default());
+    let env = &service.engine.context().env;
+    let id = format!("{:016x}{:016x}", env.random_u64(), env.random_u64());
+    let instance = service.execs.insert(id, target.id, request, service.shared.clock.now())?;
+    service.emit(target.id, &action, &[("execID", instance.id.clone())]);
+    Ok(instance)
+}
+
+/// Resizes the terminal of a container or of an exec instance.
+pub(super) async fn resize_terminal(service: &NodeService, request: ResizeTerminalRequest) -> Result<(), ApiError> {
+    if !request.instance.is_empty() {
+        return service.execs.resize(&request.container, &request.instance, request.size);
+    }
+    let target = service.target(&request.container).await?;
+    target.check_running()?;
+    let (rows, columns) = dimensions(request.size.unwrap_or_default());
+    target.containers.resize(target.id, rows, columns).await?;
+    let attributes = [("height", rows.to_string()), ("width", columns.to_string())];
+    service.emit(target.id, "resize", &attributes);
+    Ok(())
+}
+
 /// Exit status of a command that is not executable. As in a shell, 127 means that it was not found.
 const CANNOT_RUN: i32 = 126;
+/// Exit status of a command that has ended with its container, by SIGKILL.
+const KILLED: i32 = 137;
 
 /// The result of starting a command.
 enum Session {
-    /// The command is running with the caller attached.
+    /// The command is running with streams.
     Running(Started, ExitReceiver),
-    /// The command is running detached.
+    /// The command is running without streams.
     Detached,
     /// The program was not found or is not executable. Reported the way a shell would.
     CannotRun { code: i32, reason: String },
@@ -103,6 +155,7 @@ fn spec(start: ExecStart) -> ExecSpec {
         user: some(start.user),
         cwd: some(start.working_dir).map(PathBuf::from),
         tty: start.tty,
+        console_size: start.size.map(dimensions),
         stdin: start.stdin,
         privileged: start.privileged,
     }
@@ -110,7 +163,9 @@ fn spec(start: ExecStart) -> ExecSpec {
 
 /// How the streams of a command are served.
 struct Options {
-    size: Option<TerminalSize>,
+    instances: Instances,
+    /// Empty if the command has no instance.
+    instance: String,
     survives_disconnect: bool,
 }
 
@@ -124,59 +179,72 @@ type ExitReceiver = oneshot::Receiver<Result<i32, HandleError>>;
 async fn start_session(
     id: ReplicaId,
     handle: Arc<Handle>,
-    spec: ExecSpec,
+    start: ExecStart,
+    run: Option<Run>,
     cancel: CancellationToken,
 ) -> Result<Session, ApiError> {
     let (started_tx, started) = oneshot::channel();
-    let (exit_tx, exit) = oneshot::channel();
     let work = move || {
-        let mut session = match handle.exec(&spec) {
+        let is_detached = start.detached;
+        let spec = spec(start);
+        let started = match is_detached && !spec.tty {
+            true => handle.exec_detached(&spec),
+            false => handle.exec(&spec),
+        };
+        let mut session = match started {
             Ok(session) => session,
-            Err(error) => return drop(started_tx.send(Err(error))),
+            Err(error) => return drop(started_tx.send(exec_failure(id, error, run))),
         };
         let pid = session.pid;
-        let Some(streams) = session.streams.take() else { return };
-        if started_tx.send(Ok(Started { streams, pid })).is_err() {
+        if let Some(run) = &run {
+            run.set_pid(pid);
+        }
+        let (exit_tx, exit) = oneshot::channel();
+        let streams = session.streams.take();
+        let started = streams.map_or(Session::Detached, |streams| Session::Running(Started { streams, pid }, exit));
+        if started_tx.send(Ok(started)).is_err() {
             cancel.cancel();
         }
-        let code = loop {
-            match session.wait_timeout(CANCEL_POLL_INTERVAL) {
-                Ok(Some(code)) => break Ok(code),
-                Ok(None) if cancel.is_cancelled() => {
-                    if let Err(error) = session.kill() {
-                        break Err(error);
-                    }
-                }
-                Ok(None) => {}
-                Err(error) => break Err(error),
-            }
+        let code = match (is_detached, &run) {
+            (true, None) => return,
+            (true, Some(_)) => session.wait(),
+            (false, _) => wait(&session, &cancel),
         };
+        if let Some(run) = run {
+            run.finish(code.as_ref().map_or(KILLED, |code| *code));
+        }
         // The caller may have disconnected.
         drop(exit_tx.send(code));
     };
     // Use a dedicated thread: an exec may last for hours, and the blocking pool is limited.
     let spawned = std::thread::Builder::new().name("exec".to_string()).spawn(work);
     spawned.map_err(|error| ApiError::exhausted("exec", format!("failed to spawn a thread: {error}")))?;
-    match started.await {
-        Ok(Ok(started)) => Ok(Session::Running(started, exit)),
-        Ok(Err(error)) => exec_failure(id, error),
-        Err(_) => Err(ApiError::internal("exec", "aborted while starting")),
+    let aborted = |_| ApiError::internal("exec", "aborted while starting");
+    started.await.map_err(aborted)?
+}
+
+/// Blocks until the command exits, and kills it when `cancel` is cancelled.
+fn wait(session: &ExecSession<'_>, cancel: &CancellationToken) -> Result<i32, HandleError> {
+    loop {
+        match session.wait_timeout(CANCEL_POLL_INTERVAL)? {
+            Some(code) => return Ok(code),
+            None if cancel.is_cancelled() => session.kill()?,
+            None => {}
+        }
     }
 }
 
-async fn start_detached(id: ReplicaId, handle: Arc<Handle>, spec: ExecSpec) -> Result<Session, ApiError> {
-    match blocking(move || handle.exec_detached(&spec)).await {
-        Ok(_) => Ok(Session::Detached),
-        Err(error) => exec_failure(id, error),
-    }
-}
-
-fn exec_failure(id: ReplicaId, error: HandleError) -> Result<Session, ApiError> {
+/// As in Docker, an instance also reports an unknown user and similar failures by its exit code.
+fn exec_failure(id: ReplicaId, error: HandleError, run: Option<Run>) -> Result<Session, ApiError> {
     match error {
-        HandleError::Failed(failure) if failure.exit_code() >= CANNOT_RUN => Ok(Session::CannotRun {
-            code: failure.exit_code(),
-            reason: format!("error: {failure}\n"),
-        }),
+        HandleError::Failed(failure) if run.is_some() || failure.exit_code() >= CANNOT_RUN => {
+            let code = failure.exit_code().max(CANNOT_RUN);
+            if let Some(run) = run {
+                run.finish(code);
+            }
+            let reason = format!("error: {failure}\n");
+            Ok(Session::CannotRun { code, reason })
+        }
         error => Err(to_api_error(id, &error)),
     }
 }
@@ -199,9 +267,12 @@ async fn serve(
         }
     };
     let has_terminal = terminal.is_some();
-    resize(terminal.as_ref(), options.size);
+    let terminal = terminal.map(Arc::new);
+    if let Some(terminal) = &terminal {
+        options.instances.set_terminal(&options.instance, terminal);
+    }
     let mut pumping = Box::pin(outputs.forward(&sender, output_message).fuse());
-    let mut feeding = Box::pin(forward_input(input, started.pid, stdin, terminal).fuse());
+    let mut feeding = Box::pin(forward_input(input, started.pid, stdin, terminal.clone()).fuse());
     let is_detached = loop {
         tokio::select! {
             result = &mut exit => {
@@ -227,6 +298,7 @@ async fn serve(
     drop(feeding);
     drop(pumping);
     drop(sender);
+    drop(terminal);
     // Closing a terminal hangs up on its processes.
     if is_detached || !has_terminal {
         outputs.discard().await;
@@ -280,7 +352,7 @@ async fn forward_input(
     mut input: Streaming<ExecInput>,
     pid: u32,
     mut stdin: Stdin,
-    terminal: Option<OwnedFd>,
+    terminal: Option<Arc<OwnedFd>>,
 ) -> InputEnd {
     loop {
         let message = match input.message().await {
@@ -293,7 +365,7 @@ async fn forward_input(
             Some(exec_input::Input::StdinClosed(_)) => {
                 stdin.close();
             }
-            Some(exec_input::Input::Resize(size)) => resize(terminal.as_ref(), Some(size)),
+            Some(exec_input::Input::Resize(size)) => resize(terminal.as_deref(), Some(size)),
             Some(exec_input::Input::Signal(number)) => send_signal(pid, number),
             Some(exec_input::Input::Detach(true)) => return InputEnd::Detached,
             Some(exec_input::Input::Start(_) | exec_input::Input::Detach(false)) | None => {}

@@ -63,6 +63,9 @@ use registry::Registries;
 /// Number of messages buffered per stream.
 const STREAM_BUFFER: usize = 16;
 
+/// Maximum length of an event's action, which may hold a command line.
+const ACTION_BYTES_MAX: usize = 1024;
+
 /// A stream of responses.
 type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 
@@ -89,6 +92,7 @@ pub(crate) struct NodeService {
     pub(crate) forwarded: permits::Permits,
     /// Limits the copies into and out of replicas.
     pub(crate) copies: permits::Permits,
+    pub(crate) execs: exec::instances::Instances,
     /// The image builder.
     pub(crate) builder: Arc<gantry_build::Builder>,
     pub(crate) diagnostics: Diagnostics,
@@ -115,6 +119,13 @@ pub(crate) struct Target {
     pub(crate) resources: Resources,
     /// Returns whether it may still produce output.
     pub(crate) is_active: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl Target {
+    fn check_running(&self) -> Result<(), ApiError> {
+        let stopped = || ApiError::conflict(format!("container {}", self.name), "is not running");
+        self.pid.map(drop).ok_or_else(stopped)
+    }
 }
 
 impl NodeService {
@@ -178,6 +189,7 @@ impl NodeService {
         if let Ok(Some((_, entry))) = self.engine.try_find(&container.to_string()) {
             let attributes = attributes.iter().map(|(name, value)| ((*name).to_string(), value.clone()));
             let journal = &self.engine.context().journal;
+            let action = gantry_model::limits::truncate(action, ACTION_BYTES_MAX);
             journal.emit_container(&entry.record(), action, attributes.collect());
         }
     }
@@ -190,6 +202,12 @@ impl NodeService {
             ApiError::not_found(format!("container or replica {text}"), reason)
         })
     }
+}
+
+/// Returns the namespace of `NAMESPACE/ID`, which is how every caller who lacks access to the node names a replica.
+fn namespace_of(container: &str) -> Option<&str> {
+    let (namespace, _) = container.split_once('/')?;
+    Some(namespace).filter(|namespace| !namespace.is_empty())
 }
 
 /// Splits the container off `NAMESPACE/ID/CONTAINER`.
@@ -208,6 +226,7 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
         let now = service.shared.clock.now();
         if expire_at <= now {
             expire_at = now.after(LOG_EXPIRY_INTERVAL);
+            service.execs.expire(now);
             let logs = service.shared.disk.retained_logs();
             let conditions = service.shared.dynamic_info.borrow().conditions.clone();
             blocking(move || logs.expire(now, conditions.contains(&NodeCondition::DiskPressure))).await;

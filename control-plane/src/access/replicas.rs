@@ -66,6 +66,18 @@ pub fn enter(request: api::ContainerRequest) -> Derived {
     on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
 }
 
+pub fn create_exec(request: api::CreateExecRequest) -> Derived {
+    on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
+}
+
+pub fn inspect_exec(request: api::InspectExecRequest) -> Derived {
+    on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
+}
+
+pub fn resize_terminal(request: api::ResizeTerminalRequest) -> Derived {
+    on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
+}
+
 /// Command lines may hold secrets. Options are passed to the node's `ps`.
 pub fn top(request: api::TopContainerRequest) -> Derived {
     let container = request.options.is_empty().then_some(replica_of(&request.container));

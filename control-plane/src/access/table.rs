@@ -248,6 +248,10 @@ fn relayed(name: &str) -> Method {
         "KillContainer" => stream(by_request(replicas::kill), Audit::Before),
         "StartContainer" | "PauseContainer" | "UnpauseContainer" => stream(by_request(replicas::enter), Audit::Before),
         "InspectContainer" | "DiffContainer" | "ExportContainer" => stream(by_request(replicas::enter), Audit::Read),
+        // The command is recorded and admitted when `Exec` runs it.
+        "CreateExec" => stream(by_request(replicas::create_exec), Audit::Read),
+        "InspectExec" => stream(by_request(replicas::inspect_exec), Audit::Read),
+        "ResizeTerminal" => stream(by_request(replicas::resize_terminal), Audit::Read),
         "TopContainer" => stream(by_request(replicas::top), Audit::Read),
         "StatsContainers" => stream(by_request(replicas::stats), Audit::Read),
         "WaitContainer" | "ListContainers" | "WatchEvents" | "ListVolumes" | "InspectVolume" | "ListImages"

@@ -111,6 +111,8 @@ async fn node_of_replica<'a>(
     let node = exec::enter(state, replica, options, call)?;
     // The message is not parsed, so each call counts as the most that its equivalent in kubectl could do.
     let (subresource, mut submitted) = match method {
+        // These run nothing.
+        "CreateExec" | "InspectExec" | "ResizeTerminal" => return Ok(node),
         "Attach" => ("attach", json!({})),
         "CopyFrom" | "CopyTo" | "DiffContainer" | "ExportContainer" => ("exec", json!({"command": ["tar"]})),
         "TopContainer" | "InspectContainer" => ("exec", json!({"command": ["ps"]})),

@@ -119,12 +119,8 @@ fn node_memory() -> u64 {
 
 pub(super) async fn top(service: &NodeService, request: TopContainerRequest) -> Result<TopContainerReply, ApiError> {
     let target = service.target(&request.container).await?;
-    if target.pid.is_none() {
-        return Err(ApiError::conflict(
-            format!("container {}", target.name),
-            "is not running",
-        ));
-    }
+    target.check_running()?;
+    service.emit(target.id, "top", &[]);
     let now = service.shared.clock.now();
     blocking(move || {
         let opened = target.containers.handle(target.id)?;

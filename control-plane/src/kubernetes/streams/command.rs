@@ -61,7 +61,7 @@ enum Purpose {
 type Streams = BTreeMap<Purpose, u32>;
 
 enum Start {
-    Exec(ExecStart),
+    Exec(Box<ExecStart>),
     Attach(Box<AttachStart>),
 }
 
@@ -92,7 +92,7 @@ pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpReque
             ..AttachStart::default()
         })),
         _ if query.get("command").is_none() => return Err(Status::bad_request("you must specify a command")),
-        _ => Start::Exec(ExecStart {
+        _ => Start::Exec(Box::new(ExecStart {
             replica: entrance.replica,
             container: container.text("name").to_string(),
             command: query.all("command").map(String::from).collect(),
@@ -100,7 +100,7 @@ pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpReque
             tty,
             survives_disconnect: true,
             ..ExecStart::default()
-        }),
+        })),
     };
     let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
     let protocol = upgrade.protocol;
@@ -264,7 +264,7 @@ impl Start {
         match self {
             Self::Exec(start) => {
                 let mut client = NodeAgentClient::new(channel).with_limits();
-                let output = client.exec(exec_messages(start, input)).await?.into_inner();
+                let output = client.exec(exec_messages(*start, input)).await?.into_inner();
                 Ok(output.map_ok(|message| message.output).boxed())
             }
             Self::Attach(start) => {

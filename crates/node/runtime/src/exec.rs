@@ -28,6 +28,8 @@ pub struct ExecSpec {
     pub cwd: Option<PathBuf>,
     /// Whether to allocate a terminal.
     pub tty: bool,
+    /// The terminal's initial rows and columns.
+    pub console_size: Option<(u16, u16)>,
     /// Whether stdin is a pipe instead of `/dev/null`.
     pub stdin: bool,
     /// Whether to run with all capabilities and without a seccomp filter.
@@ -80,17 +82,22 @@ impl Handle {
     }
 
     /// Starts a detached process, whose streams are `/dev/null` and which has no terminal regardless of the spec.
-    /// Returns its PID in the launcher's PID namespace once it has executed its program.
+    /// Returns once it has executed its program.
     ///
     /// # Errors
     /// See [`Handle::exec`].
-    pub fn exec_detached(&self, spec: &ExecSpec) -> Result<u32, HandleError> {
+    pub fn exec_detached(&self, spec: &ExecSpec) -> Result<ExecSession<'_>, HandleError> {
         let plan = ProcessPlan {
             tty: false,
             ..*self.plan_exec(spec)?
         };
-        let (_, pid, _) = self.start_exec(Request::ExecDetached(Box::new(plan)))?;
-        Ok(pid)
+        let (connection, pid, _) = self.start_exec(Request::ExecDetached(Box::new(plan)))?;
+        Ok(ExecSession {
+            handle: self,
+            connection,
+            pid,
+            streams: None,
+        })
     }
 
     fn plan_exec(&self, spec: &ExecSpec) -> Result<Box<ProcessPlan>, HandleError> {
@@ -143,7 +150,7 @@ fn plan(main: ProcessPlan, spec: &ExecSpec) -> ProcessPlan {
         seccomp: if spec.privileged { None } else { main.seccomp },
         apparmor: crate::apparmor::profile_of_exec(main.apparmor),
         tty: spec.tty,
-        console_size: None,
+        console_size: spec.console_size,
         stdin: spec.stdin,
         ..main
     }

@@ -80,7 +80,6 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
         environment,
         user: args.user,
         working_dir: args.workdir,
-        size: None,
         container: if args.container.is_empty() {
             container
         } else {
@@ -88,7 +87,7 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
         },
         privileged: args.privileged,
         detached: args.detach,
-        survives_disconnect: false,
+        ..ExecStart::default()
     };
     attach::exec(global, standalone, start, keys).await
 }

@@ -82,11 +82,10 @@ pub async fn run(global: &Global, files: &ManifestArgs, mut args: ExecArgs) -> O
         environment: assignments(&[], &args.env)?,
         user: args.user.unwrap_or_default(),
         working_dir: args.workdir.unwrap_or_default(),
-        size: None,
         container: selected.container,
         privileged: args.privileged,
         detached: args.detach,
-        survives_disconnect: false,
+        ..ExecStart::default()
     };
     terminal::require_stdin(start.tty && start.stdin && !start.detached)?;
     attach::exec(global, None, start, DetachKeys::parse(DEFAULT_DETACH_KEYS)?).await

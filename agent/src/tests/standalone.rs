@@ -302,7 +302,7 @@ async fn copy_out(client: &mut EngineClient<Channel>, name: &str, path: &str) ->
     let request = CopyFromRequest {
         container: name.to_string(),
         path: path.to_string(),
-        follow_link: false,
+..Default::default()
     };
     let mut stream = client.copy_from(request).await.expect("the path exists").into_inner();
     let mut bytes = Vec::new();
@@ -316,7 +316,7 @@ async fn copy_in(client: &mut EngineClient<Channel>, name: &str, dir: &str, tar:
     let start = CopyToStart {
         container: name.into(),
         path: dir.into(),
-        archive: false,
+        ..Default::default()
     };
     let inputs = [
         copy_to_input::Input::Start(start),
@@ -403,7 +403,7 @@ fn copy_diff_top_stats_pause_and_commit_work() {
         let missing = CopyFromRequest {
             container: "web".into(),
             path: "/nowhere".into(),
-            follow_link: false,
+..Default::default()
         };
         assert_eq!(
             client.copy_from(missing).await.expect_err("missing").code(),

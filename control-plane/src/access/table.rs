@@ -243,6 +243,7 @@ fn relayed(name: &str) -> Method {
         "Build" => stream(by_request(requests::build), Audit::Before),
         "Attach" => stream(by_request(replicas::attach), Audit::Before),
         "CopyFrom" => stream(by_request(replicas::copy_from), Audit::Before),
+        "StatPath" => stream(by_request(replicas::copy_from), Audit::Read),
         "CopyTo" => stream(by_request(replicas::copy_to), Audit::Before),
         "RestartContainer" | "StopContainer" => stream(by_request(replicas::restart), Audit::Before),
         "KillContainer" => stream(by_request(replicas::kill), Audit::Before),

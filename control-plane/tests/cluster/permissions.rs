@@ -594,7 +594,7 @@ fn replica_access(table: &mut Table) {
         let request = message!(api::ContainerRequest { container: container });
         table.add(
             "TopContainer CopyFrom RestartContainer KillContainer PauseContainer UnpauseContainer InspectContainer DiffContainer \
-                ExportContainer StartContainer StopContainer CreateExec InspectExec ResizeTerminal",
+                ExportContainer StartContainer StopContainer CreateExec InspectExec ResizeTerminal StatPath",
             editors,
             request.clone(),
         );

@@ -1,31 +1,29 @@
 //! Container file operations: copy in and out, export, and diff against the image.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gantry_model::container::{FileChange, FileChangeKind};
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
-use gantry_proto::api::{Chunk, CopyFromRequest, CopyToInput, DiffContainerReply, Empty, copy_to_input};
-use gantry_runtime::{ChangeKind, CopyError, CopyInOptions, Handle};
+use gantry_proto::api::{self, Chunk, CopyFromRequest, CopyToInput, DiffContainerReply, Empty, copy_to_input};
+use gantry_runtime::{ChangeKind, CopyError, CopyInOptions, Handle, PathStat};
 use tonic::Streaming;
 
 use super::super::chunks::{receive_bytes, send_bytes};
 use super::super::permits::Permit;
-use super::super::{NodeService, ResponseStream, Target, first_message, no_start};
+use super::super::{NodeService, ResponseStream, Target, first_message, namespace_of, no_start};
 use crate::drivers::handle_error::to_api_error;
 use crate::host::{ChunkReader, blocking};
-
-/// Maximum symlinks followed before a path is considered a loop. Same as the kernel's `MAXSYMLINKS`.
-const LINKS_MAX: u32 = 40;
 
 /// Concurrent copies of one namespace. Each occupies a thread of the agent's blocking pool for as long as its client stalls.
 const COPIES_MAX: usize = 16;
 
-/// Counts a copy of a replica that is named with its namespace, as it is by every caller who lacks access to the node.
+/// Counts a copy of a replica that is named with its namespace.
 fn admit(service: &NodeService, container: &str) -> Result<Option<Permit>, ApiError> {
-    let Some((namespace, _)) = container.split_once('/').filter(|(namespace, _)| !namespace.is_empty()) else {
+    let Some(namespace) = namespace_of(container) else {
         return Ok(None);
     };
     service.copies.admit(namespace, COPIES_MAX).map(Some).ok_or_else(|| {
@@ -55,7 +53,8 @@ async fn handle(service: &NodeService, target: &Target) -> Result<Arc<Handle>, A
 fn copy_error(name: &str, error: &CopyError) -> ApiError {
     let code = match error {
         CopyError::NotFound { .. } => ErrorCode::NotFound,
-        CopyError::NotADirectory { .. } | CopyError::Archive(_) | CopyError::Subpath { .. } => ErrorCode::Invalid,
+        CopyError::NotADirectory { .. } | CopyError::Archive(_) | CopyError::Subpath { .. } | CopyError::Owner(_) => ErrorCode::Invalid,
+        CopyError::Io { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem => ErrorCode::Invalid,
         CopyError::Handle(_) | CopyError::Io { .. } => ErrorCode::Internal,
     };
     ApiError::new(code, format!("container {name}"), error.to_string())
@@ -66,16 +65,32 @@ fn absolute(path: &str) -> PathBuf {
     Path::new("/").join(path.trim_start_matches('/'))
 }
 
-/// Follows symlinks in the last component of a path.
-fn follow(handle: &Handle, path: &Path) -> Result<PathBuf, CopyError> {
-    let mut path = path.to_path_buf();
-    for _ in 0..LINKS_MAX {
-        match handle.stat_path(&path)?.link {
-            Some(link) => path = path.parent().unwrap_or(Path::new("/")).join(link),
-            None => break,
-        }
+/// Returns the path that a request denotes, and its metadata.
+fn find(handle: &Handle, request: &CopyFromRequest) -> Result<(PathBuf, PathStat), CopyError> {
+    let mut path = absolute(&request.path);
+    let mut stat = handle.stat_path(&path)?;
+    if let Some(resolved) = stat.resolved.take_if(|_| request.follow_link) {
+        stat = handle.stat_path(&resolved)?;
+        path = resolved;
     }
-    Ok(path)
+    if path.parent().is_none() && !request.absolute_names {
+        path = PathBuf::from("/.");
+    }
+    Ok((path, stat))
+}
+
+pub(super) async fn stat(service: &NodeService, request: CopyFromRequest) -> Result<api::PathStat, ApiError> {
+    let _permit = admit(service, &request.container)?;
+    let target = service.target(&request.container).await?;
+    let handle = handle(service, &target).await?;
+    let found = blocking(move || find(&handle, &request)).await;
+    let (_, stat) = found.map_err(|error| copy_error(&target.name, &error))?;
+    Ok(api::PathStat {
+        size_bytes: stat.size,
+        mode: stat.mode,
+        modified_at_ns: stat.modified_ns,
+        resolved: stat.resolved.unwrap_or_default().display().to_string(),
+    })
 }
 
 pub(super) async fn copy_from(
@@ -86,20 +101,11 @@ pub(super) async fn copy_from(
     let target = service.target(&request.container).await?;
     let handle = handle(service, &target).await?;
     let name = target.name;
-    let path = absolute(&request.path);
     let container = Arc::clone(&handle);
-    let requested = path.clone();
-    let label = name.clone();
     // Report a missing path before the stream starts.
-    let path = blocking(move || {
-        let found = if request.follow_link {
-            follow(&container, &requested)
-        } else {
-            container.stat_path(&requested).map(|_| requested)
-        };
-        found.map_err(|error| copy_error(&label, &error))
-    });
-    let path = path.await?;
+    let found = blocking(move || find(&container, &request)).await;
+    let (path, _) = found.map_err(|error| copy_error(&name, &error))?;
+    service.emit(target.id, "archive-path", &[]);
     Ok(send_bytes(move |sink| {
         let _permit = permit;
         handle.copy_out(&path, sink).map_err(|error| copy_error(&name, &error))
@@ -111,6 +117,7 @@ pub(super) async fn export(service: &NodeService, container: &str) -> Result<Res
     let target = service.target(container).await?;
     let handle = handle(service, &target).await?;
     let name = target.name;
+    service.emit(target.id, "export", &[]);
     Ok(send_bytes(move |sink| {
         let _permit = permit;
         handle.export(sink).map_err(|error| copy_error(&name, &error))
@@ -128,11 +135,14 @@ pub(super) async fn copy_to(service: &NodeService, mut input: Streaming<CopyToIn
         copy_to_input::Input::Data(data) => Some(data),
         copy_to_input::Input::Start(_) => None,
     };
+    let id = target.id;
     let extract = move |source: ChunkReader| {
         let _permit = permit;
         let options = CopyInOptions {
             owner: (!start.archive).then_some((0, 0)),
-            allow_type_change: false,
+            owned_by_user: start.owned_by_user,
+            allow_type_change: start.allows_type_change,
+            detects_compression: start.detects_compression,
         };
         let copied = handle.copy_in(&absolute(&start.path), source, options);
         copied.map_err(|error| copy_error(&target.name, &error))
@@ -141,6 +151,7 @@ pub(super) async fn copy_to(service: &NodeService, mut input: Streaming<CopyToIn
     // If the writer aborted, its error is more specific than the stream's.
     written?;
     received?;
+    service.emit(id, "extract-to-dir", &[]);
     Ok(Empty {})
 }
 

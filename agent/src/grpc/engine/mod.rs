@@ -294,6 +294,10 @@ impl Engine for NodeService {
         respond(files::copy_to(self, authorized(request)?).await)
     }
 
+    async fn stat_path(&self, request: Request<CopyFromRequest>) -> Result<Response<api::PathStat>, Status> {
+        respond(files::stat(self, authorized(request)?).await)
+    }
+
     async fn export_container(
         &self,
         request: Request<ContainerRequest>,

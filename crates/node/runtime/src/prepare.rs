@@ -47,6 +47,12 @@ pub(crate) struct RootRecord {
     pub(crate) targets: Vec<PathBuf>,
     /// The mapping between container and host IDs, if they differ.
     pub(crate) ranges: Option<IdRanges>,
+    /// The container's user and group. The user is empty if neither the spec nor the image names one.
+    #[serde(default)]
+    pub(crate) user: (String, Option<String>),
+    /// Targets of the volumes that the first start would populate from the image. Empty once the container has been started.
+    #[serde(default)]
+    pub(crate) unpopulated: Vec<PathBuf>,
 }
 
 /// A bind mount or volume of the container.
@@ -63,7 +69,7 @@ pub(crate) struct BindRecord {
 }
 
 impl RootRecord {
-    fn of(root: &RootPlan, mounts: &[MountPlan], files: &[FilePlan], namespaces: &NamespacesPlan) -> Self {
+    fn of(input: &LaunchInput<'_>, root: &RootPlan, mounts: &[MountPlan], files: &[FilePlan], namespaces: &NamespacesPlan) -> Self {
         let (lower, writable) = match &root.source {
             RootSource::Layers { lower, writable } => (lower.clone(), writable.clone()),
             RootSource::Directory(dir) => (Vec::new(), dir.clone()),
@@ -101,6 +107,8 @@ impl RootRecord {
                 .cloned()
                 .collect(),
             ranges: namespaces.user.ranges().cloned(),
+            user: process::user(input.container, input.image),
+            unpopulated: Vec::new(),
         }
     }
 }
@@ -130,7 +138,7 @@ pub fn prepare(input: &LaunchInput<'_>, layout: &Layout) -> Result<LaunchPlan, L
     write_record(
         &input.bundle,
         ROOT_FILE,
-        &RootRecord::of(&root, &mounts, &files, &namespaces),
+        &RootRecord::of(input, &root, &mounts, &files, &namespaces),
     )?;
     let has_own_uts = namespaces.uts == NamespacePlan::New;
     Ok(LaunchPlan {
@@ -182,11 +190,10 @@ pub fn prepare_root(input: &LaunchInput<'_>, layout: &Layout) -> Result<(), Laun
         paths::mounts(layout, input.container, input.options.peers),
         user_mounts(input)?,
     );
-    write_record(
-        &input.bundle,
-        ROOT_FILE,
-        &RootRecord::of(&root, &mounts, &[], &namespaces),
-    )
+    let mut record = RootRecord::of(input, &root, &mounts, &[], &namespaces);
+    let copies_up = |mount: &&MountPlan| matches!(mount.source, MountSource::Bind { copy_up: true, .. });
+    record.unpopulated = mounts.iter().filter(copies_up).map(|mount| mount.target.clone()).collect();
+    write_record(&input.bundle, ROOT_FILE, &record)
 }
 
 fn validate(input: &LaunchInput<'_>) -> Result<(), LaunchError> {

@@ -91,7 +91,7 @@ fn environment(image: &[String], spec: &Environment) -> Vec<String> {
     variables
 }
 
-fn user(container: &ContainerSpec, image: &ImageDefaults) -> (String, Option<String>) {
+pub(crate) fn user(container: &ContainerSpec, image: &ImageDefaults) -> (String, Option<String>) {
     match &container.user {
         Some(user) => (user.user.clone(), user.group.clone()),
         None => split_user(&image.user),

@@ -24,7 +24,10 @@ use crate::failure::FailureContext;
 
 /// Copies the directory at `target` in the root into `volume` if the volume is empty. The volume is opened through its
 /// mount, so that owners are those that the container sees.
-pub(crate) fn populate(volume: &OwnedFd, root: &OwnedFd, target: &Path) -> Result<(), Failure> {
+///
+/// # Errors
+/// Fails if the volume cannot be locked or written.
+pub fn populate(volume: &OwnedFd, root: &OwnedFd, target: &Path) -> Result<(), Failure> {
     let object = format!("mounted on {}", target.display());
     let dir = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let lock = openat(volume, ".", dir, Mode::empty()).context("open volume", &object)?;

@@ -40,6 +40,7 @@ pub mod users;
 pub mod wire;
 
 pub use channel::start_held;
+pub use copy_up::populate;
 pub use failure::Failure;
 pub use launch::run;
 pub use lease::{LeaseRecord, since_boot_ms};

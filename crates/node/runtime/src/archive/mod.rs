@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 
 use gantry_archive::TarError;
 
+use crate::handle::require_record;
+use crate::prepare::{ROOT_FILE, RootRecord};
 use crate::{Handle, HandleError};
 
 /// An error from copying files.
@@ -45,6 +47,9 @@ pub enum CopyError {
         /// The mount target in the container.
         target: PathBuf,
     },
+    /// The user that is to own the files does not exist.
+    #[error("{0}")]
+    Owner(gantry_shim::users::UnknownName),
     /// A system call failed.
     #[error("failed to {action} {path} in the container: {source}")]
     Io {
@@ -68,6 +73,9 @@ impl CopyError {
             gantry_sys::Errno::ENOENT => Self::NotFound {
                 path: path.to_path_buf(),
             },
+            gantry_sys::Errno::ENOTDIR => Self::NotADirectory {
+                path: path.to_path_buf(),
+            },
             errno => Self::Io {
                 action,
                 path: path.to_path_buf(),
@@ -86,10 +94,12 @@ pub struct PathStat {
     pub size: u64,
     /// Type and mode bits, as in `stat(2)`.
     pub mode: u32,
-    /// Modification time in seconds since the Unix epoch.
-    pub modified_s: i64,
+    /// Modification time in nanoseconds since the Unix epoch.
+    pub modified_ns: i64,
     /// The target, if the path is a symlink.
     pub link: Option<PathBuf>,
+    /// For a symlink, the absolute path without symlinks that it leads to. That may not exist.
+    pub resolved: Option<PathBuf>,
 }
 
 /// Options for extracting a stream.
@@ -97,8 +107,12 @@ pub struct PathStat {
 pub struct CopyInOptions {
     /// Overrides the UID and GID from the stream. Both are container IDs.
     pub owner: Option<(u32, u32)>,
+    /// Overrides both with those of the container's user, if its spec or image names one.
+    pub owned_by_user: bool,
     /// Allows replacing a directory with a file and vice versa.
     pub allow_type_change: bool,
+    /// Whether the stream may be compressed with gzip, bzip2, xz or zstd.
+    pub detects_compression: bool,
 }
 
 impl Handle {
@@ -111,7 +125,7 @@ impl Handle {
     }
 
     /// Writes a path and everything below it as a tar stream. Entry names start with the last path component, or with
-    /// `.` if the path ends in `/.`. A trailing symlink is not followed. Blocks until everything is written.
+    /// `.` if the path ends in `/.`, or with `/` for the root. A trailing symlink is not followed. Blocks until everything is written.
     ///
     /// # Errors
     /// Fails if the path does not exist, or on a read or write error.
@@ -125,7 +139,7 @@ impl Handle {
     /// # Errors
     /// Fails on a read or write error.
     pub fn export(&self, stream: impl Write + Send) -> Result<(), CopyError> {
-        self.in_bare_root(|view| pack::pack(view, Path::new("/"), stream))
+        self.in_bare_root(|view| pack::export(view, stream))
     }
 
     /// Extracts a tar stream into an existing directory of the container. Blocks until the end of the stream.
@@ -134,6 +148,13 @@ impl Handle {
     /// Fails if the destination is not a directory, an entry escapes it, or on a read or write error. Entries that were
     /// already extracted remain.
     pub fn copy_in(&self, dir: &Path, stream: impl Read + Send, options: CopyInOptions) -> Result<(), CopyError> {
-        self.in_root(|view| unpack::unpack(view, dir, stream, options))
+        let user = match options.owned_by_user {
+            true => require_record::<RootRecord>(&self.bundle, ROOT_FILE)?.user,
+            false => (String::new(), None),
+        };
+        self.in_root(|view| {
+            let owner = unpack::ids_of(view, &user)?.or(options.owner);
+            unpack::unpack(view, dir, stream, CopyInOptions { owner, ..options })
+        })
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use gantry_archive::{Entry, Kind, TarWriter};
 use gantry_sys::path::{Resolve, open_in_root};
@@ -19,22 +19,49 @@ use rustix::fs::fgetxattr;
 use super::view::RootView;
 use super::{CopyError, PathStat};
 
+/// Maximum symlinks followed before a path is considered a loop. Same as the kernel's `MAXSYMLINKS`.
+const LINKS_MAX: u32 = 40;
+
 pub(super) fn stat_path(view: &RootView, path: &Path) -> Result<PathStat, CopyError> {
     let failed = |errno| CopyError::from_errno("stat", path, errno);
     let found = open_in_root(&view.root, path, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty()).map_err(failed)?;
     let status = fstat(&found).map_err(failed)?;
     let is_link = file_type(&status) == SFlag::S_IFLNK;
+    let link = is_link.then(|| readlinkat(&found, c"").map(PathBuf::from));
+    let mut links_left = LINKS_MAX;
     Ok(PathStat {
         name: name_of(path).to_string_lossy().into_owned(),
         size: u64::try_from(status.st_size).unwrap_or(0),
         mode: status.st_mode,
-        modified_s: status.st_mtime,
-        link: if is_link {
-            Some(PathBuf::from(readlinkat(&found, c"").map_err(failed)?))
-        } else {
-            None
-        },
+        modified_ns: status.st_mtime.saturating_mul(1_000_000_000).saturating_add(status.st_mtime_nsec),
+        link: link.transpose().map_err(failed)?,
+        resolved: is_link.then(|| resolve(view, PathBuf::from("/"), path, &mut links_left)),
     })
+}
+
+/// Appends `path` to `resolved`, and replaces each symlink with its target.
+fn resolve(view: &RootView, mut resolved: PathBuf, path: &Path, links_left: &mut u32) -> PathBuf {
+    for part in path.components() {
+        match part {
+            Component::RootDir => resolved = PathBuf::from("/"),
+            Component::ParentDir => {
+resolved.pop();
+}
+            Component::CurDir | Component::Prefix(_) => {}
+            Component::Normal(name) => {
+                resolved.push(name);
+                let found = open_in_root(&view.root, &resolved, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty());
+                if let Ok(target) = found.and_then(|found| readlinkat(&found, c""))
+                    && *links_left > 0
+                {
+                    *links_left -= 1;
+                    resolved.pop();
+                    resolved = resolve(view, resolved, Path::new(&target), links_left);
+                }
+            }
+        }
+    }
+    resolved
 }
 
 /// Returns the last path component, or `.` for the root.
@@ -44,35 +71,42 @@ fn name_of(path: &Path) -> &OsStr {
 
 pub(super) fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(), CopyError> {
     let failed = |errno| CopyError::from_errno("open", path, errno);
-    let mut packer = Packer {
-        view,
-        tar: TarWriter::new(stream),
-        links: BTreeMap::new(),
+    let mut packer = Packer::new(view, stream);
+    // Check the raw bytes, because `Path` normalizes `dir/.` and `dir/` to `dir`.
+    let raw = path.as_os_str().as_bytes();
+    let name = match raw {
+        b"/" => Path::new("/"),
+        [.., b'/', b'.'] => Path::new("."),
+        _ => Path::new(name_of(path)),
     };
-    let name = PathBuf::from(name_of(path));
-    // Check the raw bytes, because `Path` normalizes `dir/.` to `dir`.
-    let is_content = path.as_os_str().as_bytes().ends_with(b"/.");
     let result = match (path.parent(), path.file_name()) {
-        (Some(parent), Some(last)) if !is_content => {
+        (Some(parent), Some(last)) if !raw.ends_with(b"/.") && !raw.ends_with(b"/") => {
             let dir = open_in_root(&view.root, parent, OFlag::O_PATH | OFlag::O_DIRECTORY, Mode::empty());
             let dir = dir.map_err(failed)?;
             let status = fstatat(&dir, last, AtFlags::AT_SYMLINK_NOFOLLOW).map_err(failed)?;
             if file_type(&status) == SFlag::S_IFDIR {
-                packer.tree(open_directory(&dir, last).map_err(failed)?.as_fd(), &name)
+                packer.tree(open_directory(&dir, last).map_err(failed)?.as_fd(), name)
             } else {
-                packer.append(dir.as_fd(), last, &status, &name)
+                packer.append(dir.as_fd(), last, &status, name)
             }
         }
-        // The root, the contents of a directory, or a path that ends in `..`.
-        _ => {
-            let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-            let dir = open_in_root(&view.root, path, flags, Mode::empty()).map_err(failed)?;
-            packer.tree(dir.as_fd(), Path::new("."))
-        }
+        // A path that can only denote a directory.
+        _ => packer.tree(open_tree(view, path)?.as_fd(), name),
     };
-    result
-        .and_then(|()| packer.tar.finish()?.flush())
-        .map_err(CopyError::io("read", path))
+    result.and_then(|()| packer.finish()).map_err(CopyError::io("read", path))
+}
+
+/// Packs the contents of the root under relative names.
+pub(super) fn export(view: &RootView, stream: impl Write) -> Result<(), CopyError> {
+    let path = Path::new("/");
+    let mut packer = Packer::new(view, stream);
+    let result = packer.contents(open_tree(view, path)?.as_fd(), Path::new(""));
+    result.and_then(|()| packer.finish()).map_err(CopyError::io("read", path))
+}
+
+fn open_tree(view: &RootView, path: &Path) -> Result<OwnedFd, CopyError> {
+    let dir = open_in_root(&view.root, path, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty());
+    dir.map_err(|errno| CopyError::from_errno("open", path, errno))
 }
 
 struct Packer<'a, W: Write> {
@@ -82,10 +116,25 @@ struct Packer<'a, W: Write> {
     links: BTreeMap<(u64, u64), PathBuf>,
 }
 
-impl<W: Write> Packer<'_, W> {
+impl<'a, W: Write> Packer<'a, W> {
+    fn new(view: &'a RootView, stream: W) -> Self {
+        Self {
+            view,
+            tar: TarWriter::new(stream),
+            links: BTreeMap::new(),
+        }
+    }
+
+    fn finish(self) -> io::Result<()> {
+        self.tar.finish()?.flush()
+    }
+
     fn tree(&mut self, root: BorrowedFd<'_>, entry_name: &Path) -> io::Result<()> {
         self.append(root, OsStr::new("."), &fstat(root)?, entry_name)?;
-        let parent = entry_name.strip_prefix(".").unwrap_or(entry_name);
+        self.contents(root, entry_name)
+    }
+
+    fn contents(&mut self, root: BorrowedFd<'_>, parent: &Path) -> io::Result<()> {
         walk(root, |entry| {
             let entry_name = parent.join(entry.path);
             // No tool could extract an overlong path, and the stream would grow quadratically with the depth.

@@ -1,17 +1,36 @@
 //! Extracts a tar stream into a container's root.
 
+use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use gantry_archive::compression::decompress_any;
 use gantry_archive::limits::Limits;
-use gantry_archive::{ExtractError, ExtractOptions, Extractor, Overwrite, TarReader};
+use gantry_archive::{ExtractError, ExtractOptions, Extractor, Overwrite, TarError, TarReader};
+use gantry_shim::users;
 use gantry_sys::Errno;
-use gantry_sys::path::open_in_root;
+use gantry_sys::path::{Resolve, open_in_root};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
 use super::view::RootView;
 use super::{CopyError, CopyInOptions};
+
+/// Resolves a user and an optional group with the container's account files. Returns `None` if the user is empty.
+pub(super) fn ids_of(view: &RootView, (user, group): &(String, Option<String>)) -> Result<Option<(u32, u32)>, CopyError> {
+    if user.is_empty() {
+        return Ok(None);
+    }
+    let read = |path: &str| {
+        let file = File::from(Resolve::InRoot.open_regular(&view.root, Path::new(path)).ok()?);
+        // The path may be a symlink to a file in /proc, whose size is 0 and which may block.
+        let length = file.metadata().ok()?.len().min(users::FILE_LENGTH_MAX);
+        std::io::read_to_string(file.take(length)).ok()
+    };
+    let [passwd, groups] = ["/etc/passwd", "/etc/group"].map(|path| read(path).unwrap_or_default());
+    let found = users::resolve((user.as_str(), group.as_deref()), &[], false, &passwd, &groups).map_err(CopyError::Owner)?;
+    Ok(Some((found.uid, found.gid)))
+}
 
 pub(super) fn unpack(
     view: &RootView,
@@ -20,12 +39,7 @@ pub(super) fn unpack(
     copy_options: CopyInOptions,
 ) -> Result<(), CopyError> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY;
-    open_in_root(&view.root, dir, flags, Mode::empty()).map_err(|errno| match errno {
-        Errno::ENOTDIR => CopyError::NotADirectory {
-            path: dir.to_path_buf(),
-        },
-        errno => CopyError::from_errno("open", dir, errno),
-    })?;
+    open_in_root(&view.root, dir, flags, Mode::empty()).map_err(|errno| CopyError::from_errno("open", dir, errno))?;
     let failed = |error| match error {
         ExtractError::Tar(error) => CopyError::Archive(error),
         ExtractError::Member { member, source } => CopyError::io("write", &dir.join(member))(source),
@@ -40,6 +54,10 @@ pub(super) fn unpack(
         ..ExtractOptions::default()
     };
     let mut extractor = Extractor::new(&view.root, options);
+    let stream: Box<dyn Read> = match copy_options.detects_compression {
+        true => decompress_any(stream).map_err(TarError::Read)?,
+        false => Box::new(stream),
+    };
     let mut tar = TarReader::new(stream, Limits::UNLIMITED);
     while let Some(mut member) = tar.next_member()? {
         let (uid, gid) = copy_options.owner.unwrap_or((member.uid, member.gid));

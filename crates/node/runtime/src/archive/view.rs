@@ -7,7 +7,7 @@ use gantry_shim::plan::IdRanges;
 use gantry_sys::Errno;
 use gantry_sys::capability::keep_across_setuid;
 use gantry_sys::mount::{FsContext, MountChange, attach, attribute, change, clone_tree, mount_overlay};
-use gantry_sys::path::{ensure_in_root, kind_of, open_in_root, open_subpath};
+use gantry_sys::path::{Kind, ensure_in_root, kind_of, open_in_root, open_subpath};
 use nix::fcntl::{AT_FDCWD, OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -164,38 +164,44 @@ fn assemble(record: &RootRecord, with_mounts: bool) -> Result<RootView, CopyErro
     if !with_mounts {
         return Ok(RootView { root, ranges: None });
     }
-    for record in &record.binds {
-        bind(&root, record).map_err(|errno| match errno {
-            Errno::EXDEV => CopyError::Subpath {
-                target: record.target.clone(),
-            },
-            errno => CopyError::from_errno("mount", &record.target, errno),
-        })?;
+    for mount in &record.binds {
+        bind(&root, mount, record.unpopulated.contains(&mount.target))?;
     }
     mask_tmpfs_targets(&root, record)?;
     // Files on disk have container IDs.
     Ok(RootView { root, ranges: None })
 }
 
-/// Mounts a bind or volume, unless its source no longer exists.
-fn bind(root: &OwnedFd, record: &BindRecord) -> Result<(), Errno> {
+/// Mounts a bind or volume, unless its source no longer exists. A file that is copied into an empty volume would keep the first start
+/// from populating it, so `populates` does that first.
+fn bind(root: &OwnedFd, record: &BindRecord, populates: bool) -> Result<(), CopyError> {
+    let target = &record.target;
+    let failed = |errno| match errno {
+        Errno::EXDEV => CopyError::Subpath { target: target.clone() },
+        errno => CopyError::from_errno("mount", target, errno),
+    };
     let cloned = match &record.subpath {
         Some(subpath) => open_subpath(&record.source, subpath).and_then(|source| clone_tree(&source, "", true)),
         None => clone_tree(AT_FDCWD, record.source.as_path(), true),
     };
     let copy = match cloned {
         Err(Errno::ENOENT | Errno::ENOTDIR) => return Ok(()),
-        result => result?,
+        result => result.map_err(failed)?,
     };
+    let kind = kind_of(&copy).map_err(failed)?;
+    if populates && kind == Kind::Directory {
+        let populated = gantry_shim::populate(&copy, root, target);
+        populated.map_err(|failure| CopyError::Handle(HandleError::Failed(failure)))?;
+    }
     if record.is_read_only {
         let read_only = MountChange {
             set: attribute::READ_ONLY,
             recursive: true,
             ..MountChange::default()
         };
-        change(&copy, read_only)?;
+        change(&copy, read_only).map_err(failed)?;
     }
-    attach(&copy, ensure_in_root(root, &record.target, kind_of(&copy)?)?)
+    attach(&copy, ensure_in_root(root, target, kind).map_err(failed)?).map_err(failed)
 }
 
 /// Covers tmpfs targets with read-only mounts. Their contents are gone, and the container would never see files written

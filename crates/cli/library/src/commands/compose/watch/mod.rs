@@ -226,7 +226,7 @@ impl Watcher {
             let start = CopyToStart {
                 container,
                 path: "/".to_string(),
-                archive: false,
+                ..CopyToStart::default()
             };
             let copied = copied.clone();
             let write = move |sink: &mut dyn Write| pack(&copied, sink);

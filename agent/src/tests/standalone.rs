@@ -434,9 +434,8 @@ fn copy_diff_top_stats_pause_and_commit_work() {
             .await
             .expect("the command is listed");
         let request = StatsContainersRequest {
-            all: false,
-            containers: vec!["web".into()],
-            stream: false,
+containers: vec!["web".into()],
+..Default::default()
         };
         let mut stats = client.stats_containers(request).await.expect("it runs").into_inner();
         let stats = stats.message().await.expect("readable").expect("one response");

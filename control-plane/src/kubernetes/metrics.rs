@@ -212,7 +212,7 @@ async fn sample(context: &Context, node: &Node, containers: Vec<String>) -> Resu
     let request = StatsContainersRequest {
         containers,
         stream: true,
-        all: false,
+        ..StatsContainersRequest::default()
     };
     let mut samples = client.stats_containers(request).await?.into_inner();
     let first = samples.message().await?.unwrap_or_default().items;

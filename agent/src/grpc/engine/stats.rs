@@ -8,8 +8,9 @@ use gantry_cgroup::Stats;
 use gantry_model::container::ContainerStats;
 use gantry_model::{ApiError, Timestamp};
 use gantry_proto::Convert;
+use gantry_proto::api::container_counters::{Disk, Interface, Traffic};
 use gantry_proto::api::{
-    StatsContainersReply, StatsContainersRequest, TopContainerReply, TopContainerRequest, TopProcess,
+    ContainerCounters, StatsContainersReply, StatsContainersRequest, TopContainerReply, TopContainerRequest, TopProcess,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
@@ -66,32 +67,34 @@ async fn sample(service: &NodeService, request: &StatsContainersRequest) -> Resu
         names => names.to_vec(),
     };
     let now = service.shared.clock.now();
-    let mut items = Vec::new();
+    let mut reply = StatsContainersReply::default();
+    let is_detailed = request.detailed;
     for name in names {
         // Skip containers that have since been removed.
         let Ok(target) = service.target(&name).await else {
             continue;
         };
-        let stats = blocking(move || stats(&target, now)).await?;
-        items.push(stats.to_proto());
+        let (stats, counters) = blocking(move || stats(&target, now, is_detailed)).await?;
+        reply.counters.extend(counters.map(|counters| (stats.id.clone(), counters)));
+        reply.items.push(stats.to_proto());
     }
-    Ok(StatsContainersReply { items })
+    Ok(reply)
 }
 
-fn stats(target: &Target, now: Timestamp) -> Result<ContainerStats, ApiError> {
+fn stats(target: &Target, now: Timestamp, is_detailed: bool) -> Result<(ContainerStats, Option<ContainerCounters>), ApiError> {
     let mut stats = ContainerStats {
         id: target.id.to_string(),
         name: target.name.clone(),
         at: now,
         ..ContainerStats::default()
     };
-    let Some(pid) = target.pid else { return Ok(stats) };
-    let handle = target.containers.handle(target.id)?;
-    let used: Stats = match handle.stats() {
+    let Some(pid) = target.pid else { return Ok((stats, None)) };
+    let handle = target.containers.handle(target.id);
+    let used = match handle.and_then(|handle| handle.stats().map_err(|error| to_api_error(target.id, &error))) {
         Ok(used) => used,
         // The container has just exited.
-        Err(_) if !(target.is_active)() => return Ok(stats),
-        Err(error) => return Err(to_api_error(target.id, &error)),
+        Err(_) if !(target.is_active)() => return Ok((stats, None)),
+        Err(error) => return Err(error),
     };
     let cpus = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
     stats.cpu_usage_us = used.cpu.total_us;
@@ -105,11 +108,59 @@ fn stats(target: &Target, now: Timestamp) -> Result<ContainerStats, ApiError> {
     stats.block_read = used.io.values().map(|device| device.read_bytes).sum();
     stats.block_write = used.io.values().map(|device| device.write_bytes).sum();
     stats.pids = used.pids.current;
-    for interface in interfaces::of_process(pid) {
+    let interfaces = interfaces::of_process(pid);
+    for interface in &interfaces {
         stats.network_rx += interface.received.bytes;
         stats.network_tx += interface.sent.bytes;
     }
-    Ok(stats)
+    Ok((stats, is_detailed.then(|| counters(used, interfaces))))
+}
+
+fn counters(used: Stats, interfaces: Vec<interfaces::Interface>) -> ContainerCounters {
+    let traffic = |traffic: interfaces::Traffic| Traffic {
+        bytes: traffic.bytes,
+        packets: traffic.packets,
+        errors: traffic.errors,
+        dropped: traffic.dropped,
+    };
+    let interfaces = interfaces.into_iter().map(|interface| Interface {
+        name: interface.name,
+        received: Some(traffic(interface.received)),
+        sent: Some(traffic(interface.sent)),
+    });
+    let disks = used.io.iter().map(|(device, io)| Disk {
+        major: device.major,
+        minor: device.minor,
+        read_bytes: io.read_bytes,
+        written_bytes: io.write_bytes,
+        reads: io.reads,
+        writes: io.writes,
+    });
+    let (node_cpus, ticks) = cpu_ticks(&fs::read_to_string("/proc/stat").unwrap_or_default());
+    ContainerCounters {
+        cpu_user_us: used.cpu.user_us,
+        cpu_system_us: used.cpu.system_us,
+        per_cpu_ns: used.cpu.per_cpu_ns,
+        periods: used.cpu.periods,
+        throttled_periods: used.cpu.throttled_periods,
+        node_cpu_us: ticks.saturating_mul(1_000_000) / clock_ticks(),
+        node_cpus,
+        memory_bytes: used.memory.usage.0,
+        memory_peak_bytes: used.memory.peak.map(|peak| peak.0),
+        memory_limit_hits: used.memory.limit_hits,
+        memory_stat: used.memory.details,
+        pids_limit: used.pids.limit,
+        disks: disks.collect(),
+        interfaces: interfaces.collect(),
+    }
+}
+
+/// Returns the number of CPUs in proc_stat(5), and their time from `user` to `softirq`, which is what Docker counts.
+fn cpu_ticks(stat: &str) -> (u32, u64) {
+    let mut lines = stat.lines().take_while(|line| line.starts_with("cpu"));
+    let total = lines.next().unwrap_or_default().split_whitespace().skip(1).take(7);
+    let ticks = total.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+    (u32::try_from(lines.count()).unwrap_or(u32::MAX), ticks)
 }
 
 fn node_memory() -> u64 {
@@ -269,6 +320,12 @@ mod tests {
         let fields: Vec<_> = found.processes.into_iter().map(|process| process.fields).collect();
         assert_eq!(fields, [["12", "sleep 1000"]]);
         assert_eq!(filter_ps_output("COMMAND\nsh\n", &[12]), None);
+    }
+
+    #[test]
+    fn the_time_of_the_node_includes_idle_time() {
+        let stat = "cpu  1 2 3 40 5 6 7 100 100 0\ncpu0 1 1\ncpu1 0 1\nintr 9\n";
+        assert_eq!(cpu_ticks(stat), (2, 64));
     }
 
     #[test]

@@ -29,8 +29,8 @@ const CALLS_MAX: usize = 16;
 pub async fn sample(engine: &Engine, containers: Vec<String>, all: bool) -> Result<Vec<ContainerStats>, ApiError> {
     let request = StatsContainersRequest {
         containers,
-        stream: false,
         all,
+..StatsContainersRequest::default()
     };
     let reply = next_message(&mut engine.stats_containers(request).await?).await?;
     Ok(Convert::from_proto(reply.unwrap_or_default().items)?)

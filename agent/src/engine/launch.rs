@@ -265,7 +265,8 @@ fn options(context: &EngineContext, record: &Record) -> Result<LaunchOptions, Ap
             uts: peer(&container.uts)?,
             cgroup: peer(&container.cgroup)?,
         },
-        console_size: Some((record.spec.terminal_rows, record.spec.terminal_columns)).filter(|size| container.tty && *size != (0, 0)),
+        console_size: Some((record.spec.terminal_rows, record.spec.terminal_columns))
+            .filter(|size| container.tty && *size != (0, 0)),
         ..LaunchOptions::default()
     })
 }

@@ -16,7 +16,10 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::FusedFuture;
 use gantry_model::{ApiError, ReplicaId};
-use gantry_proto::api::{CreateExecRequest, ExecInput, ExecInstance, ExecOutput, ExecStart, ResizeTerminalRequest, TerminalSize, exec_input, exec_output};
+use gantry_proto::api::{
+    CreateExecRequest, ExecInput, ExecInstance, ExecOutput, ExecStart, ResizeTerminalRequest, TerminalSize, exec_input,
+    exec_output,
+};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
 use gantry_runtime::{ExecSession, ExecSpec, ExecStreams, Handle, HandleError};
@@ -113,7 +116,9 @@ pub(super) async fn create(service: &NodeService, request: CreateExecRequest) ->
     let action = format!("exec_create: {}", command.unwrap_or_default());
     let env = &service.engine.context().env;
     let id = format!("{:016x}{:016x}", env.random_u64(), env.random_u64());
-    let instance = service.execs.insert(id, target.id, request, service.shared.clock.now())?;
+    let instance = service
+        .execs
+        .insert(id, target.id, request, service.shared.clock.now())?;
     service.emit(target.id, &action, &[("execID", instance.id.clone())]);
     Ok(instance)
 }
@@ -121,7 +126,9 @@ pub(super) async fn create(service: &NodeService, request: CreateExecRequest) ->
 /// Resizes the terminal of a container or of an exec instance.
 pub(super) async fn resize_terminal(service: &NodeService, request: ResizeTerminalRequest) -> Result<(), ApiError> {
     if !request.instance.is_empty() {
-        return service.execs.resize(&request.container, &request.instance, request.size);
+        return service
+            .execs
+            .resize(&request.container, &request.instance, request.size);
     }
     let target = service.target(&request.container).await?;
     target.check_running()?;
@@ -201,7 +208,9 @@ async fn start_session(
         }
         let (exit_tx, exit) = oneshot::channel();
         let streams = session.streams.take();
-        let started = streams.map_or(Session::Detached, |streams| Session::Running(Started { streams, pid }, exit));
+        let started = streams.map_or(Session::Detached, |streams| {
+            Session::Running(Started { streams, pid }, exit)
+        });
         if started_tx.send(Ok(started)).is_err() {
             cancel.cancel();
         }

@@ -16,11 +16,14 @@ use tonic::Status;
 use super::{NodeService, ResponseStream, STREAM_BUFFER};
 use crate::data_dir::retained_logs::RetainedLogs;
 use crate::host::blocking;
+use crate::host::clock::Clock;
 
 /// Number of records read per batch.
 const BATCH: usize = 256;
 /// Poll interval of a followed log: responsive enough for a user, and cheap enough for hundreds of followers.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+/// The first interval, which doubles up to [`FOLLOW_INTERVAL`]. Scripts follow containers that exit within milliseconds.
+const FIRST_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Opens a log stream.
 pub(super) async fn open(service: &NodeService, request: LogsRequest) -> Result<ResponseStream<LogRecord>, ApiError> {
@@ -104,6 +107,7 @@ struct Follower {
     node: String,
     until_ns: Option<u64>,
     follow: bool,
+    clock: Clock,
     sender: mpsc::Sender<Result<LogRecord, Status>>,
     shutdown: CancellationToken,
 }
@@ -122,15 +126,17 @@ impl Follower {
             node: service.node.clone(),
             until_ns: (request.until_ms > 0).then(|| request.until_ms.saturating_mul(1_000_000)),
             follow: request.follow,
+            clock: service.shared.clock.clone(),
             sender,
             shutdown: service.shutdown.clone(),
         }
     }
 
     async fn run(self, mut reader: Reader) {
+        let mut interval = FIRST_INTERVAL;
         loop {
             // Check before reading, so that everything written before the exit is still read.
-            let is_active = self.follow && (self.is_active)();
+            let is_active = self.follow && (self.is_active)() && !self.has_passed_until();
             let batch;
             (reader, batch) = match blocking(move || read(reader)).await {
                 Ok(read) => read,
@@ -149,18 +155,24 @@ impl Follower {
             if is_end && !is_active {
                 return;
             }
-            if is_end && !self.pause().await {
+            if is_end && !self.pause(interval).await {
                 return;
             }
+            interval = FOLLOW_INTERVAL.min(interval * 2);
         }
     }
 
-    /// Waits one poll interval and returns whether to continue.
-    async fn pause(&self) -> bool {
+    fn has_passed_until(&self) -> bool {
+        self.until_ns
+            .is_some_and(|until| self.clock.now().0 > until / 1_000_000)
+    }
+
+    /// Waits and returns whether to continue.
+    async fn pause(&self, interval: Duration) -> bool {
         tokio::select! {
             () = self.shutdown.cancelled() => false,
             () = self.sender.closed() => false,
-            () = tokio::time::sleep(FOLLOW_INTERVAL) => true,
+            () = tokio::time::sleep(interval) => true,
         }
     }
 

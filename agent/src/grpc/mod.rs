@@ -187,7 +187,9 @@ impl NodeService {
     /// Emits an event of a standalone container. Replicas have none.
     fn emit(&self, container: ReplicaId, action: &str, attributes: &[(&str, String)]) {
         if let Ok(Some((_, entry))) = self.engine.try_find(&container.to_string()) {
-            let attributes = attributes.iter().map(|(name, value)| ((*name).to_string(), value.clone()));
+            let attributes = attributes
+                .iter()
+                .map(|(name, value)| ((*name).to_string(), value.clone()));
             let journal = &self.engine.context().journal;
             let action = gantry_model::limits::truncate(action, ACTION_BYTES_MAX);
             journal.emit_container(&entry.record(), action, attributes.collect());

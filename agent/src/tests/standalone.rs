@@ -302,7 +302,7 @@ async fn copy_out(client: &mut EngineClient<Channel>, name: &str, path: &str) ->
     let request = CopyFromRequest {
         container: name.to_string(),
         path: path.to_string(),
-..Default::default()
+        ..Default::default()
     };
     let mut stream = client.copy_from(request).await.expect("the path exists").into_inner();
     let mut bytes = Vec::new();
@@ -403,7 +403,7 @@ fn copy_diff_top_stats_pause_and_commit_work() {
         let missing = CopyFromRequest {
             container: "web".into(),
             path: "/nowhere".into(),
-..Default::default()
+            ..Default::default()
         };
         assert_eq!(
             client.copy_from(missing).await.expect_err("missing").code(),
@@ -434,8 +434,8 @@ fn copy_diff_top_stats_pause_and_commit_work() {
             .await
             .expect("the command is listed");
         let request = StatsContainersRequest {
-containers: vec!["web".into()],
-..Default::default()
+            containers: vec!["web".into()],
+            ..Default::default()
         };
         let mut stats = client.stats_containers(request).await.expect("it runs").into_inner();
         let stats = stats.message().await.expect("readable").expect("one response");

@@ -106,7 +106,10 @@ async fn node_of_replica<'a>(
     let options = ExecOptions {
         privileged: false,
         // Files are read and written as the container's root user.
-        sets_user: matches!(method, "CopyFrom" | "CopyTo" | "StatPath" | "DiffContainer" | "ExportContainer"),
+        sets_user: matches!(
+            method,
+            "CopyFrom" | "CopyTo" | "StatPath" | "DiffContainer" | "ExportContainer"
+        ),
     };
     let node = exec::enter(state, replica, options, call)?;
     // The message is not parsed, so each call counts as the most that its equivalent in kubectl could do.
@@ -114,7 +117,9 @@ async fn node_of_replica<'a>(
         // These run nothing.
         "CreateExec" | "InspectExec" | "ResizeTerminal" => return Ok(node),
         "Attach" => ("attach", json!({})),
-        "CopyFrom" | "CopyTo" | "StatPath" | "DiffContainer" | "ExportContainer" => ("exec", json!({"command": ["tar"]})),
+        "CopyFrom" | "CopyTo" | "StatPath" | "DiffContainer" | "ExportContainer" => {
+            ("exec", json!({"command": ["tar"]}))
+        }
         "TopContainer" | "InspectContainer" => ("exec", json!({"command": ["ps"]})),
         _ => ("exec", json!({"command": ["kill"]})),
     };

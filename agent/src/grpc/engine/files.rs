@@ -53,7 +53,9 @@ async fn handle(service: &NodeService, target: &Target) -> Result<Arc<Handle>, A
 fn copy_error(name: &str, error: &CopyError) -> ApiError {
     let code = match error {
         CopyError::NotFound { .. } => ErrorCode::NotFound,
-        CopyError::NotADirectory { .. } | CopyError::Archive(_) | CopyError::Subpath { .. } | CopyError::Owner(_) => ErrorCode::Invalid,
+        CopyError::NotADirectory { .. } | CopyError::Archive(_) | CopyError::Subpath { .. } | CopyError::Owner(_) => {
+            ErrorCode::Invalid
+        }
         CopyError::Io { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem => ErrorCode::Invalid,
         CopyError::Handle(_) | CopyError::Io { .. } => ErrorCode::Internal,
     };

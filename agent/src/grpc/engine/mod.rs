@@ -324,17 +324,27 @@ impl Engine for NodeService {
         respond(super::exec::open(self, authorized(request)?).await)
     }
 
-    async fn create_exec(&self, request: Request<api::CreateExecRequest>) -> Result<Response<api::ExecInstance>, Status> {
+    async fn create_exec(
+        &self,
+        request: Request<api::CreateExecRequest>,
+    ) -> Result<Response<api::ExecInstance>, Status> {
         respond(super::exec::create(self, authorized(request)?).await)
     }
 
-    async fn inspect_exec(&self, request: Request<api::InspectExecRequest>) -> Result<Response<api::ExecInstance>, Status> {
+    async fn inspect_exec(
+        &self,
+        request: Request<api::InspectExecRequest>,
+    ) -> Result<Response<api::ExecInstance>, Status> {
         let request = authorized(request)?;
         respond(self.execs.inspect(&request.container, &request.instance))
     }
 
     async fn resize_terminal(&self, request: Request<api::ResizeTerminalRequest>) -> Result<Response<Empty>, Status> {
-        respond(super::exec::resize_terminal(self, authorized(request)?).await.map(|()| Empty {}))
+        respond(
+            super::exec::resize_terminal(self, authorized(request)?)
+                .await
+                .map(|()| Empty {}),
+        )
     }
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<Self::PullImageStream>, Status> {

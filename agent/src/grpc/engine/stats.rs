@@ -75,20 +75,28 @@ async fn sample(service: &NodeService, request: &StatsContainersRequest) -> Resu
             continue;
         };
         let (stats, counters) = blocking(move || stats(&target, now, is_detailed)).await?;
-        reply.counters.extend(counters.map(|counters| (stats.id.clone(), counters)));
+        reply
+            .counters
+            .extend(counters.map(|counters| (stats.id.clone(), counters)));
         reply.items.push(stats.to_proto());
     }
     Ok(reply)
 }
 
-fn stats(target: &Target, now: Timestamp, is_detailed: bool) -> Result<(ContainerStats, Option<ContainerCounters>), ApiError> {
+fn stats(
+    target: &Target,
+    now: Timestamp,
+    is_detailed: bool,
+) -> Result<(ContainerStats, Option<ContainerCounters>), ApiError> {
     let mut stats = ContainerStats {
         id: target.id.to_string(),
         name: target.name.clone(),
         at: now,
         ..ContainerStats::default()
     };
-    let Some(pid) = target.pid else { return Ok((stats, None)) };
+    let Some(pid) = target.pid else {
+        return Ok((stats, None));
+    };
     let handle = target.containers.handle(target.id);
     let used = match handle.and_then(|handle| handle.stats().map_err(|error| to_api_error(target.id, &error))) {
         Ok(used) => used,

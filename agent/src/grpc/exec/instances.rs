@@ -55,12 +55,20 @@ impl Instances {
         now: Timestamp,
     ) -> Result<ExecInstance, ApiError> {
         let name = request.container.clone();
-        let strings = request.start.as_ref().map_or(0, |start| start.command.len() + start.environment.len());
+        let strings = request
+            .start
+            .as_ref()
+            .map_or(0, |start| start.command.len() + start.environment.len());
         let size_bytes = request.encoded_len() + strings * STRING_BYTES + OVERHEAD_BYTES;
         let mut all = self.lock();
-        let owned = || all.values().filter(|other| namespace_of(&other.name) == namespace_of(&name));
+        let owned = || {
+            all.values()
+                .filter(|other| namespace_of(&other.name) == namespace_of(&name))
+        };
         let mut used = size_bytes + owned().map(|other| other.size_bytes).sum::<usize>();
-        let mut idle: Vec<&Instance> = owned().filter(|other| used > OWNER_BYTES_MAX && !other.status.running).collect();
+        let mut idle: Vec<&Instance> = owned()
+            .filter(|other| used > OWNER_BYTES_MAX && !other.status.running)
+            .collect();
         idle.sort_by_key(|other| std::cmp::Reverse((other.status.exit_code.is_none(), other.idle_since)));
         let mut evicted = Vec::new();
         while used > OWNER_BYTES_MAX {
@@ -121,7 +129,8 @@ impl Instances {
     /// Marks an instance of the container as running.
     fn claim(&self, container: ReplicaId, id: &str) -> Result<(), ApiError> {
         self.with("", id, |instance| {
-            let conflict = |reason| ApiError::conflict(format!("exec instance {id}"), reason).hint("create another one");
+            let conflict =
+                |reason| ApiError::conflict(format!("exec instance {id}"), reason).hint("create another one");
             match (instance.status.running, instance.status.exit_code) {
                 _ if instance.container != container => Err(not_found(id)),
                 (true, _) => Err(conflict("is already running")),
@@ -158,7 +167,12 @@ pub(super) struct Run {
 
 impl Run {
     /// Claims an instance of the container.
-    pub(super) fn begin(service: &NodeService, container: ReplicaId, id: &str, command: &[String]) -> Result<Self, ApiError> {
+    pub(super) fn begin(
+        service: &NodeService,
+        container: ReplicaId,
+        id: &str,
+        command: &[String],
+    ) -> Result<Self, ApiError> {
         service.execs.claim(container, id)?;
         let action = format!("exec_start: {}", command.join(" "));
         service.emit(container, &action, &[("execID", id.to_string())]);
@@ -172,7 +186,11 @@ impl Run {
 
     pub(super) fn set_pid(&self, pid: u32) {
         // A running instance is never removed.
-        drop(self.service.execs.with("", &self.id, |instance| instance.status.pid = pid));
+        drop(
+            self.service
+                .execs
+                .with("", &self.id, |instance| instance.status.pid = pid),
+        );
     }
 
     pub(super) fn finish(mut self, exit_code: i32) {
@@ -217,7 +235,12 @@ mod tests {
     #[test]
     fn a_full_namespace_evicts_only_its_own_idle_instances() {
         let instances = Instances::default();
-        for (container, id, at_ms) in [("blog/1", "a", 0), ("shop/1", "b", 1), ("shop/2", "c", 2), ("shop/1", "d", 3)] {
+        for (container, id, at_ms) in [
+            ("blog/1", "a", 0),
+            ("shop/1", "b", 1),
+            ("shop/2", "c", 2),
+            ("shop/1", "d", 3),
+        ] {
             insert(&instances, container, id, at_ms).expect("an idle one makes room");
         }
         assert_eq!(ids(&instances), ["a", "c", "d"]);
@@ -238,6 +261,9 @@ mod tests {
         assert_eq!(claim(CONTAINER), Ok(()));
         assert_eq!(claim(CONTAINER), Err(ErrorCode::Conflict));
         let is_found = |container| instances.inspect(container, "a").is_ok();
-        assert_eq!(["", "shop/1", "shop/2", "blog/1"].map(is_found), [true, true, false, false]);
+        assert_eq!(
+            ["", "shop/1", "shop/2", "blog/1"].map(is_found),
+            [true, true, false, false]
+        );
     }
 }

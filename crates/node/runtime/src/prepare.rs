@@ -69,7 +69,13 @@ pub(crate) struct BindRecord {
 }
 
 impl RootRecord {
-    fn of(input: &LaunchInput<'_>, root: &RootPlan, mounts: &[MountPlan], files: &[FilePlan], namespaces: &NamespacesPlan) -> Self {
+    fn of(
+        input: &LaunchInput<'_>,
+        root: &RootPlan,
+        mounts: &[MountPlan],
+        files: &[FilePlan],
+        namespaces: &NamespacesPlan,
+    ) -> Self {
         let (lower, writable) = match &root.source {
             RootSource::Layers { lower, writable } => (lower.clone(), writable.clone()),
             RootSource::Directory(dir) => (Vec::new(), dir.clone()),
@@ -192,7 +198,11 @@ pub fn prepare_root(input: &LaunchInput<'_>, layout: &Layout) -> Result<(), Laun
     );
     let mut record = RootRecord::of(input, &root, &mounts, &[], &namespaces);
     let copies_up = |mount: &&MountPlan| matches!(mount.source, MountSource::Bind { copy_up: true, .. });
-    record.unpopulated = mounts.iter().filter(copies_up).map(|mount| mount.target.clone()).collect();
+    record.unpopulated = mounts
+        .iter()
+        .filter(copies_up)
+        .map(|mount| mount.target.clone())
+        .collect();
     write_record(&input.bundle, ROOT_FILE, &record)
 }
 

@@ -95,7 +95,7 @@ async fn copy_out(engine: &Engine, args: &CopyPaths, container: &str, path: &str
         container: container.to_string(),
         path: path.to_string(),
         follow_link: args.follow_link,
-absolute_names: false,
+        absolute_names: false,
     };
     let mut chunks = engine.copy_from(request).await?;
     if target == "-" {
@@ -267,7 +267,7 @@ async fn copy_in(engine: &Engine, args: &CopyPaths, source: &str, container: &st
         path: dir,
         // A tar from stdin keeps the owners recorded in it.
         archive: args.archive || from_input,
-..CopyToStart::default()
+        ..CopyToStart::default()
     };
     let follow = args.follow_link;
     let packed = source.clone();
@@ -310,7 +310,7 @@ async fn stat_remote(
         container: container.to_string(),
         path: path.to_string(),
         follow_link,
-absolute_names: false,
+        absolute_names: false,
     };
     let first = async {
         let mut chunks = engine.copy_from(request).await?;

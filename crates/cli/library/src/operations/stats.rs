@@ -30,7 +30,7 @@ pub async fn sample(engine: &Engine, containers: Vec<String>, all: bool) -> Resu
     let request = StatsContainersRequest {
         containers,
         all,
-..StatsContainersRequest::default()
+        ..StatsContainersRequest::default()
     };
     let reply = next_message(&mut engine.stats_containers(request).await?).await?;
     Ok(Convert::from_proto(reply.unwrap_or_default().items)?)

@@ -33,7 +33,10 @@ pub(super) fn stat_path(view: &RootView, path: &Path) -> Result<PathStat, CopyEr
         name: name_of(path).to_string_lossy().into_owned(),
         size: u64::try_from(status.st_size).unwrap_or(0),
         mode: status.st_mode,
-        modified_ns: status.st_mtime.saturating_mul(1_000_000_000).saturating_add(status.st_mtime_nsec),
+        modified_ns: status
+            .st_mtime
+            .saturating_mul(1_000_000_000)
+            .saturating_add(status.st_mtime_nsec),
         link: link.transpose().map_err(failed)?,
         resolved: is_link.then(|| resolve(view, PathBuf::from("/"), path, &mut links_left)),
     })
@@ -45,8 +48,8 @@ fn resolve(view: &RootView, mut resolved: PathBuf, path: &Path, links_left: &mut
         match part {
             Component::RootDir => resolved = PathBuf::from("/"),
             Component::ParentDir => {
-resolved.pop();
-}
+                resolved.pop();
+            }
             Component::CurDir | Component::Prefix(_) => {}
             Component::Normal(name) => {
                 resolved.push(name);
@@ -93,7 +96,9 @@ pub(super) fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(
         // A path that can only denote a directory.
         _ => packer.tree(open_tree(view, path)?.as_fd(), name),
     };
-    result.and_then(|()| packer.finish()).map_err(CopyError::io("read", path))
+    result
+        .and_then(|()| packer.finish())
+        .map_err(CopyError::io("read", path))
 }
 
 /// Packs the contents of the root under relative names.
@@ -101,7 +106,9 @@ pub(super) fn export(view: &RootView, stream: impl Write) -> Result<(), CopyErro
     let path = Path::new("/");
     let mut packer = Packer::new(view, stream);
     let result = packer.contents(open_tree(view, path)?.as_fd(), Path::new(""));
-    result.and_then(|()| packer.finish()).map_err(CopyError::io("read", path))
+    result
+        .and_then(|()| packer.finish())
+        .map_err(CopyError::io("read", path))
 }
 
 fn open_tree(view: &RootView, path: &Path) -> Result<OwnedFd, CopyError> {

@@ -17,7 +17,10 @@ use super::view::RootView;
 use super::{CopyError, CopyInOptions};
 
 /// Resolves a user and an optional group with the container's account files. Returns `None` if the user is empty.
-pub(super) fn ids_of(view: &RootView, (user, group): &(String, Option<String>)) -> Result<Option<(u32, u32)>, CopyError> {
+pub(super) fn ids_of(
+    view: &RootView,
+    (user, group): &(String, Option<String>),
+) -> Result<Option<(u32, u32)>, CopyError> {
     if user.is_empty() {
         return Ok(None);
     }
@@ -28,7 +31,8 @@ pub(super) fn ids_of(view: &RootView, (user, group): &(String, Option<String>)) 
         std::io::read_to_string(file.take(length)).ok()
     };
     let [passwd, groups] = ["/etc/passwd", "/etc/group"].map(|path| read(path).unwrap_or_default());
-    let found = users::resolve((user.as_str(), group.as_deref()), &[], false, &passwd, &groups).map_err(CopyError::Owner)?;
+    let found =
+        users::resolve((user.as_str(), group.as_deref()), &[], false, &passwd, &groups).map_err(CopyError::Owner)?;
     Ok(Some((found.uid, found.gid)))
 }
 

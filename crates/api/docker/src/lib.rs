@@ -8,6 +8,7 @@
 mod backend;
 mod build;
 pub mod containers;
+pub mod detach_keys;
 mod endpoint;
 mod error;
 mod hijack;

@@ -16,7 +16,7 @@ use crate::limits::{
 use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
 
-/// Returns the TCP ports that the service publishes, that a container declares or that the ingress sends requests to. The replica is ready when it
+/// Returns the TCP ports that the service publishes, that a container declares or that the ingress or Traefik sends requests to. The replica is ready when it
 /// listens on them.
 pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     if item.spec.networks.is_empty() {
@@ -31,7 +31,16 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     let declared = declared
         .filter(|port| port.protocol == Protocol::Tcp && !is_checked)
         .map(|port| port.port);
-    tcp.map(|port| port.target).chain(ingress).chain(declared).collect()
+    let labels = item.spec.template.labels.iter().chain(&item.spec.labels);
+    let labeled = labels.filter_map(|(key, value)| traefik_port(key, value).filter(|_| !is_checked));
+    tcp.map(|port| port.target).chain(ingress).chain(declared).chain(labeled).collect()
+}
+
+/// Returns the TCP port in a label that tells Traefik where to connect.
+fn traefik_port(key: &str, value: &str) -> Option<u16> {
+    let key = key.to_ascii_lowercase();
+    let is_tcp = key.starts_with("traefik.http.services.") || key.starts_with("traefik.tcp.services.");
+    value.parse().ok().filter(|_| is_tcp && key.ends_with(".loadbalancer.server.port"))
 }
 
 /// Waits until the replica listens on all `ports` and returns `None`, or returns a new warning about the ports that are

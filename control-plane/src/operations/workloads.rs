@@ -208,6 +208,8 @@ fn render(call: &Call, state: &State, services: &[&Service]) -> api::Workloads {
 /// Returns a spec without its variables and confidential texts. A proxy needs the labels, in which any interpolated value is confidential.
 fn without_secrets(spec: &ServiceSpec, current: &ServiceSpec, keeps_labels: bool) -> ServiceSpec {
     let mut visible = spec.concealed_with(current).into_owned();
+    // A Kubernetes template repeats the variables.
+    visible.source = Default::default();
     for (container, original) in visible.containers_mut().zip(spec.containers()) {
         container.environment = Environment::default();
         if keeps_labels {

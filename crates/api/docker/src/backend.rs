@@ -13,6 +13,9 @@ use futures::future::BoxFuture;
 use gantry_model::Name;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_rpc::REPLY_BYTES_MAX;
+use tokio::sync::Mutex;
+
+use crate::workloads::Recent;
 
 /// What a client sees as its containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +35,8 @@ pub struct Backend {
     pub(crate) caller: Arc<str>,
     /// Where build contexts are kept in unnamed files. Without it, there are no builds.
     pub(crate) spool_dir: Option<Arc<Path>>,
+    /// Unused in the scope of a node.
+    pub(crate) recent: Arc<Mutex<Recent>>,
 }
 
 /// The transport of gRPC clients, in this process or to a server.
@@ -47,6 +52,7 @@ impl Backend {
             channel: Channel(Arc::new(call)),
             caller: Arc::default(),
             spool_dir: None,
+            recent: Arc::default(),
         }
     }
 

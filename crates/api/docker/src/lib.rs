@@ -2,7 +2,7 @@
 //!
 //! [`handle`] responds to one request, and [`serve`] to those on a Unix socket. Both call a [`Backend`], which has the caller's identity.
 //!
-//! **Invariant:** this crate authorizes nothing and stores nothing. Permissions, limits and the audit log are those of the gRPC calls.
+//! **Invariant:** this crate authorizes nothing, and stores only a cache of the latest list of replicas. Permissions, limits and the audit log are those of the gRPC calls.
 //! **Invariant:** a query string is never logged, because some clients repeat a container's environment in it.
 
 mod backend;
@@ -26,6 +26,7 @@ mod system;
 #[cfg(test)]
 mod testing;
 mod volumes;
+mod workloads;
 
 pub use backend::{Backend, Scope};
 pub use router::handle;

@@ -8,13 +8,16 @@ use hyper::StatusCode;
 use hyper::http::request::Parts;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Backend, Channel};
+use crate::backend::{Backend, Channel, Scope};
 use crate::error::{Error, Result};
 use crate::json;
 use crate::query::Query;
 
 /// The largest body that is read as a whole. The kernel limits a container's arguments and environment to about 2 MiB.
 const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+
+/// The same for a namespace's socket, and its largest head. Any container may call it, and the agent's memory pays.
+pub(crate) const UNTRUSTED_BYTES_MAX: usize = 32 << 10;
 
 /// The minor version of the newest API, `1.45`. Later ones drop fields that clients still read.
 pub(crate) const VERSION_MAX: u32 = 45;
@@ -67,11 +70,15 @@ impl Request {
 
     /// Takes the whole body. One beyond [`DOCUMENT_BYTES_MAX`] is a 413.
     pub(crate) async fn bytes(&mut self) -> Result<Vec<u8>> {
+        let bytes_max = match self.backend.scope {
+            Scope::Node => DOCUMENT_BYTES_MAX,
+            Scope::Namespace(_) => UNTRUSTED_BYTES_MAX,
+        };
         let mut chunks = self.upload();
         let mut bytes = Vec::new();
         while let Some(chunk) = chunks.try_next().await? {
-            if bytes.len() + chunk.len() > DOCUMENT_BYTES_MAX {
-                let message = format!("the request is larger than {DOCUMENT_BYTES_MAX} bytes");
+            if bytes.len() + chunk.len() > bytes_max {
+                let message = format!("the request is larger than {bytes_max} bytes");
                 return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
             }
             bytes.extend_from_slice(&chunk);

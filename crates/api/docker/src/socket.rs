@@ -17,8 +17,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Scope};
 use crate::hijack::Takeover;
+use crate::request::UNTRUSTED_BYTES_MAX;
 use crate::router::handle;
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
@@ -42,6 +43,7 @@ pub async fn serve(listener: UnixListener, backend: Backend, connections_max: us
 }
 
 async fn serve_connection(stream: UnixStream, backend: Backend) {
+    let is_untrusted = backend.scope != Scope::Node;
     let (takeover, mut hijacked) = mpsc::channel(1);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(Takeover(takeover.clone()));
@@ -50,6 +52,9 @@ async fn serve_connection(stream: UnixStream, backend: Backend) {
     let mut builder = http1::Builder::new();
     // Scripts search the head for Docker's spelling, such as `Api-Version`.
     builder.title_case_headers(true);
+    if is_untrusted {
+        builder.max_buf_size(UNTRUSTED_BYTES_MAX);
+    }
     let mut connection = builder.serve_connection(TokioIo::new(stream), service);
     let taken = tokio::select! {
         biased;

@@ -1,0 +1,198 @@
+//! Reads the workloads from the servers.
+//!
+//! **Invariant:** a list fails if no server responds, and a request for one item then gets the last that was known. Traefik keeps its
+//! routes in the first case, but would drop a container whose inspection fails.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use gantry_env::{Env, System};
+use gantry_model::container::Container;
+use gantry_model::engine_event::EngineEvent;
+use gantry_proto::api::cluster_client::ClusterClient;
+use gantry_proto::api::watch_workloads_request::Mode;
+use gantry_proto::api::{self, WatchWorkloadsRequest};
+use gantry_rpc::REPLY_BYTES_MAX;
+use gantry_rpc::status::to_error;
+use gantry_rpc::task::JoinSetExt;
+use hyper::StatusCode;
+use tokio::task::JoinSet;
+use tonic::{Status, Streaming};
+
+use crate::backend::{Backend, Channel, Scope};
+use crate::error::{Error, Result};
+use crate::response::produce;
+use crate::workloads::{Member, Recent, Workloads};
+
+/// How long a list serves the requests for its items.
+const REUSE_US: u64 = 1_000_000;
+
+/// How long drains wait for a proxy that has stopped polling. Traefik polls every 15 s.
+const HOLD_MAX: Duration = Duration::from_secs(30);
+
+/// Delay before a stream of events connects again.
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+
+/// How recent the workloads must be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    /// With every change that preceded the request.
+    Current,
+    /// Of a moment ago.
+    Recent,
+    /// Like `Recent`, and replicas that begin to drain afterwards wait for the next such request.
+    Held,
+}
+
+pub(super) fn cluster(backend: &Backend) -> ClusterClient<Channel> {
+    ClusterClient::new(backend.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+/// Returns all containers.
+pub(crate) async fn containers(backend: &Backend) -> Result<Vec<Container>> {
+    let workloads = fetch(backend, Need::Current).await?;
+    Ok(workloads.members.values().map(|member| member.container.clone()).collect())
+}
+
+/// Returns a container with its name in calls of the engine.
+pub(crate) async fn find(backend: &Backend, name: &str) -> Result<(Container, String)> {
+    let found = match member(backend, name, Need::Recent).await {
+        Err(error) if error.status == StatusCode::NOT_FOUND => member(backend, name, Need::Current).await,
+        found => found,
+    };
+    let member = match found {
+        Err(error) if error.status.is_server_error() => {
+            let last = backend.recent.lock().await.workloads.clone();
+            last.and_then(|last| select(backend, &last, name).ok()).ok_or(error)?
+        }
+        found => found?,
+    };
+    let target = member.target();
+    Ok((member.container, target))
+}
+
+pub(super) async fn member(backend: &Backend, name: &str, need: Need) -> Result<Member> {
+    select(backend, &*fetch(backend, need).await?, name)
+}
+
+fn select(backend: &Backend, workloads: &Workloads, name: &str) -> Result<Member> {
+    match &backend.scope {
+        Scope::Namespace(namespace) => workloads.find(namespace, name).cloned(),
+        Scope::Node => Err(Error::invalid("this socket shows no replicas")),
+    }
+}
+
+/// Returns the workloads. A socket makes one such call at a time, which also serves the requests that wait for it.
+pub(super) async fn fetch(backend: &Backend, need: Need) -> Result<Arc<Workloads>> {
+    let oldest_us = System.monotonic_us().saturating_sub(if need == Need::Current { 0 } else { REUSE_US });
+    let mut recent = backend.recent.lock().await;
+    if let Some(workloads) = requested_after(&recent, oldest_us).filter(|_| need != Need::Held || recent.is_held) {
+        return Ok(workloads);
+    }
+    let requested_at_us = System.monotonic_us();
+    let mut stream = open(backend, if need == Need::Held { Mode::Hold } else { Mode::Unspecified }).await?;
+    let workloads = next(&mut stream).await?;
+    recent.workloads = Some(workloads.clone());
+    recent.requested_at_us = Some(requested_at_us);
+    recent.is_held = need == Need::Held;
+    if recent.is_held {
+        recent.hold = JoinSet::new();
+        recent.hold.spawn_boxed(async move {
+            drop(tokio::time::timeout(HOLD_MAX, stream.message()).await);
+        });
+    }
+    Ok(workloads)
+}
+
+fn requested_after(recent: &Recent, oldest_us: u64) -> Option<Arc<Workloads>> {
+    recent.requested_at_us.filter(|at| *at > oldest_us)?;
+    recent.workloads.clone()
+}
+
+/// Keeps later requests from getting the workloads from before a change.
+pub(super) async fn invalidate(backend: &Backend) {
+    backend.recent.lock().await.requested_at_us = None;
+}
+
+/// Returns the events from now on. It starts at a list of a moment ago, because clients list first and would miss what follows.
+///
+/// The stream outlasts a failover and an outage of the servers, and then reports what has changed meanwhile.
+pub(crate) async fn events(backend: &Backend) -> Result<BoxStream<'static, Result<EngineEvent>>> {
+    let mut known = fetch(backend, Need::Recent).await?;
+    let mut stream = Some(open(backend, Mode::Follow).await?);
+    let backend = backend.clone();
+    Ok(produce(move |sender| async move {
+        loop {
+            match follow(&backend, &mut stream).await {
+                Ok(workloads) => {
+                    let events = workloads.events_since(&known, System.now());
+                    known = workloads;
+                    if !events.is_empty() {
+                        invalidate(&backend).await;
+                    }
+                    for event in events {
+                        sender.send(event).await;
+                    }
+                }
+                Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
+                Err(_) => tokio::time::sleep(RECONNECT_DELAY).await,
+            }
+        }
+    }))
+}
+
+/// Returns the next message of a stream that follows the changes. It opens the stream if necessary, and closes it after an error.
+pub(super) async fn follow(backend: &Backend, stream: &mut Option<Streaming<api::Workloads>>) -> Result<Arc<Workloads>> {
+    let mut current = match stream.take() {
+        Some(current) => current,
+        None => open(backend, Mode::Follow).await?,
+    };
+    let workloads = next(&mut current).await?;
+    *stream = Some(current);
+    Ok(workloads)
+}
+
+async fn open(backend: &Backend, mode: Mode) -> Result<Streaming<api::Workloads>> {
+    let request = WatchWorkloadsRequest { mode: mode.into() };
+    let response = cluster(backend).watch_workloads(request).await;
+    Ok(response.map_err(|status| of_cluster(&status))?.into_inner())
+}
+
+async fn next(stream: &mut Streaming<api::Workloads>) -> Result<Arc<Workloads>> {
+    let message = stream.message().await.map_err(|status| of_cluster(&status))?;
+    let ended = || Error::new(StatusCode::SERVICE_UNAVAILABLE, "the server has closed the stream");
+    Ok(Arc::new(Workloads::decode(message.ok_or_else(ended)?)?))
+}
+
+fn of_cluster(status: &Status) -> Error {
+    to_error(status, "cluster").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use gantry_model::ApiError;
+
+    use super::*;
+    use crate::testing::FakeApi;
+    use crate::workloads::sample::{message, name, replica};
+
+    #[tokio::test]
+    async fn without_a_server_a_list_fails_and_its_items_remain() {
+        let is_down = Arc::new(AtomicBool::new(false));
+        let flag = is_down.clone();
+        let api = FakeApi::default().on("WatchWorkloads", move |_: WatchWorkloadsRequest| match flag.load(Ordering::Relaxed) {
+            true => Err(ApiError::unavailable("cluster", "has no leader")),
+            false => Ok(vec![message(&[replica(1)])]),
+        });
+        let backend = api.backend(Scope::Namespace(name("shop")));
+        assert_eq!(containers(&backend).await.unwrap().len(), 1);
+        is_down.store(true, Ordering::Relaxed);
+        invalidate(&backend).await;
+        assert_eq!(containers(&backend).await.unwrap_err().status, 503);
+        assert_eq!(find(&backend, "shop-web-1").await.unwrap().0.node, "alpha");
+        assert_eq!(find(&backend, "shop-web-2").await.unwrap_err().status, 503);
+    }
+}

@@ -1,0 +1,115 @@
+//! The services and replicas that a namespace's socket shows, at one moment. Nothing here performs I/O.
+
+mod containers;
+mod events;
+#[cfg(test)]
+pub(crate) mod sample;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use gantry_model::container::Container;
+use gantry_model::object::{Replica, RevisionRecord, Service};
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{Name, ReplicaId, ServiceId};
+use gantry_proto::{Convert, api};
+use hyper::StatusCode;
+use tokio::task::JoinSet;
+
+use crate::error::{Error, Result};
+
+/// One message of `Cluster.WatchWorkloads`.
+#[derive(Default)]
+pub(crate) struct Workloads {
+    pub(crate) services: BTreeMap<ServiceId, Service>,
+    pub(crate) replicas: Vec<Replica>,
+    specs: BTreeMap<(ServiceId, u32), Arc<ServiceSpec>>,
+    /// The long-running containers of the replicas that have a node, by their id.
+    pub(crate) members: BTreeMap<ReplicaId, Member>,
+}
+
+/// A container of a replica.
+#[derive(Clone)]
+pub(crate) struct Member {
+    pub(crate) container: Container,
+    pub(crate) namespace: Name,
+    pub(crate) service: Name,
+    pub(crate) replica: ReplicaId,
+    /// Its name in the replica, unless it is the first.
+    pub(crate) sidecar: Option<Name>,
+}
+
+/// What a socket remembers between requests. Traefik follows each list with a request for every item.
+#[derive(Default)]
+pub(crate) struct Recent {
+    pub(crate) workloads: Option<Arc<Workloads>>,
+    /// The monotonic time at which they were requested; `None` if they are known to have changed since.
+    pub(crate) requested_at_us: Option<u64>,
+    /// Whether `hold` began with them.
+    pub(crate) is_held: bool,
+    /// Keeps the stream open that makes drains wait for a proxy's next poll.
+    pub(crate) hold: JoinSet<()>,
+}
+
+impl Workloads {
+    pub(crate) fn decode(message: api::Workloads) -> Result<Self> {
+        let mut workloads = Self::default();
+        for service in message.services {
+            let service = Service::from_proto(service)?;
+            workloads.services.insert(service.id, service);
+        }
+        for revision in message.revisions {
+            let revision = RevisionRecord::from_proto(revision)?;
+            workloads.specs.insert((revision.service, revision.number), revision.spec);
+        }
+        for replica in message.replicas {
+            workloads.replicas.push(Replica::from_proto(replica)?);
+        }
+        workloads.members = containers::members(&workloads, &message.node_names, &message.images);
+        Ok(workloads)
+    }
+
+    /// Returns the service of a replica, and the spec of its revision.
+    pub(crate) fn parents(&self, replica: &Replica) -> Option<(&Service, &ServiceSpec)> {
+        let spec = self.specs.get(&(replica.service, replica.revision))?;
+        Some((self.services.get(&replica.service)?, spec.as_ref()))
+    }
+
+    /// Returns the container with a name or a prefix of its id. An alias in `namespace`, such as a `container_name`, is a name too.
+    pub(crate) fn find(&self, namespace: &Name, name: &str) -> Result<&Member> {
+        let name = name.trim_start_matches('/');
+        let by_id = ReplicaId::from_hex(name).and_then(|id| self.members.get(&id));
+        let has_name = |member: &Member| member.container.name == name;
+        let has_alias = |member: &Member| member.namespace == *namespace && member.has_alias(name);
+        let has_prefix = |member: &Member| !name.is_empty() && member.container.id.has_prefix(name);
+        if let Some(member) = by_id {
+            return Ok(member);
+        }
+        let rules: [&dyn Fn(&Member) -> bool; 3] = [&has_name, &has_alias, &has_prefix];
+        for is_match in rules {
+            let mut matches = self.members.values().filter(|member| is_match(member));
+            match (matches.next(), matches.next()) {
+                (Some(member), None) => return Ok(member),
+                (Some(_), Some(_)) => return Err(Error::invalid(format!("multiple containers match {name}: use the id"))),
+                (None, _) => {}
+            }
+        }
+        Err(Error::new(StatusCode::NOT_FOUND, format!("No such container: {name}")))
+    }
+}
+
+impl Member {
+    /// Returns its name in calls of the engine: `NAMESPACE/ID` or `NAMESPACE/ID/CONTAINER`.
+    pub(crate) fn target(&self) -> String {
+        match &self.sidecar {
+            Some(name) => format!("{}/{}/{name}", self.namespace, self.replica),
+            None => format!("{}/{}", self.namespace, self.replica),
+        }
+    }
+
+    fn has_alias(&self, name: &str) -> bool {
+        let memberships = self.container.spec.network.memberships().iter();
+        let mut aliases = memberships.flat_map(|membership| &membership.aliases);
+        aliases.any(|alias| alias.as_str() == name)
+    }
+}

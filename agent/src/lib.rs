@@ -81,6 +81,7 @@ use crate::network::applier::{Datapath, DesiredNetwork, SetNumber};
 use crate::network::host_ports::HostPorts;
 use crate::network::probes::NetworkProbes;
 use crate::node::context::Shared;
+use crate::node::docker_sockets::DockerSockets;
 use crate::node::ingress::NodeIngress;
 use crate::node::lease::Lease;
 use crate::node::outbox::StatusOutbox;
@@ -237,6 +238,7 @@ impl Agent {
             requests: tokio::sync::broadcast::Sender::new(REPLICA_REQUESTS_MAX),
             pod_data: Default::default(),
             pod_tokens: node::pod_tokens::PodTokens::new(servers.clone()),
+            docker_sockets: DockerSockets::new(config.run_dir.join("docker.replicas"), servers.clone()),
             volume_moves: Default::default(),
             volume_gate: volumes.gate(),
             has_session: Default::default(),

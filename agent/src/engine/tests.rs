@@ -62,6 +62,7 @@ impl Fixture {
             requests: tokio::sync::broadcast::Sender::new(crate::limits::REPLICA_REQUESTS_MAX),
             pod_data: Default::default(),
             pod_tokens: Default::default(),
+            docker_sockets: Default::default(),
             volume_moves: Default::default(),
             volume_gate: Default::default(),
             has_session: Default::default(),

@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod descriptor;
 pub(crate) mod interfaces;
 pub(crate) mod resolv_conf;
+pub(crate) mod socket_file;
 mod threads;
 
 pub(crate) use chunk_reader::ChunkReader;

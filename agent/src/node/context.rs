@@ -16,6 +16,7 @@ use crate::drivers::volumes::gate::MoveGate;
 use crate::host::blocking;
 use crate::host::clock::Clock;
 use crate::node::cluster_view::ClusterView;
+use crate::node::docker_sockets::DockerSockets;
 use crate::node::ingress::NodeIngress;
 use crate::node::lease::Lease;
 use crate::node::one_off::OneOffs;
@@ -49,6 +50,8 @@ pub struct Shared {
     pub pod_data: watch::Sender<bool>,
     /// The service account tokens of the pods.
     pub pod_tokens: PodTokens,
+    /// The Docker sockets of the replicas.
+    pub docker_sockets: DockerSockets,
     /// The moves from and to this node; `None` until a leader has sent a set.
     pub volume_moves: watch::Sender<Option<Vec<MoveAssignment>>>,
     /// The volume names that moves have reserved.

@@ -12,7 +12,7 @@ use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::CLUSTER_DOMAIN;
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
-    Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, WritableLayer, anonymous_prefix,
+    Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, Propagation, WritableLayer, anonymous_prefix,
 };
 use gantry_model::{DurationMs, Name, ReplicaId};
 use gantry_runtime::{HostFile, LaunchOptions};
@@ -104,6 +104,7 @@ pub(super) async fn prepare_container(
     {
         mounts.iter_mut().for_each(disable_copy);
     }
+    open_docker_socket(shared, item, id, &mut mounts)?;
     let network = attach(shared, item).await?;
     let mut owner = None;
     for join in target.joins.iter() {
@@ -182,6 +183,7 @@ async fn prepare_content(
     let owner = volume_owner(item, target);
     let shared_mounts = prepare_shared(shared, item, target).await?;
     let mut container = expand(item, &target.spec, node)?;
+    let sockets = take_docker_sockets(&target.spec, &mut container);
     check_host_paths(&container.mounts).await?;
     let image = shared.drivers.images.ensure(&container).await?;
     let mut names = volumes::named(Some(&item.namespace), &container);
@@ -197,6 +199,7 @@ async fn prepare_content(
         .resolve(&mut container)
         .map_err(PrepareError::Blocked)?;
     let mut others = mount_images(shared, &container).await?;
+    others.extend(sockets);
     for join in target.joins.iter() {
         if !join.kind.is_volumes() {
             continue;
@@ -241,6 +244,56 @@ async fn prepare_content(
         image,
         mounts: steps.apply(mounts).await?,
     })
+}
+
+/// Returns the source of a mount of the Docker socket until [`open_docker_socket`] has replaced it. Nothing can exist at its path.
+fn unopened_socket() -> ReadySource {
+    ReadySource::Bind {
+        path: PathBuf::from("/dev/null/docker.sock"),
+        propagation: Propagation::Rslave,
+    }
+}
+
+/// Removes the mounts of the Docker socket from the `expanded` form of a spec, and returns what replaces them. Admission has exempted
+/// them by their `stored` form, so nothing but their target and mode may have an effect.
+fn take_docker_sockets(stored: &ContainerSpec, expanded: &mut ContainerSpec) -> Vec<ReadyMount> {
+    let mut sockets = Vec::new();
+    for (original, mount) in stored.mounts.iter().zip(std::mem::take(&mut expanded.mounts)) {
+        match original.is_docker_socket() {
+            true => sockets.push(ReadyMount {
+                target: mount.target,
+                read_only: mount.read_only,
+                source: unopened_socket(),
+            }),
+            false => expanded.mounts.push(mount),
+        }
+    }
+    sockets
+}
+
+/// Gives a container a Docker socket of its own, also if it has inherited the mount.
+fn open_docker_socket(
+    shared: &Shared,
+    item: &ReplicaAssignment,
+    id: ReplicaId,
+    mounts: &mut [ReadyMount],
+) -> Result<(), Failure> {
+    let sockets: Vec<_> = mounts
+        .iter_mut()
+        .filter(|mount| mount.source == unopened_socket())
+        .collect();
+    if sockets.is_empty() {
+        return Ok(());
+    }
+    let opened = shared.docker_sockets.open(item, id);
+    let path = opened.map_err(|error| joins::retry(format!("failed to create the Docker socket: {error}")))?;
+    for mount in sockets {
+        mount.source = ReadySource::Bind {
+            path: path.clone(),
+            propagation: Propagation::Rslave,
+        };
+    }
+    Ok(())
 }
 
 /// Returns the data directories of the named volumes that a container is about to create for its project.

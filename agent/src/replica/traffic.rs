@@ -33,14 +33,21 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
         .map(|port| port.port);
     let labels = item.spec.template.labels.iter().chain(&item.spec.labels);
     let labeled = labels.filter_map(|(key, value)| traefik_port(key, value).filter(|_| !is_checked));
-    tcp.map(|port| port.target).chain(ingress).chain(declared).chain(labeled).collect()
+    tcp.map(|port| port.target)
+        .chain(ingress)
+        .chain(declared)
+        .chain(labeled)
+        .collect()
 }
 
-/// Returns the TCP port in a label that tells Traefik where to connect.
+/// Returns the TCP port in a label that specifies where Traefik connects.
 fn traefik_port(key: &str, value: &str) -> Option<u16> {
     let key = key.to_ascii_lowercase();
     let is_tcp = key.starts_with("traefik.http.services.") || key.starts_with("traefik.tcp.services.");
-    value.parse().ok().filter(|_| is_tcp && key.ends_with(".loadbalancer.server.port"))
+    value
+        .parse()
+        .ok()
+        .filter(|_| is_tcp && key.ends_with(".loadbalancer.server.port"))
 }
 
 /// Waits until the replica listens on all `ports` and returns `None`, or returns a new warning about the ports that are

@@ -213,6 +213,13 @@ impl Worker {
         if let Some(handover) = &worker.handover {
             handover.abandoned.cancel();
         }
+        let item = &worker.record.item;
+        if item.spec.mounts_docker_socket()
+            && let Err(error) = worker.shared.docker_sockets.resume(item)
+        {
+            let message = format!("failed to serve its Docker socket again: {error}; restart the replica");
+            worker.shared.outbox.warn(item.id, message);
+        }
         worker.find_containers(false);
         worker
     }

@@ -77,6 +77,9 @@ async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiErr
         shared.drivers.runtime.release_sandbox(item.id).await?;
     }
     shared.pod_tokens.forget(item.id);
+    if let Err(error) = shared.docker_sockets.close(item) {
+        tracing::warn!(%error, replica = %item.id, "failed to remove the Docker socket");
+    }
     if !item.spec.template.volumes.is_empty() {
         shared.drivers.volumes.release_shared(item.id).await;
     }

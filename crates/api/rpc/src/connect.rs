@@ -109,6 +109,18 @@ impl Channels {
         })
     }
 
+    /// Returns an empty cache whose channels accept the same members, but present no certificate.
+    pub(crate) fn without_certificate(&self) -> Self {
+        let config = self.config.clone();
+        Self {
+            config: Arc::new(move || Arc::new(tls::without_certificate(&config()))),
+            revocations: self.revocations.clone(),
+            cached: Arc::default(),
+            standby: Arc::default(),
+            fallback: None,
+        }
+    }
+
     /// Makes the channels to agents use a reverse tunnel if a direct connection fails.
     #[must_use]
     pub fn with_tunnels(self, opener: impl TunnelOpener) -> Self {

@@ -67,6 +67,12 @@ impl ServerPool {
         }
     }
 
+    /// Returns a pool of the current servers with connections of its own that present no certificate, for calls with a bearer token.
+    #[must_use]
+    pub fn without_certificate(&self) -> Self {
+        Self::with_channels(self.addresses().to_vec(), self.inner.channels.without_certificate())
+    }
+
     /// Returns the revocation list of this process.
     #[must_use]
     pub fn revocations(&self) -> &Revocations {

@@ -10,10 +10,11 @@ use gantry_model::ApiError;
 use gantry_model::object::Role;
 use gantry_pki::{CaDigest, Identity, PkiError, certificates_der, private_key_der};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
+use rustls::sign::CertifiedKey;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     SupportedProtocolVersion,
@@ -99,6 +100,26 @@ pub(crate) fn pinned_config(pins: &[CaDigest]) -> Result<ClientConfig, rustls::E
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     Ok(without_resumption(config))
+}
+
+/// Returns a configuration that accepts the same servers, but presents no certificate.
+pub(crate) fn without_certificate(config: &ClientConfig) -> ClientConfig {
+    let mut config = config.clone();
+    config.client_auth_cert_resolver = Arc::new(NoCertificate);
+    without_resumption(config)
+}
+
+#[derive(Debug)]
+struct NoCertificate;
+
+impl ResolvesClientCert for NoCertificate {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        None
+    }
+
+    fn has_certs(&self) -> bool {
+        false
+    }
 }
 
 fn without_resumption(mut config: ClientConfig) -> ClientConfig {

@@ -34,11 +34,16 @@ pub(super) async fn stop(request: Request) -> Result<Response> {
         return Ok(empty(StatusCode::NOT_MODIFIED));
     }
     if member.sidecar.is_some() {
-        request.engine().stop_container(stop_request(&request, &member)?).await?;
+        request
+            .engine()
+            .stop_container(stop_request(&request, &member)?)
+            .await?;
         return done(&request).await;
     }
     if request.query.get("signal").is_some() {
-        return Err(Error::invalid("a replica stops with the signal of its service: omit the signal"));
+        return Err(Error::invalid(
+            "a replica stops with the signal of its service: omit the signal",
+        ));
     }
     let stop = ControlReplicaRequest {
         stop_timeout_seconds: timeout_seconds(&request)?,
@@ -56,7 +61,10 @@ pub(super) async fn stop(request: Request) -> Result<Response> {
 
 pub(super) async fn restart(request: Request) -> Result<Response> {
     let member = member(&request).await?;
-    request.engine().restart_container(stop_request(&request, &member)?).await?;
+    request
+        .engine()
+        .restart_container(stop_request(&request, &member)?)
+        .await?;
     done(&request).await
 }
 

@@ -52,7 +52,11 @@ pub(super) fn cluster(backend: &Backend) -> ClusterClient<Channel> {
 /// Returns all containers.
 pub(crate) async fn containers(backend: &Backend) -> Result<Vec<Container>> {
     let workloads = fetch(backend, Need::Current).await?;
-    Ok(workloads.members.values().map(|member| member.container.clone()).collect())
+    Ok(workloads
+        .members
+        .values()
+        .map(|member| member.container.clone())
+        .collect())
 }
 
 /// Returns a container with its name in calls of the engine.
@@ -85,13 +89,23 @@ fn select(backend: &Backend, workloads: &Workloads, name: &str) -> Result<Member
 
 /// Returns the workloads. A socket makes one such call at a time, which also serves the requests that wait for it.
 pub(super) async fn fetch(backend: &Backend, need: Need) -> Result<Arc<Workloads>> {
-    let oldest_us = System.monotonic_us().saturating_sub(if need == Need::Current { 0 } else { REUSE_US });
+    let oldest_us = System
+        .monotonic_us()
+        .saturating_sub(if need == Need::Current { 0 } else { REUSE_US });
     let mut recent = backend.recent.lock().await;
     if let Some(workloads) = requested_after(&recent, oldest_us).filter(|_| need != Need::Held || recent.is_held) {
         return Ok(workloads);
     }
     let requested_at_us = System.monotonic_us();
-    let mut stream = open(backend, if need == Need::Held { Mode::Hold } else { Mode::Unspecified }).await?;
+    let mut stream = open(
+        backend,
+        if need == Need::Held {
+            Mode::Hold
+        } else {
+            Mode::Unspecified
+        },
+    )
+    .await?;
     let workloads = next(&mut stream).await?;
     recent.workloads = Some(workloads.clone());
     recent.requested_at_us = Some(requested_at_us);
@@ -143,7 +157,10 @@ pub(crate) async fn events(backend: &Backend) -> Result<BoxStream<'static, Resul
 }
 
 /// Returns the next message of a stream that follows the changes. It opens the stream if necessary, and closes it after an error.
-pub(super) async fn follow(backend: &Backend, stream: &mut Option<Streaming<api::Workloads>>) -> Result<Arc<Workloads>> {
+pub(super) async fn follow(
+    backend: &Backend,
+    stream: &mut Option<Streaming<api::Workloads>>,
+) -> Result<Arc<Workloads>> {
     let mut current = match stream.take() {
         Some(current) => current,
         None => open(backend, Mode::Follow).await?,
@@ -183,9 +200,11 @@ mod tests {
     async fn without_a_server_a_list_fails_and_its_items_remain() {
         let is_down = Arc::new(AtomicBool::new(false));
         let flag = is_down.clone();
-        let api = FakeApi::default().on("WatchWorkloads", move |_: WatchWorkloadsRequest| match flag.load(Ordering::Relaxed) {
-            true => Err(ApiError::unavailable("cluster", "has no leader")),
-            false => Ok(vec![message(&[replica(1)])]),
+        let api = FakeApi::default().on("WatchWorkloads", move |_: WatchWorkloadsRequest| {
+            match flag.load(Ordering::Relaxed) {
+                true => Err(ApiError::unavailable("cluster", "has no leader")),
+                false => Ok(vec![message(&[replica(1)])]),
+            }
         });
         let backend = api.backend(Scope::Namespace(name("shop")));
         assert_eq!(containers(&backend).await.unwrap().len(), 1);

@@ -49,29 +49,58 @@ pub(super) async fn list_services(request: Request) -> Result<Response> {
 
 pub(super) async fn inspect_service(request: Request) -> Result<Response> {
     let workloads = fetch(&request.backend, Need::Current).await?;
-    let named = workloads.services.values().map(|service| (service.id.to_string(), name_of(service), service));
-    Ok(response::json(&render_service(select("service", &request.name, named)?)))
+    let named = workloads
+        .services
+        .values()
+        .map(|service| (service.id.to_string(), name_of(service), service));
+    Ok(response::json(&render_service(select(
+        "service",
+        &request.name,
+        named,
+    )?)))
 }
 
 pub(super) async fn list_tasks(request: Request) -> Result<Response> {
-    let known = ["desired-state", "id", "label", "name", "node", "runtime", "service", "_up-to-date"];
+    let known = [
+        "desired-state",
+        "id",
+        "label",
+        "name",
+        "node",
+        "runtime",
+        "service",
+        "_up-to-date",
+    ];
     let filters = request.query.filters(&known)?;
     // This is how Traefik polls for the backends of each service.
     let is_proxy = !filters.get("service").is_empty() && filters.get("desired-state") == ["running"];
     let workloads = fetch(&request.backend, if is_proxy { Need::Held } else { Need::Current }).await?;
-    let selected = workloads.replicas.iter().filter(|replica| is_selected(&workloads, replica, &filters));
-    let items: Vec<Value> = selected.filter_map(|replica| render_task(&workloads, replica)).collect();
+    let selected = workloads
+        .replicas
+        .iter()
+        .filter(|replica| is_selected(&workloads, replica, &filters));
+    let items: Vec<Value> = selected
+        .filter_map(|replica| render_task(&workloads, replica))
+        .collect();
     Ok(response::json(&items))
 }
 
 pub(super) async fn inspect_task(request: Request) -> Result<Response> {
     let workloads = fetch(&request.backend, Need::Current).await?;
-    let named = workloads.replicas.iter().map(|replica| (replica.id.to_string(), task_name(replica), replica));
-    Ok(response::json(&render_task(&workloads, select("task", &request.name, named)?)))
+    let named = workloads
+        .replicas
+        .iter()
+        .map(|replica| (replica.id.to_string(), task_name(replica), replica));
+    Ok(response::json(&render_task(
+        &workloads,
+        select("task", &request.name, named)?,
+    )))
 }
 
 pub(super) async fn list_nodes(request: Request) -> Result<Response> {
-    let filters = request.query.filters(&["id", "label", "membership", "name", "node.label", "role"])?;
+    let filters = request
+        .query
+        .filters(&["id", "label", "membership", "name", "node.label", "role"])?;
     let has_label = |node: &Node, wanted: &str| match wanted.split_once('=') {
         Some((key, value)) => node.labels.get(key).is_some_and(|found| found == value),
         None => node.labels.contains_key(wanted),
@@ -119,7 +148,10 @@ async fn nodes(request: &Request) -> Result<Vec<Node>> {
 
 fn decode_node(resource: api::Resource) -> Result<Node> {
     let Some(api::resource::Spec::Node(node)) = resource.spec else {
-        return Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, "the server has sent no node"));
+        return Err(Error::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "the server has sent no node",
+        ));
     };
     Ok(Node::from_proto(node)?)
 }
@@ -139,9 +171,13 @@ fn is_selected(workloads: &Workloads, replica: &Replica, filters: &Filters) -> b
         return false;
     };
     let node_id = replica.node.map(|node| node.to_string());
-    let node_name = workloads.members.get(&replica.id).map(|member| member.container.node.as_str());
-    filters.allows("service", |wanted| wanted == service.id.to_string() || wanted == name_of(service))
-        && filters.allows("desired-state", |wanted| wanted == desired_state(replica))
+    let node_name = workloads
+        .members
+        .get(&replica.id)
+        .map(|member| member.container.node.as_str());
+    filters.allows("service", |wanted| {
+        wanted == service.id.to_string() || wanted == name_of(service)
+    }) && filters.allows("desired-state", |wanted| wanted == desired_state(replica))
         && filters.allows("id", |prefix| replica.id.to_string().starts_with(prefix))
         && filters.allows("name", |prefix| task_name(replica).starts_with(prefix))
         && filters.allows("node", |wanted| [node_id.as_deref(), node_name].contains(&Some(wanted)))
@@ -165,7 +201,9 @@ fn in_stack(service: &Service, labels: &Labels) -> Labels {
 }
 
 fn time(at: Timestamp) -> String {
-    let at = i64::try_from(at.0).ok().and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
+    let at = i64::try_from(at.0)
+        .ok()
+        .and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
     at.unwrap_or_default().to_string()
 }
 
@@ -174,7 +212,10 @@ fn mode(mode: Mode) -> (&'static str, Value) {
     match mode {
         Mode::Replicated { replicas } => ("replicated", json!({"Replicated": {"Replicas": replicas}})),
         Mode::Global => ("global", json!({"Global": {}})),
-        Mode::ReplicatedJob { completions, parallelism } => {
+        Mode::ReplicatedJob {
+            completions,
+            parallelism,
+        } => {
             let job = json!({"ReplicatedJob": {"MaxConcurrent": parallelism, "TotalCompletions": completions}});
             ("replicated-job", job)
         }
@@ -183,7 +224,10 @@ fn mode(mode: Mode) -> (&'static str, Value) {
 }
 
 fn ports(service: &Service, only: Option<PortMode>) -> Value {
-    let selected = service.ports.iter().filter(|port| only.is_none_or(|mode| port.mode == mode));
+    let selected = service
+        .ports
+        .iter()
+        .filter(|port| only.is_none_or(|mode| port.mode == mode));
     let rendered = selected.map(|port| {
         let mode = if port.mode == PortMode::Host { "host" } else { "ingress" };
         json!({"Protocol": port.protocol.to_string(), "TargetPort": port.target, "PublishedPort": port.published, "PublishMode": mode})
@@ -194,7 +238,8 @@ fn ports(service: &Service, only: Option<PortMode>) -> Value {
 fn task_spec(service: &Service, spec: &ServiceSpec) -> Value {
     let container = &spec.template.first().spec;
     let networks = spec.networks.values();
-    let networks = networks.map(|attachment| json!({"Target": network_id(&attachment.network), "Aliases": attachment.aliases}));
+    let networks =
+        networks.map(|attachment| json!({"Target": network_id(&attachment.network), "Aliases": attachment.aliases}));
     json!({
         "ContainerSpec": {
             "Image": container.image,
@@ -214,7 +259,9 @@ fn render_service(service: &Service) -> Value {
     let has_vip = service.spec.endpoint_mode == EndpointMode::Vip;
     let endpoint = json!({"Mode": if has_vip { "vip" } else { "dnsrr" }, "Ports": ports(service, None)});
     let networks = service.networks.iter().filter(|_| has_vip);
-    let vips = networks.filter_map(|(name, network)| Some(json!({"NetworkID": network_id(name), "Addr": format!("{}/32", network.vip?)})));
+    let vips = networks.filter_map(|(name, network)| {
+        Some(json!({"NetworkID": network_id(name), "Addr": format!("{}/32", network.vip?)}))
+    });
     json!({
         "ID": service.id.to_string(),
         "Version": {"Index": service.updated_at.0},
@@ -233,7 +280,10 @@ fn render_service(service: &Service) -> Value {
 
 fn service_status(workloads: &Workloads, service: &Service) -> Value {
     let count = |is_counted: fn(&Replica) -> bool| {
-        let own = workloads.replicas.iter().filter(|replica| replica.service == service.id);
+        let own = workloads
+            .replicas
+            .iter()
+            .filter(|replica| replica.service == service.id);
         own.filter(|replica| is_counted(replica)).count()
     };
     let desired = match service.spec.mode {
@@ -345,8 +395,16 @@ mod tests {
 
     #[tokio::test]
     async fn only_endpoints_are_running_tasks() {
-        let (_, tasks) = get("/tasks", &json!({"service": ["shop_web"], "desired-state": ["running"]})).await;
-        let states = tasks.as_array().unwrap().iter().map(|task| task["Status"]["State"].clone());
+        let (_, tasks) = get(
+            "/tasks",
+            &json!({"service": ["shop_web"], "desired-state": ["running"]}),
+        )
+        .await;
+        let states = tasks
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|task| task["Status"]["State"].clone());
         assert_eq!(Vec::from_iter(states), ["running", "starting"]);
         assert_eq!(tasks[0]["NetworksAttachments"][0]["Addresses"], json!(["10.0.0.1/32"]));
         let (_, all) = get("/tasks", &json!({})).await;

@@ -53,7 +53,11 @@ pub(super) fn members(
         let statuses = replica.observed.container_statuses(&spec.template);
         for container in spec.template.long_running() {
             let status = statuses.iter().find(|status| status.name == container.name);
-            let image = container.spec.image_digest.as_ref().and_then(|digest| images.get(digest));
+            let image = container
+                .spec
+                .image_digest
+                .as_ref()
+                .and_then(|digest| images.get(digest));
             let member = placed.member(container, status, image);
             members.insert(member.container.id, member);
         }
@@ -62,7 +66,12 @@ pub(super) fn members(
 }
 
 impl Placed<'_> {
-    fn member(&self, own: &spec::Container, status: Option<&ObservedContainer>, image: Option<&WorkloadImage>) -> Member {
+    fn member(
+        &self,
+        own: &spec::Container,
+        status: Option<&ObservedContainer>,
+        image: Option<&WorkloadImage>,
+    ) -> Member {
         let replica = self.replica;
         let id = self.spec.template.container_id(replica.id, &own.name);
         let is_first = id == replica.id;
@@ -74,19 +83,33 @@ impl Placed<'_> {
         };
         let mut run = self.run_spec(own, is_first);
         run.container.labels.extend(self.labels(&service));
-        run.exposed_ports.extend(image.into_iter().flat_map(|image| image.exposed_ports.clone()));
+        run.exposed_ports
+            .extend(image.into_iter().flat_map(|image| image.exposed_ports.clone()));
         let mut container = Container::new(id, self.name(id, &service), self.node.to_string(), run);
         container.service = Some(format!("{}/{}", replica.namespace, replica.service_name));
         container.created_at = replica.created_at;
         container.image_digest = own.spec.image_digest.clone().unwrap_or_default();
         container.image.id = image.map(|image| image.config_digest.clone()).unwrap_or_default();
-        container.command = own.spec.entrypoint.iter().chain(&own.spec.command).flatten().cloned().collect();
+        container.command = own
+            .spec
+            .entrypoint
+            .iter()
+            .chain(&own.spec.command)
+            .flatten()
+            .cloned()
+            .collect();
         container.state = status.map(|status| state(replica, status)).unwrap_or_default();
-        container.state.pid = replica.observed.pid.map(NonZeroU32::get).filter(|_| is_first && is_up(&container));
+        container.state.pid = replica
+            .observed
+            .pid
+            .map(NonZeroU32::get)
+            .filter(|_| is_first && is_up(&container));
         if is_up(&container) {
             let networks = container.spec.network.memberships().iter();
             let address = replica.address.map(IpAddr::V4).filter(|_| networks.len() > 0);
-            container.addresses = networks.filter_map(|joined| Some((joined.network.clone(), address?))).collect();
+            container.addresses = networks
+                .filter_map(|joined| Some((joined.network.clone(), address?)))
+                .collect();
             container.address = address;
             container.ports.clone_from(&container.spec.ports);
         }
@@ -147,9 +170,13 @@ impl Placed<'_> {
         if is_first {
             run.container.labels.extend(self.spec.template.labels.clone());
             run.ports.clone_from(&self.service.ports);
-            let targets = run.ports.iter().map(|port| format!("{}/{}", port.target, port.protocol));
+            let targets = run
+                .ports
+                .iter()
+                .map(|port| format!("{}/{}", port.target, port.protocol));
             run.exposed_ports.extend(targets);
-            run.exposed_ports.extend(self.spec.expose.iter().flat_map(|text| expand_range(text)));
+            run.exposed_ports
+                .extend(self.spec.expose.iter().flat_map(|text| expand_range(text)));
         }
         run
     }
@@ -157,7 +184,10 @@ impl Placed<'_> {
 
 /// Returns whether the container has a process.
 pub(super) fn is_up(container: &Container) -> bool {
-    matches!(container.state.status, ContainerStatus::Running | ContainerStatus::Paused)
+    matches!(
+        container.state.status,
+        ContainerStatus::Running | ContainerStatus::Paused
+    )
 }
 
 /// Turns `80` or `53-54/udp` into ports of the form `80/tcp`.
@@ -168,7 +198,9 @@ fn expand_range(text: &str) -> Vec<String> {
         return Vec::new();
     };
     let ports = (first..=last).take(RANGE_PORTS_MAX);
-    ports.map(|port| format!("{port}/{}", protocol.to_lowercase())).collect()
+    ports
+        .map(|port| format!("{port}/{}", protocol.to_lowercase()))
+        .collect()
 }
 
 fn state(replica: &Replica, observed: &ObservedContainer) -> ContainerState {
@@ -214,7 +246,10 @@ mod tests {
         let labels = &container.spec.container.labels;
         assert_eq!(labels["com.docker.compose.project"], "shop");
         assert_eq!(labels["traefik.enable"], "true");
-        assert_eq!(Vec::from_iter(&container.spec.exposed_ports), ["53/udp", "54/udp", "80/tcp"]);
+        assert_eq!(
+            Vec::from_iter(&container.spec.exposed_ports),
+            ["53/udp", "54/udp", "80/tcp"]
+        );
         assert_eq!(container.addresses["shop_default"].to_string(), "10.0.0.1");
     }
 
@@ -237,7 +272,12 @@ mod tests {
         old.desired = Desired::Drain;
         let workloads = workloads(&[old, replica(2)]);
         let shop = Name::new("shop").unwrap();
-        let find = |name: &str| workloads.find(&shop, name).map(Member::target).map_err(|error| error.status.as_u16());
+        let find = |name: &str| {
+            workloads
+                .find(&shop, name)
+                .map(Member::target)
+                .map_err(|error| error.status.as_u16())
+        };
         for name in ["shop-web-1", "/shop-web-1", "frontend", &ReplicaId(2).to_hex()] {
             assert_eq!(find(name), Ok(format!("shop/{}", ReplicaId(2))), "{name}");
         }

@@ -35,7 +35,9 @@ fn actions(old: Option<&Container>, new: &Container) -> Vec<&'static str> {
     let has_died = was_up && (has_started || !is_up(new));
     let is_paused = state.status == ContainerStatus::Paused;
     let was_paused = old.is_some_and(|old| old.state.status == ContainerStatus::Paused);
-    let old_health = old.filter(|_| !has_started).map_or(Health::None, |old| old.state.health);
+    let old_health = old
+        .filter(|_| !has_started)
+        .map_or(Health::None, |old| old.state.health);
     let has_new_health = is_up(new) && state.health != old_health;
     let candidates = [
         ("create", old.is_none()),
@@ -47,11 +49,23 @@ fn actions(old: Option<&Container>, new: &Container) -> Vec<&'static str> {
         ("pause", is_paused && !was_paused),
         ("unpause", was_paused && state.status == ContainerStatus::Running),
         // Traefik lists the containers again only after one of these, a start or a death.
-        ("health_status: starting", has_new_health && !has_started && state.health == Health::Starting),
-        ("health_status: unhealthy", has_new_health && state.health == Health::Unhealthy),
-        ("health_status: healthy", has_new_health && matches!(state.health, Health::Healthy | Health::None)),
+        (
+            "health_status: starting",
+            has_new_health && !has_started && state.health == Health::Starting,
+        ),
+        (
+            "health_status: unhealthy",
+            has_new_health && state.health == Health::Unhealthy,
+        ),
+        (
+            "health_status: healthy",
+            has_new_health && matches!(state.health, Health::Healthy | Health::None),
+        ),
     ];
-    candidates.into_iter().filter_map(|(action, applies)| applies.then_some(action)).collect()
+    candidates
+        .into_iter()
+        .filter_map(|(action, applies)| applies.then_some(action))
+        .collect()
 }
 
 fn event(container: &Container, action: &str, now: Timestamp) -> EngineEvent {
@@ -59,7 +73,10 @@ fn event(container: &Container, action: &str, now: Timestamp) -> EngineEvent {
     attributes.insert("name".to_string(), container.name.clone());
     attributes.insert("image".to_string(), container.spec.container.image.clone());
     if action == "die" {
-        attributes.insert("exitCode".to_string(), container.state.exit_code.unwrap_or(0).to_string());
+        attributes.insert(
+            "exitCode".to_string(),
+            container.state.exit_code.unwrap_or(0).to_string(),
+        );
     }
     EngineEvent {
         at: now,

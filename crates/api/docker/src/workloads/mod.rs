@@ -60,7 +60,9 @@ impl Workloads {
         }
         for revision in message.revisions {
             let revision = RevisionRecord::from_proto(revision)?;
-            workloads.specs.insert((revision.service, revision.number), revision.spec);
+            workloads
+                .specs
+                .insert((revision.service, revision.number), revision.spec);
         }
         for replica in message.replicas {
             workloads.replicas.push(Replica::from_proto(replica)?);
@@ -90,7 +92,9 @@ impl Workloads {
             let mut matches = self.members.values().filter(|member| is_match(member));
             match (matches.next(), matches.next()) {
                 (Some(member), None) => return Ok(member),
-                (Some(_), Some(_)) => return Err(Error::invalid(format!("multiple containers match {name}: use the id"))),
+                (Some(_), Some(_)) => {
+                    return Err(Error::invalid(format!("multiple containers match {name}: use the id")));
+                }
                 (None, _) => {}
             }
         }

@@ -56,7 +56,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "Role" | "ClusterRole" => &crate::rbac::Roles,
         "RoleBinding" | "ClusterRoleBinding" => &crate::rbac::Bindings,
 
-        _ if crate::gateway::has_listeners(resource) => &crate::gateway::WithListeners,
+        _ if crate::gateway::needs_approval(resource) => &crate::gateway::WithApproval,
         _ => &crate::handler::Stored,
     }
 }

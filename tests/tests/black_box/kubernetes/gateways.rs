@@ -184,6 +184,16 @@ fn gateways_share_port_80_and_namespaces_cooperate_only_by_consent() {
     let _ = cluster
         .kubectl(&["patch", "gateway", "front", "--type=json", "-p", allow])
         .ok();
+    fixture.until_reasons("team", "guest", ["HostnameNotAllowed", "RefNotPermitted"]);
+    let reason = "without spec.hostnames, it would get requests";
+    for command in [&["explain", "http://a.test/"][..], &["route", "ls"], &["doctor"]] {
+        let output = cluster.gantry(command);
+        let text = output.out + &output.err;
+        assert!(text.contains(reason), "{command:?}: {text}");
+    }
+    let annotate = |entries: &str| cluster.kubectl(&["annotate", "gateway", "front", &format!("gantry.io/hosts={entries}")]);
+    assert!(annotate("team").fails_with(1).contains("expected HOSTNAME=NAMESPACE"));
+    let _ = annotate("*=team").ok();
     fixture.until_reasons("team", "guest", ["Accepted", "RefNotPermitted"]);
     fixture.until_response("h2", &page, "team 200");
     fixture.until_response("h2", &format!("{}/team", fixture.front), " 500");

@@ -77,6 +77,9 @@ impl Controller {
             self.touch(&Input::Frontend(ObjectKey::new(namespace.as_str(), name.as_str())));
             self.touch(&Input::Addresses);
         }
+        if let Some(holder) = before.and_then(Claimant::of) {
+            self.touch(&Input::Holder(holder.id));
+        }
         let nodes = [before, after].map(|object| match object {
             Some(Object::Node(node)) => Some((&node.address, node.status, &node.labels, &node.facts.ingress)),
             _ => None,

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::condition::{ACCEPTED, CONFLICTED, Condition, Failure, PROGRAMMED, RESOLVED_REFS, Stamp};
 use super::reader::{Namespaces, Reader};
-use super::reserved_ports;
+use super::approval;
 use super::subject::{Document, Type, number, text_or};
 use crate::acme;
 
@@ -74,7 +74,7 @@ impl Candidate {
                 terminates_tls: false,
             },
             native: None,
-            is_approved: reserved_ports::is_approved(&document.body, listener),
+            is_approved: approval::is_approved(&document.body, listener),
             unresolved: None,
             rejected: None,
             is_conflicted: false,
@@ -198,6 +198,12 @@ impl Candidate {
     pub(super) fn reject(&mut self, failure: Failure) {
         self.native = None;
         self.rejected = Some(failure);
+    }
+
+    /// Rejects it in favor of another listener or namespace.
+    pub(super) fn lose(&mut self, conflict: Failure) {
+        self.is_conflicted = true;
+        self.reject(conflict);
     }
 
     /// Returns why it serves nothing.
@@ -347,7 +353,6 @@ fn conflict(listener: &Listener, other: ListenerProtocol, has_same_host: bool) -
 
 fn mark(candidate: &mut Candidate, conflict: Option<Failure>) {
     if let Some(conflict) = conflict {
-        candidate.is_conflicted = true;
-        candidate.reject(conflict);
+        candidate.lose(conflict);
     }
 }

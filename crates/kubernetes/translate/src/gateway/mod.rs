@@ -8,23 +8,26 @@
 //!
 //! Definitions differ between releases, so the defaults of the API are applied here too.
 
+mod approval;
 mod backends;
 mod batch;
 mod class;
 mod condition;
 mod controller;
 mod filters;
+mod hosts;
 mod index;
 mod listener;
 mod matches;
 mod parent;
 mod policy;
 mod reader;
-mod reserved_ports;
 mod route;
 mod rules;
 mod subject;
+mod unattached;
 
+pub(crate) use approval::{WithApproval, needs_approval};
 pub use controller::Controller;
-pub(crate) use reserved_ports::{WithListeners, has_listeners};
 pub use subject::is_installed;
+pub use unattached::{UnattachedRoute, listener_failure, unattached_routes};

@@ -13,11 +13,12 @@ use serde_json::{Value, json};
 
 use super::batch::Batch;
 use super::condition::{ACCEPTED, Condition, Failure, INSECURE_VALIDATION, PROGRAMMED, RESOLVED_REFS};
+use super::hosts::{ANNOTATION, Assignments, Hosts};
 use super::index::Index;
 use super::listener::{Candidate, Merged, port_of};
 use super::reader::{Input, Namespaces, Reader};
 use super::subject::{Document, Subject, Type, number, text_or};
-use super::{class, reserved_ports};
+use super::{approval, class};
 
 const LISTENERS_NOT_VALID: &str = "ListenersNotValid";
 const INSECURE_MODE: &str = "AllowInsecureFallback";
@@ -50,6 +51,8 @@ impl ListenerSet {
 pub(super) struct Parent {
     pub(super) gateway: Subject,
     pub(super) listeners: Vec<Candidate>,
+    /// Those of its Gateway.
+    pub(super) assigned: Assignments,
     /// All but `Programmed`.
     conditions: Vec<Condition>,
     unprogrammed: Option<Failure>,
@@ -64,7 +67,7 @@ impl Parent {
     /// Returns whether routes attach to both alike.
     pub(super) fn has_same_sections(&self, other: &Self) -> bool {
         let sections = self.listeners.iter().map(|listener| &listener.section);
-        self.gateway == other.gateway && sections.eq(other.listeners.iter().map(|listener| &listener.section))
+        (&self.gateway, &self.assigned) == (&other.gateway, &other.assigned) && sections.eq(other.listeners.iter().map(|listener| &listener.section))
     }
 
     /// Returns one that is accepted if any listener is usable.
@@ -83,6 +86,7 @@ impl Parent {
         Self {
             gateway: gateway.clone(),
             listeners,
+            assigned: Assignments::default(),
             conditions: vec![accepted],
             unprogrammed,
             unserved: None,
@@ -119,6 +123,10 @@ pub(super) fn resolve(
         let parent = Parent::rejected(subject, Vec::new(), Failure::new("Invalid", message));
         return BTreeMap::from([(subject.clone(), parent)]);
     }
+    let annotation = gateway.body.at("metadata.annotations")[ANNOTATION].as_str();
+    // A write with an invalid one is refused.
+    let assigned = annotation.and_then(|text| Assignments::parse(text).ok()).unwrap_or_default();
+    let hosts = Hosts::of(reader.state, subject, &assigned);
     let mut translation = Translation {
         reader,
         gateway,
@@ -129,7 +137,7 @@ pub(super) fn resolve(
     };
     let rejection = check(gateway.spec(), &class);
     let mut own = translation.own_listeners(rejection.clone());
-    let mut parents = translation.sets(sets, rejection.is_none());
+    let mut parents = translation.sets(sets, &hosts, rejection.is_none());
     own.attached_sets = parents.values().filter(|set| set.unprogrammed.is_none()).count();
     // Its sets may have the only usable listeners.
     if let Some(failure) = own.unprogrammed.take_if(|_| own.attached_sets > 0) {
@@ -152,6 +160,9 @@ pub(super) fn resolve(
         own.unprogrammed.get_or_insert(failure);
     }
     parents.insert(subject.clone(), own);
+    for parent in parents.values_mut() {
+        parent.assigned.clone_from(&assigned);
+    }
     parents
 }
 
@@ -189,7 +200,7 @@ impl Translation<'_, '_> {
         let subject = self.reader.subject;
         let mut listeners = Candidate::all(self.reader, self.gateway);
         // Another user's listener must not take an administrator's Gateway off the nodes.
-        let is_approved = reserved_ports::has_approval(&self.gateway.body);
+        let is_approved = approval::has_approval(&self.gateway.body);
         if is_approved {
             listeners.iter_mut().for_each(|listener| self.check_port(listener));
         }
@@ -220,7 +231,7 @@ impl Translation<'_, '_> {
     }
 
     /// Adds the ListenerSets in order of precedence.
-    fn sets(&mut self, all: &BTreeMap<Subject, ListenerSet>, is_accepted: bool) -> BTreeMap<Subject, Parent> {
+    fn sets(&mut self, all: &BTreeMap<Subject, ListenerSet>, hosts: &Hosts<'_>, is_accepted: bool) -> BTreeMap<Subject, Parent> {
         let gateway = self.reader.subject;
         let allowed = Namespaces::of(gateway, self.gateway.spec().at("allowedListeners.namespaces"), "None");
         let allowed = allowed.unwrap_or(Namespaces::None);
@@ -233,7 +244,12 @@ impl Translation<'_, '_> {
                 let message = format!("spec.allowedListeners of {gateway} does not include this namespace");
                 Parent::rejected(gateway, Vec::new(), Failure::new("NotAllowed", message))
             } else if is_accepted {
-                listeners.iter_mut().for_each(|listener| self.check_port(listener));
+                for listener in listeners.iter_mut().filter(|listener| listener.native.is_some()) {
+                    match hosts.check_listener(self.reader, name, &listener.section.host) {
+                        Ok(()) => self.check_port(listener),
+                        Err(failure) => listener.lose(failure),
+                    }
+                }
                 self.add(&mut listeners);
                 Parent::new(gateway, listeners)
             } else {
@@ -250,7 +266,7 @@ impl Translation<'_, '_> {
         let Some(native) = &listener.native else { return };
         let port = native.port;
         let is_web = matches!(port, 80 | 443) && native.protocol.transport() == Protocol::Tcp;
-        let is_shared = self.merged.has_port(native) || (is_web && reserved_ports::has_approval(&self.gateway.body));
+        let is_shared = self.merged.has_port(native) || (is_web && approval::has_approval(&self.gateway.body));
         if self.allows_node_ports && self.is_reserved(listener) && !is_shared {
             let message = format!("port {port} of the nodes needs an administrator, or is the servers'");
             listener.reject(Failure::new("PortUnavailable", message));

@@ -8,7 +8,7 @@ use gantry_kube_objects::Json;
 use gantry_model::limits::STRING_BYTES_MAX;
 use gantry_model::resource::{GATEWAY_API_GROUP, Kind, LabelSelector, Resource, ResourceKey};
 use gantry_model::spec::SecretRef;
-use gantry_model::{Name, Text};
+use gantry_model::{Name, ServiceId, Text};
 use gantry_pki::{Validity, certificates_der, private_key_der};
 use gantry_state::{Frontend, State};
 use serde_json::Value;
@@ -31,6 +31,8 @@ pub(super) enum Input {
     Parent(Subject),
     /// The ListenerSets that name a Gateway.
     Sets(Subject),
+    /// The route, service or gateway that has a hostname.
+    Holder(ServiceId),
     /// The pools, and which of their addresses are free.
     Addresses,
 }

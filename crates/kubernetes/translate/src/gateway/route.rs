@@ -9,9 +9,11 @@ use gantry_model::spec::{HostPattern, IngressRule};
 use gantry_model::{Name, Text, Timestamp};
 use serde_json::{Value, json};
 
+use super::approval::{WITH_HOSTNAMES, is_host_approved};
 use super::backends::Backends;
 use super::batch::Batch;
-use super::condition::{ACCEPTED, Condition, Failure, OVERRIDDEN, PARTIALLY_INVALID, RESOLVED_REFS};
+use super::condition::{ACCEPTED, CONFLICTED, Condition, Failure, OVERRIDDEN, PARTIALLY_INVALID, RESOLVED_REFS};
+use super::hosts::{Assignments, Hosts, Request};
 use super::index::Index;
 use super::listener::{Section, host_pattern, intersects};
 use super::parent::Parent;
@@ -56,7 +58,10 @@ struct Binding<'a> {
     reference: &'a Value,
     parent: Subject,
     gateway: &'a Subject,
+    assigned: &'a Assignments,
     sections: Result<Vec<&'a Section>, Failure>,
+    /// Why one of the route's hostnames or listeners is left out.
+    conflict: Option<Failure>,
 }
 
 impl Binding<'_> {
@@ -75,9 +80,13 @@ pub(super) fn resolve(
 ) -> Option<Resolved> {
     let subject = reader.subject;
     let hosts = hosts(subject.kind, document.spec());
-    let bindings = bind(reader, document.spec(), &hosts, parents);
+    let mut bindings = bind(reader, document.spec(), &hosts, parents);
     if bindings.is_empty() {
         return None;
+    }
+    let mut usable = hosts.unwrap_or_default();
+    if WITH_HOSTNAMES.contains(&subject.kind) {
+        claim_hosts(reader, document, &mut usable, &mut bindings);
     }
     reader.resource(subject.derived_key());
     let is_terminated = |binding: &Binding<'_>| binding.attached().iter().any(|section| section.terminates_tls);
@@ -85,8 +94,7 @@ pub(super) fn resolve(
         matches!(subject.kind, Type::HttpRoute | Type::GrpcRoute) || bindings.iter().any(is_terminated);
     let mut backends = Backends::new(reader, policies, applies_policies);
     let validate = |rules: &[IngressRule]| validate(subject, document, rules);
-    let usable = hosts.as_deref().unwrap_or_default();
-    let rules = Rules::translate(subject.kind, document.spec(), usable, &mut backends, &validate);
+    let rules = Rules::translate(subject.kind, document.spec(), &usable, &mut backends, &validate);
 
     let attachments = attachments(&bindings);
     let is_derived = !attachments.is_empty() && !rules.native.is_empty();
@@ -118,6 +126,7 @@ pub(super) fn resolve(
         if failure.is_none() {
             let is_partial = !rules.dropped.is_empty();
             conditions.extend(is_partial.then(|| Condition::raised(PARTIALLY_INVALID, dropped.clone())));
+            conditions.extend(binding.conflict.clone().map(|cause| Condition::raised(CONFLICTED, cause)));
             resolved.accept(binding, &rules, &backends.services);
         }
         let mut reference = binding.reference.clone();
@@ -156,7 +165,7 @@ impl Resolved {
 }
 
 /// Returns the distinct hosts of a route.
-fn hosts(kind: Type, spec: &Value) -> Result<Vec<HostPattern>, Failure> {
+pub(super) fn hosts(kind: Type, spec: &Value) -> Result<Vec<HostPattern>, Failure> {
     let written = spec.strings("hostnames");
     if written.is_empty() || matches!(kind, Type::TcpRoute | Type::UdpRoute) {
         return Ok(vec![HostPattern::Any]);
@@ -188,7 +197,9 @@ fn bind<'a>(
                 reference,
                 parent: name,
                 gateway: &parent.gateway,
+                assigned: &parent.assigned,
                 sections,
+                conflict: None,
             });
         }
     }
@@ -234,6 +245,48 @@ fn select<'a>(
         "no listener's hostname matches one of the route's",
     )?;
     Ok(sections)
+}
+
+/// Leaves out the hosts that the route may not serve. A native rule applies on all listeners of its route, so if one listener grants a
+/// host, those that refuse it are left out instead.
+fn claim_hosts(reader: &mut Reader<'_>, route: &Document<'_>, hosts: &mut Vec<HostPattern>, bindings: &mut [Binding<'_>]) {
+    let mut granted = BTreeSet::new();
+    // By the index of the binding and the name of the listener.
+    let mut refused = BTreeMap::<(usize, String), Vec<HostPattern>>::new();
+    for (index, binding) in bindings.iter_mut().enumerate() {
+        let is_guest = binding.gateway.namespace != reader.subject.namespace;
+        let owners = is_guest.then(|| Hosts::of(reader.state, binding.gateway, binding.assigned));
+        for section in binding.sections.iter().flatten() {
+            for written in hosts.iter().filter(|host| intersects(host, &section.host)) {
+                let request = Request {
+                    parent: &binding.parent,
+                    section,
+                    written,
+                    is_approved: is_host_approved(&route.body, written),
+                };
+                if let Some(Err(failure)) = owners.as_ref().map(|owners| owners.check_route(reader, &request)) {
+                    binding.conflict.get_or_insert(failure);
+                    let key = (index, section.name.clone());
+                    refused.entry(key).or_default().push(written.clone());
+                } else {
+                    granted.insert(written.clone());
+                }
+            }
+        }
+    }
+    hosts.retain(|host| granted.contains(host) || !refused.values().flatten().any(|other| other == host));
+    for (index, binding) in bindings.iter_mut().enumerate() {
+        let (Ok(sections), Some(conflict)) = (&mut binding.sections, &binding.conflict) else {
+            continue;
+        };
+        sections.retain(|section| {
+            let mut own = refused.get(&(index, section.name.clone())).into_iter().flatten();
+            !own.any(|host| granted.contains(host)) && hosts.iter().any(|host| intersects(host, &section.host))
+        });
+        if sections.is_empty() {
+            binding.sections = Err(conflict.clone());
+        }
+    }
 }
 
 fn attachments(bindings: &[Binding<'_>]) -> Vec<Attachment> {

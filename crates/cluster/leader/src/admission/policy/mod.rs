@@ -27,6 +27,7 @@ use pod_security::violations;
 use super::unchanged;
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
 pub use quota::quota_usage;
+pub use reserved::names_machine;
 pub use tags::{check_tag_changes, privileged_tags};
 pub use termination::is_terminating;
 

@@ -166,7 +166,7 @@ fn exists(state: &State, namespace: &Name) -> bool {
 
 /// Returns whether another namespace serves `host` on the nodes' ingress ports, if only for the outgoing revisions of a rollout. A rule
 /// without a host is a fallback and claims none. A gateway on those ports claims the hosts of its listeners, and the exact hosts of its
-/// routes: any editor may give such a route a wildcard.
+/// routes: any editor may give such a route a wildcard. Neither counts once the namespace has the host on the default listeners, which come first.
 pub(super) fn is_routed_elsewhere(state: &State, namespace: &Name, host: &str) -> bool {
     let is_ingress_port = |port: u16| state.nodes().any(|node| node.facts.ingress.contains(&port));
     let has_ingress_port = |gateway: &Claimant<'_>| {
@@ -174,7 +174,10 @@ pub(super) fn is_routed_elsewhere(state: &State, namespace: &Name, host: &str) -
         let mut on_nodes = published.iter().filter(|port| port.host_ip.is_none());
         on_nodes.any(|port| port.published.is_some_and(is_ingress_port))
     };
-    let gateways: Vec<Claimant<'_>> = state.gateways().filter(has_ingress_port).collect();
+    let mut same = state.claimants_of_host(&HostPattern::Exact(host.to_string()));
+    let is_own = same.any(|owner| owner.namespace == namespace && owner.attachments().is_empty());
+    let gateways = state.gateways().filter(|gateway| !is_own && has_ingress_port(gateway));
+    let gateways: Vec<Claimant<'_>> = gateways.collect();
     let is_listened = |gateway: &Claimant<'_>| {
         let is_match = |listener: &Listener| listener.host != HostPattern::Any && listener.host.matches(host);
         gateway.namespace != namespace

@@ -30,17 +30,20 @@ const SHARE_FILE_SYSTEMS: [&str; 4] = ["cifs", "nfs", "nfs4", "smb3"];
 /// The names of the loopback addresses in the `/etc/hosts` of common distributions, with any domain.
 const LOOPBACK_NAMES: [&str; 5] = ["localhost", "localhost4", "localhost6", "ip6-localhost", "ip6-loopback"];
 
-/// Returns whether clients use a host to reach a machine rather than a site: a loopback name, an IP address, or the name of a node.
-fn is_machine_host(state: &State, host: &str) -> bool {
-    let last_label = host.rsplit('.').next().unwrap_or(host);
+/// Returns whether a pattern has a host with which clients reach a machine rather than a site: a loopback name, an IP address, or the
+/// name of a node.
+#[must_use]
+pub fn names_machine(state: &State, pattern: &HostPattern) -> bool {
+    let host = pattern.to_string();
+    let last_label = host.rsplit('.').next().unwrap_or(&host);
     // As in the URL Standard, a host that ends in a number is an IPv4 address, such as `127.1`.
     let is_address = last_label.starts_with("0x") || last_label.bytes().all(|byte| byte.is_ascii_digit());
     // RFC 6761 reserves the domain `localhost` too.
-    let is_loopback = LOOPBACK_NAMES.contains(&first_label(host)) || last_label == "localhost";
+    let is_loopback = LOOPBACK_NAMES.contains(&first_label(&host)) || last_label == "localhost";
     let is_named_by = |node: &Node| {
         let advertised = node.address.rsplit_once(':').map_or("", |(advertised, _)| advertised);
         let names = [node.name.as_str(), first_label(&node.name), advertised];
-        names.iter().any(|name| name.eq_ignore_ascii_case(host))
+        names.iter().any(|name| pattern.matches(&name.to_ascii_lowercase()))
     };
     is_address || is_loopback || state.nodes().any(is_named_by)
 }
@@ -391,7 +394,7 @@ impl<'a> Finder<'a> {
         let setting = match host {
             HostPattern::Any => Some("ingress rule without a host".to_string()),
             HostPattern::Wildcard(_) | HostPattern::Suffix(_) => Some(format!("wildcard ingress host '{host}'")),
-            HostPattern::Exact(name) if is_machine_host(self.state, name) => {
+            HostPattern::Exact(name) if names_machine(self.state, host) => {
                 Some(format!("ingress host '{name}' of a machine"))
             }
             HostPattern::Exact(name) => ownership::is_routed_elsewhere(self.state, self.namespace, name)

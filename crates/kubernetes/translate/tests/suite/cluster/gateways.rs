@@ -49,7 +49,7 @@ impl Cluster {
         self.set_custom(object, "spec", yaml);
     }
 
-    /// Replaces the `spec` or the `status` of an object.
+    /// Replaces a field of an object, such as `spec` or `status`.
     #[track_caller]
     pub fn set_custom(&mut self, object: &str, field: &str, yaml: &str) {
         let (resource, key) = locate(object);

@@ -1,10 +1,9 @@
 //! Gateways and ListenerSets.
 
-use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::Json;
 
 use super::{
-    HTTP, add_authority, add_certificate, conditions, edge, native_route, set_gateway, start, status, verdict,
+    HTTP, add_authority, add_certificate, become_tenant, conditions, edge, native_route, set_gateway, set_listeners, start, status, verdict,
 };
 use crate::cluster::Cluster;
 
@@ -28,18 +27,6 @@ fn addresses(cluster: &Cluster) -> Vec<String> {
             .iter()
             .map(|address| address.text("value").to_string()),
     )
-}
-
-fn set_listeners(cluster: &mut Cluster, set: &str, listeners: &str) {
-    let spec = format!("{{parentRef: {{name: edge, namespace: default}}, listeners: [{listeners}]}}");
-    cluster.set_spec(&format!("ListenerSet/{set}"), &spec);
-}
-
-fn become_tenant(cluster: &mut Cluster) {
-    cluster.principal = Principal {
-        name: "alice".to_string(),
-        groups: vec![GROUP_AUTHENTICATED.to_string()],
-    };
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! The controller of the Gateway API. The expectations follow its specification, version 1.6.
 
+mod hosts;
 mod lifecycle;
 mod listeners;
 mod routes;
 
+use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::Json;
 use gantry_model::resource::{GatewaySpec, Kind, ResourceKey, RouteSpec, Spec};
 use serde_json::{Value, json};
@@ -35,6 +37,18 @@ fn set_gateway(cluster: &mut Cluster, fields: &str) {
 /// Writes an HTTPRoute on `edge`.
 fn set_rules(cluster: &mut Cluster, name: &str, rules: &str) {
     cluster.set_spec(&format!("HTTPRoute/{name}"), &format!("{{{PARENT}, rules: [{rules}]}}"));
+}
+
+fn become_tenant(cluster: &mut Cluster) {
+    cluster.principal = Principal {
+        name: "alice".to_string(),
+        groups: vec![GROUP_AUTHENTICATED.to_string()],
+    };
+}
+
+fn set_listeners(cluster: &mut Cluster, set: &str, listeners: &str) {
+    let spec = format!("{{parentRef: {{name: edge, namespace: default}}, listeners: [{listeners}]}}");
+    cluster.set_spec(&format!("ListenerSet/{set}"), &spec);
 }
 
 fn add_certificate(cluster: &mut Cluster, secret: &str) {

@@ -1,0 +1,126 @@
+//! The hostnames of a Gateway that admits several namespaces.
+
+use gantry_kube_translate::gateway::unattached_routes;
+
+use super::{become_tenant, conditions, native_route, set_gateway, set_listeners, start, status, verdict};
+use crate::cluster::Cluster;
+
+const ALL: &str = "protocol: HTTP, allowedRoutes: {namespaces: {from: All}}";
+const SERVED: &str = "Accepted, ResolvedRefs";
+const CONFLICT: &str = "Accepted=False/HostnameConflict, ResolvedRefs";
+const NOT_ALLOWED: &str = "Accepted=False/HostnameNotAllowed, ResolvedRefs";
+
+/// Starts a cluster with the namespaces `team` and `shop`, and the listener `http` with these further fields.
+fn shared(fields: &str) -> Cluster {
+    let mut cluster = start(&format!("{{name: http, port: 80, {fields}{ALL}}}"));
+    cluster.apply("Namespace/shop", "{}");
+    cluster
+}
+
+/// Writes the route `NAMESPACE/NAME`, and returns its conditions.
+fn attach(cluster: &mut Cluster, route: &str, hostnames: &str) -> String {
+    let object = format!("HTTPRoute/{route}");
+    let spec = format!("{{parentRefs: [{{name: edge, namespace: default}}], hostnames: [{hostnames}]}}");
+    cluster.set_spec(&object, &spec);
+    verdict(cluster, &object)
+}
+
+fn assign(cluster: &mut Cluster, entries: &str) {
+    let annotations = format!("{{gantry.io/hosts: '{entries}'}}");
+    cluster.set_custom("Gateway/edge", "metadata.annotations", &annotations);
+}
+
+#[test]
+fn a_hostname_stays_with_its_namespace_whatever_the_age_of_the_routes() {
+    let mut cluster = shared("");
+    assert_eq!(attach(&mut cluster, "team/old", "team.test"), SERVED);
+    cluster.skip(1);
+    assert_eq!(attach(&mut cluster, "shop/a", "a.shop.test, '*.b.shop.test'"), SERVED);
+    for hostnames in ["a.shop.test", "'*.shop.test'", "x.b.shop.test"] {
+        assert_eq!(attach(&mut cluster, "team/new", hostnames), CONFLICT, "{hostnames}");
+        assert_eq!(native_route(&cluster, "team", "httproute_new"), None);
+    }
+    let partial = format!("{SERVED}, Conflicted=True/HostnameConflict");
+    assert_eq!(attach(&mut cluster, "team/old", "team.test, a.shop.test"), partial);
+    let rules = |cluster: &Cluster| native_route(cluster, "team", "httproute_old").map(|route| route.rules.len());
+    assert_eq!(rules(&cluster), Some(1));
+    let reported = unattached_routes(cluster.state());
+    let names = Vec::from_iter(reported.iter().map(|route| route.object.as_str()));
+    assert_eq!(names, ["HTTPRoute team/new", "HTTPRoute team/old"]);
+    assert!(reported[1].reason.contains("another namespace serves a.shop.test"));
+
+    let revision = cluster.state().revision();
+    cluster.restart_gateway_controller();
+    assert_eq!(cluster.state().revision(), revision);
+    set_gateway(&mut cluster, &format!("listeners: [{{name: renamed, port: 80, {ALL}}}]"));
+    assert_eq!(verdict(&cluster, "HTTPRoute/shop/a"), SERVED);
+    assert_eq!(attach(&mut cluster, "shop/b", "a.shop.test"), format!("{SERVED}, gantry.io/Overridden=True/OlderRoute"));
+
+    cluster.delete_custom("HTTPRoute/shop/a");
+    assert_eq!(rules(&cluster), Some(1));
+    cluster.delete_custom("HTTPRoute/shop/b");
+    assert_eq!(rules(&cluster), Some(2));
+    assert_eq!(unattached_routes(cluster.state()), []);
+}
+
+#[test]
+fn the_gateway_shares_and_withdraws_hostnames() {
+    let mut cluster = shared("");
+    assert_eq!(attach(&mut cluster, "team/a", "shop.test"), SERVED);
+    assert_eq!(attach(&mut cluster, "shop/a", "shop.test"), CONFLICT);
+    for (entries, expected) in [
+        ("shop.test=shop,team", [true, true]),
+        ("shop.test=shop", [true, false]),
+        ("*=* shop.test=team", [false, true]),
+        ("*.test=*", [true, true]),
+    ] {
+        assign(&mut cluster, entries);
+        let served = ["shop", "team"].map(|namespace| native_route(&cluster, namespace, "httproute_a").is_some());
+        assert_eq!(served, expected, "{entries}");
+    }
+    assign(&mut cluster, "a.bank.test=bank");
+    assert_eq!(attach(&mut cluster, "team/a", "'*.bank.test'"), NOT_ALLOWED);
+}
+
+#[test]
+fn only_an_admin_routes_all_hosts_or_those_of_machines() {
+    let mut cluster = shared("");
+    let node = cluster.state().nodes().next().expect("one node").name.to_string();
+    assert_eq!(attach(&mut cluster, "shop/fallback", ""), SERVED);
+    assert_eq!(attach(&mut cluster, "shop/local", "app.localhost"), SERVED);
+    become_tenant(&mut cluster);
+    for hostnames in ["", "localhost", "'*.localhost'", "10.0.0.1", node.as_str()] {
+        assert_eq!(attach(&mut cluster, "team/a", hostnames), NOT_ALLOWED, "{hostnames}");
+    }
+    assert_eq!(attach(&mut cluster, "team/a", "team.test"), SERVED);
+    assert_eq!(attach(&mut cluster, "shop/local", "app.localhost, shop.test"), SERVED);
+    assert_eq!(attach(&mut cluster, "default/own", "localhost"), SERVED);
+}
+
+#[test]
+fn a_route_without_hostnames_has_that_of_its_listener() {
+    let mut cluster = shared("hostname: shop.test, ");
+    become_tenant(&mut cluster);
+    assert_eq!(attach(&mut cluster, "shop/a", ""), SERVED);
+    for hostnames in ["", "shop.test", "'*.test'"] {
+        assert_eq!(attach(&mut cluster, "team/a", hostnames), CONFLICT, "{hostnames}");
+    }
+}
+
+#[test]
+fn neither_a_listener_set_nor_a_route_takes_the_host_of_another_kind() {
+    let mut cluster = shared("");
+    let gateway = format!("listeners: [{{name: http, port: 80, {ALL}}}], allowedListeners: {{namespaces: {{from: All}}}}");
+    set_gateway(&mut cluster, &gateway);
+    assert_eq!(attach(&mut cluster, "shop/a", "shop.test"), SERVED);
+    let listener = |host: &str| format!("{{name: a, port: 80, protocol: HTTP, hostname: {host}}}");
+    set_listeners(&mut cluster, "team/a", &listener("shop.test"));
+    let refused = conditions(&status(&cluster, "ListenerSet/team/a")["listeners"][0]);
+    assert!(refused.ends_with("Conflicted=True/HostnameConflict"), "{refused}");
+    set_listeners(&mut cluster, "team/a", &listener("team.test"));
+    assert_eq!(attach(&mut cluster, "shop/b", "team.test"), CONFLICT);
+
+    let paths = "[{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]";
+    cluster.apply("Ingress/site", &format!("spec: {{rules: [{{host: site.test, http: {{paths: {paths}}}}}]}}"));
+    assert_eq!(attach(&mut cluster, "team/b", "site.test"), CONFLICT);
+}

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
+use gantry_kube_translate::gateway::unattached_routes;
 use gantry_leader::dispatch::{EndpointStatus, Overlaps, is_ingress_unserved};
 use gantry_model::Timestamp;
 use gantry_model::object::{Node, NodeStatus, Replica, Service};
@@ -215,7 +216,11 @@ fn broken_routes(state: &State) -> Vec<BrokenRoute> {
         let object = route.object();
         Some(BrokenRoute { object, reason })
     });
-    broken.take(WORKLOADS_MAX).collect()
+    let unattached = unattached_routes(state).into_iter().map(|route| BrokenRoute {
+        object: route.object,
+        reason: route.reason,
+    });
+    unattached.chain(broken).take(WORKLOADS_MAX).collect()
 }
 
 fn volume_findings(state: &State) -> Vec<VolumeFinding> {

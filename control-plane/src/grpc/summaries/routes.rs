@@ -3,6 +3,7 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_kube_translate::gateway::{UnattachedRoute, unattached_routes};
 use gantry_leader::dispatch::{
     EndpointStatus, Overlaps, attached_listener, is_ingress_unserved, listeners, secret_version,
 };
@@ -48,6 +49,31 @@ impl<'a> Rule<'a> {
     }
 }
 
+/// A row of the list. Routes of the Gateway API that are not attached come first.
+enum Row<'r, 'a> {
+    Unattached(&'r UnattachedRoute),
+    Rule(Rule<'a>),
+}
+
+fn hosts(route: &UnattachedRoute) -> String {
+    Vec::from_iter(route.hosts.iter().map(HostPattern::to_string)).join(",")
+}
+
+fn unattached_status(route: &UnattachedRoute) -> api::SummaryStatus {
+    Status::new(Failed, "not attached", route.reason.as_str()).message()
+}
+
+fn unattached_summary(route: &UnattachedRoute) -> RouteSummary {
+    RouteSummary {
+        namespace: route.namespace.clone(),
+        name: route.name.clone(),
+        matches: hosts(route),
+        status: Some(unattached_status(route)),
+        is_unattached: true,
+        ..RouteSummary::default()
+    }
+}
+
 /// A status needs the replicas behind the rule, so only the window gets one unless the request selects problems.
 pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<RouteSummaries, ApiError> {
     let window = Window::new(request.window.as_ref())?;
@@ -68,7 +94,16 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<RouteSumm
                 .is_some_and(|status| is_problem(status.condition()))
         });
     }
-    let (routes, total) = window.page(rows, summarize);
+    let mut unattached = unattached_routes(reader.state);
+    unattached.retain(|route| {
+        let searched = || format!("{}/{} {}", route.namespace, route.name, hosts(route));
+        namespaces.contains(&route.namespace) && window.finds(searched)
+    });
+    let all = unattached.iter().map(Row::Unattached).chain(rows.into_iter().map(Row::Rule));
+    let (routes, total) = window.page(all.collect(), |row| match row {
+        Row::Unattached(route) => unattached_summary(route),
+        Row::Rule(rule) => summarize(rule),
+    });
     Ok(RouteSummaries {
         freshness: None,
         routes,
@@ -93,7 +128,15 @@ pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
     }
     let mut summarize = summarizer(state, now);
     let mut overlaps = Overlaps::of(state);
-    let mut found = Vec::new();
+    let unattached = unattached_routes(state).into_iter();
+    let readable = unattached.filter(|route| namespaces.contains(&route.namespace));
+    let mut found = Vec::from_iter(readable.map(|route| Problem {
+        kind: api::Kind::Route.into(),
+        status: Some(unattached_status(&route)),
+        namespace: route.namespace,
+        name: route.name,
+        ..Problem::default()
+    }));
     for route in routes {
         let statuses = Rule::all(route).filter_map(|row| {
             let is_covered = matches!(route.source, Source::Service(_))
@@ -190,6 +233,7 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
         target: row.ingress.action(row.route.name),
         position: count(row.position),
         gateways: gateways.into_iter().collect(),
+        is_unattached: false,
         endpoints: (is_forwarded || reason.is_some()).then(|| api::EndpointStatus {
             ready: count(ready),
             problem: reason.unwrap_or_default().to_string(),

@@ -274,8 +274,8 @@ fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
         (
             "sam",
             "GET http://shop.test/api;v=1/users",
-            "not shown",
-            "may not read handles it",
+            "no rule",
+            "no rule that you may read matches",
         ),
         (
             "",
@@ -291,13 +291,14 @@ fn the_outcome_of_a_url_names_only_rules_that_the_caller_may_read() {
             "configured for this host",
         ),
         (
-            "sam",
+            "",
             "GET http://shop.test:8080/",
             "no listener",
             "port 8080 for this host",
         ),
+        ("sam", "GET http://shop.test:8080/", "no rule", "you may read matches"),
         ("sam", "GET http://shop.test:8080/ bank/edge", "forwarded", "to web:80"),
-        ("sam", "GET http://shop.test/", "not shown", "may not read handles it"),
+        ("sam", "GET http://shop.test/", "no rule", "you may read matches"),
         ("bea", "GET http://shop.test/", "failing", "api:80 has no ready replica"),
         (
             "bea",

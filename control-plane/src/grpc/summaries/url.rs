@@ -1,10 +1,12 @@
 //! Explains which rule handles a request for a URL, and why the others do not, with the matcher that defines the ingress.
 //!
-//! **Invariant:** the result is computed from all rules, but names and counts only those that the caller may read.
+//! **Invariant:** the result is computed from all rules, but names and counts only those that the caller may read. Other rules and gateways
+//! affect it only where they take a request from one of those.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
 
+use gantry_kube_translate::gateway::{listener_failure, unattached_routes};
 use gantry_leader::dispatch::{Overlaps, is_ingress_unserved, listeners, service_rules};
 use gantry_model::resource::{Attachment, Kind, Listener, ListenerProtocol};
 use gantry_model::spec::{HostPattern, IngressRule, PlainRequest, Precedence, Protocol, Scheme};
@@ -60,8 +62,10 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
     }
     let candidates = candidates(state, &visit.request.host);
     let search = Search::new(&entrance, &visit, &candidates);
-    let winner = search.winner(&visit.request);
     let is_readable = |candidate: &&Candidate<'_>| readable.contains(candidate.owner.namespace.as_str());
+    let mut own = candidates.iter().filter(is_readable);
+    let has_own_match = own.any(|candidate| search.rejection(candidate, &visit.request).is_none());
+    let winner = search.winner(&visit.request).filter(|_| has_own_match);
     let is_other = |other: &&Candidate<'_>| winner.is_none_or(|winner| winner.precedence != other.precedence);
     let others: Vec<&Candidate<'_>> = candidates.iter().filter(is_readable).filter(is_other).collect();
     explanation.others_total = count(others.len());
@@ -74,11 +78,12 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
             });
         explanation.others.push(other.verdict(reason));
     }
+    let refusal = add_unattached(&mut explanation, state, &readable, &visit.request.host);
     let mut status = match winner {
         None => {
             let attachment = others.iter().find_map(|other| other.owner.attachments().first());
             explanation.hint = hint(attachment.filter(|_| request.gateway.is_empty()));
-            search.without_rule()
+            refusal.unwrap_or_else(|| search.without_rule(&readable))
         }
         Some(winner) if !is_readable(&winner) => {
             Status::new(Inactive, "not shown", "a rule that you may not read handles it")
@@ -87,7 +92,7 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
             explanation.matched = Some(winner.verdict(String::new()));
             let mut handling = Handling::new(state, winner.owner, &winner.rule, &visit);
             handling.steps.push(search.arrival(winner));
-            let rejection = search.tls_failure(reader, winner).or_else(|| {
+            let rejection = search.tls_failure(reader, &readable, winner).or_else(|| {
                 let reading = search.protected_reading(winner)?;
                 let reason =
                     format!("status 400: a replica may read the path as {reading}, which another rule protects");
@@ -104,6 +109,28 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
     }
     explanation.status = Some(status.message());
     Ok(explanation)
+}
+
+/// Lists the routes of the Gateway API for a host that lack a native rule somewhere. Returns the outcome if no other rule matches.
+fn add_unattached(explanation: &mut UrlExplanation, state: &State, readable: &Namespaces, host: &str) -> Option<Status<'static>> {
+    let mut outcome = None;
+    for route in unattached_routes(state) {
+        let pattern = route.hosts.iter().find(|pattern| pattern.matches(host));
+        let Some(pattern) = pattern.filter(|_| readable.contains(&route.namespace)) else {
+            continue;
+        };
+        outcome.get_or_insert_with(|| Status::new(Failed, "not attached", format!("{}: {}", route.object, route.reason)));
+        explanation.others_total += 1;
+        if explanation.others.len() < OTHERS_MAX {
+            explanation.others.push(RuleVerdict {
+                object: route.object,
+                position: 0,
+                matches: pattern.to_string(),
+                reason: route.reason,
+            });
+        }
+    }
+    outcome
 }
 
 fn hint(elsewhere: Option<&Attachment>) -> String {
@@ -250,7 +277,7 @@ impl<'a> Entrance<'a> {
                 .any(|port| (port.published, port.protocol, port.host_ip) == (Some(visit.port), visit.transport, None))
         };
         let addressed = match named {
-            "" => state.gateways().find(has_address),
+            "" => state.gateways().find(has_address).filter(|gateway| is_known(reader, readable, *gateway)),
             named => Some(named_gateway(reader, readable, named)?),
         };
         let is_default_port = visit.scheme.is_some_and(|scheme| {
@@ -283,14 +310,18 @@ fn named_gateway<'a>(reader: &Reader<'a>, readable: &Namespaces, text: &str) -> 
     else {
         return Err(ApiError::invalid(object, "expected NAMESPACE/NAME"));
     };
-    let mut attached = reader.state.routes_attached_to(&namespace, &name).into_iter();
-    let with_gateways = reader.namespaces(&[Kind::Gateway.plural()], namespace.as_str());
-    let is_known =
-        with_gateways.contains(namespace.as_str()) || attached.any(|route| readable.contains(route.namespace.as_str()));
     let gateway = reader.state.stored_claimant(Kind::Gateway, &namespace, &name);
-    gateway.filter(|_| is_known).ok_or_else(|| {
+    gateway.filter(|gateway| is_known(reader, readable, *gateway)).ok_or_else(|| {
         ApiError::new(ErrorCode::NotFound, object, "not found").hint("run `gantry gateway ls` to see the gateways")
     })
+}
+
+/// Returns whether the caller may read a gateway, or a route that is attached to it.
+fn is_known(reader: &Reader<'_>, readable: &Namespaces, gateway: Claimant<'_>) -> bool {
+    let namespace = gateway.namespace.as_str();
+    let mut attached = reader.state.routes_attached_to(gateway.namespace, gateway.name).into_iter();
+    reader.namespaces(&[Kind::Gateway.plural()], namespace).contains(namespace)
+        || attached.any(|route| readable.contains(route.namespace.as_str()))
 }
 
 /// The search for the rule of one request.
@@ -385,7 +416,10 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn without_rule(&self) -> Status<'static> {
+    fn without_rule(&self, readable: &Namespaces) -> Status<'static> {
+        if readable.is_partial() {
+            return Status::new(Failed, "no rule", "no rule that you may read matches");
+        }
         if self.entrance.is_default || self.entrance.listener.is_some() {
             return Status::new(
                 Failed,
@@ -406,7 +440,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns why the TLS handshake fails.
-    fn tls_failure(&self, reader: &Reader<'_>, winner: &Candidate<'_>) -> Option<Status<'static>> {
+    fn tls_failure(&self, reader: &Reader<'_>, readable: &Namespaces, winner: &Candidate<'_>) -> Option<Status<'static>> {
         let listener = self
             .entrance
             .listener
@@ -424,13 +458,25 @@ impl<'a> Search<'a> {
             .into_iter()
             .flat_map(|(gateway, listener)| listener.certificates.iter().map(move |tls| (gateway, tls)));
         let mut reason = "no certificate is configured for this host".to_string();
+        let mut describe = |namespace: &str, cause: String| {
+            if readable.contains(namespace) {
+                reason = cause;
+            } else if winner.is_attached() {
+                reason = "the certificate of its listener is missing or unusable".to_string();
+            }
+        };
+        // The controller of the Gateway API leaves such a certificate out.
+        let failure = listener.and_then(|(gateway, listener)| listener_failure(reader.state, gateway, &listener.name));
+        if let Some((namespace, cause)) = failure.filter(|_| winner.is_attached()) {
+            describe(namespace, cause);
+        }
         for (owner, tls) in of_rules.chain(of_listener) {
             let summary = certificate(reader.state, owner, tls, reader.env.now());
             if summary.expires_at_ms.is_some_and(|at| at > reader.env.now().millis()) {
                 return None;
             }
-            if let Some(status) = summary.status.filter(|_| owner.namespace == winner.owner.namespace) {
-                reason = status.reason;
+            if let Some(status) = summary.status {
+                describe(owner.namespace.as_str(), status.reason);
             }
         }
         Some(Status::new(

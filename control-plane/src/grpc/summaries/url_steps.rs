@@ -5,7 +5,7 @@
 use std::fmt::{self, Display};
 use std::net::IpAddr;
 
-use gantry_leader::dispatch::EndpointStatus;
+use gantry_leader::dispatch::{EndpointStatus, PortFault};
 use gantry_model::plural;
 use gantry_model::spec::{
     HeaderChanges, HttpRequest, IngressRule, PathRewrite, PlainRequest, Protocol, Scheme, UpstreamProtocol,
@@ -92,12 +92,13 @@ impl<'a> Handling<'a> {
         }
         if filters.requires_https && self.visit.scheme == Some(Scheme::Http) {
             let target = self.visit.with_query(&request.path);
-            return redirected(308, &format!("https://{}{target}", request.host));
+            return redirected(filters.https_status_for(&request.method), &format!("https://{}{target}", request.host));
         }
         self.admit();
         if let Some(cors) = &filters.cors {
+            let credentials = if cors.allows_credentials { ", with credentials" } else { "" };
             self.steps
-                .push(format!("allows the origins {} (CORS)", list(&cors.origins)));
+                .push(format!("allows the origins {}{credentials} (CORS)", list(&cors.origins)));
             let has = |name| request.header(name).is_some();
             if request.method == "OPTIONS" && has("origin") && has("access-control-request-method") {
                 return Status::new(Healthy, "answered", "the ingress answers the preflight request");
@@ -105,7 +106,7 @@ impl<'a> Handling<'a> {
         }
         self.authenticate();
         if let Some((status, location)) = self.redirect() {
-            return redirected(status, &location);
+            return redirected(filters.status_for(&request.method, status), &location);
         }
         self.change();
         self.forward()
@@ -188,6 +189,9 @@ impl<'a> Handling<'a> {
             self.steps
                 .push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))));
         }
+        if filters.forwards_prefix {
+            self.steps.push("passes a stripped prefix on as X-Forwarded-Prefix".to_string());
+        }
         self.steps.extend(header_changes("request", &filters.request_headers));
         for mirror in &filters.mirrors {
             let share = percent(mirror.numerator.into(), mirror.denominator.into());
@@ -206,6 +210,7 @@ impl<'a> Handling<'a> {
         let backends: Vec<&WeightedBackend> = rule.backends.iter().filter(|backend| backend.weight > 0).collect();
         let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
         let mut failures = Vec::new();
+        let mut doubts = Vec::new();
         for backend in &backends {
             let share = percent(backend.weight.into(), total);
             self.steps
@@ -215,10 +220,20 @@ impl<'a> Handling<'a> {
             let status = EndpointStatus::of_backend(self.state, self.owner, rule, backend);
             let is_empty = status.ready == 0 && !status.is_external;
             let unready = || format!("{} has no ready replica", backend.describe(self.owner.name));
-            failures.extend(status.problem.or_else(|| is_empty.then(unready)));
+            let failure = status.problem.or_else(|| is_empty.then(unready));
+            let name = backend.describe(self.owner.name);
+            match (failure, PortFault::of(self.state, self.owner, backend, self.visit.transport)) {
+                (Some(reason), _) => failures.push(reason),
+                (None, Some(PortFault::Closed(reason))) => failures.push(format!("status 502 from {name}: {reason}")),
+                (None, Some(PortFault::Doubtful(reason))) => doubts.push(format!("{name} may answer 502: {reason}")),
+                (None, None) => {}
+            }
         }
         self.steps
             .extend(header_changes("response", &rule.filters.response_headers));
+        if rule.filters.hsts.is_some() && self.visit.scheme == Some(Scheme::Https) {
+            self.steps.push("sets the response header Strict-Transport-Security".to_string());
+        }
         let start = Some(rule.timeout).filter(|timeout| !rule.is_stream && timeout.0 > 0);
         let timeouts = [
             (start, "the start of a response"),
@@ -231,6 +246,7 @@ impl<'a> Handling<'a> {
         }
         match failures.len() {
             _ if backends.is_empty() => Status::new(Failed, "broken", "the rule has no backend"),
+            0 if !doubts.is_empty() => Status::new(Degraded, "check the port", list(&doubts)),
             0 => Status::new(Healthy, "forwarded", format!("to {}", rule.action(self.owner.name))),
             failed if failed < backends.len() => Status::new(Degraded, "partly failing", list(&failures)),
             _ => Status::new(Failed, "failing", list(&failures)),

@@ -50,7 +50,7 @@ const LIST: List<RouteSummary> = {
     </>
   ),
   isWide: true,
-  rowKey: (route) => `${route.namespace}/${route.name} ${route.position}`,
+  rowKey: (route) => `${route.namespace}/${route.name} ${route.position} ${route.matches} ${route.target}`,
   columns: [
     { header: "Host and path", cell: Match },
     NAMESPACE,

@@ -138,6 +138,7 @@ fn connect_summaries(channel: BearerChannel) -> SummariesClient<BearerChannel> {
 
 calls! {
     summaries: SummariesCalls, connect_summaries;
+    watch_routes(SummariesRequest) -> Streaming<api::RouteSummaries>, Idempotent;
     watch_url(UrlRequest) -> Streaming<api::UrlExplanation>, Idempotent;
 }
 

@@ -1,17 +1,18 @@
 //! `gantry route`: manages routes, which send the HTTP requests for a host and path to a frontend.
 
 use clap::{Args, Subcommand};
-use gantry_client::Client;
+use gantry_client::{Client, next_message};
 use gantry_model::Name;
 use gantry_model::resource::{Kind, Resource, RouteSpec, Spec};
 use gantry_model::spec::{BackendRef, HostPattern, IngressRule, IngressTls, PathPattern, SecretRef};
+use gantry_proto::api::{RouteSummary, SummariesRequest, Window};
 use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::endpoints::{create, gateways, inspect, owner, path, qualified, ready, remove, warn};
 use crate::operations::resources::namespace_of;
-use crate::output::Table;
+use crate::output::{self, Table};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -124,7 +125,36 @@ async fn list(global: &Global, client: &Client) -> Outcome {
             table.push(resource.metadata.name.as_str(), cells, json);
         }
     }
+    let mut warnings = Vec::new();
+    for route in unattached(global, client).await.unwrap_or_default() {
+        let reason = route.status.unwrap_or_default().reason;
+        warnings.push(format!("warning: route {}/{}: {reason}", route.namespace, route.name));
+        let json = json!({
+            "metadata": { "namespace": route.namespace, "name": route.name },
+            "attachments": [], "rules": [], "endpoints": [{ "ready": 0, "problem": reason }],
+        });
+        let cells = [&*route.name, &*route.namespace, &*route.matches, "-", "not attached", "-", "-", "-", "-"];
+        table.push(route.name.as_str(), cells.map(String::from), json);
+    }
     global.print_list(&table, "no routes found")?;
     warn(routes.iter().flat_map(|(_, endpoints)| endpoints));
+    for warning in &warnings {
+        output::note(warning);
+    }
     Ok(())
+}
+
+/// Returns the first 500 routes of the Gateway API that a parent does not serve, or `None` if the caller may not watch routes.
+async fn unattached(global: &Global, client: &Client) -> Option<Vec<RouteSummary>> {
+    let request = SummariesRequest {
+        namespace: global.namespace(),
+        window: Some(Window {
+            limit: 500,
+            ..Window::default()
+        }),
+    };
+    let mut stream = client.summaries().watch_routes(&request).await.ok()?;
+    let mut routes = next_message(&mut stream).await.ok()??.routes;
+    routes.retain(|route| route.is_unattached);
+    Some(routes)
 }

@@ -12,21 +12,23 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use gantry_kube_translate::gateway::unattached_routes;
-use gantry_leader::dispatch::{EndpointStatus, Overlaps, is_ingress_unserved};
+use gantry_leader::admission::addresses::pending_reason;
+use gantry_leader::dispatch::{EndpointStatus, Overlaps, common_assignment, is_ingress_unserved};
 use gantry_model::Timestamp;
+use gantry_model::assignment::{Assignment, AssignmentKey};
 use gantry_model::object::{Node, NodeStatus, Replica, Service};
 use gantry_model::phase::Phase;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
-    BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, GetFindingsReply, GetFindingsRequest, MemberProbe,
+    BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, FloatingAddressDiagnosis, GetFindingsReply, GetFindingsRequest, MemberProbe,
     MemberReport, ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis, VolumeFinding,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Member;
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Credentials, Remote, diagnostics};
-use gantry_state::State;
+use gantry_state::{Claimant, State};
 use tonic::{Code, Request, Response, Status};
 
 use super::{RpcResult, respond};
@@ -92,6 +94,7 @@ impl DiagnosticsService {
             reply.failing_channels = failing.map(|channel| channel.name.to_string()).collect();
             reply.volume_findings = volume_findings(&state);
             reply.broken_routes = broken_routes(&state);
+            reply.floating_addresses = floating_addresses(&state);
             reply.is_ingress_unserved = is_ingress_unserved(&state);
         }
         if request.workloads {
@@ -221,6 +224,32 @@ fn broken_routes(state: &State) -> Vec<BrokenRoute> {
         reason: route.reason,
     });
     unattached.chain(broken).take(WORKLOADS_MAX).collect()
+}
+
+fn floating_addresses(state: &State) -> Vec<FloatingAddressDiagnosis> {
+    if state.cluster().is_none_or(|cluster| cluster.config.floating_pool.is_empty()) {
+        return Vec::new();
+    }
+    let describe = |owner: Claimant<'_>| {
+        let frontend = owner.frontend().filter(|frontend| frontend.traffic.wants_floating_address)?;
+        let mut diagnosis = FloatingAddressDiagnosis {
+            owner: owner.object(),
+            ..FloatingAddressDiagnosis::default()
+        };
+        let Some(address) = frontend.floating_address else {
+            diagnosis.pending_reason = pending_reason(state, owner)?;
+            return Some(diagnosis);
+        };
+        diagnosis.address = address.to_string();
+        let is_holder = |node: &&Node| state.is_ready(node.id) && node.facts.floating_addresses.contains(&address);
+        diagnosis.holders = state.nodes().filter(is_holder).map(|node| node.name.clone()).collect();
+        if let Some(Assignment::Frontend(assigned)) = common_assignment(state, &AssignmentKey::Frontend(owner.id)) {
+            let candidates = assigned.floating.iter().flat_map(|floating| &floating.candidates);
+            diagnosis.candidates = candidates.map(|node| u32::from(state.is_ready(*node))).sum();
+        }
+        Some(diagnosis)
+    };
+    state.all_claimants().filter_map(describe).take(WORKLOADS_MAX).collect()
 }
 
 fn volume_findings(state: &State) -> Vec<VolumeFinding> {

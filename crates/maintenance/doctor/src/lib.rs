@@ -43,6 +43,7 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         members::backup(survey),
         volumes::volumes(survey),
     ];
+    checks.extend(pools::floating_addresses(survey));
     checks.extend(members::routes(survey));
     checks.extend(members::notifications(survey));
     checks

@@ -17,7 +17,7 @@ use gantry_model::NodeId;
 use gantry_model::floating_pool::FloatingAddress;
 use gantry_model::net::Ipv4Net;
 use gantry_netplan::floating::{
-    ARP_ETHER_TYPE, Arp, Election, HEARTBEAT_ETHER_TYPE, Heartbeat, Mac, Messages, TICK_INTERVAL, render_handover,
+    ARP_ETHER_TYPE, Arp, Election, HEARTBEAT_ETHER_TYPE, Heartbeat, Mac, Messages, Station, TICK_INTERVAL, render_handover,
 };
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
@@ -123,7 +123,8 @@ impl FloatingAnnouncer {
             }
             tokio::select! {
                 changed = self.assigned.changed() => match changed {
-                    Ok(()) => scan_at = Duration::ZERO,
+                    // A successor takes over now, before the replicas of a drained holder are told to stop.
+                    Ok(()) => (scan_at, tick_at) = (Duration::ZERO, Duration::ZERO),
                     Err(_) => return,
                 },
                 () = sleep(tick_at.saturating_sub(now())), if !is_idle => {}
@@ -217,11 +218,13 @@ impl Segment {
             bind(socket.as_raw_fd(), &attachment.link)?;
             UdpSocket::from_std(socket.into())
         };
+        let Attachment { source, mac, .. } = attachment;
+        let origin = Duration::from_millis(System.now().millis()).saturating_sub(now());
         Ok(Self {
             arp: open(ARP_ETHER_TYPE)?,
             heartbeats: open(HEARTBEAT_ETHER_TYPE)?,
             key: String::new(),
-            election: Election::new(node, attachment.source),
+            election: Election::new(Station { node, source, mac }, origin),
             attachment,
         })
     }
@@ -253,8 +256,8 @@ impl Segment {
             };
             self.election.see(packet.sender, now);
             // A gratuitous request may be that of a successor whose heartbeat has not been read yet.
-            if packet.is_request && packet.sender != packet.target && self.election.holds(packet.target) {
-                transmit(&self.arp, &packet.reply(self.attachment.mac));
+            if packet.is_request && packet.sender != packet.target && let Some(mac) = self.election.answer(packet.target) {
+                transmit(&self.arp, &packet.reply(self.attachment.mac, mac));
             }
         }
     }
@@ -264,7 +267,7 @@ impl Segment {
         for frame in messages
             .heartbeat
             .iter()
-            .flat_map(|heartbeat| heartbeat.frames(mac, &self.key))
+            .flat_map(|heartbeat| heartbeat.frames(&self.key))
         {
             transmit(&self.heartbeats, &frame);
         }

@@ -53,6 +53,9 @@ fn a_floating_address_moves_without_dropping_requests_and_without_a_leader() {
         let _ = site.gantry(&["node", "activate", &drained]);
         let before = neighbor(cluster);
         cluster.process("agent", &second).kill();
+        let _ = cluster.lab.exec("h1", &["ip", "neighbor", "flush", ADDRESS]).ok();
+        let resolved = until("another node answers ARP", || neighbor(cluster).ok_or_else(String::new));
+        assert_eq!(Some(resolved), before, "the agent may only be restarting");
         until("the address has moved", || {
             (neighbor(cluster) != before).then_some(()).ok_or_else(String::new)
         });

@@ -72,8 +72,9 @@ fn candidates(state: &State, address: Ipv4Addr, assignment: &FrontendAssignment)
             node.status != NodeStatus::Ready,
             node.facts.conditions.contains(&NodeCondition::NetworkUnavailable),
             is_remote && assignment.node_access.is_gateway,
-            node.availability == Availability::Drain,
+            // Such an address leaves a drained node only with its replicas, because another node would hide the clients' addresses.
             is_remote && assignment.traffic.is_external_local,
+            node.availability == Availability::Drain,
             node.availability == Availability::Pause,
         ];
         let is_holder = node.facts.floating_addresses.contains(&address);

@@ -1,7 +1,7 @@
 //! The Ethernet frames of floating addresses: ARP (RFC 826), and the holders' heartbeats.
 //!
 //! Heartbeats are not IP packets, so they test the very link of the address, no router or container can send one, and no host firewall
-//! drops them. They are not protected against replay: a machine on the link can disturb an address by ARP anyway.
+//! drops them. A receiver ignores one that is not newer than the last from its sender, so a recording cannot stand in for a dead holder.
 
 use std::net::Ipv4Addr;
 
@@ -46,11 +46,22 @@ pub struct Arp {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The holder.
+    pub sender: Station,
+    /// Milliseconds since the Unix epoch by the holder's clock, which increase also across its restarts.
+    pub sequence: u64,
+    /// Its floating addresses, each with its epoch.
+    pub held: Vec<(Ipv4Addr, u32)>,
+}
+
+/// A node on a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Station {
+    /// The node.
     pub node: NodeId,
     /// Its own address on the link.
     pub source: Ipv4Addr,
-    /// Its floating addresses, each with its epoch.
-    pub held: Vec<(Ipv4Addr, u32)>,
+    /// Its Ethernet address.
+    pub mac: Mac,
 }
 
 impl Arp {
@@ -86,10 +97,10 @@ impl Arp {
         .concat()
     }
 
-    /// Returns the frame that answers this request with `mac`.
+    /// Returns the frame from `own` that answers this request with `mac`.
     #[must_use]
-    pub fn reply(&self, mac: Mac) -> Vec<u8> {
-        let header = header(self.sender_mac, mac, ARP_ETHER_TYPE);
+    pub fn reply(&self, own: Mac, mac: Mac) -> Vec<u8> {
+        let header = header(self.sender_mac, own, ARP_ETHER_TYPE);
         let answered = self.target.octets();
         [
             &header[..],
@@ -113,8 +124,12 @@ impl Heartbeat {
         let length = u16::from_be_bytes(take(&mut rest)?);
         let mut body = rest.get(..usize::from(length))?;
         authenticator(key, body).verify_slice(&tag).ok()?;
-        let node = NodeId(u64::from_be_bytes(take(&mut body)?));
-        let source = Ipv4Addr::from(take::<4>(&mut body)?);
+        let sender = Station {
+            node: NodeId(u64::from_be_bytes(take(&mut body)?)),
+            source: Ipv4Addr::from(take::<4>(&mut body)?),
+            mac: take(&mut body)?,
+        };
+        let sequence = u64::from_be_bytes(take(&mut body)?);
         let entry = || {
             Some((
                 Ipv4Addr::from(take::<4>(&mut body)?),
@@ -122,15 +137,18 @@ impl Heartbeat {
             ))
         };
         let held = std::iter::from_fn(entry).collect();
-        Some(Self { node, source, held })
+        Some(Self { sender, sequence, held })
     }
 
     /// Returns its frames, each of which is a heartbeat for some of the addresses.
     #[must_use]
-    pub fn frames(&self, mac: Mac, key: &str) -> Vec<Vec<u8>> {
+    pub fn frames(&self, key: &str) -> Vec<Vec<u8>> {
+        let Station { node, source, mac } = self.sender;
         let frame = |held: &[(Ipv4Addr, u32)]| {
-            let mut body = self.node.0.to_be_bytes().to_vec();
-            body.extend(self.source.octets());
+            let mut body = node.0.to_be_bytes().to_vec();
+            body.extend(source.octets());
+            body.extend(mac);
+            body.extend(self.sequence.to_be_bytes());
             for (address, epoch) in held {
                 body.extend(address.octets());
                 body.extend(epoch.to_be_bytes());

@@ -2,6 +2,8 @@
 //!
 //! As in VRRP (RFC 9568), only holders send [heartbeats](Heartbeat). When those of an address stop, its candidates take it in the order
 //! that the leader has given them. Each takeover increments the address's epoch, and of two holders the one with the lower epoch yields.
+//! While the machine of a silent holder answers ARP, its agent is probably restarting and its rules still serve. The candidates then wait
+//! for up to [`RESTART_TIMEOUT`], and answer ARP on its behalf.
 //! The new holder passes the packets of connections that it does not know to its predecessor, for as long as that machine answers.
 //!
 //! **Invariant:** a node listens for [`HOLDER_TIMEOUT`] before it takes an address without a known holder, so one that returns
@@ -19,12 +21,16 @@ use std::time::Duration;
 use gantry_model::NodeId;
 use gantry_model::floating_pool::FloatingAddress;
 
-pub use frames::{ARP_ETHER_TYPE, Arp, HEARTBEAT_ETHER_TYPE, Heartbeat, Mac};
+pub use frames::{ARP_ETHER_TYPE, Arp, HEARTBEAT_ETHER_TYPE, Heartbeat, Mac, Station};
 
 /// Interval between heartbeats, and between the calls of [`Election::tick`].
 pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// The silence after which the first candidate takes over. It spans several heartbeats, because broadcasts get lost.
 pub const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The silence after which a holder's machine is asked whether it is alive. Three requests fit before [`HOLDER_TIMEOUT`].
+const HOLDER_PROBE_AFTER: Duration = Duration::from_millis(400);
+/// The silence after which the first candidate takes over although that machine answers.
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much longer each further candidate waits. It exceeds a tick, so that the heartbeat of the one before arrives in time.
 const RANK_DELAY: Duration = Duration::from_millis(300);
 /// How long a session must have lasted before the candidates count as current. Its first assignments take time to arrive and apply.
@@ -41,9 +47,9 @@ const FORWARDING_MAX: Duration = Duration::from_secs(3600);
 /// One node's view of the floating addresses of one link. Times are those of a monotonic clock.
 #[derive(Debug)]
 pub struct Election {
-    node: NodeId,
-    /// The node's own address on the link.
-    source: Ipv4Addr,
+    own: Station,
+    /// The time since the Unix epoch at which the monotonic clock was zero.
+    origin: Duration,
     /// The addresses that the node holds or is a candidate for.
     addresses: BTreeMap<Ipv4Addr, Contest>,
     /// By floating address. An entry outlasts the node's own tenure, because its successor passes packets to this node.
@@ -58,6 +64,8 @@ struct Contest {
     /// The highest epoch seen.
     epoch: u32,
     role: Role,
+    /// The highest epoch and the last sequence number from each node.
+    latest: BTreeMap<NodeId, (u32, u64)>,
 }
 
 #[derive(Debug)]
@@ -67,10 +75,12 @@ enum Role {
         announcements: u8,
     },
     Backup {
-        /// The sender of the last heartbeat, with its own address.
-        holder: Option<(NodeId, Ipv4Addr)>,
+        /// The sender of the last heartbeat.
+        holder: Option<Station>,
         /// When that arrived, or when listening began.
         received_at: Duration,
+        /// When its machine last sent anything.
+        seen_at: Duration,
         /// Since when that holder has not been a candidate.
         replaceable_since: Option<Duration>,
     },
@@ -90,15 +100,16 @@ pub struct Messages {
     pub heartbeat: Option<Heartbeat>,
     /// The addresses to announce by gratuitous ARP.
     pub announced: Vec<Ipv4Addr>,
-    /// The predecessors to send an ARP request to. Their kernel answers it even while their agent restarts.
+    /// The predecessors and silent holders to send an ARP request to. Their kernel answers it even while their agent restarts.
     pub probed: BTreeSet<Ipv4Addr>,
 }
 
 impl Role {
-    const fn backup(holder: Option<(NodeId, Ipv4Addr)>, now: Duration) -> Self {
+    const fn backup(holder: Option<Station>, now: Duration) -> Self {
         Self::Backup {
             holder,
             received_at: now,
+            seen_at: now,
             replaceable_since: None,
         }
     }
@@ -111,12 +122,12 @@ impl Contest {
 }
 
 impl Election {
-    /// Creates the view of a node that has the address `source` on the link.
+    /// Creates the view of a node. `origin` is the time since the Unix epoch at which the monotonic clock was zero.
     #[must_use]
-    pub const fn new(node: NodeId, source: Ipv4Addr) -> Self {
+    pub const fn new(own: Station, origin: Duration) -> Self {
         Self {
-            node,
-            source,
+            own,
+            origin,
             addresses: BTreeMap::new(),
             predecessors: BTreeMap::new(),
             session_since: None,
@@ -134,9 +145,10 @@ impl Election {
                 candidates: Vec::new(),
                 epoch: 0,
                 role: Role::backup(None, now),
+                latest: BTreeMap::new(),
             });
             contest.candidates.clone_from(&floating.candidates);
-            if contest.is_held() || contest.candidates.contains(&self.node) {
+            if contest.is_held() || contest.candidates.contains(&self.own.node) {
                 self.addresses.insert(address, contest);
             }
         }
@@ -144,35 +156,44 @@ impl Election {
 
     /// Processes an authenticated heartbeat.
     pub fn receive(&mut self, heartbeat: &Heartbeat, now: Duration) {
-        if heartbeat.node == self.node {
+        let sender = heartbeat.sender;
+        if sender.node == self.own.node {
             return;
         }
         for (address, epoch) in &heartbeat.held {
             let Some(contest) = self.addresses.get_mut(address) else {
                 continue;
             };
-            let is_outranked = (*epoch, heartbeat.node) > (contest.epoch, self.node);
+            // A new epoch is no recording either, and may come from a node whose clock has been set back.
+            let (highest, sequence) = contest.latest.entry(sender.node).or_default();
+            if heartbeat.sequence <= *sequence && *epoch <= *highest {
+                continue;
+            }
+            *highest = (*highest).max(*epoch);
+            *sequence = heartbeat.sequence;
+            let is_outranked = (*epoch, sender.node) > (contest.epoch, self.own.node);
             contest.epoch = contest.epoch.max(*epoch);
             match &mut contest.role {
                 // Some clients may have resolved the address to the rival, and some may have connected to it.
                 Role::Holder { announcements } if !is_outranked => {
                     *announcements = ANNOUNCEMENTS;
                     self.predecessors.entry(*address).or_insert(Predecessor {
-                        source: heartbeat.source,
+                        source: sender.source,
                         since: now,
                         seen_at: now,
                     });
                 }
                 Role::Backup {
-                    holder, received_at, ..
-                } if *holder == Some((heartbeat.node, heartbeat.source)) => {
+                    holder, received_at, seen_at, ..
+                } if *holder == Some(sender) => {
                     *received_at = now;
+                    *seen_at = now;
                 }
                 Role::Holder { .. } | Role::Backup { .. } => {
-                    contest.role = Role::backup(Some((heartbeat.node, heartbeat.source)), now);
+                    contest.role = Role::backup(Some(sender), now);
                     // The two would pass unknown packets back and forth.
                     self.predecessors
-                        .retain(|other, predecessor| other != address || predecessor.source != heartbeat.source);
+                        .retain(|other, predecessor| other != address || predecessor.source != sender.source);
                 }
             }
         }
@@ -187,6 +208,13 @@ impl Election {
         {
             predecessor.seen_at = now;
         }
+        for contest in self.addresses.values_mut() {
+            if let Role::Backup { holder: Some(holder), seen_at, .. } = &mut contest.role
+                && holder.source == source
+            {
+                *seen_at = now;
+            }
+        }
     }
 
     /// Takes the addresses that are due. Only a node that `has_session` with the leader replaces a live holder, because the candidates
@@ -200,52 +228,59 @@ impl Election {
         let mut messages = Messages::default();
         let mut held = Vec::new();
         for (address, contest) in &mut self.addresses {
-            if let Role::Holder { announcements } = &mut contest.role {
-                held.push((*address, contest.epoch));
-                messages.announced.extend((*announcements > 0).then_some(*address));
-                *announcements = announcements.saturating_sub(1);
+            match &mut contest.role {
+                Role::Holder { announcements } => {
+                    held.push((*address, contest.epoch));
+                    messages.announced.extend((*announcements > 0).then_some(*address));
+                    *announcements = announcements.saturating_sub(1);
+                }
+                Role::Backup { holder, received_at, .. } => {
+                    let silent = holder.filter(|_| now >= *received_at + HOLDER_PROBE_AFTER);
+                    messages.probed.extend(silent.map(|holder| holder.source));
+                }
             }
         }
         messages.heartbeat = (!held.is_empty()).then_some(Heartbeat {
-            node: self.node,
-            source: self.source,
+            sender: self.own,
+            sequence: (self.origin + now).as_millis() as u64,
             held,
         });
         let silent = self
             .predecessors
             .values()
             .filter(|predecessor| now >= predecessor.seen_at + PROBE_AFTER);
-        messages.probed = silent.map(|predecessor| predecessor.source).collect();
+        messages.probed.extend(silent.map(|predecessor| predecessor.source));
         messages
     }
 
     fn take_due(&mut self, now: Duration) {
-        let node = self.node;
+        let node = self.own.node;
         let is_current = self.session_since.is_some_and(|since| now >= since + SESSION_AGE_MIN);
         for (address, contest) in &mut self.addresses {
             let Role::Backup {
                 holder,
                 received_at,
+                seen_at,
                 replaceable_since,
             } = &mut contest.role
             else {
                 continue;
             };
-            let current = holder.map(|(id, _)| id);
+            let current = holder.map(|holder| holder.node);
             let mut others = contest.candidates.iter().filter(|id| Some(**id) != current);
             let Some(rank) = others.position(|id| *id == node) else {
                 continue;
             };
             let is_replaceable = is_current && current.is_some_and(|id| !contest.candidates.contains(&id));
             *replaceable_since = is_replaceable.then_some(replaceable_since.unwrap_or(now));
-            let timeout_at = *received_at + HOLDER_TIMEOUT;
+            let timeout_at = (*seen_at + HOLDER_TIMEOUT).min(*received_at + RESTART_TIMEOUT);
             let due_at = replaceable_since.map_or(timeout_at, |since| since.min(timeout_at));
             if now < due_at + RANK_DELAY * rank as u32 {
                 continue;
             }
-            if let Some((_, source)) = *holder {
+            if let Some(Station { source, .. }) = *holder {
                 // A holder that has timed out is probed at once.
-                let seen_at = now.saturating_sub(PROBE_AFTER).max(*received_at);
+                let seen_at = now.saturating_sub(PROBE_AFTER).max(*seen_at);
                 self.predecessors.insert(
                     *address,
                     Predecessor {
@@ -262,7 +297,18 @@ impl Election {
         }
     }
 
-    /// Returns whether the node answers ARP for the address.
+    /// Returns the Ethernet address with which the node answers ARP for an address: its own, or that of a holder whose agent is silent.
+    #[must_use]
+    pub fn answer(&self, address: Ipv4Addr) -> Option<Mac> {
+        match self.addresses.get(&address)?.role {
+            Role::Holder { .. } => Some(self.own.mac),
+            Role::Backup { holder, received_at, seen_at, .. } => {
+                holder.filter(|_| seen_at >= received_at + HOLDER_PROBE_AFTER).map(|holder| holder.mac)
+            }
+        }
+    }
+
+    /// Returns whether the node has the address.
     #[must_use]
     pub fn holds(&self, address: Ipv4Addr) -> bool {
         self.addresses.get(&address).is_some_and(Contest::is_held)

@@ -9,6 +9,14 @@ fn source(node: u64) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, node as u8)
 }
 
+fn station(node: u64) -> Station {
+    Station {
+        node: NodeId(node),
+        source: source(node),
+        mac: [2, 0, 0, 0, 0, node as u8],
+    }
+}
+
 #[derive(Default)]
 struct Network {
     now: Duration,
@@ -31,7 +39,7 @@ impl Network {
     }
 
     fn start(&mut self, node: u64) {
-        self.agents.insert(node, Election::new(NodeId(node), source(node)));
+        self.agents.insert(node, Election::new(station(node), Duration::ZERO));
         self.assign(&[node], &[1, 2, 3]);
     }
 
@@ -104,10 +112,43 @@ fn a_dead_holder_is_replaced_within_two_seconds_without_a_leader() {
 }
 
 #[test]
-fn a_restarted_agent_takes_nothing_back_and_keeps_its_connections() {
+fn an_address_stays_while_the_agent_of_its_holder_restarts() {
+    let mut network = Network::settled();
+    assert_eq!(network.agents[&2].answer(ADDRESS), None);
+    network.agents.remove(&1);
+    network.run(7000);
+    assert!(network.holders().is_empty());
+    assert_eq!(network.agents[&2].answer(ADDRESS), Some(station(1).mac));
+    network.start(1);
+    network.run(20_000);
+    assert_eq!((network.holders(), network.agents[&2].answer(ADDRESS)), (vec![1], None));
+
+    network.agents.remove(&1);
+    network.run(3000);
+    network.isolated.insert(1);
+    network.run(1000);
+    assert_eq!(network.holders(), [2], "its machine has died meanwhile");
+}
+
+#[test]
+fn recorded_heartbeats_do_not_stand_in_for_a_dead_holder() {
+    let mut network = Network::settled();
+    let now = network.now;
+    let recorded = network.agents.remove(&1).unwrap().tick(now, true).heartbeat.unwrap();
+    network.isolated.insert(1);
+    for _ in 0..5 {
+        let now = network.now;
+        network.agents.get_mut(&2).unwrap().receive(&recorded, now);
+        network.run(200);
+    }
+    assert_eq!(network.holders(), [2]);
+}
+
+#[test]
+fn an_agent_that_returns_late_takes_nothing_back_and_keeps_its_connections() {
     let mut network = Network::settled();
     network.agents.remove(&1);
-    network.run(5000);
+    network.run(11_000);
     network.start(1);
     network.run(5000);
     assert_eq!((network.holders(), network.predecessor(2)), (vec![2], Some(source(1))));
@@ -174,11 +215,11 @@ fn an_address_that_is_no_longer_assigned_is_released() {
 #[test]
 fn only_an_unchanged_heartbeat_with_the_key_is_accepted() {
     let heartbeat = Heartbeat {
-        node: NodeId(7),
-        source: source(7),
+        sender: station(7),
+        sequence: 1,
         held: (0..=255).map(|last| (source(last), 3)).collect(),
     };
-    let frames = heartbeat.frames(MAC, "key");
+    let frames = heartbeat.frames("key");
     let parsed = frames.iter().map(|frame| Heartbeat::parse(frame, "key").unwrap());
     assert!(parsed.flat_map(|part| part.held).eq(heartbeat.held.iter().copied()));
     assert_eq!(Heartbeat::parse(&frames[0], "other"), None);
@@ -195,7 +236,7 @@ fn an_arp_request_is_answered_to_its_sender() {
     let own = [2, 0, 0, 0, 0, 2];
     let request = Arp::parse(&Arp::request(MAC, source(9), ADDRESS)).unwrap();
     assert!(request.is_request);
-    let reply = request.reply(own);
+    let reply = request.reply(station(3).mac, own);
     let expected = Arp {
         is_request: false,
         sender_mac: own,

@@ -65,6 +65,9 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     match command {
         Command::Create(args) => {
             let (namespace, name) = qualified(global, Kind::Route, &args.name)?;
+            for (warning, remedy) in args.rule(&HostPattern::Any).warnings() {
+                output::note(&format!("warning: {warning}: {remedy}"));
+            }
             let spec = Spec::Route(Box::new(RouteSpec {
                 rules: args.hosts.iter().map(|host| args.rule(host)).collect(),
                 ..RouteSpec::default()

@@ -138,6 +138,9 @@ fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Cont
             "add `tls: {secret: NAME}`",
         );
     }
+    for (warning, remedy) in rule.warnings() {
+        at.warn_with(warning, remedy);
+    }
     Some(rule)
 }
 

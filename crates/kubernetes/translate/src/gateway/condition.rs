@@ -2,6 +2,8 @@
 //!
 //! **Invariant:** merging keeps the entries of others and the order of all, so that two controllers do not rewrite each other's status.
 
+use std::collections::BTreeSet;
+
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
 use gantry_model::Timestamp;
@@ -76,6 +78,16 @@ impl Condition {
             status: "Unknown",
             cause: Failure::new("Pending", message),
         }
+    }
+
+    /// Adds warnings about a route's rules to the message of a true condition.
+    pub(super) fn warning(mut self, warnings: &BTreeSet<String>) -> Self {
+        if self.status == "True" && !warnings.is_empty() {
+            let earlier = Some(self.cause.message.as_str()).filter(|message| !message.is_empty());
+            let all = Vec::from_iter(earlier.into_iter().chain(warnings.iter().map(String::as_str)));
+            self.cause = Failure::new(self.cause.reason, all.join("; "));
+        }
+        self
     }
 
     /// Names the fields that have no effect in the message of a condition that has none.

@@ -120,7 +120,7 @@ pub(super) fn resolve(
     for binding in &bindings {
         let failure = binding.sections.as_ref().err().or(rejected.as_ref());
         let mut conditions = vec![
-            Condition::unless(ACCEPTED, failure).ignoring(&rules.ignored),
+            Condition::unless(ACCEPTED, failure).ignoring(&rules.ignored).warning(&rules.warnings),
             Condition::unless(RESOLVED_REFS, backends.unresolved.as_ref()),
         ];
         if failure.is_none() {

@@ -1,5 +1,7 @@
 //! Expands the rules of a route into native ones, of which each has one host and one match.
 
+use std::collections::BTreeSet;
+
 use gantry_kube_objects::Json;
 use gantry_model::limits::truncate;
 use gantry_model::spec::{FixedResponse, HostPattern, IngressRule};
@@ -29,6 +31,7 @@ pub(super) struct Rules {
     /// Describes each rule or match that is not carried out.
     pub(super) dropped: Vec<String>,
     pub(super) ignored: Vec<String>,
+    pub(super) warnings: BTreeSet<String>,
     /// Whether any rule is carried out.
     pub(super) is_served: bool,
     bytes: usize,
@@ -67,6 +70,8 @@ impl Rules {
                 }
             };
             for rule in native {
+                let describe = |(warning, remedy): (String, &str)| format!("spec.rules[{index}]: {warning}: {remedy}");
+                rules.warnings.extend(rule.warnings().into_iter().map(describe));
                 let for_host = |host: &HostPattern| IngressRule {
                     host: host.clone(),
                     ..rule.clone()

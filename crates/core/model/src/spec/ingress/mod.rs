@@ -176,6 +176,29 @@ impl IngressRule {
             == (&other.host, &other.path, &other.conditions, other.is_stream)
     }
 
+    /// Describes the valid settings that are probably a mistake, each with a remedy.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<(String, &'static str)> {
+        let mut warnings = Vec::new();
+        if let PathPattern::Prefix(path) | PathPattern::Exact(path) = &self.path
+            && path.contains('*')
+        {
+            warnings.push((
+                format!("'*' in the path {path} is no wildcard, and matches only itself"),
+                "a prefix such as /api matches all paths below it",
+            ));
+        }
+        let is_everyone = |origin: &String| origin == "*" || origin.ends_with("://*");
+        let cors = self.filters.cors.as_ref();
+        if cors.is_some_and(|cors| cors.allows_credentials && cors.origins.iter().any(is_everyone)) {
+            warnings.push((
+                "CORS allows credentials for all origins, so any site can read responses as a logged-in visitor".to_string(),
+                "list the origins, or disallow credentials",
+            ));
+        }
+        warnings
+    }
+
     /// Returns the backend that is the service with this rule. A rule has at most one.
     #[must_use]
     pub fn own_backend(&self) -> Option<&WeightedBackend> {

@@ -51,6 +51,9 @@ pub(super) fn translate(
         let warning = "spec.tls: gantry.io/acme has no effect: list a rule's host in an entry without a secretName";
         translation.warnings.push(warning.to_string());
     }
+    let doubts = BTreeSet::from_iter(translation.rules.iter().flat_map(IngressRule::warnings));
+    let describe = |(warning, remedy): (String, &str)| format!("spec.rules: {warning}: {remedy}");
+    translation.warnings.extend(doubts.into_iter().map(describe));
     Ok((translation.rules, translation.warnings))
 }
 

@@ -21,8 +21,8 @@ use gantry_model::phase::Phase;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
-    BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, FloatingAddressDiagnosis, GetFindingsReply, GetFindingsRequest, MemberProbe,
-    MemberReport, ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis, VolumeFinding,
+    BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, FloatingAddressDiagnosis, GetFindingsReply, GetFindingsRequest,
+    MemberProbe, MemberReport, ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis, VolumeFinding,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Member;
@@ -227,11 +227,16 @@ fn broken_routes(state: &State) -> Vec<BrokenRoute> {
 }
 
 fn floating_addresses(state: &State) -> Vec<FloatingAddressDiagnosis> {
-    if state.cluster().is_none_or(|cluster| cluster.config.floating_pool.is_empty()) {
+    if state
+        .cluster()
+        .is_none_or(|cluster| cluster.config.floating_pool.is_empty())
+    {
         return Vec::new();
     }
     let describe = |owner: Claimant<'_>| {
-        let frontend = owner.frontend().filter(|frontend| frontend.traffic.wants_floating_address)?;
+        let frontend = owner
+            .frontend()
+            .filter(|frontend| frontend.traffic.wants_floating_address)?;
         let mut diagnosis = FloatingAddressDiagnosis {
             owner: owner.object(),
             ..FloatingAddressDiagnosis::default()

@@ -99,7 +99,10 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<RouteSumm
         let searched = || format!("{}/{} {}", route.namespace, route.name, hosts(route));
         namespaces.contains(&route.namespace) && window.finds(searched)
     });
-    let all = unattached.iter().map(Row::Unattached).chain(rows.into_iter().map(Row::Rule));
+    let all = unattached
+        .iter()
+        .map(Row::Unattached)
+        .chain(rows.into_iter().map(Row::Rule));
     let (routes, total) = window.page(all.collect(), |row| match row {
         Row::Unattached(route) => unattached_summary(route),
         Row::Rule(rule) => summarize(rule),

@@ -112,14 +112,20 @@ pub fn explain(reader: &Reader<'_>, request: &UrlRequest) -> Result<UrlExplanati
 }
 
 /// Lists the routes of the Gateway API for a host that lack a native rule somewhere. Returns the outcome if no other rule matches.
-fn add_unattached(explanation: &mut UrlExplanation, state: &State, readable: &Namespaces, host: &str) -> Option<Status<'static>> {
+fn add_unattached(
+    explanation: &mut UrlExplanation,
+    state: &State,
+    readable: &Namespaces,
+    host: &str,
+) -> Option<Status<'static>> {
     let mut outcome = None;
     for route in unattached_routes(state) {
         let pattern = route.hosts.iter().find(|pattern| pattern.matches(host));
         let Some(pattern) = pattern.filter(|_| readable.contains(&route.namespace)) else {
             continue;
         };
-        outcome.get_or_insert_with(|| Status::new(Failed, "not attached", format!("{}: {}", route.object, route.reason)));
+        outcome
+            .get_or_insert_with(|| Status::new(Failed, "not attached", format!("{}: {}", route.object, route.reason)));
         explanation.others_total += 1;
         if explanation.others.len() < OTHERS_MAX {
             explanation.others.push(RuleVerdict {
@@ -277,7 +283,10 @@ impl<'a> Entrance<'a> {
                 .any(|port| (port.published, port.protocol, port.host_ip) == (Some(visit.port), visit.transport, None))
         };
         let addressed = match named {
-            "" => state.gateways().find(has_address).filter(|gateway| is_known(reader, readable, *gateway)),
+            "" => state
+                .gateways()
+                .find(has_address)
+                .filter(|gateway| is_known(reader, readable, *gateway)),
             named => Some(named_gateway(reader, readable, named)?),
         };
         let is_default_port = visit.scheme.is_some_and(|scheme| {
@@ -311,16 +320,23 @@ fn named_gateway<'a>(reader: &Reader<'a>, readable: &Namespaces, text: &str) -> 
         return Err(ApiError::invalid(object, "expected NAMESPACE/NAME"));
     };
     let gateway = reader.state.stored_claimant(Kind::Gateway, &namespace, &name);
-    gateway.filter(|gateway| is_known(reader, readable, *gateway)).ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, object, "not found").hint("run `gantry gateway ls` to see the gateways")
-    })
+    gateway
+        .filter(|gateway| is_known(reader, readable, *gateway))
+        .ok_or_else(|| {
+            ApiError::new(ErrorCode::NotFound, object, "not found").hint("run `gantry gateway ls` to see the gateways")
+        })
 }
 
 /// Returns whether the caller may read a gateway, or a route that is attached to it.
 fn is_known(reader: &Reader<'_>, readable: &Namespaces, gateway: Claimant<'_>) -> bool {
     let namespace = gateway.namespace.as_str();
-    let mut attached = reader.state.routes_attached_to(gateway.namespace, gateway.name).into_iter();
-    reader.namespaces(&[Kind::Gateway.plural()], namespace).contains(namespace)
+    let mut attached = reader
+        .state
+        .routes_attached_to(gateway.namespace, gateway.name)
+        .into_iter();
+    reader
+        .namespaces(&[Kind::Gateway.plural()], namespace)
+        .contains(namespace)
         || attached.any(|route| readable.contains(route.namespace.as_str()))
 }
 
@@ -440,7 +456,12 @@ impl<'a> Search<'a> {
     }
 
     /// Returns why the TLS handshake fails.
-    fn tls_failure(&self, reader: &Reader<'_>, readable: &Namespaces, winner: &Candidate<'_>) -> Option<Status<'static>> {
+    fn tls_failure(
+        &self,
+        reader: &Reader<'_>,
+        readable: &Namespaces,
+        winner: &Candidate<'_>,
+    ) -> Option<Status<'static>> {
         let listener = self
             .entrance
             .listener

@@ -92,13 +92,22 @@ impl<'a> Handling<'a> {
         }
         if filters.requires_https && self.visit.scheme == Some(Scheme::Http) {
             let target = self.visit.with_query(&request.path);
-            return redirected(filters.https_status_for(&request.method), &format!("https://{}{target}", request.host));
+            return redirected(
+                filters.https_status_for(&request.method),
+                &format!("https://{}{target}", request.host),
+            );
         }
         self.admit();
         if let Some(cors) = &filters.cors {
-            let credentials = if cors.allows_credentials { ", with credentials" } else { "" };
-            self.steps
-                .push(format!("allows the origins {}{credentials} (CORS)", list(&cors.origins)));
+            let credentials = if cors.allows_credentials {
+                ", with credentials"
+            } else {
+                ""
+            };
+            self.steps.push(format!(
+                "allows the origins {}{credentials} (CORS)",
+                list(&cors.origins)
+            ));
             let has = |name| request.header(name).is_some();
             if request.method == "OPTIONS" && has("origin") && has("access-control-request-method") {
                 return Status::new(Healthy, "answered", "the ingress answers the preflight request");
@@ -190,7 +199,8 @@ impl<'a> Handling<'a> {
                 .push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))));
         }
         if filters.forwards_prefix {
-            self.steps.push("passes a stripped prefix on as X-Forwarded-Prefix".to_string());
+            self.steps
+                .push("passes a stripped prefix on as X-Forwarded-Prefix".to_string());
         }
         self.steps.extend(header_changes("request", &filters.request_headers));
         for mirror in &filters.mirrors {
@@ -222,7 +232,10 @@ impl<'a> Handling<'a> {
             let unready = || format!("{} has no ready replica", backend.describe(self.owner.name));
             let failure = status.problem.or_else(|| is_empty.then(unready));
             let name = backend.describe(self.owner.name);
-            match (failure, PortFault::of(self.state, self.owner, backend, self.visit.transport)) {
+            match (
+                failure,
+                PortFault::of(self.state, self.owner, backend, self.visit.transport),
+            ) {
                 (Some(reason), _) => failures.push(reason),
                 (None, Some(PortFault::Closed(reason))) => failures.push(format!("status 502 from {name}: {reason}")),
                 (None, Some(PortFault::Doubtful(reason))) => doubts.push(format!("{name} may answer 502: {reason}")),
@@ -232,7 +245,8 @@ impl<'a> Handling<'a> {
         self.steps
             .extend(header_changes("response", &rule.filters.response_headers));
         if rule.filters.hsts.is_some() && self.visit.scheme == Some(Scheme::Https) {
-            self.steps.push("sets the response header Strict-Transport-Security".to_string());
+            self.steps
+                .push("sets the response header Strict-Transport-Security".to_string());
         }
         let start = Some(rule.timeout).filter(|timeout| !rule.is_stream && timeout.0 > 0);
         let timeouts = [

@@ -23,8 +23,10 @@ pub fn pools(survey: &Survey) -> Check {
 
 /// Returns a check only if the cluster uses floating addresses.
 pub fn floating_addresses(survey: &Survey) -> Option<Check> {
-    const NODES: &str = "give another ready node an address on that network; `gantry cluster addresses` shows the holders";
-    const LINK: &str = "check that the nodes share an Ethernet network that passes broadcasts of the type 0x88b5, and see their logs";
+    const NODES: &str =
+        "give another ready node an address on that network; `gantry cluster addresses` shows the holders";
+    const LINK: &str =
+        "check that the nodes share an Ethernet network that passes broadcasts of the type 0x88b5, and see their logs";
     let all = &survey.best()?.reply.floating_addresses;
     let mut check = Check::new("addresses", Some(format!("floating addresses: {}", all.len())));
     for floating in all {
@@ -35,11 +37,19 @@ pub fn floating_addresses(survey: &Survey) -> Option<Check> {
                 floating.pending_reason.clone(),
                 "add addresses with `gantry cluster update --add-floating-pool RANGE`",
             ),
-            ([], 0) => (Status::Error, format!("no ready node is on the network of {address}"), NODES),
+            ([], 0) => (
+                Status::Error,
+                format!("no ready node is on the network of {address}"),
+                NODES,
+            ),
             ([], _) => (Status::Error, format!("no node answers for {address}"), LINK),
             ([holder], 0 | 1) => (Status::Warning, format!("only node {holder} can hold {address}"), NODES),
             ([_], _) => continue,
-            (holders, _) => (Status::Error, format!("nodes {} all answer for {address}", holders.join(", ")), LINK),
+            (holders, _) => (
+                Status::Error,
+                format!("nodes {} all answer for {address}", holders.join(", ")),
+                LINK,
+            ),
         };
         check.add(status, &floating.owner, reason, remedy);
     }

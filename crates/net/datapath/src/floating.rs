@@ -17,7 +17,8 @@ use gantry_model::NodeId;
 use gantry_model::floating_pool::FloatingAddress;
 use gantry_model::net::Ipv4Net;
 use gantry_netplan::floating::{
-    ARP_ETHER_TYPE, Arp, Election, HEARTBEAT_ETHER_TYPE, Heartbeat, Mac, Messages, Station, TICK_INTERVAL, render_handover,
+    ARP_ETHER_TYPE, Arp, Election, HEARTBEAT_ETHER_TYPE, Heartbeat, Mac, Messages, Station, TICK_INTERVAL,
+    render_handover,
 };
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
@@ -256,7 +257,10 @@ impl Segment {
             };
             self.election.see(packet.sender, now);
             // A gratuitous request may be that of a successor whose heartbeat has not been read yet.
-            if packet.is_request && packet.sender != packet.target && let Some(mac) = self.election.answer(packet.target) {
+            if packet.is_request
+                && packet.sender != packet.target
+                && let Some(mac) = self.election.answer(packet.target)
+            {
                 transmit(&self.arp, &packet.reply(self.attachment.mac, mac));
             }
         }

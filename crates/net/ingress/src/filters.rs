@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use gantry_model::spec::{IngressRule, PathPattern, PathRewrite, RegexError, Scheme, UrlRedirect};
 use gantry_model::url_path::{self, PathError};
+use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::uri::Authority;
 use regex::bytes::Regex;
 
@@ -17,6 +18,7 @@ use crate::snapshot::IngressSnapshot;
 pub(crate) struct Filters {
     pub(crate) request_headers: HeaderEdits,
     pub(crate) response_headers: HeaderEdits,
+    pub(crate) hsts: Option<HeaderValue>,
     pub(crate) mirrors: Vec<Mirror>,
     rewrite: Option<Rewrite>,
     redirect_path: Option<Rewrite>,
@@ -89,11 +91,13 @@ impl Filters {
                 order: Order::new(mirror.denominator.into()),
             });
         }
+        let hsts = spec.hsts.as_deref().map(HeaderValue::try_from).transpose();
         let redirect_path = spec.redirect.as_ref().and_then(|redirect| redirect.path.as_ref());
         let url_patterns: Result<Vec<Regex>, RegexError> = spec.url_redirects.iter().map(UrlRedirect::regex).collect();
         Ok(Self {
             request_headers: HeaderEdits::new(&spec.request_headers)?,
             response_headers: HeaderEdits::new(&spec.response_headers)?,
+            hsts: hsts.map_err(|_| "invalid value of the header Strict-Transport-Security")?,
             mirrors,
             rewrite: spec.rewrite_path.as_ref().map(Rewrite::new).transpose()?,
             redirect_path: redirect_path.map(Rewrite::new).transpose()?,
@@ -113,6 +117,21 @@ impl Filters {
             return Err(PathError::Ambiguous);
         }
         Ok((path, query))
+    }
+
+    /// Returns `earlier` with the change of `X-Forwarded-Prefix` for a path, if the rule has one.
+    pub(crate) fn with_prefix(&self, rule: &IngressRule, path: &str, earlier: &HeaderEdits) -> Option<HeaderEdits> {
+        let rewrite = self.rewrite.as_ref().filter(|_| rule.filters.forwards_prefix)?;
+        let groups = rewrite.regex.as_ref()?.captures(path.as_bytes());
+        let prefix = groups
+            .and_then(|groups| groups.get(1))
+            .filter(|prefix| !prefix.is_empty());
+        let value = prefix.and_then(|prefix| HeaderValue::from_bytes(prefix.as_bytes()).ok());
+        let name = HeaderName::from_static("x-forwarded-prefix");
+        let mut edits = earlier.clone();
+        edits.append.extend(value.map(|value| (name.clone(), value)));
+        edits.remove.push(name);
+        Some(edits)
     }
 
     /// Returns the status and location, if the request for `host` is redirected. `port` returns that of the listener, if it is known.

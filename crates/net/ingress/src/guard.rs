@@ -109,7 +109,13 @@ impl Guard<'_> {
         let state = &self.worker.common.protection;
         let counted = state.count(&self.rule.setting.source, &protections.rate_limits, client, now_us);
         let seconds = counted.err()?.as_nanos().div_ceil(1_000_000_000);
-        let mut response = text(StatusCode::TOO_MANY_REQUESTS, "the rate limit is exceeded");
+        let status = protections
+            .rate_limit_status
+            .and_then(|status| StatusCode::from_u16(status).ok());
+        let mut response = text(
+            status.unwrap_or(StatusCode::TOO_MANY_REQUESTS),
+            "the rate limit is exceeded",
+        );
         let seconds = u64::try_from(seconds).unwrap_or(u64::MAX);
         response.headers_mut().insert(RETRY_AFTER, seconds.into());
         Some(response)

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use gantry_model::ReplicaId;
 use gantry_model::spec::{Redirect, Scheme, UpstreamProtocol};
 use hyper::body::Incoming;
-use hyper::header::{ALLOW, CONNECTION, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, UPGRADE};
+use hyper::header::{
+    ALLOW, CONNECTION, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, STRICT_TRANSPORT_SECURITY, UPGRADE,
+};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 use hyper::{Method, Response, StatusCode, Version};
@@ -138,6 +140,9 @@ async fn route(
                     cors::apply(cors, parts, response.headers_mut());
                 }
                 filters.response_headers.apply(response.headers_mut());
+                if let Some(value) = filters.hsts.as_ref().filter(|_| client_info.is_https) {
+                    response.headers_mut().insert(STRICT_TRANSPORT_SECURITY, value.clone());
+                }
             }
             return Ok(response);
         }
@@ -214,8 +219,15 @@ impl Matched<'_> {
         let sticky = spec.sticky.as_ref();
         let sticky = sticky.and_then(|cookie| headers::cookie(&self.request.parts.headers, &cookie.name)?.parse().ok());
         let backend = self.choose_backend(sticky);
+        let with_prefix = filters
+            .as_ref()
+            .and_then(|filters| filters.with_prefix(spec, self.request.path, edits));
         let mut request = *self.request;
-        request.edits = [edits, HeaderEdits::none(), &backend.request_headers];
+        request.edits = [
+            with_prefix.as_ref().unwrap_or(edits),
+            HeaderEdits::none(),
+            &backend.request_headers,
+        ];
         if let Some((filters, (path, query))) = filters.as_ref().zip(rewritten.as_ref()) {
             request.path = path;
             request.query = *query;
@@ -321,7 +333,12 @@ impl Matched<'_> {
         let redirect = Redirect {
             scheme: Some(Scheme::Https),
             port: self.worker.common.https_port.filter(|_| is_own_port),
-            ..Redirect::with_status(308)
+            ..Redirect::with_status(
+                self.rule
+                    .spec
+                    .filters
+                    .https_status_for(self.request.parts.method.as_str()),
+            )
         };
         let origin = redirect.origin(Scheme::Http, self.target.host, Scheme::Http.default_port());
         Some(redirection(redirect.status, origin + &self.request.target().concat()))
@@ -338,7 +355,8 @@ impl Matched<'_> {
         };
         let filters = self.rule.filters.as_ref()?;
         let (status, location) = filters.redirect(&self.rule.spec, self.request, self.target.host, port)?;
-        Some(redirection(status, location))
+        let method = self.request.parts.method.as_str();
+        Some(redirection(self.rule.spec.filters.status_for(method, status), location))
     }
 
     /// Builds the response for the client.

@@ -191,7 +191,8 @@ fn gateways_share_port_80_and_namespaces_cooperate_only_by_consent() {
         let text = output.out + &output.err;
         assert!(text.contains(reason), "{command:?}: {text}");
     }
-    let annotate = |entries: &str| cluster.kubectl(&["annotate", "gateway", "front", &format!("gantry.io/hosts={entries}")]);
+    let annotate =
+        |entries: &str| cluster.kubectl(&["annotate", "gateway", "front", &format!("gantry.io/hosts={entries}")]);
     assert!(annotate("team").fails_with(1).contains("expected HOSTNAME=NAMESPACE"));
     let _ = annotate("*=team").ok();
     fixture.until_reasons("team", "guest", ["Accepted", "RefNotPermitted"]);

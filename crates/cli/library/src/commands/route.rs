@@ -136,7 +136,17 @@ async fn list(global: &Global, client: &Client) -> Outcome {
             "metadata": { "namespace": route.namespace, "name": route.name },
             "attachments": [], "rules": [], "endpoints": [{ "ready": 0, "problem": reason }],
         });
-        let cells = [&*route.name, &*route.namespace, &*route.matches, "-", "not attached", "-", "-", "-", "-"];
+        let cells = [
+            &*route.name,
+            &*route.namespace,
+            &*route.matches,
+            "-",
+            "not attached",
+            "-",
+            "-",
+            "-",
+            "-",
+        ];
         table.push(route.name.as_str(), cells.map(String::from), json);
     }
     global.print_list(&table, "no routes found")?;

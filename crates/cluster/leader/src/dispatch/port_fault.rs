@@ -41,22 +41,34 @@ impl PortFault {
             let is_examined = declared.contains(&port) || spec.ingress.iter().any(|rule| rule.own_port() == Some(port));
             declared.extend(spec.template.ports().map(|listed| listed.port));
             let observed = &replica.observed;
-            let has_none = matches!(observed.reason, Some(StateReason::NotListening | StateReason::WrongPort));
+            let has_none = matches!(
+                observed.reason,
+                Some(StateReason::NotListening | StateReason::WrongPort)
+            );
             let report = format!("replica {} {}", replica.name(), observed.message);
             if has_none && (is_examined || declared.contains(&port)) {
                 return Some(Self::Closed(report));
             }
             if is_examined {
                 // A ready replica with one container has a message only while some of its ports are closed.
-                return (replica.is_ready() && observed.containers.is_empty() && !observed.message.is_empty()).then_some(Self::Doubtful(report));
+                return (replica.is_ready() && observed.containers.is_empty() && !observed.message.is_empty())
+                    .then_some(Self::Doubtful(report));
             }
-            declared.extend(spec.expose.iter().filter_map(|text| text.split('/').next()?.parse::<u16>().ok()));
+            declared.extend(
+                spec.expose
+                    .iter()
+                    .filter_map(|text| text.split('/').next()?.parse::<u16>().ok()),
+            );
             let others = Vec::from_iter(declared.iter().map(u16::to_string)).join(", ");
             let reason = format!("replica {} does not declare port {port}, only {others}", replica.name());
             (!declared.is_empty() && !declared.contains(&port)).then_some(Self::Doubtful(reason))
         }));
         let is_closed = faults.iter().all(|fault| matches!(fault, Some(Self::Closed(_))));
         let (Self::Closed(reason) | Self::Doubtful(reason)) = faults.into_iter().flatten().next()?;
-        Some(if is_closed { Self::Closed(reason) } else { Self::Doubtful(reason) })
+        Some(if is_closed {
+            Self::Closed(reason)
+        } else {
+            Self::Doubtful(reason)
+        })
     }
 }

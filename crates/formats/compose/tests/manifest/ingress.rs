@@ -138,6 +138,11 @@ fn invalid_rules_are_rejected() {
         ("[{host: a, port: 1, tls: yes}]", "expected a mapping"),
         ("[{host: a, port: 1, redirect: 'ftp://x'}]", "invalid redirect target"),
         ("[{host: a, port: 1, redirect: https}]", "has no certificate"),
+        ("[{host: a, port: 1, path: /api/*}]", "is no wildcard"),
+        (
+            "[{host: a, port: 1, cors: {origins: '*', credentials: true}}]",
+            "credentials for all origins",
+        ),
         ("[{host: a, port: 1, allow: []}]", "'allow' is empty"),
         ("[{host: a, port: 1, allow: ''}]", "invalid network"),
         ("[{host: a, port: 1, basic_auth: null}]", "'basic_auth' is empty"),
@@ -293,8 +298,22 @@ fn traefik_middlewares_become_protections_and_filters() {
     let rewrite = rule.filters.rewrite_path.as_ref().expect("a rewrite");
     let regex = rewrite.regex().expect("a valid expression");
     assert_eq!(rewrite.apply(regex.as_ref(), &rule.path, "/api/users"), "/v1/users");
-    assert_eq!(rule.filters.response_headers.set[0].1, "max-age=60");
+    assert_eq!(rule.filters.hsts.as_deref(), Some("max-age=60"));
+    assert!(rule.filters.forwards_prefix);
     assert_eq!(rule.body_max.map(|size| size.0), Some(1000));
+}
+
+#[test]
+fn traefik_redirects_have_its_statuses() {
+    for (permanent, expected) in [("false", [302, 307]), ("true", [301, 308])] {
+        let label = format!("m.redirectScheme.permanent={permanent}");
+        let (rule, _) = with_middlewares("m", &["m.redirectScheme.scheme=https", &label]);
+        let rule = rule.expect("a rule");
+        assert_eq!(
+            ["GET", "POST"].map(|method| rule.filters.https_status_for(method)),
+            expected
+        );
+    }
 }
 
 #[test]

@@ -60,7 +60,11 @@ impl Handler for WithApproval {
             .resource(&ResourceKey::new(Kind::Namespace, "", &key.namespace));
         let may_approve = namespace.is_some_and(is_privileged)
             || Authorizer::new(write.state().rbac()).allows(write.principal, &host_access);
-        let reserved = if is_among(put.resource, &WITH_HOSTNAMES) { hostnames } else { ports };
+        let reserved = if is_among(put.resource, &WITH_HOSTNAMES) {
+            hostnames
+        } else {
+            ports
+        };
         let earlier = reserved(&stored);
         let mut approved = reserved(put.new);
         approved.retain(|item| lists(&stored, item) || (may_approve && !earlier.contains(item)));

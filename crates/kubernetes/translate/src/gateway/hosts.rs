@@ -34,7 +34,9 @@ impl Assignments {
         for entry in text.split_whitespace() {
             let is_valid = |(host, names): &(&str, &str)| !host.is_empty() && !names.split(',').any(str::is_empty);
             let Some((host, names)) = entry.split_once('=').filter(is_valid) else {
-                return Err(format!("invalid entry {entry:?}: expected HOSTNAME=NAMESPACE,NAMESPACE"));
+                return Err(format!(
+                    "invalid entry {entry:?}: expected HOSTNAME=NAMESPACE,NAMESPACE"
+                ));
             };
             let namespaces = assigned.entry(host_pattern(host)?).or_default();
             namespaces.extend(names.split(',').map(str::to_string));
@@ -124,7 +126,11 @@ impl<'a> Hosts<'a> {
         }
         let mut holders = self.of_routes(host, namespace);
         // A namespace that has a listener in a set decides itself who shares it.
-        let is_rival = |owner: &str| ![route, self.gateway, request.parent].iter().any(|own| own.namespace.as_str() == owner);
+        let is_rival = |owner: &str| {
+            ![route, self.gateway, request.parent]
+                .iter()
+                .any(|own| own.namespace.as_str() == owner)
+        };
         holders.extend(self.of_sets(host).filter(|(_, owner)| is_rival(owner)));
         // Nobody can block a listener that the Gateway reserves for others.
         if request.parent.kind == Type::Gateway {

@@ -8,9 +8,9 @@ use gantry_model::resource::{ClientValidation, GATEWAY_API_GROUP, Kind, Listener
 use gantry_model::spec::{HostPattern, IngressTls, Protocol};
 use serde_json::{Value, json};
 
+use super::approval;
 use super::condition::{ACCEPTED, CONFLICTED, Condition, Failure, PROGRAMMED, RESOLVED_REFS, Stamp};
 use super::reader::{Namespaces, Reader};
-use super::approval;
 use super::subject::{Document, Type, number, text_or};
 use crate::acme;
 

@@ -67,7 +67,8 @@ impl Parent {
     /// Returns whether routes attach to both alike.
     pub(super) fn has_same_sections(&self, other: &Self) -> bool {
         let sections = self.listeners.iter().map(|listener| &listener.section);
-        (&self.gateway, &self.assigned) == (&other.gateway, &other.assigned) && sections.eq(other.listeners.iter().map(|listener| &listener.section))
+        (&self.gateway, &self.assigned) == (&other.gateway, &other.assigned)
+            && sections.eq(other.listeners.iter().map(|listener| &listener.section))
     }
 
     /// Returns one that is accepted if any listener is usable.
@@ -125,7 +126,9 @@ pub(super) fn resolve(
     }
     let annotation = gateway.body.at("metadata.annotations")[ANNOTATION].as_str();
     // A write with an invalid one is refused.
-    let assigned = annotation.and_then(|text| Assignments::parse(text).ok()).unwrap_or_default();
+    let assigned = annotation
+        .and_then(|text| Assignments::parse(text).ok())
+        .unwrap_or_default();
     let hosts = Hosts::of(reader.state, subject, &assigned);
     let mut translation = Translation {
         reader,
@@ -231,7 +234,12 @@ impl Translation<'_, '_> {
     }
 
     /// Adds the ListenerSets in order of precedence.
-    fn sets(&mut self, all: &BTreeMap<Subject, ListenerSet>, hosts: &Hosts<'_>, is_accepted: bool) -> BTreeMap<Subject, Parent> {
+    fn sets(
+        &mut self,
+        all: &BTreeMap<Subject, ListenerSet>,
+        hosts: &Hosts<'_>,
+        is_accepted: bool,
+    ) -> BTreeMap<Subject, Parent> {
         let gateway = self.reader.subject;
         let allowed = Namespaces::of(gateway, self.gateway.spec().at("allowedListeners.namespaces"), "None");
         let allowed = allowed.unwrap_or(Namespaces::None);

@@ -120,13 +120,20 @@ pub(super) fn resolve(
     for binding in &bindings {
         let failure = binding.sections.as_ref().err().or(rejected.as_ref());
         let mut conditions = vec![
-            Condition::unless(ACCEPTED, failure).ignoring(&rules.ignored).warning(&rules.warnings),
+            Condition::unless(ACCEPTED, failure)
+                .ignoring(&rules.ignored)
+                .warning(&rules.warnings),
             Condition::unless(RESOLVED_REFS, backends.unresolved.as_ref()),
         ];
         if failure.is_none() {
             let is_partial = !rules.dropped.is_empty();
             conditions.extend(is_partial.then(|| Condition::raised(PARTIALLY_INVALID, dropped.clone())));
-            conditions.extend(binding.conflict.clone().map(|cause| Condition::raised(CONFLICTED, cause)));
+            conditions.extend(
+                binding
+                    .conflict
+                    .clone()
+                    .map(|cause| Condition::raised(CONFLICTED, cause)),
+            );
             resolved.accept(binding, &rules, &backends.services);
         }
         let mut reference = binding.reference.clone();
@@ -249,7 +256,12 @@ fn select<'a>(
 
 /// Leaves out the hosts that the route may not serve. A native rule applies on all listeners of its route, so if one listener grants a
 /// host, those that refuse it are left out instead.
-fn claim_hosts(reader: &mut Reader<'_>, route: &Document<'_>, hosts: &mut Vec<HostPattern>, bindings: &mut [Binding<'_>]) {
+fn claim_hosts(
+    reader: &mut Reader<'_>,
+    route: &Document<'_>,
+    hosts: &mut Vec<HostPattern>,
+    bindings: &mut [Binding<'_>],
+) {
     let mut granted = BTreeSet::new();
     // By the index of the binding and the name of the listener.
     let mut refused = BTreeMap::<(usize, String), Vec<HostPattern>>::new();

@@ -41,10 +41,19 @@ pub fn unattached_routes(state: &State) -> Vec<UnattachedRoute> {
 pub fn listener_failure<'a>(state: &State, gateway: Claimant<'a>, listener: &'a str) -> Option<(&'a str, String)> {
     let (kind, namespace, owner, name) = match listener.split('/').collect::<Vec<_>>()[..] {
         [namespace, set, name] => (Type::ListenerSet, namespace, set, name),
-        _ => (Type::Gateway, gateway.namespace.as_str(), gateway.name.as_str(), listener),
+        _ => (
+            Type::Gateway,
+            gateway.namespace.as_str(),
+            gateway.name.as_str(),
+            listener,
+        ),
     };
     let document = Subject::new(kind, namespace, owner).load(state)?;
-    let status = document.body.items("status.listeners").iter().find(|status| status.text("name") == name)?;
+    let status = document
+        .body
+        .items("status.listeners")
+        .iter()
+        .find(|status| status.text("name") == name)?;
     let is_failure = |condition: &&Value| (condition.text("type"), condition.text("status")) == (PROGRAMMED, "False");
     let message = status.items("conditions").iter().find(is_failure)?.text("message");
     Some((namespace, message.to_string()))
@@ -60,7 +69,10 @@ fn examine(state: &State, route: &Subject) -> Option<UnattachedRoute> {
             verdict == (ACCEPTED, "False") || verdict == (CONFLICTED, "True")
         };
         let message = entry.items("conditions").iter().find(is_refusal)?.text("message");
-        Some(format!("refused by {}: {message}", route.parent(entry.at("parentRef"))?))
+        Some(format!(
+            "refused by {}: {message}",
+            route.parent(entry.at("parentRef"))?
+        ))
     };
     let references = document.spec().items("parentRefs");
     let missing = || {

@@ -216,6 +216,7 @@ fn backend_settings_and_protections_are_read() {
         (limit.requests, limit.period, limit.burst),
         (10, DurationMs::secs(60), 51)
     );
+    assert_eq!(rule.protections.rate_limit_status, Some(503));
     assert_eq!(rule.protections.allow.len(), 2);
     assert_eq!(
         Vec::from_iter(rule.secrets().map(|secret| secret.source.as_str())),

@@ -163,6 +163,16 @@ fn a_rate_limit_counts_across_workers_and_tables() {
     let limited = fixture.send("GET /private", "x-forwarded-for: 192.0.2.1\r\n");
     let seconds = header(&limited.head, "retry-after").and_then(|seconds| seconds.parse::<u32>().ok());
     assert!(matches!(seconds, Some(3000..=3600)), "{}", limited.head);
+
+    private.protections.rate_limit_status = Some(503);
+    private.filters.hsts = Some("max-age=1".to_string());
+    fixture.apply(private);
+    let limited = fixture.send(
+        "GET /private",
+        "x-forwarded-for: 192.0.2.1\r\nx-forwarded-proto: https\r\n",
+    );
+    let hsts = header(&limited.head, "strict-transport-security");
+    assert_eq!((limited.status, hsts.as_deref()), (503, Some("max-age=1")));
 }
 
 #[test]

@@ -278,6 +278,32 @@ fn requests_are_rewritten_and_headers_are_changed() {
 }
 
 #[test]
+fn the_prefix_hsts_and_redirect_statuses_depend_on_the_request() {
+    let fixture = Fixture::new();
+    let mut stripped = fixture.rule("/", 1);
+    stripped.filters.rewrite_path = Some(PathRewrite::Regex {
+        pattern: "^(/a|/b[0-9])?/?".to_string(),
+        replacement: "/".to_string(),
+    });
+    stripped.filters.forwards_prefix = true;
+    stripped.filters.hsts = Some("max-age=1".to_string());
+    let mut secure = fixture.rule("/secure", 1);
+    secure.filters.requires_https = true;
+    secure.filters.https_status = Some(307);
+    secure.filters.has_legacy_get_statuses = true;
+    fixture.apply(vec![stripped, secure]);
+    for (request, expected) in [("GET /a/x", "/a"), ("GET /b2/x", "/b2"), ("GET /x", "")] {
+        let response = fixture.send(request, "x-forwarded-prefix: /forged\r\n");
+        assert_eq!(values(&response.head, "strict-transport-security"), "");
+        let received = fixture.received();
+        assert!(received.starts_with("GET /x "), "{received}");
+        assert_eq!(values(&received, "x-forwarded-prefix"), expected);
+    }
+    let statuses = ["GET /secure", "DELETE /secure"].map(|request| fixture.send(request, "").status);
+    assert_eq!(statuses, [302, 307]);
+}
+
+#[test]
 fn redirects_replace_parts_of_the_url() {
     let fixture = Fixture::new();
     let mut moved = fixture.rule("/old", 1);

@@ -184,7 +184,10 @@ impl Election {
                     });
                 }
                 Role::Backup {
-                    holder, received_at, seen_at, ..
+                    holder,
+                    received_at,
+                    seen_at,
+                    ..
                 } if *holder == Some(sender) => {
                     *received_at = now;
                     *seen_at = now;
@@ -209,7 +212,11 @@ impl Election {
             predecessor.seen_at = now;
         }
         for contest in self.addresses.values_mut() {
-            if let Role::Backup { holder: Some(holder), seen_at, .. } = &mut contest.role
+            if let Role::Backup {
+                holder: Some(holder),
+                seen_at,
+                ..
+            } = &mut contest.role
                 && holder.source == source
             {
                 *seen_at = now;
@@ -234,7 +241,9 @@ impl Election {
                     messages.announced.extend((*announcements > 0).then_some(*address));
                     *announcements = announcements.saturating_sub(1);
                 }
-                Role::Backup { holder, received_at, .. } => {
+                Role::Backup {
+                    holder, received_at, ..
+                } => {
                     let silent = holder.filter(|_| now >= *received_at + HOLDER_PROBE_AFTER);
                     messages.probed.extend(silent.map(|holder| holder.source));
                 }
@@ -302,9 +311,14 @@ impl Election {
     pub fn answer(&self, address: Ipv4Addr) -> Option<Mac> {
         match self.addresses.get(&address)?.role {
             Role::Holder { .. } => Some(self.own.mac),
-            Role::Backup { holder, received_at, seen_at, .. } => {
-                holder.filter(|_| seen_at >= received_at + HOLDER_PROBE_AFTER).map(|holder| holder.mac)
-            }
+            Role::Backup {
+                holder,
+                received_at,
+                seen_at,
+                ..
+            } => holder
+                .filter(|_| seen_at >= received_at + HOLDER_PROBE_AFTER)
+                .map(|holder| holder.mac),
         }
     }
 

@@ -192,7 +192,8 @@ impl IngressRule {
         let cors = self.filters.cors.as_ref();
         if cors.is_some_and(|cors| cors.allows_credentials && cors.origins.iter().any(is_everyone)) {
             warnings.push((
-                "CORS allows credentials for all origins, so any site can read responses as a logged-in visitor".to_string(),
+                "CORS allows credentials for all origins, so any site can read responses as a logged-in visitor"
+                    .to_string(),
                 "list the origins, or disallow credentials",
             ));
         }

@@ -52,9 +52,15 @@ fn a_hostname_stays_with_its_namespace_whatever_the_age_of_the_routes() {
     let revision = cluster.state().revision();
     cluster.restart_gateway_controller();
     assert_eq!(cluster.state().revision(), revision);
-    set_gateway(&mut cluster, &format!("listeners: [{{name: renamed, port: 80, {ALL}}}]"));
+    set_gateway(
+        &mut cluster,
+        &format!("listeners: [{{name: renamed, port: 80, {ALL}}}]"),
+    );
     assert_eq!(verdict(&cluster, "HTTPRoute/shop/a"), SERVED);
-    assert_eq!(attach(&mut cluster, "shop/b", "a.shop.test"), format!("{SERVED}, gantry.io/Overridden=True/OlderRoute"));
+    assert_eq!(
+        attach(&mut cluster, "shop/b", "a.shop.test"),
+        format!("{SERVED}, gantry.io/Overridden=True/OlderRoute")
+    );
 
     cluster.delete_custom("HTTPRoute/shop/a");
     assert_eq!(rules(&cluster), Some(1));
@@ -110,7 +116,8 @@ fn a_route_without_hostnames_has_that_of_its_listener() {
 #[test]
 fn neither_a_listener_set_nor_a_route_takes_the_host_of_another_kind() {
     let mut cluster = shared("");
-    let gateway = format!("listeners: [{{name: http, port: 80, {ALL}}}], allowedListeners: {{namespaces: {{from: All}}}}");
+    let gateway =
+        format!("listeners: [{{name: http, port: 80, {ALL}}}], allowedListeners: {{namespaces: {{from: All}}}}");
     set_gateway(&mut cluster, &gateway);
     assert_eq!(attach(&mut cluster, "shop/a", "shop.test"), SERVED);
     let listener = |host: &str| format!("{{name: a, port: 80, protocol: HTTP, hostname: {host}}}");
@@ -121,6 +128,9 @@ fn neither_a_listener_set_nor_a_route_takes_the_host_of_another_kind() {
     assert_eq!(attach(&mut cluster, "shop/b", "team.test"), CONFLICT);
 
     let paths = "[{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]";
-    cluster.apply("Ingress/site", &format!("spec: {{rules: [{{host: site.test, http: {{paths: {paths}}}}}]}}"));
+    cluster.apply(
+        "Ingress/site",
+        &format!("spec: {{rules: [{{host: site.test, http: {{paths: {paths}}}}}]}}"),
+    );
     assert_eq!(attach(&mut cluster, "team/b", "site.test"), CONFLICT);
 }

@@ -3,7 +3,8 @@
 use gantry_kube_objects::Json;
 
 use super::{
-    HTTP, add_authority, add_certificate, become_tenant, conditions, edge, native_route, set_gateway, set_listeners, start, status, verdict,
+    HTTP, add_authority, add_certificate, become_tenant, conditions, edge, native_route, set_gateway, set_listeners,
+    start, status, verdict,
 };
 use crate::cluster::Cluster;
 

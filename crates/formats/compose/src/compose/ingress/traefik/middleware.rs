@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use gantry_model::net::Cidr;
 use gantry_model::spec::{
-    BackendTrust, BasicAuth, Cors, ForwardAuth, HeaderChanges, INGRESS_RETRIES_MAX, IngressRule, PathRewrite,
+    BackendTrust, BasicAuth, Cors, Filters, ForwardAuth, HeaderChanges, INGRESS_RETRIES_MAX, IngressRule, PathRewrite,
     RateLimit, SecretRef, UrlRedirect,
 };
 use gantry_model::{ByteSize, DurationMs, Name};
@@ -269,15 +269,18 @@ impl Chain<'_, '_> {
                 if options.required("scheme")? != "https" {
                     return Err("the scheme must be https".to_string());
                 }
-                options.text("permanent");
+                let is_permanent = options.is_true("permanent");
                 options.unread.retain(|_, port| port != "443");
-                self.rule.filters.requires_https = true;
+                require_https(&mut self.rule.filters, is_permanent);
             }
-            "redirectregex" => self.rule.filters.url_redirects.push(UrlRedirect {
-                pattern: options.required("regex")?,
-                location: options.required("replacement")?,
-                status: if options.is_true("permanent") { 308 } else { 307 },
-            }),
+            "redirectregex" => {
+                self.rule.filters.has_legacy_get_statuses = true;
+                self.rule.filters.url_redirects.push(UrlRedirect {
+                    pattern: options.required("regex")?,
+                    location: options.required("replacement")?,
+                    status: if options.is_true("permanent") { 308 } else { 307 },
+                });
+            }
             "stripprefix" | "stripprefixregex" | "addprefix" | "replacepath" | "replacepathregex" => {
                 self.rewrite(options)?;
             }
@@ -310,7 +313,7 @@ impl Chain<'_, '_> {
     fn rewrite(&mut self, options: &mut Options) -> Result<(), String> {
         const STRIP_END: &str = ")?/?";
         let regex = |pattern: String, replacement: String| PathRewrite::Regex { pattern, replacement };
-        let strip = |prefixes: &[String]| regex(format!("^(?:{}{STRIP_END}", prefixes.join("|")), "/".to_string());
+        let strip = |prefixes: &[String]| regex(format!("^({}{STRIP_END}", prefixes.join("|")), "/".to_string());
         let filters = &mut *self.rule.filters;
         let kind = options.kind.clone();
         filters.rewrite_path = Some(match (kind.as_str(), filters.rewrite_path.take()) {
@@ -318,26 +321,32 @@ impl Chain<'_, '_> {
             ("addprefix", Some(PathRewrite::Regex { pattern, replacement })) if pattern.ends_with(STRIP_END) => {
                 regex(pattern, options.required("prefix")?.replace('$', "$$") + &replacement)
             }
-            ("replacepath", _) => PathRewrite::Full(options.required("path")?),
+            ("replacepath", _) => {
+                filters.forwards_prefix = false;
+                PathRewrite::Full(options.required("path")?)
+            }
             (_, Some(_)) => {
                 return Err("a route can change its path only once, or strip and then add a prefix".to_string());
             }
             ("stripprefix", None) => {
                 let prefixes = options.list("prefixes");
-                let path = self.rule.path.to_string();
-                let is_matched = |prefix: &&String| {
-                    prefixes.len() == 1 || path.trim_start_matches(['~', '=']).starts_with(prefix.as_str())
-                };
-                if let Some(prefix) = prefixes.iter().find(is_matched) {
-                    set(&mut filters.request_headers, "x-forwarded-prefix", prefix);
-                }
+                filters.forwards_prefix = true;
                 strip(&prefixes.iter().map(|prefix| escape(prefix)).collect::<Vec<_>>())
             }
-            ("stripprefixregex", None) => strip(&options.list("regex")),
+            ("stripprefixregex", None) => {
+                filters.forwards_prefix = true;
+                strip(&options.list("regex"))
+            }
             (_, None) => regex(options.required("regex")?, options.required("replacement")?),
         });
         Ok(())
     }
+}
+
+fn require_https(filters: &mut Filters, is_permanent: bool) {
+    filters.requires_https = true;
+    filters.https_status = (!is_permanent).then_some(307);
+    filters.has_legacy_get_statuses = true;
 }
 
 fn rate_limit(options: &mut Options) -> Result<Option<RateLimit>, String> {
@@ -393,11 +402,18 @@ fn headers(options: &mut Options, rule: &mut IngressRule) -> Result<(), String> 
         ("stspreload", "; preload"),
     ];
     let directives = directives.map(|(option, text)| if options.is_true(option) { text } else { "" });
+    let is_hsts_forced = options.is_true("forcestsheader");
     if let Some(seconds) = options.parsed::<u64>("stsseconds")?.filter(|seconds| *seconds > 0) {
         let value = format!("max-age={seconds}{}", directives.concat());
-        set(&mut filters.response_headers, "strict-transport-security", &value);
+        match is_hsts_forced {
+            true => set(&mut filters.response_headers, "strict-transport-security", &value),
+            false => filters.hsts = Some(value),
+        }
     }
-    filters.requires_https |= options.is_true("sslredirect");
+    let is_temporary = options.is_true("ssltemporaryredirect");
+    if options.is_true("sslredirect") {
+        require_https(filters, !is_temporary);
+    }
     let origins = options.list("accesscontrolalloworiginlist");
     if !origins.is_empty() {
         let max_age = options.parsed::<u32>("accesscontrolmaxage")?;
@@ -412,8 +428,7 @@ fn headers(options: &mut Options, rule: &mut IngressRule) -> Result<(), String> 
             max_age: max_age.map(|seconds| DurationMs::secs(seconds.into())),
         });
     }
-    // The ingress always sends these headers.
-    options.text("forcestsheader");
+    // The ingress always sends this header.
     options.text("addvaryheader");
     Ok(())
 }

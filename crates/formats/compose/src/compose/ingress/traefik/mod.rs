@@ -177,6 +177,7 @@ impl Project<'_, '_> {
         }
         let has_tls = routers.values().any(|router| router.tls.is_some());
         let mut all: Vec<Routed> = Vec::new();
+        let mut redirecting = Vec::new();
         for (name, router) in &routers {
             let Some((priority, rules)) = self.router_rules(router, &backends, &service.spec) else {
                 continue;
@@ -185,6 +186,7 @@ impl Project<'_, '_> {
                 // Over HTTPS, such a rule would lack the middlewares of the router with TLS, which redirects by itself.
                 let only_redirects = router.tls.is_none() && rule.filters.requires_https;
                 if only_redirects && (has_tls || rule.backends.is_empty()) {
+                    redirecting.push(rule);
                     continue;
                 }
                 match all.iter_mut().find(|other| other.rule.has_same_match(&rule)) {
@@ -199,6 +201,13 @@ impl Project<'_, '_> {
             }
             if all.len() > RULES_MAX {
                 break;
+            }
+        }
+        for routed in all.iter_mut().filter(|routed| routed.rule.filters.requires_https) {
+            let covers = |plain: &&IngressRule| plain.host == HostPattern::Any || plain.host == routed.rule.host;
+            if let Some(plain) = redirecting.iter().find(covers) {
+                routed.rule.filters.https_status = plain.filters.https_status;
+                routed.rule.filters.has_legacy_get_statuses = true;
             }
         }
         all.sort_by_key(|routed| Reverse(routed.priority));
@@ -274,6 +283,8 @@ fn merge(first: &mut IngressRule, mut second: IngressRule, label: &Label<'_>) {
         for rule in [&mut *first, &mut second] {
             rule.tls.clone_from(&tls);
             rule.filters.requires_https = false;
+            rule.filters.https_status = None;
+            rule.filters.has_legacy_get_statuses = !rule.filters.url_redirects.is_empty();
         }
     }
     if *first != second {

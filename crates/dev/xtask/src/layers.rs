@@ -10,7 +10,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("third-party", &[]),
     ("formats", &["core"]),
     ("cluster", &["core"]),
-    ("api", &["core", "node"]),
+    ("api", &["core", "formats", "node"]),
     ("maintenance", &["core", "api"]),
     ("kubernetes", &["core", "cluster", "api"]),
     ("apply", &["core", "formats", "api", "kubernetes"]),

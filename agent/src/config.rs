@@ -44,6 +44,10 @@ pub struct AgentConfig {
     pub local_pool: Option<Ipv4Net>,
     /// The ID of a group whose members may use the agent's socket, like root.
     pub socket_group: Option<u32>,
+    /// Where the Docker Engine API is served, if at all. A relative path is in `run_dir`.
+    pub docker_socket: Option<PathBuf>,
+    /// The ID of a group whose members may use the Docker socket, like root.
+    pub docker_socket_group: Option<u32>,
     /// Whether this host also runs a server.
     pub runs_server: bool,
     /// User namespace mode for containers whose spec does not set one.
@@ -119,6 +123,8 @@ impl Default for AgentConfig {
             bridge: "gantry0".to_string(),
             local_pool: None,
             socket_group: None,
+            docker_socket: None,
+            docker_socket_group: None,
             runs_server: false,
             userns: UserNamespace::Node,
             default_pids_limit: gantry_model::limits::PIDS_DEFAULT,
@@ -176,6 +182,9 @@ impl AgentConfig {
         if self.join.as_ref().is_some_and(|join| join.servers.is_empty()) {
             errors.push("a server address is required to join".to_string());
         }
+        if self.docker_socket.is_none() && self.docker_socket_group.is_some() {
+            errors.push("--docker-socket-group requires --docker-socket".to_string());
+        }
         if errors.is_empty() {
             return Ok(());
         }
@@ -213,6 +222,12 @@ impl AgentConfig {
     /// Returns the run directory of the network of standalone containers.
     pub(crate) fn local_run_dir(&self) -> PathBuf {
         self.run_dir.join("netns-local")
+    }
+
+    /// Returns the absolute path of the Docker socket, if it is enabled.
+    #[must_use]
+    pub fn docker_socket_path(&self) -> Option<PathBuf> {
+        self.docker_socket.as_ref().map(|path| self.run_dir.join(path))
     }
 
     /// Returns the control socket of the ingress process.

@@ -70,6 +70,7 @@ use crate::drivers::volumes::LocalVolumes;
 use crate::engine::Engine;
 use crate::engine::store::RecordStore;
 use crate::grpc::NodeService;
+use crate::grpc::docker::DockerSocket;
 use crate::grpc::local::LocalSocket;
 use crate::grpc::registry::Registries;
 use crate::grpc::upgrade::UpgradeService;
@@ -142,6 +143,7 @@ struct Agent {
     token: String,
     node_info: NodeInfo,
     socket: LocalSocket,
+    docker_socket: Option<DockerSocket>,
     kubelet: TcpListener,
     pressure: pressure::Monitor,
     upgrader: Upgrader,
@@ -187,6 +189,8 @@ impl Agent {
         member: Member,
         shutdown: CancellationToken,
     ) -> Result<Self, ApiError> {
+        // Containers that the engine restarts may mount it.
+        let docker_socket = DockerSocket::bind(&config).await?;
         let kubelet = metrics::kubelet::listen(config.listen.ip()).await?;
         let mut node_info = NodeInfo {
             name,
@@ -330,6 +334,7 @@ impl Agent {
             token: config.join.map(|join| join.token).unwrap_or_default(),
             node_info,
             socket,
+            docker_socket,
             kubelet,
             pressure,
             upgrader,
@@ -496,10 +501,14 @@ impl Agent {
         };
         let routes = routes_of(service.clone());
         // Every caller on the socket has the rights of root.
-        let local_routes = routes_of(NodeService {
+        let local = NodeService {
             registries: service.registries.for_root(),
             ..service.clone()
-        });
+        };
+        if let Some(socket) = self.docker_socket {
+            tasks.spawn_until_cancelled(socket.serve(local.clone()));
+        }
+        let local_routes = routes_of(local);
         let scope = tasks.scope.clone();
         tasks.spawn(self.socket.serve(local_routes, scope.clone()));
         tasks.spawn(gantry_rpc::serve_with_options(
@@ -562,6 +571,7 @@ async fn engine(
         runtime: Arc::new(standalone.clone()),
         bridge: Arc::new(LocalBridge::new(network, forwarder)),
         store: RecordStore::open(&config.data_dir)?,
+        docker_socket: config.docker_socket_path(),
     };
     let shared = Arc::clone(shared);
     let env = Arc::new(System);

@@ -28,12 +28,13 @@ use crate::session::membership;
 const OWNER_FILE: &str = "owner.json";
 
 /// The entries of the run directory, without their extensions. Anything else there belongs to another program.
-const RUN_ENTRIES: [&str; 13] = [
+const RUN_ENTRIES: [&str; 14] = [
     "agent",
     "anchor",
     "build",
     "dns",
     "dns-local",
+    "docker",
     "frozen",
     "ingress",
     "ipc",

@@ -33,6 +33,8 @@ pub(crate) struct EngineContext {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) bridge: Arc<dyn Bridge>,
     pub(crate) store: RecordStore,
+    /// The node's Docker socket, which a container gets in place of `/var/run/docker.sock`.
+    pub(crate) docker_socket: Option<PathBuf>,
     pub(crate) env: Arc<dyn Env>,
     /// The node's name in the cluster.
     pub(crate) node: String,
@@ -90,6 +92,7 @@ pub(crate) struct EngineDrivers {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) bridge: Arc<dyn Bridge>,
     pub(crate) store: RecordStore,
+    pub(crate) docker_socket: Option<PathBuf>,
 }
 
 impl EngineContext {
@@ -105,6 +108,7 @@ impl EngineContext {
             runtime: drivers.runtime,
             bridge: drivers.bridge,
             store: drivers.store,
+            docker_socket: drivers.docker_socket,
             journal: Journal::new(node.clone(), Arc::clone(&env)),
             env,
             node,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use gantry_model::ApiError;
 use gantry_model::container::NetworkMode;
-use gantry_model::spec::{NamespaceMode, PortSpec};
+use gantry_model::spec::{Mount, MountKind, NamespaceMode, PortSpec};
 use gantry_runtime::{HostFile, LaunchOptions, NamespacePeers};
 use gantry_sys::path::Resolve;
 use tokio::sync::Mutex;
@@ -152,14 +152,20 @@ async fn content(
         slot: None,
         external: Vec::new(),
     };
-    let mounts = context
-        .shared
-        .drivers
-        .volumes
-        .ensure(&owner, &container.mounts, &image.config)
-        .await?;
+    let mounts = with_docker_socket(context, container.mounts.clone());
+    let mounts = context.shared.drivers.volumes.ensure(&owner, &mounts, &image.config).await?;
     report_volumes(context, record);
     Ok((image, mounts))
+}
+
+/// Replaces the source `/var/run/docker.sock` with the node's own socket, wherever that is.
+fn with_docker_socket(context: &EngineContext, mut mounts: Vec<Mount>) -> Vec<Mount> {
+    for mount in mounts.iter_mut().filter(|mount| mount.is_docker_socket()) {
+        if let (MountKind::Bind { source, .. }, Some(socket)) = (&mut mount.kind, &context.docker_socket) {
+            *source = socket.display().to_string();
+        }
+    }
+    mounts
 }
 
 /// Reports new volumes to the cluster, since a manifest may refer to them as external.

@@ -8,6 +8,7 @@ mod blobs;
 pub(crate) mod build;
 mod chunks;
 mod diagnostics;
+pub(crate) mod docker;
 mod engine;
 mod exec;
 mod image_users;

@@ -552,7 +552,8 @@ fn nodes(table: &mut Table) {
         InspectContainer PruneContainers WatchEvents ListVolumes CreateVolume InspectVolume RemoveVolume UndeleteVolume PruneVolumes \
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
         ListNetworks InspectNetwork CreateNetwork RemoveNetwork ImportImage ExportImage RemoveImage InspectRemoteImage CheckLogin \
-        InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec";
+        InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec \
+        DescribeEngine";
     table.add_empty(methods, CLUSTER_ADMINS);
     replica_access(table);
     table.service = "gantry.api.v1.Upgrade";

@@ -23,7 +23,7 @@ pub(super) fn docker_socket(source: &Path) -> Result<(), String> {
     let socket = source.ancestors().find(|path| path.ends_with("docker.sock"));
     match socket.filter(|socket| !socket.exists() || socket.is_dir()) {
         Some(socket) => Err(format!(
-            "this node has no Docker socket at {}: start the daemon that serves it",
+            "this node has no Docker socket at {}: start the agent with --docker-socket, or the daemon that serves this path",
             socket.display()
         )),
         None => Ok(()),

@@ -8,6 +8,7 @@ mod ensure_image;
 mod events;
 mod files;
 pub(super) mod images;
+mod info;
 mod networks;
 mod replicas;
 mod stats;
@@ -89,6 +90,11 @@ impl Engine for NodeService {
     type PushImageStream = ResponseStream<TransferProgress>;
     type ExportImageStream = ResponseStream<Chunk>;
     type BuildStream = ResponseStream<BuildOutput>;
+
+    async fn describe_engine(&self, request: Request<Empty>) -> Result<Response<api::EngineInfo>, Status> {
+        authorized(request)?;
+        Ok(Response::new(info::describe(self).await))
+    }
 
     async fn create_container(
         &self,

@@ -27,6 +27,9 @@ const SOCKET_VARIABLE: &str = "GANTRY_AGENT_SOCKET";
 /// The socket's name in the agent's runtime directory.
 pub const AGENT_SOCKET: &str = "agent.sock";
 
+/// The default name of the Docker socket in the agent's runtime directory.
+pub const DOCKER_SOCKET: &str = "docker.sock";
+
 /// A connection to a node's Engine API.
 pub struct Engine {
     channel: BearerChannel,
@@ -212,6 +215,7 @@ macro_rules! calls {
 }
 
 calls! {
+    describe_engine(Empty) -> api::EngineInfo;
     create_container(CreateContainerRequest) -> api::StandaloneContainer;
     start_container(ContainerRequest) -> api::StandaloneContainer;
     stop_container(StopContainerRequest) -> api::StandaloneContainer;

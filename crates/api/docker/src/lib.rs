@@ -29,5 +29,5 @@ mod volumes;
 mod workloads;
 
 pub use backend::{Backend, Scope};
-pub use router::handle;
+pub use router::{handle, refuse};
 pub use socket::serve;

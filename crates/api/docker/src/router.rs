@@ -3,6 +3,7 @@
 use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use gantry_model::ApiError;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use percent_encoding::percent_decode_str;
@@ -35,12 +36,19 @@ pub fn handle(backend: Backend, request: axum::extract::Request) -> BoxFuture<'s
     handling.map(finish).boxed()
 }
 
+/// Returns the response to a request that its host does not pass to [`handle`].
+#[must_use]
+pub fn refuse(error: ApiError) -> Response {
+    finish(Err(error.into()))
+}
+
 fn finish(result: Result<Response>) -> Response {
     let mut response = result.unwrap_or_else(IntoResponse::into_response);
     let version = HeaderValue::try_from(format!("1.{VERSION_MAX}")).expect("a number is ASCII");
     let headers = response.headers_mut();
     headers.insert("api-version", version);
     headers.insert("docker-experimental", HeaderValue::from_static("false"));
+    headers.insert("server", HeaderValue::from_static(concat!("Gantry/", env!("CARGO_PKG_VERSION"), " (linux)")));
     headers.insert("ostype", HeaderValue::from_static("linux"));
     response
 }

@@ -53,7 +53,7 @@ pub use limits::{
     CALL_TIMEOUT, CONNECT_TIMEOUT, CONNECTION_AGE_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LOG_WINDOW_BYTES,
     REPLY_BYTES_MAX, REQUEST_BYTES_MAX, WithLimits,
 };
-pub use local::{LocalAccess, LocalRoot, serve_local};
+pub use local::{LocalAccess, LocalRoot, call_as_root, serve_local};
 pub use pool::{Idempotency, ServerPool};
 pub use retry::RetryPolicy;
 pub use revocations::Revocations;

@@ -76,6 +76,15 @@ pub async fn serve_local(listener: UnixListener, access: LocalAccess, routes: Ro
     }
 }
 
+/// Returns a function that makes calls in this process, as root on the socket would. They do not pass the limiter.
+pub fn call_as_root(routes: Routes) -> impl Fn(Request<Body>) -> BoxFuture<'static, Response> + Send + Sync {
+    let router = routes.prepare().into_axum_router();
+    move |mut request| {
+        request.extensions_mut().insert(LocalRoot);
+        call(&router, request)
+    }
+}
+
 /// Returns the future that serves a connection until it ends or the limiter closes it.
 fn connection(
     stream: UnixStream,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use gantry_agent::{AGENT_PORT, AgentConfig, EvictionConfig, IngressConfig, Join};
 use gantry_cli_library::{Outcome, address};
-use gantry_client::AGENT_RUN_DIR;
+use gantry_client::{AGENT_RUN_DIR, DOCKER_SOCKET};
 use gantry_control_plane::SERVER_PORT;
 use gantry_model::limits::{NODE_REPLICAS_MAX, PIDS_DEFAULT, PIDS_UNLIMITED};
 use gantry_model::net::{Cidr, Ipv4Net};
@@ -38,6 +38,9 @@ pub struct AgentArgs {
     /// Node name [default: the hostname]
     #[arg(long)]
     name: Option<String>,
+    /// Group whose members may use the Docker socket, which gives them root access to this machine
+    #[arg(long, value_name = "NAME")]
+    docker_socket_group: Option<String>,
     #[command(flatten)]
     node: NodeArgs,
     #[command(flatten)]
@@ -66,6 +69,9 @@ pub struct NodeArgs {
     /// Address pool for standalone containers [default: a range that overlaps no existing route]
     #[arg(long, value_name = "NETWORK/PREFIX")]
     local_pool: Option<Ipv4Net>,
+    /// Serve the Docker Engine API at an absolute path, or with `true` or no value at docker.sock in the run directory
+    #[arg(long, value_name = "PATH", num_args = 0..=1, default_value = "false", default_missing_value = "true")]
+    docker_socket: SocketPath,
     /// Default user namespace mode: host, or auto for a separate unprivileged id range per container
     #[arg(long, value_name = "MODE", default_value = "host", value_parser = userns)]
     userns: UserNamespace,
@@ -125,6 +131,23 @@ impl std::str::FromStr for OptionalAddress {
     }
 }
 
+/// The path of the Docker socket, relative to the run directory; `None` if it is disabled.
+#[derive(Debug, Clone)]
+struct SocketPath(Option<PathBuf>);
+
+impl std::str::FromStr for SocketPath {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        match text {
+            "false" => Ok(Self(None)),
+            "true" => Ok(Self(Some(DOCKER_SOCKET.into()))),
+            _ if text.starts_with('/') => Ok(Self(Some(text.into()))),
+            _ => Err("expected an absolute path, true or false"),
+        }
+    }
+}
+
 fn label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_string(), value.to_string())),
@@ -159,6 +182,7 @@ impl NodeArgs {
             cgroup_parent: self.cgroup_parent,
             bridge: self.bridge,
             local_pool: self.local_pool,
+            docker_socket: self.docker_socket.0,
             userns: self.userns,
             default_pids_limit: self.default_pids_limit,
             reserve_cpu: self.reserve_cpu,
@@ -192,7 +216,9 @@ pub async fn run(args: AgentArgs) -> Outcome {
         .advertise
         .map(|advertise| address::with_port(&advertise, args.listen.port()));
     let fixed = (!args.listen.ip().is_unspecified()).then(|| args.listen.to_string());
+    let group = args.docker_socket_group.as_deref().map(daemon::find_group).transpose()?;
     let config = AgentConfig {
+        docker_socket_group: group.map(|group| group.gid.as_raw()),
         versions: gantry_rpc::supported_versions()?,
         remote_upgrade: args.upgrade.policy(),
         data_dir: args.data_dir,

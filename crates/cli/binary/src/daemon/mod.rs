@@ -15,6 +15,7 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Identity;
 use gantry_telemetry::TraceExporter;
 use gantry_upgrade::{RELEASE_KEYS_FILE, RemoteUpgrade};
+use nix::unistd::Group;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::layer::SubscriberExt;
@@ -97,6 +98,16 @@ pub fn check_not_dev(data_dir: &Path) -> Result<(), ApiError> {
     let object = format!("data directory {}", data_dir.display());
     Err(ApiError::conflict(object, "belongs to `gantry dev`")
         .hint("make it the first node of a cluster with `gantry cluster init`, or delete it with `gantry dev reset`"))
+}
+
+/// Looks up a group of this machine. Fails with `NotFound` if there is none.
+pub fn find_group(name: &str) -> Result<Group, ApiError> {
+    let object = format!("group {name}");
+    match Group::from_name(name) {
+        Ok(Some(group)) => Ok(group),
+        Ok(None) => Err(ApiError::not_found(object, "does not exist").hint(format!("create it with `groupadd --system {name}`"))),
+        Err(error) => Err(ApiError::internal(object, format!("failed to look it up: {error}"))),
+    }
 }
 
 /// Continues an upgrade for which the daemon has stopped, unless a signal has cancelled `shutdown` meanwhile.

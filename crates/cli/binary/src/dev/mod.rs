@@ -11,6 +11,7 @@ mod stop;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use gantry_agent::{AGENT_PORT, AgentConfig, Join};
@@ -18,7 +19,7 @@ use gantry_cli_library::{Outcome, output};
 use gantry_client::{AGENT_SOCKET, Client, Config};
 use gantry_control_plane::{SERVER_PORT, identity_dir};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs};
+use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::Identity;
 use nix::unistd::{Group, geteuid};
 use tokio::net::UnixStream;
@@ -108,15 +109,9 @@ pub async fn run(args: DevArgs) -> Outcome {
 }
 
 fn find_group(given: Option<&str>) -> Result<Option<Group>, ApiError> {
-    let name = given.unwrap_or(DEFAULT_GROUP);
-    let object = format!("group {name}");
-    match Group::from_name(name) {
-        Ok(None) if given.is_some() => {
-            Err(ApiError::not_found(object, "does not exist")
-                .hint(format!("create it with `groupadd --system {name}`")))
-        }
-        Ok(group) => Ok(group),
-        Err(error) => Err(ApiError::internal(object, format!("failed to look it up: {error}"))),
+    match daemon::find_group(given.unwrap_or(DEFAULT_GROUP)) {
+        Err(error) if error.code == ErrorCode::NotFound && given.is_none() => Ok(None),
+        found => found.map(Some),
     }
 }
 
@@ -151,17 +146,20 @@ async fn run_agent(args: &DevArgs, group: Option<&Group>, shutdown: &Cancellatio
     let socket_group = group.map(|group| group.gid.as_raw());
     dirs.share_context(socket_group)?;
     let listen = SocketAddr::new(args.address, AGENT_PORT);
+    let node = args.node.clone().into_config();
     let config = dirs.agent_config(AgentConfig {
         listen,
         advertise: listen.to_string(),
         join,
         runs_server: true,
         socket_group,
-        ..args.node.clone().into_config()
+        docker_socket_group: socket_group.filter(|_| node.docker_socket.is_some()),
+        ..node
     })?;
+    let docker_socket = config.docker_socket_path();
     tokio::select! {
         outcome = gantry_agent::run(config, shutdown.clone()) => outcome,
-        never = announce(&client, dirs, group) => match never {},
+        never = announce(&client, dirs, group, docker_socket) => match never {},
     }
 }
 
@@ -177,7 +175,7 @@ async fn join(client: &Client, dirs: &Dirs, address: SocketAddr) -> Result<Optio
 }
 
 /// Prints how to use the cluster once its node is ready.
-async fn announce(client: &Client, dirs: &Dirs, group: Option<&Group>) -> Infallible {
+async fn announce(client: &Client, dirs: &Dirs, group: Option<&Group>, docker_socket: Option<PathBuf>) -> Infallible {
     while UnixStream::connect(dirs.run_dir.join(AGENT_SOCKET)).await.is_err()
         || !client.status().await.is_ok_and(|status| status.nodes_ready > 0)
     {
@@ -199,8 +197,11 @@ async fn announce(client: &Client, dirs: &Dirs, group: Option<&Group>) -> Infall
             "Only root may use it, because there is no group {DEFAULT_GROUP}; `sudo groupadd --system {DEFAULT_GROUP}` creates it for the next start."
         ),
     };
+    let docker = docker_socket.map_or_else(String::new, |path| {
+        format!("The Docker API is at {}; `gantry docker-context` points the docker CLI there.\n", path.display())
+    });
     output::note(&format!(
-        "gantry is ready; use it from another terminal{context}.\n{users}\nCtrl-C stops it and its containers, and keeps the data."
+        "gantry is ready; use it from another terminal{context}.\n{users}\n{docker}Ctrl-C stops it and its containers, and keeps the data."
     ));
     std::future::pending().await
 }

@@ -26,6 +26,7 @@ mod console;
 mod console_session;
 mod context;
 mod current_call;
+mod docker;
 mod enrollment;
 mod grpc;
 mod http;

@@ -157,6 +157,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         (manifests(&context, kubernetes.clone(), &config), &config),
     );
     let console = crate::console::paths(&context, config.console, &api);
+    let docker = crate::docker::paths(&context, &api, config.data_dir.clone());
     let (scraped, discovery) = metrics::paths(&context, credentials.clone(), config.data_dir.clone());
     let for_pods = crate::http::paths(&context).merge(kubernetes).merge(scraped);
     let serving = task::spawn(gantry_rpc::serve_with_options(
@@ -166,6 +167,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
+            docker: Some(docker),
             tunnel_requests: None,
             accounts: Some(Box::new(ServerAccounts(context.clone()))),
             pods: Some(PodListener {

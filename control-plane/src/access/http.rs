@@ -1,4 +1,4 @@
-//! Admits the requests of the Kubernetes API, with the same steps as gRPC calls.
+//! Admits the requests of the Kubernetes and Docker APIs, with the same steps as gRPC calls.
 
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ impl Layer {
         let admitting = async {
             let (credential, identity) = self.identify(caller, headers, &mut auditor).await?;
             if identity.role == Some(Role::Agent) {
-                return Err(denied(&identity, "agents cannot use the Kubernetes API"));
+                return Err(denied(&identity, "agents cannot use the Kubernetes API or the Docker API"));
             }
             principal = Some(identity.principal);
             let (identity, grant) = self.authorize(&credential, &requirement, audit).await?;

@@ -46,6 +46,7 @@ use crate::context::{Context, Instruments};
 use crate::current_call::Call;
 use crate::lookup;
 use crate::recovery::lost_nodes;
+pub use body::guard_response;
 use grant::{Admission, Grant, OpenCall};
 pub use http::{HttpCall, Refusal, token_holder};
 use identity::Identity;

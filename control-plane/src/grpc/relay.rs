@@ -31,7 +31,7 @@ use crate::operations::{exec, image_transfer};
 
 /// Header that selects the node by name or ID. If it is absent, the server picks a node for calls that any node can
 /// serve.
-const NODE_HEADER: &str = "gantry-node";
+pub const NODE_HEADER: &str = "gantry-node";
 
 /// Calls that any node can serve, because their results are visible cluster-wide.
 const ANY_NODE: [&str; 3] = ["PullImage", "PushImage", "Build"];

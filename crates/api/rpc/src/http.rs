@@ -21,6 +21,11 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
 /// The prefix under which an agent's own port serves the paths of the kubelet, for the node proxy of servers.
 pub const KUBELET_PREFIX: &str = "/kubelet";
 
+/// The extension of every request on a connection whose certificate chain selects a node. Such a connection speaks only the Docker
+/// Engine API, whose paths overlap with others. The text is not verified.
+#[derive(Debug, Clone)]
+pub struct DockerNode(pub String);
+
 /// Adds the headers that keep a browser from running, embedding or storing a response, unless its handler has set them.
 pub fn add_security_headers(headers: &mut HeaderMap) {
     for (name, value) in SECURITY_HEADERS {

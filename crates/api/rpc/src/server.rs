@@ -40,6 +40,7 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::connection_table::{ConnectionTable, Slot};
+use crate::http::DockerNode;
 use crate::limiter::{Accounts, Connection, Executor, Limiter, Share, anonymous_account};
 use crate::limits::{
     CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HANDSHAKE_PERMIT_MAX,
@@ -68,6 +69,8 @@ pub struct ServeOptions {
     pub has_access_layer: bool,
     /// The plain HTTP paths; see [`crate::http`].
     pub paths: axum::Router,
+    /// Serves the requests that have a [`DockerNode`].
+    pub docker: Option<axum::Router>,
     /// Without them, every caller but a member or an admin is limited by its address.
     pub accounts: Option<Box<dyn Accounts>>,
     /// A second listener, under the same limits.
@@ -91,6 +94,7 @@ struct Shared {
     /// gRPC and the registry; `None` on the listener for pods.
     router: Option<axum::Router>,
     paths: axum::Router,
+    docker: Option<axum::Router>,
     /// Starts a graceful shutdown: no new calls, but running calls may finish.
     shutdown: CancellationToken,
     /// Aborts all remaining calls.
@@ -154,12 +158,14 @@ impl Shared {
     /// Passes a request to its router, unless the caller is rejected.
     fn route(&self, caller: &Caller, request: Request<Body>) -> BoxFuture<'static, Response> {
         let revocations = self.credentials.revocations();
-        let (router, rejection) = match self.router.as_ref().filter(|_| !crate::http::is_plain(&request)) {
+        let docker = request.extensions().get::<DockerNode>().and(self.docker.as_ref());
+        let api = self.router.as_ref().filter(|_| !crate::http::is_plain(&request));
+        let (router, rejection) = match api.filter(|_| docker.is_none()) {
             Some(router) => (
                 router,
                 caller.rejection(request.uri().path(), revocations, self.has_access_layer),
             ),
-            None => (&self.paths, caller.plain_rejection(revocations)),
+            None => (docker.unwrap_or(&self.paths), caller.plain_rejection(revocations)),
         };
         match rejection {
             Some(rejection) => std::future::ready(rejection).boxed(),
@@ -216,6 +222,7 @@ pub async fn serve_with_options(
         credentials,
         router: Some(routes.prepare().into_axum_router()),
         paths: options.paths,
+        docker: options.docker,
         shutdown,
         abort: CancellationToken::new(),
     };
@@ -226,6 +233,7 @@ pub async fn serve_with_options(
         };
         let for_pods = Shared {
             router: None,
+            docker: None,
             paths,
             agent_runtime: None,
             ..shared.clone()
@@ -429,6 +437,12 @@ fn caller(stream: &TlsStream<Transport>, remote: SocketAddr, share: Share) -> Op
     })
 }
 
+/// Returns the node that a certificate after the caller's own selects.
+fn docker_node(stream: &TlsStream<Transport>) -> Option<DockerNode> {
+    let (_, others) = stream.get_ref().1.peer_certificates()?.split_first()?;
+    gantry_pki::selected_node(others.last()?).map(DockerNode)
+}
+
 /// Returns the maximum age of a connection, which never outlives its certificate.
 fn age_max(caller: &Caller) -> Duration {
     let valid_for = caller
@@ -487,8 +501,12 @@ async fn serve_connection(
         stream.get_mut().1.set_buffer_limit(Some(SMALL_TLS_BUFFER_BYTES));
         builder_http1.max_buf_size(SMALL_BUFFER_BYTES);
     }
+    let docker_node = shared.docker.as_ref().and_then(|_| docker_node(&stream));
     let stream = TokioIo::new(PacedStream::new(stream, established.clone()));
-    let service = service_fn(move |request: Request<Incoming>| {
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        if let Some(node) = &docker_node {
+            request.extensions_mut().insert(node.clone());
+        }
         let route = |request| shared.route(&caller, request);
         let response = shared
             .limiter

@@ -7,7 +7,7 @@ use hyper::Method;
 use hyper::http::request::Parts;
 
 use super::Class;
-use crate::http::{is_grpc, is_registry, split_proxy_path};
+use crate::http::{DockerNode, is_grpc, is_registry, split_proxy_path};
 use crate::limits::{
     DOCUMENT_BYTES_MAX, MANIFEST_BYTES_MAX, RELAY_BYTES, REQUEST_BYTES, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT,
     SMALL_MESSAGE_BYTES_MAX,
@@ -78,6 +78,15 @@ impl Route {
             method: None,
             is_safe: head.method.is_safe(),
         };
+        if head.extensions.get::<DockerNode>().is_some() {
+            // Its handler reads nothing for a caller who is not root on the node.
+            return Self {
+                input: Input::Upload,
+                output: Output::Relayed,
+                response_timeout: None,
+                ..lowest
+            };
+        }
         if is_registry(path) {
             return lowest.registry(head);
         }

@@ -60,7 +60,10 @@ impl Host {
         let header = HeaderValue::from_str(node).map_err(|_| ApiError::invalid("node", "invalid name"))?;
         let needed = Requirement::new(verb::CREATE, resource::NODES_PROXY, gantry_auth::Scope::Cluster).targeting(node);
         let headers = HeaderMap::new();
-        let admitted = self.access.admit((&caller, &headers), method, needed, Audit::Read).await;
+        let admitted = self
+            .access
+            .admit((&caller, &headers), method, needed, Audit::Read)
+            .await;
         let admitted = admitted.map_err(explain)?;
         // The listener cannot close a hijacked connection when its certificate is revoked.
         let lost = admitted.until_denied().map(|error| from_error(&error)).boxed().shared();
@@ -70,7 +73,9 @@ impl Host {
             request.extensions_mut().insert(caller.clone());
             request.headers_mut().insert(NODE_HEADER, header.clone());
             let lost = lost.clone();
-            let guard = move |Ok(response): Result<Response, std::convert::Infallible>| response.map(|body| guard_response(body, lost));
+            let guard = move |Ok(response): Result<Response, std::convert::Infallible>| {
+                response.map(|body| guard_response(body, lost))
+            };
             api.clone().oneshot(request).map(guard).boxed()
         });
         Ok(backend.with_builds(&name, &self.spool_dir))
@@ -82,7 +87,8 @@ fn explain(refusal: Refusal) -> ApiError {
         Refusal::Unauthenticated(error) | Refusal::Other(error) => error,
         Refusal::Forbidden(user, _) => {
             let reason = "permission denied: the Docker API of a node requires `create nodes/proxy` in the cluster";
-            ApiError::denied(format!("user {user}"), reason).hint("it amounts to root on the node; the role cluster-admin has it")
+            ApiError::denied(format!("user {user}"), reason)
+                .hint("it amounts to root on the node; the role cluster-admin has it")
         }
     }
 }

@@ -153,7 +153,12 @@ async fn content(
         external: Vec::new(),
     };
     let mounts = with_docker_socket(context, container.mounts.clone());
-    let mounts = context.shared.drivers.volumes.ensure(&owner, &mounts, &image.config).await?;
+    let mounts = context
+        .shared
+        .drivers
+        .volumes
+        .ensure(&owner, &mounts, &image.config)
+        .await?;
     report_volumes(context, record);
     Ok((image, mounts))
 }

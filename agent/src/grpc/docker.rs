@@ -56,7 +56,10 @@ impl DockerSocket {
             };
             // No client can connect before `listen`, whatever the umask was.
             chown(&path, None, group)?;
-            fs::set_permissions(&path, Permissions::from_mode(if group.is_some() { 0o660 } else { 0o600 }))?;
+            fs::set_permissions(
+                &path,
+                Permissions::from_mode(if group.is_some() { 0o660 } else { 0o600 }),
+            )?;
             if let Some(group) = group.filter(|_| path.starts_with(&config.run_dir)) {
                 admit(&config.run_dir, group)?;
             }
@@ -88,17 +91,21 @@ impl Drop for SocketFile {
 /// Removes the socket of a daemon that has exited.
 async fn remove_stale(path: &Path) -> Result<(), ApiError> {
     let taken = |reason: &str| {
-        ApiError::conflict(object(path), reason)
-            .hint("stop Docker with `systemctl disable --now docker.socket docker`, or give --docker-socket another path")
+        ApiError::conflict(object(path), reason).hint(
+            "stop Docker with `systemctl disable --now docker.socket docker`, or give --docker-socket another path",
+        )
     };
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(failed(path, &error)),
         Ok(metadata) if !metadata.file_type().is_socket() => {
-            Err(ApiError::conflict(object(path), "exists, and is not a socket").hint("remove it, or give --docker-socket another path"))
+            Err(ApiError::conflict(object(path), "exists, and is not a socket")
+                .hint("remove it, or give --docker-socket another path"))
         }
         Ok(_) => match UnixStream::connect(path).await {
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path).map_err(|error| failed(path, &error)),
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                fs::remove_file(path).map_err(|error| failed(path, &error))
+            }
             Ok(_) | Err(_) => Err(taken("is in use by another daemon")),
         },
     }
@@ -106,7 +113,8 @@ async fn remove_stale(path: &Path) -> Result<(), ApiError> {
 
 /// Lets a group into the run directory. Its members can become root through the socket anyway.
 fn admit(dir: &Path, group: u32) -> io::Result<()> {
-    let admits = |metadata: &Metadata| metadata.mode() & 0o001 != 0 || (metadata.gid() == group && metadata.mode() & 0o010 != 0);
+    let admits =
+        |metadata: &Metadata| metadata.mode() & 0o001 != 0 || (metadata.gid() == group && metadata.mode() & 0o010 != 0);
     if admits(&fs::metadata(dir)?) {
         return Ok(());
     }

@@ -58,7 +58,10 @@ impl Layer {
         let admitting = async {
             let (credential, identity) = self.identify(caller, headers, &mut auditor).await?;
             if identity.role == Some(Role::Agent) {
-                return Err(denied(&identity, "agents cannot use the Kubernetes API or the Docker API"));
+                return Err(denied(
+                    &identity,
+                    "agents cannot use the Kubernetes API or the Docker API",
+                ));
             }
             principal = Some(identity.principal);
             let (identity, grant) = self.authorize(&credential, &requirement, audit).await?;

@@ -255,9 +255,9 @@ fn relayed(name: &str) -> Method {
         "ResizeTerminal" => stream(by_request(replicas::resize_terminal), Audit::Read),
         "TopContainer" => stream(by_request(replicas::top), Audit::Read),
         "StatsContainers" => stream(by_request(replicas::stats), Audit::Read),
-        "DescribeEngine" | "WaitContainer" | "ListContainers" | "WatchEvents" | "ListVolumes" | "InspectVolume" | "ListImages"
-        | "ListNetworks" | "InspectNetwork" | "InspectImage" | "ImageHistory" | "DiskUsage" | "IngressReport"
-        | "Logs" => stream(proxy, Audit::Read),
+        "DescribeEngine" | "WaitContainer" | "ListContainers" | "WatchEvents" | "ListVolumes" | "InspectVolume"
+        | "ListImages" | "ListNetworks" | "InspectNetwork" | "InspectImage" | "ImageHistory" | "DiskUsage"
+        | "IngressReport" | "Logs" => stream(proxy, Audit::Read),
         _ => stream(proxy, Audit::Before),
     }
 }

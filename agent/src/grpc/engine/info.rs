@@ -28,7 +28,10 @@ pub(super) async fn describe(service: &NodeService) -> EngineInfo {
         match record.lifecycle.state.status {
             ContainerStatus::Running => info.running += 1,
             ContainerStatus::Paused => info.paused += 1,
-            ContainerStatus::Created | ContainerStatus::Restarting | ContainerStatus::Exited | ContainerStatus::Removing => info.stopped += 1,
+            ContainerStatus::Created
+            | ContainerStatus::Restarting
+            | ContainerStatus::Exited
+            | ContainerStatus::Removing => info.stopped += 1,
         }
     }
     let store = Arc::clone(service.images.store());

@@ -1,5 +1,6 @@
 //! The client context: a directory with an identity and the server addresses of a cluster.
 
+pub mod docker;
 pub mod named;
 
 use std::fs;
@@ -116,7 +117,8 @@ impl Context {
     /// Fails on a filesystem error.
     pub(crate) fn save_in(&self, dir: &Path, identity: &Identity) -> Result<(), ApiError> {
         identity.save(dir)?;
-        self.save_servers(dir)
+        self.save_servers(dir)?;
+        docker::refresh(dir, identity)
     }
 
     /// Saves the cluster's current servers, so that clients can fail over when the first is gone. Does nothing if
@@ -198,15 +200,19 @@ impl Config {
         Ok(Identity::load(&dir)?.ca_pem)
     }
 
+    /// Returns whether a bearer token takes precedence over the context's identity.
+    pub fn has_token(&self) -> bool {
+        matches!(access_token(), Ok(Some(_)))
+    }
+
     /// Returns whether there is a bearer token or an identity.
     pub fn has_credentials(&self) -> bool {
-        matches!(access_token(), Ok(Some(_))) || Identity::exists(&self.read_dir_path())
+        self.has_token() || Identity::exists(&self.read_dir_path())
     }
 
     /// Returns whether the credentials are those of a user, whose roles limit what they allow.
     pub fn is_user(&self) -> bool {
-        matches!(access_token(), Ok(Some(_)))
-            || Identity::load(&self.read_dir_path()).is_ok_and(|identity| identity.role == Role::User)
+        self.has_token() || Identity::load(&self.read_dir_path()).is_ok_and(|identity| identity.role == Role::User)
     }
 
     /// Returns the directory of the selected context, or else the first default directory that has an identity.

@@ -31,6 +31,6 @@ pub use client::{
     Client, EventWatch, KubernetesRequest, KubernetesResponse, Listed, ProjectDirectory, Query, Update, Watch,
     diagnose, next_message, reply_of, stream_error,
 };
-pub use context::{AGENT_RUN_DIR, Config, Context, SHARED_CONTEXT, named};
-pub use engine::{AGENT_SOCKET, Engine};
+pub use context::{AGENT_RUN_DIR, Config, Context, SHARED_CONTEXT, docker, named};
+pub use engine::{AGENT_SOCKET, DOCKER_SOCKET, Engine};
 pub use error::file_error;

@@ -48,7 +48,10 @@ fn finish(result: Result<Response>) -> Response {
     let headers = response.headers_mut();
     headers.insert("api-version", version);
     headers.insert("docker-experimental", HeaderValue::from_static("false"));
-    headers.insert("server", HeaderValue::from_static(concat!("Gantry/", env!("CARGO_PKG_VERSION"), " (linux)")));
+    headers.insert(
+        "server",
+        HeaderValue::from_static(concat!("Gantry/", env!("CARGO_PKG_VERSION"), " (linux)")),
+    );
     headers.insert("ostype", HeaderValue::from_static("linux"));
     response
 }

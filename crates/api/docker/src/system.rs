@@ -76,7 +76,15 @@ async fn info(request: Request) -> Result<Response> {
 /// Returns the fields of `/info` that are the same on every node.
 fn features() -> impl Iterator<Item = (&'static str, Value)> {
     let enabled = [
-        "MemoryLimit", "SwapLimit", "CpuCfsPeriod", "CpuCfsQuota", "CPUShares", "CPUSet", "PidsLimit", "IPv4Forwarding", "LiveRestoreEnabled",
+        "MemoryLimit",
+        "SwapLimit",
+        "CpuCfsPeriod",
+        "CpuCfsQuota",
+        "CPUShares",
+        "CPUSet",
+        "PidsLimit",
+        "IPv4Forwarding",
+        "LiveRestoreEnabled",
     ];
     let plugins = json!({
         "Volume": ["local"], "Network": ["bridge", "host", "null", "overlay"], "Authorization": null,
@@ -95,7 +103,10 @@ fn features() -> impl Iterator<Item = (&'static str, Value)> {
         ("Runtimes", json!({"runc": {"path": "gantry"}})),
         ("SecurityOptions", json!(["name=seccomp,profile=builtin"])),
         ("IndexServerAddress", json!("https://index.docker.io/v1/")),
-        ("RegistryConfig", json!({"IndexConfigs": {"docker.io": hub}, "InsecureRegistryCIDRs": [], "Mirrors": []})),
+        (
+            "RegistryConfig",
+            json!({"IndexConfigs": {"docker.io": hub}, "InsecureRegistryCIDRs": [], "Mirrors": []}),
+        ),
         ("Labels", json!([])),
         ("Warnings", Value::Null),
     ];
@@ -152,7 +163,10 @@ mod tests {
         assert_eq!(version.api_version.as_deref(), Some("1.45"));
         assert_eq!(version.version.as_deref(), Some("26.1.5+gantry.0.1.0"));
         let info: SystemInfo = serde_json::from_value(api.send("GET /v1.24/info", "").await.1).unwrap();
-        assert_eq!((info.containers, info.architecture.as_deref()), (Some(3), Some("aarch64")));
+        assert_eq!(
+            (info.containers, info.architecture.as_deref()),
+            (Some(3), Some("aarch64"))
+        );
     }
 
     #[tokio::test]

@@ -19,7 +19,10 @@ const GROUPS: [(&str, &str); 7] = [
         "Cluster Commands",
         "agent cluster console dev doctor events node notify server",
     ),
-    ("Access Commands", "audit auth kubeconfig login logout role user"),
+    (
+        "Access Commands",
+        "audit auth docker-context kubeconfig login logout role user",
+    ),
     (
         "Container Commands",
         "attach commit cp create diff export inspect kill pause port rename restart rm start stats stop top unpause update wait",

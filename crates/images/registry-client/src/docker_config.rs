@@ -151,6 +151,16 @@ impl DockerConfig {
         Ok(existed)
     }
 
+    /// Makes a context the current one of the docker CLI.
+    ///
+    /// # Errors
+    /// Fails if the file is invalid or cannot be written.
+    pub fn use_context(&self, name: &str) -> Result<(), ApiError> {
+        let mut document = self.read()?;
+        document.insert("currentContext".to_string(), name.into());
+        self.write(&document)
+    }
+
     fn read(&self) -> Result<Map<String, Value>, ApiError> {
         let bytes = match fs::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Map::new()),

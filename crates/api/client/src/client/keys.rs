@@ -30,9 +30,14 @@ impl Client {
 
 /// Leaves the identity of a server or an agent to its daemon, which would not use the result.
 pub(super) async fn sync_context(credentials: &Credentials, dir: &Path, pool: &ServerPool) -> Result<(), ApiError> {
-    let role = credentials.identity().role;
-    match role {
+    let before = credentials.identity();
+    let synced = match before.role {
         Role::Admin | Role::User => renewal::sync_trust(credentials, dir, pool).await,
         Role::Server | Role::Agent => Ok(()),
+    };
+    let after = credentials.identity();
+    if after != before {
+        context::docker::refresh(dir, &after)?;
     }
+    synced
 }

@@ -149,7 +149,11 @@ impl Client {
         }))
     }
 
-    async fn reachable_server(&self) -> Result<String, ApiError> {
+    /// Returns the address of the first server that responds, for a client that cannot fail over.
+    ///
+    /// # Errors
+    /// Fails if none does.
+    pub async fn reachable_server(&self) -> Result<String, ApiError> {
         let addresses = self.pool.addresses();
         for address in addresses.iter() {
             let probe = self.exchange(self.pool.channel(address), KubernetesRequest::Get("/version"));

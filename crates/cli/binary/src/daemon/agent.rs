@@ -216,7 +216,11 @@ pub async fn run(args: AgentArgs) -> Outcome {
         .advertise
         .map(|advertise| address::with_port(&advertise, args.listen.port()));
     let fixed = (!args.listen.ip().is_unspecified()).then(|| args.listen.to_string());
-    let group = args.docker_socket_group.as_deref().map(daemon::find_group).transpose()?;
+    let group = args
+        .docker_socket_group
+        .as_deref()
+        .map(daemon::find_group)
+        .transpose()?;
     let config = AgentConfig {
         docker_socket_group: group.map(|group| group.gid.as_raw()),
         versions: gantry_rpc::supported_versions()?,

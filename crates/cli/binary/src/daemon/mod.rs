@@ -105,7 +105,10 @@ pub fn find_group(name: &str) -> Result<Group, ApiError> {
     let object = format!("group {name}");
     match Group::from_name(name) {
         Ok(Some(group)) => Ok(group),
-        Ok(None) => Err(ApiError::not_found(object, "does not exist").hint(format!("create it with `groupadd --system {name}`"))),
+        Ok(None) => {
+            Err(ApiError::not_found(object, "does not exist")
+                .hint(format!("create it with `groupadd --system {name}`")))
+        }
         Err(error) => Err(ApiError::internal(object, format!("failed to look it up: {error}"))),
     }
 }

@@ -198,7 +198,10 @@ async fn announce(client: &Client, dirs: &Dirs, group: Option<&Group>, docker_so
         ),
     };
     let docker = docker_socket.map_or_else(String::new, |path| {
-        format!("The Docker API is at {}; `gantry docker-context` points the docker CLI there.\n", path.display())
+        format!(
+            "The Docker API is at {}; `gantry docker-context` points the docker CLI there.\n",
+            path.display()
+        )
     });
     output::note(&format!(
         "gantry is ready; use it from another terminal{context}.\n{users}\n{docker}Ctrl-C stops it and its containers, and keeps the data."

@@ -12,6 +12,7 @@ pub mod container;
 pub mod context;
 pub mod cron;
 pub mod data;
+pub mod docker_context;
 pub mod doctor;
 pub mod events;
 mod exec;
@@ -80,6 +81,8 @@ pub enum Command {
     Context(context::Command),
     /// Print a kubeconfig with your credentials, for kubectl and Helm
     Kubeconfig,
+    /// Point the docker CLI at this machine, or at any node with your credentials
+    DockerContext(docker_context::DockerContextArgs),
     /// Validate a Compose file or Kubernetes manifests offline
     Check(check::CheckArgs),
     /// Create or update resources from a Compose file or Kubernetes manifests
@@ -259,6 +262,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Context(command) => context::run(global, &command).await,
         Command::Console(args) => console::run(global, args).await,
         Command::Kubeconfig => kubeconfig::run(global).await,
+        Command::DockerContext(args) => docker_context::run(global, &args).await,
         Command::Check(args) => check::run(global, &args),
         Command::Apply(args) => apply::apply(global, &args).await,
         Command::Plan(args) => plan::run(global, &args).await,

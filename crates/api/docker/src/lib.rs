@@ -12,10 +12,11 @@ pub mod detach_keys;
 mod endpoint;
 mod error;
 mod hijack;
-mod images;
+pub mod images;
 mod json;
 mod networks;
 mod query;
+mod registry_auth;
 mod request;
 mod response;
 mod router;
@@ -25,6 +26,7 @@ mod streams;
 mod system;
 #[cfg(test)]
 mod testing;
+mod time;
 mod volumes;
 mod workloads;
 

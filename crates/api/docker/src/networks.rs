@@ -1,5 +1,411 @@
-//! Networks.
+//! Networks. Those that a client creates are local to the node, and only those can be removed.
 
+use std::collections::BTreeMap;
+
+use axum::response::Response;
+use gantry_env::{Env, System};
+use gantry_model::container::{BRIDGE, network_id};
+use gantry_model::{ReplicaId, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::api::engine_network::Kind;
+use gantry_proto::api::{
+    ConnectNetworkRequest, DisconnectNetworkRequest, Empty, EngineNetwork, NetworkEndpoint, NetworkRequest,
+};
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use crate::backend::Scope;
 use crate::endpoint::Endpoint;
+use crate::error::{Error, Result};
+use crate::request::Request;
+use crate::{response, scoped, time};
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[];
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::both("GET /networks", |request| Box::pin(list(request))),
+    Endpoint::both("GET /networks/{id}", |request| Box::pin(inspect(request))),
+    Endpoint::node("POST /networks/create", |request| Box::pin(create(request))),
+    Endpoint::node("DELETE /networks/{id}", |request| Box::pin(remove(request))),
+    Endpoint::node("POST /networks/{id}/connect", |request| Box::pin(connect(request))),
+    Endpoint::node("POST /networks/{id}/disconnect", |request| Box::pin(disconnect(request))),
+    Endpoint::node("POST /networks/prune", |request| Box::pin(prune(request))),
+];
+
+/// The driver options that restrict traffic, each with the values that restrict nothing. Ignoring another value would expose containers.
+const RESTRICTIONS: [(&str, &[&str]); 3] = [
+    ("com.docker.network.bridge.enable_icc", &["true", "1"]),
+    ("com.docker.network.bridge.enable_ip_masquerade", &["true", "1"]),
+    ("com.docker.network.bridge.host_binding_ipv4", &["0.0.0.0"]),
+];
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct CreateBody {
+    name: String,
+    driver: String,
+    scope: String,
+    internal: bool,
+    attachable: bool,
+    ingress: bool,
+    config_only: bool,
+    config_from: BTreeMap<String, String>,
+    #[serde(rename = "EnableIPv6")]
+    enable_ipv6: bool,
+    #[serde(rename = "IPAM")]
+    ipam: Ipam,
+    options: BTreeMap<String, String>,
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Ipam {
+    driver: String,
+    options: Option<BTreeMap<String, String>>,
+    config: Vec<Pool>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Pool {
+    subnet: String,
+    #[serde(rename = "IPRange", skip_serializing_if = "String::is_empty")]
+    ip_range: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    gateway: String,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    auxiliary_addresses: BTreeMap<String, String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct MemberBody {
+    container: String,
+    force: bool,
+    endpoint_config: EndpointConfig,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct EndpointConfig {
+    aliases: Vec<String>,
+    links: Vec<String>,
+    #[serde(rename = "IPAMConfig")]
+    ipam_config: EndpointAddresses,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EndpointAddresses {
+    #[serde(rename = "IPv4Address")]
+    ipv4: String,
+    #[serde(rename = "IPv6Address")]
+    ipv6: String,
+}
+
+/// Returns the networks of the node, or those that the replicas of the namespace are on.
+async fn all(request: &Request) -> Result<Vec<EngineNetwork>> {
+    if request.backend.scope == Scope::Node {
+        return Ok(request.engine().list_networks(Empty {}).await?.into_inner().items);
+    }
+    let mut networks: BTreeMap<String, EngineNetwork> = BTreeMap::new();
+    for container in scoped::containers(&request.backend).await? {
+        for joined in container.spec.network.memberships() {
+            let network = networks.entry(joined.network.clone()).or_insert_with(|| EngineNetwork {
+                name: joined.network.clone(),
+                kind: Kind::Cluster.into(),
+                ..EngineNetwork::default()
+            });
+            let endpoint = container.addresses.get(&joined.network).map(|address| NetworkEndpoint {
+                container_id: container.id.to_string(),
+                container_name: container.name.clone(),
+                address: address.to_string(),
+            });
+            network.endpoints.extend(endpoint);
+        }
+    }
+    Ok(networks.into_values().collect())
+}
+
+fn not_found(name: &str) -> Error {
+    Error::new(StatusCode::NOT_FOUND, format!("network {name} not found"))
+}
+
+/// Finds the network of the request's path by name, ID or ID prefix.
+async fn find(request: &Request) -> Result<EngineNetwork> {
+    let name = &request.name;
+    if request.backend.scope == Scope::Node {
+        let network = name.clone();
+        return match request.engine().inspect_network(NetworkRequest { network }).await.map_err(Error::from) {
+            Err(error) if error.status == StatusCode::NOT_FOUND => Err(not_found(name)),
+            found => Ok(found?.into_inner()),
+        };
+    }
+    let networks = all(request).await?;
+    let by_id = || networks.iter().find(|network| network_id(&network.name).starts_with(name));
+    let found = networks.iter().find(|network| network.name == *name).or_else(by_id);
+    found.cloned().ok_or_else(|| not_found(name))
+}
+
+fn driver(network: &EngineNetwork) -> &'static str {
+    match (network.kind(), network.name.as_str()) {
+        (Kind::Cluster, _) => "overlay",
+        (Kind::Predefined, "host") => "host",
+        (Kind::Predefined, "none") => "null",
+        _ => BRIDGE,
+    }
+}
+
+fn scope(network: &EngineNetwork) -> &'static str {
+    if network.kind() == Kind::Cluster { "swarm" } else { "local" }
+}
+
+/// Returns a network as in a list, which has no containers.
+fn render(network: &EngineNetwork) -> Result<Value> {
+    let requested = Value::from_proto(network.docker.clone())?;
+    let mut ipam = json!({"Driver": "default", "Options": requested["IPAM"]["Options"], "Config": null});
+    if requested["IPAM"]["Config"][0].is_object() {
+        ipam["Config"] = requested["IPAM"]["Config"].clone();
+    } else if !network.static_subnets.is_empty() {
+        ipam["Config"] = network.static_subnets.iter().map(|subnet| json!({"Subnet": subnet})).collect();
+    } else if !network.subnet.is_empty() {
+        ipam["Config"] = json!([{"Subnet": network.subnet, "Gateway": network.gateway}]);
+    }
+    Ok(json!({
+        "Name": network.name,
+        "Id": network_id(&network.name),
+        "Created": time::rfc3339(Timestamp(network.created_at_ms)),
+        "Scope": scope(network),
+        "Driver": driver(network),
+        "EnableIPv6": false,
+        "IPAM": ipam,
+        "Internal": network.internal,
+        "Attachable": requested["Attachable"].as_bool().unwrap_or(network.kind() == Kind::Cluster),
+        "Ingress": false,
+        "ConfigFrom": {"Network": ""},
+        "ConfigOnly": false,
+        "Containers": {},
+        "Options": requested["Options"].as_object().cloned().unwrap_or_default(),
+        "Labels": network.labels,
+    }))
+}
+
+fn is_dangling(network: &EngineNetwork) -> bool {
+    network.kind() == Kind::Local && network.endpoints.is_empty()
+}
+
+async fn list(request: Request) -> Result<Response> {
+    let filters = request.query.filters(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
+    let dangling = filters.flag("dangling")?;
+    if let Some(kind) = filters.get("type").iter().find(|kind| !["builtin", "custom"].contains(&kind.as_str())) {
+        return Err(Error::invalid(format!("invalid filter 'type={kind}'")));
+    }
+    let mut networks = all(&request).await?;
+    networks.retain(|network| {
+        dangling.is_none_or(|dangling| dangling == is_dangling(network))
+            && filters.allows("driver", |wanted| wanted == driver(network))
+            && filters.allows("scope", |wanted| wanted == scope(network))
+            && filters.allows("type", |kind| (kind == "builtin") == (network.kind() == Kind::Predefined))
+            && filters.allows_pattern("id", &network_id(&network.name))
+            && filters.allows_pattern("name", &network.name)
+            && filters.allows_labels(&network.labels)
+    });
+    Ok(response::json(&networks.iter().map(render).collect::<Result<Vec<_>>>()?))
+}
+
+async fn inspect(request: Request) -> Result<Response> {
+    let network = find(&request).await?;
+    if request.query.get("scope").is_some_and(|wanted| wanted != scope(&network)) {
+        return Err(not_found(&request.name));
+    }
+    let prefix = network.subnet.split_once('/').map_or("32", |(_, prefix)| prefix);
+    let mut members = Map::new();
+    for endpoint in &network.endpoints {
+        let id = ReplicaId::from_proto(endpoint.container_id.clone())?.to_hex();
+        let address = Some(&endpoint.address).filter(|address| !address.is_empty());
+        let member = json!({
+            "Name": endpoint.container_name,
+            "EndpointID": network_id(&format!("{}/{id}", network.name)),
+            "MacAddress": "",
+            "IPv4Address": address.map(|address| format!("{address}/{prefix}")).unwrap_or_default(),
+            "IPv6Address": "",
+        });
+        members.insert(id, member);
+    }
+    let mut rendered = render(&network)?;
+    rendered["Containers"] = members.into();
+    Ok(response::json(&rendered))
+}
+
+impl CreateBody {
+    /// Rejects what a local network cannot be, and returns warnings for the settings that have no effect.
+    fn check(&self) -> Result<Vec<String>> {
+        let refuse = |reason: &str| Err(Error::invalid(format!("network {}: {reason}", self.name)));
+        if self.driver == "overlay" || self.ingress || !["", "local"].contains(&self.scope.as_str()) {
+            return refuse("only networks of this node can be created here; for one that spans nodes, run `gantry network create`");
+        }
+        for (driver, known) in [(&self.driver, BRIDGE), (&self.ipam.driver, "default")] {
+            if !["", "default", known].contains(&driver.as_str()) {
+                return Err(Error::new(StatusCode::NOT_FOUND, format!("plugin \"{driver}\" not found: use the driver '{known}'")));
+            }
+        }
+        if self.config_only || self.config_from.values().any(|network| !network.is_empty()) {
+            return refuse("networks cannot share a configuration; repeat the settings");
+        }
+        let mut warnings = Vec::new();
+        for (option, value) in &self.options {
+            match RESTRICTIONS.iter().find(|(name, _)| name == option) {
+                Some((_, open)) if open.contains(&value.as_str()) => {}
+                Some(_) => return refuse(&format!("{option}={value} is not supported; use --internal, or publish ports on one address")),
+                None => warnings.push(format!("the option {option} is ignored")),
+            }
+        }
+        let mut subnets = self.ipam.config.iter().map(|pool| &pool.subnet);
+        if self.enable_ipv6 || subnets.clone().any(|subnet| subnet.contains(':')) {
+            warnings.push("containers get no IPv6 address".to_string());
+        }
+        if subnets.any(|subnet| subnet.contains('.')) {
+            warnings.push("the subnet holds only the addresses that containers request; their interfaces are in the node's subnet".to_string());
+        }
+        Ok(warnings)
+    }
+}
+
+async fn create(mut request: Request) -> Result<Response> {
+    let mut body: CreateBody = request.json().await?;
+    body.ipam.config.retain(|pool| !pool.subnet.is_empty());
+    let warnings = body.check()?;
+    let subnets = body.ipam.config.iter().map(|pool| pool.subnet.clone());
+    let network = EngineNetwork {
+        name: body.name.clone(),
+        internal: body.internal,
+        static_subnets: subnets.filter(|subnet| !subnet.contains(':')).collect(),
+        docker: json!({"IPAM": body.ipam, "Options": body.options, "Attachable": body.attachable}).to_proto(),
+        labels: body.labels,
+        ..EngineNetwork::default()
+    };
+    let name = body.name;
+    match request.engine().create_network(network).await.map_err(Error::from) {
+        Ok(_) => Ok(response::created(&json!({"Id": network_id(&name), "Warning": warnings.join("; ")}))),
+        Err(error) if error.status == StatusCode::CONFLICT => Err(Error::new(error.status, format!("network with name {name} already exists"))),
+        Err(error) => Err(error),
+    }
+}
+
+/// Docker responds with 403 where Gantry reports a conflict.
+fn forbidden(error: impl Into<Error>) -> Error {
+    let error: Error = error.into();
+    match error.status {
+        StatusCode::CONFLICT => Error::new(StatusCode::FORBIDDEN, error.message),
+        _ => error,
+    }
+}
+
+async fn remove(request: Request) -> Result<Response> {
+    let network = request.name.clone();
+    match request.engine().remove_network(NetworkRequest { network }).await.map_err(forbidden) {
+        Ok(_) => Ok(response::empty(StatusCode::NO_CONTENT)),
+        Err(error) if error.status == StatusCode::NOT_FOUND => Err(not_found(&request.name)),
+        Err(error) => Err(error),
+    }
+}
+
+async fn connect(mut request: Request) -> Result<Response> {
+    let body: MemberBody = request.json().await?;
+    let config = body.endpoint_config;
+    let network = find(&request).await?;
+    if driver(&network) == "host" || driver(&network) == "null" {
+        return Err(Error::invalid(format!("a container can get the network {} only when it is created", network.name)));
+    }
+    // The response cannot have warnings. Compose links containers under names that they have anyway.
+    let is_renamed = |link: &&String| link.split_once(':').is_some_and(|(target, alias)| !target.contains(alias));
+    if let Some(link) = config.links.iter().find(is_renamed) {
+        return Err(Error::invalid(format!("link {link}: give the other container an alias on the network instead")));
+    }
+    if !config.ipam_config.ipv6.is_empty() {
+        return Err(Error::invalid("containers get no IPv6 address; omit --ip6"));
+    }
+    let connection = ConnectNetworkRequest {
+        container: body.container.clone(),
+        network: network.name,
+        aliases: config.aliases,
+        static_address: Some(config.ipam_config.ipv4).filter(|address| !address.is_empty()),
+    };
+    let connected = request.engine().connect_network(connection).await.map_err(forbidden);
+    connected.map_err(Error::or_no_such("container", &body.container))?;
+    Ok(response::empty(StatusCode::OK))
+}
+
+async fn disconnect(mut request: Request) -> Result<Response> {
+    let body: MemberBody = request.json().await?;
+    // A stopped container may be on a network that has been removed.
+    let network = match find(&request).await {
+        Ok(network) => network.name,
+        Err(_) => request.name.clone(),
+    };
+    let disconnection = DisconnectNetworkRequest {
+        container: body.container,
+        network,
+        force: body.force,
+    };
+    request.engine().disconnect_network(disconnection).await.map_err(forbidden)?;
+    Ok(response::empty(StatusCode::OK))
+}
+
+async fn prune(request: Request) -> Result<Response> {
+    let filters = request.query.filters(&["label", "label!", "until"])?;
+    let until = time::earliest(filters.get("until"), System.now())?;
+    let mut deleted = Vec::new();
+    for network in all(&request).await? {
+        if is_dangling(&network) && network.created_at_ms < until.0 && filters.allows_labels(&network.labels) {
+            let removal = NetworkRequest {
+                network: network.name.clone(),
+            };
+            match request.engine().remove_network(removal).await.map_err(Error::from) {
+                Ok(_) => deleted.push(network.name),
+                // A container has joined, or another client was faster.
+                Err(error) if [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&error.status) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(response::json(&json!({"NetworksDeleted": Some(deleted).filter(|names| !names.is_empty())})))
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_proto::api::ListNetworksReply;
+
+    use super::*;
+    use crate::testing::FakeApi;
+
+    fn api() -> FakeApi {
+        let network = |(name, kind): (&str, Kind)| EngineNetwork {
+            name: name.to_string(),
+            kind: kind.into(),
+            endpoints: Vec::from_iter((name == "used").then(NetworkEndpoint::default)),
+            ..EngineNetwork::default()
+        };
+        let kinds = [("bridge", Kind::Predefined), ("used", Kind::Local), ("unused", Kind::Local), ("shared", Kind::Cluster)];
+        let items = kinds.map(network).to_vec();
+        FakeApi::default()
+            .on("ListNetworks", move |_: Empty| Ok(vec![ListNetworksReply { items: items.clone() }]))
+            .on("CreateNetwork", |network: EngineNetwork| Ok(vec![network]))
+            .on("RemoveNetwork", |_: NetworkRequest| Ok(vec![Empty {}]))
+    }
+
+    #[tokio::test]
+    async fn a_prune_removes_only_unused_local_networks() {
+        assert_eq!(api().send("POST /networks/prune", "").await, (200, json!({"NetworksDeleted": ["unused"]})));
+    }
+
+    #[tokio::test]
+    async fn a_restriction_is_never_ignored() {
+        for (option, value, status) in [("enable_icc", false, 400), ("enable_icc", true, 201), ("name", true, 201)] {
+            let body = format!(r#"{{"Name":"a","Options":{{"com.docker.network.bridge.{option}":"{value}"}}}}"#);
+            let (found, reply) = api().send("POST /networks/create", &body).await;
+            assert_eq!(found, status, "{reply}");
+            assert_eq!(reply["Warning"].as_str().is_some_and(|warning| !warning.is_empty()), option == "name");
+        }
+    }
+}

@@ -96,12 +96,29 @@ impl Filters {
         values.is_empty() || values.iter().any(|value| is_match(value))
     }
 
-    /// Returns whether the labels have every `KEY` and `KEY=VALUE` of the filter `label`.
+    /// Returns whether a filter is absent, or `text` equals or contains a match of one of its regular expressions.
+    pub(crate) fn allows_pattern(&self, name: &str, text: &str) -> bool {
+        self.allows(name, |pattern| pattern == text || regex_lite::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text)))
+    }
+
+    /// Returns whether the labels have every `KEY` and `KEY=VALUE` of the filter `label`, and none of `label!`.
     pub(crate) fn allows_labels(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.get("label").iter().all(|wanted| match wanted.split_once('=') {
+        let has = |wanted: &String| match wanted.split_once('=') {
             Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
             None => labels.contains_key(wanted),
-        })
+        };
+        self.get("label").iter().all(has) && !self.get("label!").iter().any(has)
+    }
+
+    /// Returns the value of a boolean filter. An invalid or contradictory one is a 400.
+    pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>> {
+        let values = self.get(name);
+        let all_are = |spellings: [&str; 3]| values.iter().all(|value| spellings.contains(&value.as_str()));
+        match (all_are(["true", "True", "1"]), all_are(["false", "False", "0"])) {
+            (true, true) => Ok(None),
+            (false, false) => Err(Error::invalid(format!("invalid filter '{name}={}'", values.join(",")))),
+            (value, _) => Ok(Some(value)),
+        }
     }
 
     /// Returns every value as `NAME=VALUE`, which is the form of the gRPC API.

@@ -9,7 +9,7 @@ use gantry_model::object::TagRecord;
 use gantry_model::{ApiError, ImageReference};
 use gantry_proto::Convert;
 use gantry_proto::api::{ImageRequest, ListReleasesRequest, RemoveImageRequest};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::args::Global;
 use crate::failure::Failure;
@@ -93,42 +93,11 @@ pub async fn fetch_details(global: &Global, node: Option<&str>, image: &str) -> 
         image: image.to_string(),
     };
     let reply = engine.inspect_image(request).await?;
-    // The details already use Docker's field names, except for this one from the image config.
     let json = Value::from_proto(reply.details)?;
-    let mut docker = json.clone();
-    docker["RootFS"]["Layers"] = json["RootFS"]["diff_ids"].clone();
-    fill(&mut docker, docker_defaults());
+    let docker = gantry_docker::images::with_defaults(json.clone());
     Ok(vec![InspectedObject {
         name: image.to_string(),
         json,
         docker,
     }])
-}
-
-/// Returns Docker's defaults for fields that an image does not set, so that templates can refer to them.
-fn docker_defaults() -> Value {
-    json!({
-        "Parent": "", "Comment": "", "Author": "", "Container": "", "DockerVersion": "", "Variant": "", "OsVersion": "",
-        "RepoTags": [], "RepoDigests": [], "Metadata": { "LastTagTime": "0001-01-01T00:00:00Z" },
-        "GraphDriver": { "Name": "overlay2", "Data": {} },
-        "Config": {
-            "Hostname": "", "Domainname": "", "User": "", "Tty": false, "OpenStdin": false, "StdinOnce": false,
-            "AttachStdin": false, "AttachStdout": false, "AttachStderr": false, "ArgsEscaped": false,
-            "ExposedPorts": {}, "Env": [], "Cmd": null, "Healthcheck": null, "Image": "", "Volumes": {}, "WorkingDir": "",
-            "Entrypoint": null, "OnBuild": [], "Labels": {}, "StopSignal": "", "Shell": [],
-        },
-    })
-}
-
-/// Fills in missing and null fields from `docker_defaults`.
-fn fill(known: &mut Value, docker_defaults: Value) {
-    match (known, docker_defaults) {
-        (Value::Object(known), Value::Object(docker_defaults)) => {
-            for (name, value) in docker_defaults {
-                fill(known.entry(name).or_insert(Value::Null), value);
-            }
-        }
-        (known @ Value::Null, docker_defaults) => *known = docker_defaults,
-        _ => {}
-    }
 }

@@ -1,0 +1,158 @@
+//! Pulls, pushes and logins. Clients parse the messages of a transfer, so they are worded as Docker's.
+
+use axum::response::Response;
+use futures::{StreamExt, future, stream};
+use gantry_model::ImageReference;
+use gantry_proto::api::{CheckLoginRequest, PullImageRequest, PushImageRequest, TransferProgress};
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+use super::names::{details, is_repository, with_tag};
+use crate::error::{Error, Result};
+use crate::registry_auth::{self, AuthConfig};
+use crate::request::Request;
+use crate::response;
+
+const AUTH_HEADER: &str = "x-registry-auth";
+
+/// Returns the message for the progress of a layer; `None` for any other step.
+fn layer_message(step: &TransferProgress, is_push: bool) -> Option<Value> {
+    let id = step.what.strip_prefix("sha256:")?.get(..12)?;
+    let status = match (step.phase.as_str(), is_push) {
+        ("waiting", _) => "Waiting",
+        ("downloading", _) => "Downloading",
+        ("verifying", _) => "Verifying Checksum",
+        ("extracting", _) => "Extracting",
+        ("uploading", _) => "Pushing",
+        ("mounted", _) => "Mounted from another repository",
+        ("exists", false) => "Already exists",
+        ("exists", true) => "Layer already exists",
+        ("done", false) => "Pull complete",
+        ("done", true) => "Pushed",
+        ("retrying", _) => return Some(json!({"status": format!("Retrying: {}", step.message), "progressDetail": {}, "id": id})),
+        _ => "Preparing",
+    };
+    let detail = match matches!(status, "Downloading" | "Pushing") {
+        true => json!({"current": step.current, "total": step.total}),
+        false => json!({}),
+    };
+    Some(json!({"status": status, "progressDetail": detail, "id": id}))
+}
+
+/// Returns the reference that a request names, and whether it stands for all tags.
+fn target(request: &Request, name: &str) -> Result<(ImageReference, bool)> {
+    let tag = request.query.get("tag");
+    Ok((with_tag(name, tag)?, tag.is_none() && is_repository(name)))
+}
+
+/// Words the refusal of a registry as Docker does. Registries do not reveal whether a private repository exists.
+fn pull_error(error: Error, reference: &ImageReference) -> Error {
+    let reason = match error.status {
+        StatusCode::FORBIDDEN => format!(
+            "pull access denied for {}, repository does not exist or may require 'docker login'",
+            reference.familiar_repository()
+        ),
+        StatusCode::NOT_FOUND => format!("manifest for {} not found", reference.familiar()),
+        _ => return Error::new(StatusCode::INTERNAL_SERVER_ERROR, error.message),
+    };
+    Error::new(StatusCode::NOT_FOUND, format!("{reason}: {}", error.message))
+}
+
+pub(super) async fn pull(request: Request) -> Result<Response> {
+    let (reference, all_tags) = target(&request, request.query.get("fromImage").unwrap_or_default())?;
+    let pull = PullImageRequest {
+        reference: reference.to_string(),
+        platform: request.query.get("platform").unwrap_or_default().to_string(),
+        registry_auth: registry_auth::from_header(request.header(AUTH_HEADER), &reference),
+        plain_http: false,
+        all_tags,
+    };
+    let backend = request.backend.clone();
+    let name = if all_tags { reference.familiar_repository() } else { reference.familiar() };
+    let before = details(&backend, &name).await.unwrap_or_default();
+    let steps = backend.engine().pull_image(pull).await?.into_inner();
+    // A failure before the first layer is the status of the response.
+    let mut steps = steps.skip_while(|step| future::ready(step.as_ref().is_ok_and(|step| step.what == "manifest"))).boxed();
+    let first = steps.next().await.transpose().map_err(|status| pull_error(status.into(), &reference))?;
+    let mut steps = stream::iter(first.map(Ok)).chain(steps);
+    Ok(response::json_lines(response::produce(move |sender| async move {
+        let id = reference.digest().map_or_else(|| reference.tag().unwrap_or_default().to_string(), |digest| digest.to_string());
+        sender.send(json!({"status": format!("Pulling from {}", reference.repository()), "id": id})).await;
+        while let Some(step) = steps.next().await.transpose()? {
+            if let Some(message) = layer_message(&step, false) {
+                sender.send(message).await;
+            }
+            let Some(result) = step.result else { continue };
+            let prefix = format!("{}@", reference.familiar_repository());
+            for image in &result.images {
+                let pulled = details(&backend, &image.digest).await?;
+                let mut names = pulled["RepoDigests"].as_array().into_iter().flatten();
+                let tagged = names.find_map(|name| name.as_str()?.strip_prefix(&prefix).map(str::to_string));
+                let digest = reference.digest().map(|digest| digest.to_string()).or(tagged);
+                sender.send(json!({"status": format!("Digest: {}", digest.as_ref().unwrap_or(&image.digest))})).await;
+            }
+            let is_current = result.images.iter().all(|image| before["Id"] == image.config_digest);
+            let outcome = if is_current { "Image is up to date" } else { "Downloaded newer image" };
+            sender.send(json!({"status": format!("Status: {outcome} for {name}")})).await;
+        }
+        Ok(())
+    })))
+}
+
+pub(super) async fn push(request: Request) -> Result<Response> {
+    let (reference, all_tags) = target(&request, &request.name)?;
+    let push = PushImageRequest {
+        reference: reference.to_string(),
+        registry_auth: registry_auth::from_header(request.header(AUTH_HEADER), &reference),
+        all_tags,
+        ..PushImageRequest::default()
+    };
+    let mut steps = request.engine().push_image(push).await?.into_inner();
+    Ok(response::json_lines(response::produce(move |sender| async move {
+        sender.send(json!({"status": format!("The push refers to repository [{}]", reference.name())})).await;
+        while let Some(step) = steps.message().await? {
+            if let Some(message) = layer_message(&step, true) {
+                sender.send(message).await;
+            }
+            for image in step.result.into_iter().flat_map(|result| result.images) {
+                let name = image.references.first().and_then(|name| name.parse::<ImageReference>().ok());
+                let tag = name.as_ref().and_then(ImageReference::tag).unwrap_or_default();
+                let size = image.manifest.map_or(0, |manifest| manifest.size_bytes);
+                sender.send(json!({"status": format!("{tag}: digest: {} size: {size}", image.digest)})).await;
+                sender.send(json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": image.digest, "Size": size}})).await;
+            }
+        }
+        Ok(())
+    })))
+}
+
+pub(super) async fn login(mut request: Request) -> Result<Response> {
+    let config: AuthConfig = request.json().await?;
+    let login = CheckLoginRequest {
+        registry: if config.serveraddress.is_empty() { "docker.io".to_string() } else { config.serveraddress.clone() },
+        auth: config.credentials(),
+    };
+    match request.engine().check_login(login).await.map_err(Error::from) {
+        Ok(_) => Ok(response::json(&json!({"IdentityToken": "", "Status": "Login Succeeded"}))),
+        Err(error) if error.status == StatusCode::FORBIDDEN => Err(Error::new(StatusCode::UNAUTHORIZED, error.message)),
+        Err(error) => Err(error),
+    }
+}
+
+pub(super) async fn inspect_remote(request: Request) -> Result<Response> {
+    let reference = with_tag(&request.name, None)?;
+    let lookup = PullImageRequest {
+        reference: reference.to_string(),
+        registry_auth: registry_auth::from_header(request.header(AUTH_HEADER), &reference),
+        ..PullImageRequest::default()
+    };
+    let image = request.engine().inspect_remote_image(lookup).await?.into_inner();
+    let platforms = image.platforms.iter().map(|platform| {
+        let fields = ["os", "architecture", "variant"].into_iter().zip(platform.split('/'));
+        fields.collect::<Value>()
+    });
+    Ok(response::json(&json!({
+        "Descriptor": {"mediaType": image.media_type, "digest": image.digest, "size": image.size_bytes},
+        "Platforms": platforms.collect::<Value>(),
+    })))
+}

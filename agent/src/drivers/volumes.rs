@@ -150,13 +150,13 @@ impl LocalVolumes {
         self.run(move |own| own.list(sizes)).await
     }
 
-    /// Creates a named volume unless it exists.
+    /// Creates a named volume unless it exists, and returns whether it is new.
     pub(crate) async fn create(
         &self,
         name: String,
         labels: BTreeMap<String, String>,
         device: Option<VolumeDevice>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<bool, ApiError> {
         self.manage(name, move |own, name| own.create_named(name, &labels, device.as_ref()))
             .await
     }
@@ -428,18 +428,19 @@ impl LocalVolumes {
         name: &str,
         labels: &BTreeMap<String, String>,
         device: Option<&VolumeDevice>,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let dir = self.dir_of(name)?;
         let _guard = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
         // As in Docker, an existing volume keeps its settings.
         if dir.exists() {
-            return Ok(());
+            return Ok(false);
         }
         ensure_dir(dir.join("_data"))?;
         if !labels.is_empty() {
             write(&dir.join(LABELS), labels)?;
         }
-        device.map_or(Ok(()), |device| write(&dir.join(DEVICE), device))
+        device.map_or(Ok(()), |device| write(&dir.join(DEVICE), device))?;
+        Ok(true)
     }
 
     /// Retires a volume as a deleted copy, and returns the name of that; `None` if the volume does not exist.

@@ -7,6 +7,7 @@
 //! network.
 //! **Invariant:** its address is outside the range that the scheduler assigns to replicas.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
@@ -180,14 +181,12 @@ fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &
 fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr) -> AttachedContainer {
     // The ID is the default hostname, which programs advertise to their peers.
     let id = Name::from(record.id);
-    let short_id = record
-        .spec
-        .docker_config
-        .as_ref()
-        .and_then(|_| record.id.to_short_hex().parse().ok());
+    // Docker's clients also rely on the short ID, and on a hostname that they have chosen.
+    let docker_names = record.spec.docker_config.iter().flat_map(|_| [record.id.to_short_hex(), record.spec.hostname(record.id)]);
+    let docker_names: BTreeSet<Name> = docker_names.filter_map(|name| name.parse().ok()).collect();
     AttachedContainer {
         name: name_of(record),
-        aliases: joined.aliases.iter().cloned().chain([id]).chain(short_id).collect(),
+        aliases: joined.aliases.iter().cloned().chain([id]).chain(docker_names).collect(),
         network: joined.network.clone(),
         address,
         static_address: joined.static_address,

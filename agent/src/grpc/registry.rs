@@ -153,7 +153,7 @@ impl Registries {
     fn spawn_transfer<W, F>(&self, work: W) -> ResponseStream<TransferProgress>
     where
         W: FnOnce(Arc<ProgressBuffer>) -> F + Send + 'static,
-        F: Future<Output = Result<Vec<ImageInfo>, ApiError>> + Send + 'static,
+        F: Future<Output = Result<Vec<api::ImageInfo>, ApiError>> + Send + 'static,
     {
         let (sender, responses) = mpsc::channel(STREAM_BUFFER);
         let node = self.node.clone();
@@ -175,7 +175,7 @@ impl Registries {
             }
             let outcome = running.join_next().await;
             let last = match outcome.expect("a task was spawned") {
-                Ok(Ok(images)) => Ok(finished(&images, node)),
+                Ok(Ok(images)) => Ok(finished(images, node)),
                 Ok(Err(error)) => Err(from_error(&error)),
                 Err(panic) => std::panic::resume_unwind(panic.into_panic()),
             };
@@ -199,7 +199,7 @@ impl Transfer {
         &self,
         request: &PullImageRequest,
         progress: Arc<ProgressBuffer>,
-    ) -> Result<Vec<ImageInfo>, ApiError> {
+    ) -> Result<Vec<api::ImageInfo>, ApiError> {
         let single_platform = match request.platform.as_str() {
             "" | ALL_PLATFORMS => None,
             platform => {
@@ -228,7 +228,7 @@ impl Transfer {
                 Some(image) => image,
                 None => self.pull_one(&reference, platforms, progress.as_ref()).await?,
             };
-            pulled.push(self.info(image).await?);
+            pulled.push(wire_info(&self.info(image).await?));
         }
         self.images.refresh();
         Ok(pulled)
@@ -254,7 +254,7 @@ impl Transfer {
         &self,
         request: &PushImageRequest,
         progress: Arc<ProgressBuffer>,
-    ) -> Result<Vec<ImageInfo>, ApiError> {
+    ) -> Result<Vec<api::ImageInfo>, ApiError> {
         let references = if request.all_tags {
             self.local_references().await?
         } else {
@@ -284,7 +284,14 @@ impl Transfer {
             // For an index, report the digest that others can pull by.
             info.digest = sent.digest;
             info.references = vec![reference];
-            pushed.push(info);
+            let manifest = api::ManifestMetadata {
+                size_bytes: sent.size,
+                ..api::ManifestMetadata::default()
+            };
+            pushed.push(api::ImageInfo {
+                manifest: Some(manifest),
+                ..wire_info(&info)
+            });
         }
         Ok(pushed)
     }
@@ -370,11 +377,11 @@ fn wire(step: Step) -> TransferProgress {
     }
 }
 
-fn finished(images: &[ImageInfo], node: String) -> TransferProgress {
+fn finished(images: Vec<api::ImageInfo>, node: String) -> TransferProgress {
     TransferProgress {
         phase: "done".to_string(),
         result: Some(ImportImageReply {
-            images: images.iter().map(wire_info).collect(),
+            images,
             node,
         }),
         ..TransferProgress::default()

@@ -37,9 +37,16 @@ pub(super) async fn create(service: &NodeService, request: CreateContainerReques
     let mut container = if request.start {
         service.engine.run(spec, image).await?
     } else {
-        service
-            .engine
-            .to_container(&service.engine.create(spec, image).await?.1)
+        let image_volumes = image.config.volumes.clone();
+        let (_, entry) = service.engine.create(spec, image).await?;
+        let record = entry.record();
+        if record.spec.docker_config.is_some()
+            && let Err(error) = super::volumes::create_for(service, &record, &image_volumes).await
+        {
+            service.engine.remove(&record.id.to_string(), true, true).await?;
+            return Err(error);
+        }
+        service.engine.to_container(&entry)
     };
     container.image_pulled = !is_local;
     Ok(container)

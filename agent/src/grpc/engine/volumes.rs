@@ -3,9 +3,12 @@
 //! **Invariant:** a volume is removed only if no container on this node mounts it, running or not, and no replica that
 //! may still run does. The volume of a terminated replica is removed only when a user names it explicitly.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::container::{LABEL_SEEDED, Volume};
-use gantry_model::spec::{VolumeDevice, is_anonymous_volume};
+use gantry_model::spec::{MountKind, VolumeDevice, is_anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, ReplicaId, Subject};
 use gantry_proto::Convert;
@@ -16,9 +19,10 @@ use gantry_proto::api::{
 
 use super::super::NodeService;
 use crate::drivers::Volumes;
-use crate::drivers::volumes::NamedVolume;
+use crate::drivers::volumes::{NamedVolume, name_on_node};
 use crate::engine::filters::has_label;
 use crate::engine::journal::Attributes;
+use crate::engine::record::Record;
 use crate::host::blocking;
 use crate::node::report::NodeDynamicInfo;
 use crate::volume_users;
@@ -116,11 +120,7 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
     let device = VolumeDevice::from_options(&request.options.into_iter().collect())
         .map_err(|(reason, hint)| ApiError::invalid(format!("volume {name}"), reason).hint(hint))?;
     let labels = request.labels.into_iter().collect();
-    let is_new = find(service, &name).await.is_err();
-    service.volumes.create(name.clone(), labels, device).await?;
-    if is_new {
-        emit(service, &name, "create");
-    }
+    create_missing(service, name.clone(), labels, device).await?;
     let created = find(service, &name).await?;
     service.shared.dynamic_info.send_modify(|dynamic_info| {
         dynamic_info.volumes.entry(name).or_insert(created.created_at);
@@ -128,9 +128,37 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
     Ok(created.to_proto())
 }
 
+/// Creates the volumes of a new container and names the anonymous ones, which Docker's clients expect before its first start. Compose
+/// passes them on to the container's successor by name. Those of a container that removes itself stay scratch space.
+pub(super) async fn create_for(service: &NodeService, record: &Record, image_volumes: &BTreeSet<String>) -> Result<(), ApiError> {
+    let mounts = &record.spec.container.mounts;
+    let is_covered = |target: &&String| mounts.iter().any(|mount| Path::new(&mount.target) == Path::new(target));
+    let mut anonymous: Vec<&String> = image_volumes.iter().filter(|target| !is_covered(target)).collect();
+    for mount in mounts {
+        let MountKind::Volume { name, node_name, device, .. } = &mount.kind else { continue };
+        match name_on_node(None, name.as_ref(), node_name.as_deref()) {
+            Some(name) => create_missing(service, name, BTreeMap::new(), device.as_deref().cloned()).await?,
+            None => anonymous.push(&mount.target),
+        }
+    }
+    if !record.spec.auto_remove {
+        for target in anonymous {
+            emit(service, &service.volumes.share(record.id, target.clone()).await?, "create");
+        }
+    }
+    Ok(())
+}
+
+async fn create_missing(service: &NodeService, name: String, labels: BTreeMap<String, String>, device: Option<VolumeDevice>) -> Result<(), ApiError> {
+    if service.volumes.create(name.clone(), labels, device).await? {
+        emit(service, &name, "create");
+    }
+    Ok(())
+}
+
 pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<LocalVolume, ApiError> {
     let mut volume = find(service, name).await?;
-    let path = std::path::PathBuf::from(&volume.path);
+    let path = PathBuf::from(&volume.path);
     volume.size = Some(ByteSize(blocking(move || gantry_sys::tree::size_bytes(&path)).await));
     Ok(volume.to_proto())
 }

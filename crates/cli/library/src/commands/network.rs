@@ -5,16 +5,16 @@ use gantry_client::{Client, Engine};
 use gantry_env::{Env, System};
 use gantry_model::container::BRIDGE;
 use gantry_model::net::Ipv4Net;
-use gantry_model::resource::{ClusterNetwork, Kind, Resource, Spec};
+use gantry_model::resource::{ClusterNetwork, Resource, Spec};
 use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_proto::api::{ConnectNetworkRequest, DisconnectNetworkRequest};
+use gantry_proto::api::{ConnectNetworkRequest, DisconnectNetworkRequest, NetworkRequest, engine_network};
 use serde_json::json;
 
 use crate::args::{Global, NodeArgs, ShortFormat};
 use crate::failure::Outcome;
 use crate::operations::batch::{self, inspect_each};
 use crate::operations::names;
-use crate::operations::networks::{Network, docker, fetch_details, is_unused, remove_unused};
+use crate::operations::networks::{self, Network, docker, fetch_details, is_unused, remove_unused};
 use crate::output::{self, Table, age};
 use crate::prompt::confirm;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
@@ -167,11 +167,14 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
 }
 
 async fn connect(global: &Global, args: &ConnectArgs) -> Outcome {
-    if args.network != BRIDGE {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let network = args.network.clone();
+    let known = engine.inspect_network(NetworkRequest { network }).await;
+    let is_of_node = known.is_ok_and(|known| known.name == args.network && known.kind() == engine_network::Kind::Local);
+    if args.network != BRIDGE && !is_of_node {
         // Check that the network exists, because a stopped container would not fail until it is started.
         Network::named(&Client::open(global).await?, &args.network).await?;
     }
-    let engine = Engine::open(global, args.node.name()).await?;
     let request = ConnectNetworkRequest {
         container: args.container.clone(),
         network: args.network.clone(),
@@ -220,6 +223,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
 async fn list(global: &Global, args: &ListArgs) -> Outcome {
     let client = Client::open(global).await?;
     let mut networks = Network::all(&client).await?;
+    networks.extend(Network::local().await);
     for filter in &args.filter {
         let filter = Filter::parse(filter)?;
         networks.retain(|network| filter.matches(network));
@@ -238,7 +242,12 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
             network.name.clone(),
             abbreviate(&network.services),
             abbreviate(&network.containers),
-            if network.attachable { "yes" } else { "no" }.to_string(),
+            match (network.is_local, network.attachable) {
+                (true, _) => "on this node",
+                (false, true) => "yes",
+                (false, false) => "no",
+            }
+            .to_string(),
             created.unwrap_or_else(|| "by services".to_string()),
         ];
         table.push(network.name, cells, json);
@@ -324,7 +333,7 @@ async fn inspect(global: &Global, args: &InspectArgs) -> Outcome {
 async fn remove(global: &Global, args: &NamesArgs) -> Outcome {
     let client = Client::open(global).await?;
     batch::for_each(&args.networks, async |name: &str| {
-        let deleted = client.delete_resource(Kind::Network, "", name).await;
+        let deleted = networks::remove(&client, name).await;
         deleted.map(|()| format!("{name}\n"))
     })
     .await

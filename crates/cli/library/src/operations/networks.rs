@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use gantry_client::Client;
+use gantry_client::{Client, Engine};
 use gantry_model::net::Ipv4Net;
 use gantry_model::resource::{Kind, Resource, Spec};
-use gantry_model::{ApiError, Timestamp};
+use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_proto::api::{Empty, EngineNetwork, NetworkRequest, engine_network};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -19,6 +20,9 @@ pub struct Network {
     /// `None` for a network that only services declare.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_defined: Option<UserDefined>,
+    /// Whether only the agent on this machine has it, because a Docker client has created it there.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_local: bool,
     pub attachable: bool,
     pub internal: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -45,6 +49,7 @@ impl Network {
                 created_at: metadata.created_at,
                 labels: metadata.labels,
             }),
+            is_local: false,
             attachable: status.attachable,
             internal: network.internal,
             subnet: network.subnet,
@@ -54,7 +59,31 @@ impl Network {
         })
     }
 
-    /// Returns all networks.
+    fn of_engine(network: EngineNetwork) -> Self {
+        Self {
+            name: network.name,
+            user_defined: Some(UserDefined {
+                created_at: Timestamp(network.created_at_ms),
+                labels: network.labels,
+            }),
+            is_local: true,
+            attachable: true,
+            internal: network.internal,
+            subnet: network.static_subnets.first().and_then(|subnet| subnet.parse().ok()),
+            ipv6: false,
+            services: Vec::new(),
+            containers: network.endpoints.into_iter().map(|endpoint| endpoint.container_name).collect(),
+        }
+    }
+
+    /// Returns the local networks of the agent on this machine; none if the user cannot reach one.
+    pub async fn local() -> Vec<Self> {
+        let Some(engine) = Engine::local().await else { return Vec::new() };
+        let networks = engine.list_networks(Empty {}).await.unwrap_or_default().items.into_iter();
+        networks.filter(|network| network.kind() == engine_network::Kind::Local).map(Self::of_engine).collect()
+    }
+
+    /// Returns all networks of the cluster.
     pub async fn all(client: &Client) -> Result<Vec<Self>, ApiError> {
         let resources = client.list_resources(Kind::Network, "").await?;
         Ok(resources.into_iter().filter_map(Self::of).collect())
@@ -67,6 +96,16 @@ impl Network {
             let error = ApiError::not_found(format!("network {name}"), "not found");
             error.hint("run `gantry network ls` to list networks")
         })
+    }
+}
+
+/// Removes a network of the cluster, or else a local one.
+pub async fn remove(client: &Client, name: &str) -> Result<(), ApiError> {
+    let Err(error) = client.delete_resource(Kind::Network, "", name).await else { return Ok(()) };
+    let is_local = error.code == ErrorCode::NotFound && Network::local().await.iter().any(|network| network.name == name);
+    match Engine::local().await.filter(|_| is_local) {
+        Some(engine) => engine.remove_network(NetworkRequest { network: name.to_string() }).await.map(drop),
+        None => Err(error),
     }
 }
 
@@ -107,8 +146,8 @@ pub fn docker(network: &Network) -> Value {
         "Id": network.name,
         "ID": network.name,
         "Name": network.name,
-        "Driver": "overlay",
-        "Scope": "swarm",
+        "Driver": if network.is_local { "bridge" } else { "overlay" },
+        "Scope": if network.is_local { "local" } else { "swarm" },
         "Attachable": network.attachable,
         "Internal": network.internal,
         "EnableIPv6": network.ipv6,
@@ -117,10 +156,13 @@ pub fn docker(network: &Network) -> Value {
     })
 }
 
-/// Returns the details of a cluster network.
+/// Returns the details of a cluster network, or else of a local one.
 pub async fn fetch_details(global: &Global, name: &str) -> Result<Vec<InspectedObject>, ApiError> {
     let client = Client::open(global).await?;
-    let network = Network::named(&client, name).await?;
+    let network = match Network::named(&client, name).await {
+        Ok(network) => network,
+        Err(error) => Network::local().await.into_iter().find(|network| network.name == name).ok_or(error)?,
+    };
     Ok(vec![InspectedObject {
         name: name.to_string(),
         docker: docker(&network),

@@ -182,7 +182,11 @@ fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr) -> A
     // The ID is the default hostname, which programs advertise to their peers.
     let id = Name::from(record.id);
     // Docker's clients also rely on the short ID, and on a hostname that they have chosen.
-    let docker_names = record.spec.docker_config.iter().flat_map(|_| [record.id.to_short_hex(), record.spec.hostname(record.id)]);
+    let docker_names = record
+        .spec
+        .docker_config
+        .iter()
+        .flat_map(|_| [record.id.to_short_hex(), record.spec.hostname(record.id)]);
     let docker_names: BTreeSet<Name> = docker_names.filter_map(|name| name.parse().ok()).collect();
     AttachedContainer {
         name: name_of(record),

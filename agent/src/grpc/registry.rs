@@ -380,10 +380,7 @@ fn wire(step: Step) -> TransferProgress {
 fn finished(images: Vec<api::ImageInfo>, node: String) -> TransferProgress {
     TransferProgress {
         phase: "done".to_string(),
-        result: Some(ImportImageReply {
-            images,
-            node,
-        }),
+        result: Some(ImportImageReply { images, node }),
         ..TransferProgress::default()
     }
 }

@@ -130,12 +130,24 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
 
 /// Creates the volumes of a new container and names the anonymous ones, which Docker's clients expect before its first start. Compose
 /// passes them on to the container's successor by name. Those of a container that removes itself stay scratch space.
-pub(super) async fn create_for(service: &NodeService, record: &Record, image_volumes: &BTreeSet<String>) -> Result<(), ApiError> {
+pub(super) async fn create_for(
+    service: &NodeService,
+    record: &Record,
+    image_volumes: &BTreeSet<String>,
+) -> Result<(), ApiError> {
     let mounts = &record.spec.container.mounts;
     let is_covered = |target: &&String| mounts.iter().any(|mount| Path::new(&mount.target) == Path::new(target));
     let mut anonymous: Vec<&String> = image_volumes.iter().filter(|target| !is_covered(target)).collect();
     for mount in mounts {
-        let MountKind::Volume { name, node_name, device, .. } = &mount.kind else { continue };
+        let MountKind::Volume {
+            name,
+            node_name,
+            device,
+            ..
+        } = &mount.kind
+        else {
+            continue;
+        };
         match name_on_node(None, name.as_ref(), node_name.as_deref()) {
             Some(name) => create_missing(service, name, BTreeMap::new(), device.as_deref().cloned()).await?,
             None => anonymous.push(&mount.target),
@@ -143,13 +155,22 @@ pub(super) async fn create_for(service: &NodeService, record: &Record, image_vol
     }
     if !record.spec.auto_remove {
         for target in anonymous {
-            emit(service, &service.volumes.share(record.id, target.clone()).await?, "create");
+            emit(
+                service,
+                &service.volumes.share(record.id, target.clone()).await?,
+                "create",
+            );
         }
     }
     Ok(())
 }
 
-async fn create_missing(service: &NodeService, name: String, labels: BTreeMap<String, String>, device: Option<VolumeDevice>) -> Result<(), ApiError> {
+async fn create_missing(
+    service: &NodeService,
+    name: String,
+    labels: BTreeMap<String, String>,
+    device: Option<VolumeDevice>,
+) -> Result<(), ApiError> {
     if service.volumes.create(name.clone(), labels, device).await? {
         emit(service, &name, "create");
     }

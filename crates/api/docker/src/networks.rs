@@ -27,7 +27,9 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::node("POST /networks/create", |request| Box::pin(create(request))),
     Endpoint::node("DELETE /networks/{id}", |request| Box::pin(remove(request))),
     Endpoint::node("POST /networks/{id}/connect", |request| Box::pin(connect(request))),
-    Endpoint::node("POST /networks/{id}/disconnect", |request| Box::pin(disconnect(request))),
+    Endpoint::node("POST /networks/{id}/disconnect", |request| {
+        Box::pin(disconnect(request))
+    }),
     Endpoint::node("POST /networks/prune", |request| Box::pin(prune(request))),
 ];
 
@@ -136,13 +138,22 @@ async fn find(request: &Request) -> Result<EngineNetwork> {
     let name = &request.name;
     if request.backend.scope == Scope::Node {
         let network = name.clone();
-        return match request.engine().inspect_network(NetworkRequest { network }).await.map_err(Error::from) {
+        return match request
+            .engine()
+            .inspect_network(NetworkRequest { network })
+            .await
+            .map_err(Error::from)
+        {
             Err(error) if error.status == StatusCode::NOT_FOUND => Err(not_found(name)),
             found => Ok(found?.into_inner()),
         };
     }
     let networks = all(request).await?;
-    let by_id = || networks.iter().find(|network| network_id(&network.name).starts_with(name));
+    let by_id = || {
+        networks
+            .iter()
+            .find(|network| network_id(&network.name).starts_with(name))
+    };
     let found = networks.iter().find(|network| network.name == *name).or_else(by_id);
     found.cloned().ok_or_else(|| not_found(name))
 }
@@ -157,7 +168,11 @@ fn driver(network: &EngineNetwork) -> &'static str {
 }
 
 fn scope(network: &EngineNetwork) -> &'static str {
-    if network.kind() == Kind::Cluster { "swarm" } else { "local" }
+    if network.kind() == Kind::Cluster {
+        "swarm"
+    } else {
+        "local"
+    }
 }
 
 /// Returns a network as in a list, which has no containers.
@@ -167,7 +182,11 @@ fn render(network: &EngineNetwork) -> Result<Value> {
     if requested["IPAM"]["Config"][0].is_object() {
         ipam["Config"] = requested["IPAM"]["Config"].clone();
     } else if !network.static_subnets.is_empty() {
-        ipam["Config"] = network.static_subnets.iter().map(|subnet| json!({"Subnet": subnet})).collect();
+        ipam["Config"] = network
+            .static_subnets
+            .iter()
+            .map(|subnet| json!({"Subnet": subnet}))
+            .collect();
     } else if !network.subnet.is_empty() {
         ipam["Config"] = json!([{"Subnet": network.subnet, "Gateway": network.gateway}]);
     }
@@ -195,9 +214,15 @@ fn is_dangling(network: &EngineNetwork) -> bool {
 }
 
 async fn list(request: Request) -> Result<Response> {
-    let filters = request.query.filters(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
+    let filters = request
+        .query
+        .filters(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
     let dangling = filters.flag("dangling")?;
-    if let Some(kind) = filters.get("type").iter().find(|kind| !["builtin", "custom"].contains(&kind.as_str())) {
+    if let Some(kind) = filters
+        .get("type")
+        .iter()
+        .find(|kind| !["builtin", "custom"].contains(&kind.as_str()))
+    {
         return Err(Error::invalid(format!("invalid filter 'type={kind}'")));
     }
     let mut networks = all(&request).await?;
@@ -205,17 +230,25 @@ async fn list(request: Request) -> Result<Response> {
         dangling.is_none_or(|dangling| dangling == is_dangling(network))
             && filters.allows("driver", |wanted| wanted == driver(network))
             && filters.allows("scope", |wanted| wanted == scope(network))
-            && filters.allows("type", |kind| (kind == "builtin") == (network.kind() == Kind::Predefined))
+            && filters.allows("type", |kind| {
+                (kind == "builtin") == (network.kind() == Kind::Predefined)
+            })
             && filters.allows_pattern("id", &network_id(&network.name))
             && filters.allows_pattern("name", &network.name)
             && filters.allows_labels(&network.labels)
     });
-    Ok(response::json(&networks.iter().map(render).collect::<Result<Vec<_>>>()?))
+    Ok(response::json(
+        &networks.iter().map(render).collect::<Result<Vec<_>>>()?,
+    ))
 }
 
 async fn inspect(request: Request) -> Result<Response> {
     let network = find(&request).await?;
-    if request.query.get("scope").is_some_and(|wanted| wanted != scope(&network)) {
+    if request
+        .query
+        .get("scope")
+        .is_some_and(|wanted| wanted != scope(&network))
+    {
         return Err(not_found(&request.name));
     }
     let prefix = network.subnet.split_once('/').map_or("32", |(_, prefix)| prefix);
@@ -225,7 +258,7 @@ async fn inspect(request: Request) -> Result<Response> {
         let address = Some(&endpoint.address).filter(|address| !address.is_empty());
         let member = json!({
             "Name": endpoint.container_name,
-            "EndpointID": network_id(&format!("{}/{id}", network.name)),
+            "EndpointID": network_id(&format!("{}/{}", network.name, endpoint.container_id)),
             "MacAddress": "",
             "IPv4Address": address.map(|address| format!("{address}/{prefix}")).unwrap_or_default(),
             "IPv6Address": "",
@@ -242,11 +275,16 @@ impl CreateBody {
     fn check(&self) -> Result<Vec<String>> {
         let refuse = |reason: &str| Err(Error::invalid(format!("network {}: {reason}", self.name)));
         if self.driver == "overlay" || self.ingress || !["", "local"].contains(&self.scope.as_str()) {
-            return refuse("only networks of this node can be created here; for one that spans nodes, run `gantry network create`");
+            return refuse(
+                "only networks of this node can be created here; for one that spans nodes, run `gantry network create`",
+            );
         }
         for (driver, known) in [(&self.driver, BRIDGE), (&self.ipam.driver, "default")] {
             if !["", "default", known].contains(&driver.as_str()) {
-                return Err(Error::new(StatusCode::NOT_FOUND, format!("plugin \"{driver}\" not found: use the driver '{known}'")));
+                return Err(Error::new(
+                    StatusCode::NOT_FOUND,
+                    format!("plugin \"{driver}\" not found: use the driver '{known}'"),
+                ));
             }
         }
         if self.config_only || self.config_from.values().any(|network| !network.is_empty()) {
@@ -256,7 +294,11 @@ impl CreateBody {
         for (option, value) in &self.options {
             match RESTRICTIONS.iter().find(|(name, _)| name == option) {
                 Some((_, open)) if open.contains(&value.as_str()) => {}
-                Some(_) => return refuse(&format!("{option}={value} is not supported; use --internal, or publish ports on one address")),
+                Some(_) => {
+                    return refuse(&format!(
+                        "{option}={value} is not supported; use --internal, or publish ports on one address"
+                    ));
+                }
                 None => warnings.push(format!("the option {option} is ignored")),
             }
         }
@@ -286,8 +328,13 @@ async fn create(mut request: Request) -> Result<Response> {
     };
     let name = body.name;
     match request.engine().create_network(network).await.map_err(Error::from) {
-        Ok(_) => Ok(response::created(&json!({"Id": network_id(&name), "Warning": warnings.join("; ")}))),
-        Err(error) if error.status == StatusCode::CONFLICT => Err(Error::new(error.status, format!("network with name {name} already exists"))),
+        Ok(_) => Ok(response::created(
+            &json!({"Id": network_id(&name), "Warning": warnings.join("; ")}),
+        )),
+        Err(error) if error.status == StatusCode::CONFLICT => Err(Error::new(
+            error.status,
+            format!("network with name {name} already exists"),
+        )),
         Err(error) => Err(error),
     }
 }
@@ -303,7 +350,12 @@ fn forbidden(error: impl Into<Error>) -> Error {
 
 async fn remove(request: Request) -> Result<Response> {
     let network = request.name.clone();
-    match request.engine().remove_network(NetworkRequest { network }).await.map_err(forbidden) {
+    match request
+        .engine()
+        .remove_network(NetworkRequest { network })
+        .await
+        .map_err(forbidden)
+    {
         Ok(_) => Ok(response::empty(StatusCode::NO_CONTENT)),
         Err(error) if error.status == StatusCode::NOT_FOUND => Err(not_found(&request.name)),
         Err(error) => Err(error),
@@ -315,12 +367,20 @@ async fn connect(mut request: Request) -> Result<Response> {
     let config = body.endpoint_config;
     let network = find(&request).await?;
     if driver(&network) == "host" || driver(&network) == "null" {
-        return Err(Error::invalid(format!("a container can get the network {} only when it is created", network.name)));
+        return Err(Error::invalid(format!(
+            "a container can get the network {} only when it is created",
+            network.name
+        )));
     }
     // The response cannot have warnings. Compose links containers under names that they have anyway.
-    let is_renamed = |link: &&String| link.split_once(':').is_some_and(|(target, alias)| !target.contains(alias));
+    let is_renamed = |link: &&String| {
+        link.split_once(':')
+            .is_some_and(|(target, alias)| !target.contains(alias))
+    };
     if let Some(link) = config.links.iter().find(is_renamed) {
-        return Err(Error::invalid(format!("link {link}: give the other container an alias on the network instead")));
+        return Err(Error::invalid(format!(
+            "link {link}: give the other container an alias on the network instead"
+        )));
     }
     if !config.ipam_config.ipv6.is_empty() {
         return Err(Error::invalid("containers get no IPv6 address; omit --ip6"));
@@ -348,7 +408,11 @@ async fn disconnect(mut request: Request) -> Result<Response> {
         network,
         force: body.force,
     };
-    request.engine().disconnect_network(disconnection).await.map_err(forbidden)?;
+    request
+        .engine()
+        .disconnect_network(disconnection)
+        .await
+        .map_err(forbidden)?;
     Ok(response::empty(StatusCode::OK))
 }
 
@@ -369,7 +433,9 @@ async fn prune(request: Request) -> Result<Response> {
             }
         }
     }
-    Ok(response::json(&json!({"NetworksDeleted": Some(deleted).filter(|names| !names.is_empty())})))
+    Ok(response::json(
+        &json!({"NetworksDeleted": Some(deleted).filter(|names| !names.is_empty())}),
+    ))
 }
 
 #[cfg(test)]
@@ -386,26 +452,43 @@ mod tests {
             endpoints: Vec::from_iter((name == "used").then(NetworkEndpoint::default)),
             ..EngineNetwork::default()
         };
-        let kinds = [("bridge", Kind::Predefined), ("used", Kind::Local), ("unused", Kind::Local), ("shared", Kind::Cluster)];
+        let kinds = [
+            ("bridge", Kind::Predefined),
+            ("used", Kind::Local),
+            ("unused", Kind::Local),
+            ("shared", Kind::Cluster),
+        ];
         let items = kinds.map(network).to_vec();
         FakeApi::default()
-            .on("ListNetworks", move |_: Empty| Ok(vec![ListNetworksReply { items: items.clone() }]))
+            .on("ListNetworks", move |_: Empty| {
+                Ok(vec![ListNetworksReply { items: items.clone() }])
+            })
             .on("CreateNetwork", |network: EngineNetwork| Ok(vec![network]))
             .on("RemoveNetwork", |_: NetworkRequest| Ok(vec![Empty {}]))
     }
 
     #[tokio::test]
     async fn a_prune_removes_only_unused_local_networks() {
-        assert_eq!(api().send("POST /networks/prune", "").await, (200, json!({"NetworksDeleted": ["unused"]})));
+        assert_eq!(
+            api().send("POST /networks/prune", "").await,
+            (200, json!({"NetworksDeleted": ["unused"]}))
+        );
     }
 
     #[tokio::test]
     async fn a_restriction_is_never_ignored() {
-        for (option, value, status) in [("enable_icc", false, 400), ("enable_icc", true, 201), ("name", true, 201)] {
+        for (option, value, status) in [
+            ("enable_icc", false, 400),
+            ("enable_icc", true, 201),
+            ("name", true, 201),
+        ] {
             let body = format!(r#"{{"Name":"a","Options":{{"com.docker.network.bridge.{option}":"{value}"}}}}"#);
             let (found, reply) = api().send("POST /networks/create", &body).await;
             assert_eq!(found, status, "{reply}");
-            assert_eq!(reply["Warning"].as_str().is_some_and(|warning| !warning.is_empty()), option == "name");
+            assert_eq!(
+                reply["Warning"].as_str().is_some_and(|warning| !warning.is_empty()),
+                option == "name"
+            );
         }
     }
 }

@@ -98,7 +98,9 @@ impl Filters {
 
     /// Returns whether a filter is absent, or `text` equals or contains a match of one of its regular expressions.
     pub(crate) fn allows_pattern(&self, name: &str, text: &str) -> bool {
-        self.allows(name, |pattern| pattern == text || regex_lite::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text)))
+        self.allows(name, |pattern| {
+            pattern == text || regex_lite::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text))
+        })
     }
 
     /// Returns whether the labels have every `KEY` and `KEY=VALUE` of the filter `label`, and none of `label!`.

@@ -57,14 +57,18 @@ impl AuthConfig {
 pub(crate) fn from_header(header: Option<&str>, reference: &ImageReference) -> Keychain {
     let config: Option<AuthConfig> = header.and_then(|header| decode(header).ok());
     let credentials = config.and_then(AuthConfig::credentials).into_iter();
-    credentials.map(|auth| (reference.registry().to_string(), auth)).collect()
+    credentials
+        .map(|auth| (reference.registry().to_string(), auth))
+        .collect()
 }
 
 /// Reads `X-Registry-Config`, which has the credentials of every registry that a build may use.
 pub(crate) fn from_config_header(header: Option<&str>) -> Keychain {
     let configs: Option<BTreeMap<String, AuthConfig>> = header.and_then(|header| decode(header).ok());
     let configs = configs.into_iter().flatten();
-    configs.filter_map(|(host, config)| Some((host, config.credentials()?))).collect()
+    configs
+        .filter_map(|(host, config)| Some((host, config.credentials()?)))
+        .collect()
 }
 
 fn decode<T: DeserializeOwned>(header: &str) -> Result<T> {
@@ -75,7 +79,10 @@ fn decode<T: DeserializeOwned>(header: &str) -> Result<T> {
 /// Clients differ in the alphabet and the padding.
 fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let text = text.trim_end_matches('=');
-    URL_SAFE_NO_PAD.decode(text).or_else(|_| STANDARD_NO_PAD.decode(text)).ok()
+    URL_SAFE_NO_PAD
+        .decode(text)
+        .or_else(|_| STANDARD_NO_PAD.decode(text))
+        .ok()
 }
 
 #[cfg(test)]
@@ -87,7 +94,11 @@ mod tests {
     #[test]
     fn every_form_of_credentials_is_read() {
         let reference = "example.org:5000/web".parse().unwrap();
-        let read = |header: String| from_header(Some(&header), &reference).remove("example.org:5000").and_then(|auth| auth.kind);
+        let read = |header: String| {
+            from_header(Some(&header), &reference)
+                .remove("example.org:5000")
+                .and_then(|auth| auth.kind)
+        };
         let basic = Some(Kind::Basic(Basic {
             user: "me".to_string(),
             password: "???>>>".to_string(),

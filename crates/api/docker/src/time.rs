@@ -6,30 +6,48 @@ use crate::error::{Error, Result};
 
 /// Formats a time. 0 stands for an unknown time, which Go calls the zero time.
 pub(crate) fn rfc3339(at: Timestamp) -> String {
-    let known = jiff::Timestamp::from_millisecond(at.0.cast_signed()).ok().filter(|_| at.0 > 0);
+    let known = jiff::Timestamp::from_millisecond(at.0.cast_signed())
+        .ok()
+        .filter(|_| at.0 > 0);
     known.map_or_else(|| "0001-01-01T00:00:00Z".to_string(), |at| at.to_string())
 }
 
 /// Parses RFC 3339, a date with an optional time in UTC, seconds since the epoch with an optional fraction, or a duration before `now`.
 pub(crate) fn parse(text: &str, now: Timestamp) -> Result<Timestamp> {
     let absolute = || {
-        let civil = || text.parse::<jiff::civil::DateTime>().ok().and_then(|at| jiff::tz::Offset::UTC.to_timestamp(at).ok());
+        let civil = || {
+            text.parse::<jiff::civil::DateTime>()
+                .ok()
+                .and_then(|at| jiff::tz::Offset::UTC.to_timestamp(at).ok())
+        };
         let at = text.parse::<jiff::Timestamp>().ok().or_else(civil)?;
         u64::try_from(at.as_millisecond()).ok()
     };
     let numeric = || {
         let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
         let millis: u64 = format!("{fraction:0<3.3}").parse().ok()?;
-        seconds.parse::<u64>().ok()?.checked_mul(1000)?.checked_add(millis).filter(|_| fraction.bytes().all(|byte| byte.is_ascii_digit()))
+        seconds
+            .parse::<u64>()
+            .ok()?
+            .checked_mul(1000)?
+            .checked_add(millis)
+            .filter(|_| fraction.bytes().all(|byte| byte.is_ascii_digit()))
     };
     let relative = || text.parse::<DurationMs>().ok().map(|ago| now.0.saturating_sub(ago.0));
     let millis = numeric().or_else(relative).or_else(absolute);
-    millis.map(Timestamp).ok_or_else(|| Error::invalid(format!("invalid time '{text}': expected 2026-01-31T08:00:00Z, or a duration such as 24h")))
+    millis.map(Timestamp).ok_or_else(|| {
+        Error::invalid(format!(
+            "invalid time '{text}': expected 2026-01-31T08:00:00Z, or a duration such as 24h"
+        ))
+    })
 }
 
 /// Returns the earliest of the times, or the end of time.
 pub(crate) fn earliest(texts: &[String], now: Timestamp) -> Result<Timestamp> {
-    texts.iter().try_fold(Timestamp(u64::MAX), |earliest, text| Ok(earliest.min(parse(text, now)?)))
+    texts.iter().try_fold(
+        Timestamp(u64::MAX),
+        |earliest, text| Ok(earliest.min(parse(text, now)?)),
+    )
 }
 
 #[cfg(test)]

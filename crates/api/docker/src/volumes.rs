@@ -64,7 +64,10 @@ pub(crate) async fn all(request: &Request, sizes: bool) -> Result<Vec<Volume>> {
 }
 
 async fn find(request: &Request, name: &str) -> Result<Volume> {
-    let found = all(request, false).await?.into_iter().find(|volume| volume.name == name);
+    let found = all(request, false)
+        .await?
+        .into_iter()
+        .find(|volume| volume.name == name);
     found.ok_or_else(|| Error::new(StatusCode::NOT_FOUND, format!("get {name}: no such volume")))
 }
 
@@ -101,7 +104,10 @@ async fn list(request: Request) -> Result<Response> {
 async fn create(mut request: Request) -> Result<Response> {
     let mut body: CreateBody = request.json().await?;
     if !["", DRIVER].contains(&body.driver.as_str()) {
-        let message = format!("volume driver {} not found: the driver '{DRIVER}' also mounts NFS and CIFS", body.driver);
+        let message = format!(
+            "volume driver {} not found: the driver '{DRIVER}' also mounts NFS and CIFS",
+            body.driver
+        );
         return Err(Error::new(StatusCode::NOT_FOUND, message));
     }
     if body.name.is_empty() {
@@ -124,7 +130,8 @@ async fn inspect(request: Request) -> Result<Response> {
 async fn delete(request: &Request, volume: &Volume) -> Result<()> {
     let name = &volume.name;
     if volume.is_of_service {
-        let message = format!("remove {name}: volume has data of a service; to delete it, run `gantry volume rm {name}`");
+        let message =
+            format!("remove {name}: volume has data of a service; to delete it, run `gantry volume rm {name}`");
         return Err(Error::new(StatusCode::CONFLICT, message));
     }
     if !volume.users.is_empty() {
@@ -150,7 +157,9 @@ async fn remove(request: Request) -> Result<Response> {
 
 async fn prune(request: Request) -> Result<Response> {
     let filters = request.query.filters(&["all", "label", "label!"])?;
-    let includes_named = filters.flag("all")?.unwrap_or(request.version < PRUNES_ONLY_ANONYMOUS_SINCE);
+    let includes_named = filters
+        .flag("all")?
+        .unwrap_or(request.version < PRUNES_ONLY_ANONYMOUS_SINCE);
     let mut deleted = Vec::new();
     for volume in all(&request, false).await? {
         let is_selected = includes_named || volume.labels.contains_key(LABEL_ANONYMOUS);
@@ -183,9 +192,13 @@ mod tests {
             labels: [(name.to_string(), String::new())].into(),
             ..LocalVolume::default()
         };
-        let items = ["anonymous", "anonymous-of-service", "named", "of-service", "used"].map(volume).to_vec();
+        let items = ["anonymous", "anonymous-of-service", "named", "of-service", "used"]
+            .map(volume)
+            .to_vec();
         FakeApi::default()
-            .on("ListVolumes", move |_: ListVolumesRequest| Ok(vec![ListVolumesReply { items: items.clone() }]))
+            .on("ListVolumes", move |_: ListVolumesRequest| {
+                Ok(vec![ListVolumesReply { items: items.clone() }])
+            })
             .on("RemoveVolume", |_: RemoveVolumeRequest| Ok(vec![Empty {}]))
     }
 
@@ -194,16 +207,33 @@ mod tests {
         for (path, expected) in [
             ("/volumes/prune", json!(["anonymous"])),
             ("/v1.41/volumes/prune", json!(["anonymous", "named"])),
-            ("/volumes/prune?filters=%7B%22all%22:[%221%22],%22label!%22:[%22anonymous%22]%7D", json!(["named"])),
+            (
+                "/volumes/prune?filters=%7B%22all%22:[%221%22],%22label!%22:[%22anonymous%22]%7D",
+                json!(["named"]),
+            ),
         ] {
-            assert_eq!(api().send(&format!("POST {path}"), "").await.1["VolumesDeleted"], expected, "{path}");
+            assert_eq!(
+                api().send(&format!("POST {path}"), "").await.1["VolumesDeleted"],
+                expected,
+                "{path}"
+            );
         }
     }
 
     #[tokio::test]
     async fn force_does_not_remove_the_volume_of_a_service() {
-        for (name, status) in [("of-service?force=1", 409), ("used?force=1", 409), ("named", 204), ("x", 404), ("x?force=1", 204)] {
-            assert_eq!(api().send(&format!("DELETE /volumes/{name}"), "").await.0, status, "{name}");
+        for (name, status) in [
+            ("of-service?force=1", 409),
+            ("used?force=1", 409),
+            ("named", 204),
+            ("x", 404),
+            ("x?force=1", 204),
+        ] {
+            assert_eq!(
+                api().send(&format!("DELETE /volumes/{name}"), "").await.0,
+                status,
+                "{name}"
+            );
         }
     }
 }

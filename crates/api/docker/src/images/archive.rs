@@ -37,14 +37,26 @@ impl CommitBody {
     fn instructions(&self) -> Vec<String> {
         let quoted = |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
         let mut lines = Vec::new();
-        lines.extend(self.entrypoint.iter().map(|words| format!("ENTRYPOINT {}", json!(words))));
+        lines.extend(
+            self.entrypoint
+                .iter()
+                .map(|words| format!("ENTRYPOINT {}", json!(words))),
+        );
         lines.extend(self.cmd.iter().map(|words| format!("CMD {}", json!(words))));
         lines.extend(self.env.iter().map(|variable| format!("ENV {}", quoted(variable))));
-        lines.extend(self.labels.iter().map(|(key, value)| format!("LABEL {}={}", quoted(key), quoted(value))));
+        lines.extend(
+            self.labels
+                .iter()
+                .map(|(key, value)| format!("LABEL {}={}", quoted(key), quoted(value))),
+        );
         lines.extend(self.exposed_ports.keys().map(|port| format!("EXPOSE {port}")));
         lines.extend(self.volumes.keys().map(|path| format!("VOLUME {}", json!([path]))));
         lines.extend(self.on_build.iter().map(|trigger| format!("ONBUILD {trigger}")));
-        for (word, value) in [("USER", &self.user), ("WORKDIR", &self.working_dir), ("STOPSIGNAL", &self.stop_signal)] {
+        for (word, value) in [
+            ("USER", &self.user),
+            ("WORKDIR", &self.working_dir),
+            ("STOPSIGNAL", &self.stop_signal),
+        ] {
             lines.extend((!value.is_empty()).then(|| format!("{word} {value}")));
         }
         lines
@@ -54,13 +66,23 @@ impl CommitBody {
 /// Returns the instructions of the parameter `changes`, each of which may have several lines.
 fn changes(request: &Request) -> Vec<String> {
     let lines = request.query.all("changes").flat_map(str::lines);
-    lines.filter(|line| !line.trim().is_empty()).map(str::to_string).collect()
+    lines
+        .filter(|line| !line.trim().is_empty())
+        .map(str::to_string)
+        .collect()
 }
 
 /// Returns the name for a new image; empty for none.
 fn new_reference(request: &Request) -> Result<String> {
-    let named = request.query.get("repo").map(|name| with_tag(name, request.query.get("tag")));
-    Ok(named.transpose()?.as_ref().map(ImageReference::to_string).unwrap_or_default())
+    let named = request
+        .query
+        .get("repo")
+        .map(|name| with_tag(name, request.query.get("tag")));
+    Ok(named
+        .transpose()?
+        .as_ref()
+        .map(ImageReference::to_string)
+        .unwrap_or_default())
 }
 
 /// Passes the body to the engine. If the client's connection breaks, so does the call: the engine must not see a regular end.
@@ -89,7 +111,9 @@ async fn upload(request: &mut Request, start: ImportImageStart) -> Result<Vec<Im
 
 pub(super) async fn import(mut request: Request) -> Result<Response> {
     if request.query.get("fromSrc") != Some("-") {
-        return Err(Error::invalid("expected fromImage, or fromSrc=- with the archive in the body; the node downloads no URL"));
+        return Err(Error::invalid(
+            "expected fromImage, or fromSrc=- with the archive in the body; the node downloads no URL",
+        ));
     }
     let platform = request.query.get("platform").unwrap_or_default().to_string();
     let reference = new_reference(&request)?;
@@ -103,8 +127,15 @@ pub(super) async fn import(mut request: Request) -> Result<Response> {
     };
     let images = upload(&mut request, start).await?;
     let other = images.iter().find(|image| !image.platform.starts_with(&platform));
-    let mismatch = other.map(|image| Error::invalid(format!("the image was imported for the node's platform {}, not {platform}", image.platform)));
-    let lines = images.into_iter().map(|image| Ok(json!({"status": image.config_digest})));
+    let mismatch = other.map(|image| {
+        Error::invalid(format!(
+            "the image was imported for the node's platform {}, not {platform}",
+            image.platform
+        ))
+    });
+    let lines = images
+        .into_iter()
+        .map(|image| Ok(json!({"status": image.config_digest})));
     Ok(response::json_lines(stream::iter(lines.chain(mismatch.map(Err)))))
 }
 
@@ -118,9 +149,16 @@ pub(super) async fn load(mut request: Request) -> Result<Response> {
         if image.references.is_empty() {
             lines.push(format!("Loaded image ID: {}\n", image.config_digest));
         }
-        lines.extend(image.references.iter().map(|name| format!("Loaded image: {}\n", familiar(name))));
+        lines.extend(
+            image
+                .references
+                .iter()
+                .map(|name| format!("Loaded image: {}\n", familiar(name))),
+        );
     }
-    Ok(response::json_lines(stream::iter(lines).map(|line| Ok(json!({"stream": line})))))
+    Ok(response::json_lines(
+        stream::iter(lines).map(|line| Ok(json!({"stream": line}))),
+    ))
 }
 
 pub(super) async fn save(request: Request) -> Result<Response> {
@@ -131,9 +169,17 @@ pub(super) async fn save(request: Request) -> Result<Response> {
     names.extend(Some(request.name.as_str()).filter(|name| !name.is_empty()));
     let mut images = Vec::new();
     for name in names {
-        let repository = name.parse::<ImageReference>().ok().filter(|_| is_repository(name)).map(|parsed| parsed.name());
+        let repository = name
+            .parse::<ImageReference>()
+            .ok()
+            .filter(|_| is_repository(name))
+            .map(|parsed| parsed.name());
         let count = images.len();
-        images.extend(tags.iter().filter(|tag| Some(tag.name()) == repository).map(ImageReference::to_string));
+        images.extend(
+            tags.iter()
+                .filter(|tag| Some(tag.name()) == repository)
+                .map(ImageReference::to_string),
+        );
         if images.len() == count {
             details(&request.backend, name).await?;
             images.push(name.to_string());
@@ -144,7 +190,10 @@ pub(super) async fn save(request: Request) -> Result<Response> {
         ..ExportImageRequest::default()
     };
     let chunks = request.engine().export_image(export).await?.into_inner();
-    Ok(response::stream("application/x-tar", chunks.map_ok(|chunk| chunk.data).map_err(Error::from)))
+    Ok(response::stream(
+        "application/x-tar",
+        chunks.map_ok(|chunk| chunk.data).map_err(Error::from),
+    ))
 }
 
 pub(super) async fn commit(mut request: Request) -> Result<Response> {
@@ -160,6 +209,11 @@ pub(super) async fn commit(mut request: Request) -> Result<Response> {
         pause: request.query.flag_or("pause", true),
     };
     let reply = request.engine().commit_container(commit).await;
-    let images = reply.map_err(Error::or_no_such("container", &container))?.into_inner().images;
-    Ok(response::created(&json!({"Id": images.first().map(|image| &image.config_digest)})))
+    let images = reply
+        .map_err(Error::or_no_such("container", &container))?
+        .into_inner()
+        .images;
+    Ok(response::created(
+        &json!({"Id": images.first().map(|image| &image.config_digest)}),
+    ))
 }

@@ -56,7 +56,8 @@ fn reference_pattern(glob: &str) -> Result<Regex> {
         .replace(r"\[", "[")
         .replace(r"\]", "]")
         .replace(r"\-", "-");
-    Regex::new(&format!("^{pattern}(:[^/:]+|@.+)?$")).map_err(|_| Error::invalid(format!("invalid filter 'reference={glob}'")))
+    Regex::new(&format!("^{pattern}(:[^/:]+|@.+)?$"))
+        .map_err(|_| Error::invalid(format!("invalid filter 'reference={glob}'")))
 }
 
 /// Returns the creation times of the images that a filter names.
@@ -71,10 +72,16 @@ async fn creation_times(request: &Request, images: &[LocalImage], names: &[Strin
 }
 
 pub(super) async fn list(request: Request) -> Result<Response> {
-    let filters = request.query.filters(&["before", "dangling", "label", "reference", "since", "until"])?;
+    let filters = request
+        .query
+        .filters(&["before", "dangling", "label", "reference", "since", "until"])?;
     let dangling = filters.flag("dangling")?;
     let until = time::earliest(filters.get("until"), System.now())?;
-    let globs = filters.get("reference").iter().map(String::as_str).chain(request.query.get("filter"));
+    let globs = filters
+        .get("reference")
+        .iter()
+        .map(String::as_str)
+        .chain(request.query.get("filter"));
     let patterns: Vec<Regex> = globs.map(reference_pattern).collect::<Result<_>>()?;
     let mut images = merged(&request).await?;
     let before = creation_times(&request, &images, filters.get("before")).await?;
@@ -98,5 +105,7 @@ pub(super) async fn list(request: Request) -> Result<Response> {
         true => request.engine().disk_usage(Empty {}).await?.into_inner().images,
         false => Vec::new(),
     };
-    Ok(response::json(&images.iter().map(|image| summary(image, &usage)).collect::<Value>()))
+    Ok(response::json(
+        &images.iter().map(|image| summary(image, &usage)).collect::<Value>(),
+    ))
 }

@@ -39,7 +39,9 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::node("POST /images/load", |request| Box::pin(archive::load(request))),
     Endpoint::node("POST /commit", |request| Box::pin(archive::commit(request))),
     Endpoint::node("POST /auth", |request| Box::pin(transfer::login(request))),
-    Endpoint::node("GET /distribution/{name}/json", |request| Box::pin(transfer::inspect_remote(request))),
+    Endpoint::node("GET /distribution/{name}/json", |request| {
+        Box::pin(transfer::inspect_remote(request))
+    }),
     Endpoint::node("GET /system/df", |request| Box::pin(usage::disk_usage(request))),
 ];
 
@@ -54,7 +56,9 @@ async fn create(request: Request) -> Result<Response> {
 #[must_use]
 pub fn with_defaults(mut details: Value) -> Value {
     let history = details["History"].as_array();
-    let comment = history.and_then(|steps| steps.last()?["comment"].as_str()).unwrap_or_default();
+    let comment = history
+        .and_then(|steps| steps.last()?["comment"].as_str())
+        .unwrap_or_default();
     let defaults = json!({
         "Parent": "", "Comment": comment, "Author": "", "Container": "", "DockerVersion": "", "Variant": "", "OsVersion": "",
         "RepoTags": [], "RepoDigests": [], "Metadata": { "LastTagTime": "0001-01-01T00:00:00Z" },
@@ -149,7 +153,9 @@ fn removed(before: &[LocalImage], untagged: &[String], deleted: &[String]) -> Ve
     let deleted = before.iter().filter(|image| deleted.contains(&image.digest));
     let ids: BTreeSet<&String> = deleted.map(|image| &image.config_digest).collect();
     let untagged = untagged.iter().map(|name| json!({"Untagged": familiar(name)}));
-    untagged.chain(ids.into_iter().map(|id| json!({"Deleted": id}))).collect()
+    untagged
+        .chain(ids.into_iter().map(|id| json!({"Deleted": id})))
+        .collect()
 }
 
 async fn remove(request: Request) -> Result<Response> {
@@ -158,8 +164,15 @@ async fn remove(request: Request) -> Result<Response> {
         image: request.name.clone(),
         force: request.query.flag("force"),
     };
-    let reply = match request.engine().remove_image(removal).await.map_err(missing(&request.name)) {
-        Err(error) if error.status == StatusCode::CONFLICT => Err(Error::new(error.status, format!("conflict: {}", error.message))),
+    let reply = match request
+        .engine()
+        .remove_image(removal)
+        .await
+        .map_err(missing(&request.name))
+    {
+        Err(error) if error.status == StatusCode::CONFLICT => {
+            Err(Error::new(error.status, format!("conflict: {}", error.message)))
+        }
         reply => reply,
     };
     let reply = reply?.into_inner();
@@ -175,10 +188,14 @@ async fn prune(request: Request) -> Result<Response> {
     };
     prune.filters.retain(|filter| filter.starts_with("label"));
     for until in filters.get("until") {
-        prune.filters.push(format!("until={}", time::rfc3339(time::parse(until, System.now())?)));
+        prune
+            .filters
+            .push(format!("until={}", time::rfc3339(time::parse(until, System.now())?)));
     }
     let before = all(&request).await?;
     let reply = request.engine().prune_images(prune).await?.into_inner();
     let removed = Some(removed(&before, &reply.untagged, &reply.deleted)).filter(|removed| !removed.is_empty());
-    Ok(response::json(&json!({"ImagesDeleted": removed, "SpaceReclaimed": reply.freed_bytes})))
+    Ok(response::json(
+        &json!({"ImagesDeleted": removed, "SpaceReclaimed": reply.freed_bytes}),
+    ))
 }

@@ -29,7 +29,8 @@ pub(super) fn missing(name: &str) -> impl FnOnce(Status) -> Error {
 
 /// Returns the short form of a reference, with its tag. Any other text, such as an ID, stays as it is.
 pub(super) fn familiar(name: &str) -> String {
-    name.parse::<ImageReference>().map_or_else(|_| name.to_string(), |reference| reference.familiar())
+    name.parse::<ImageReference>()
+        .map_or_else(|_| name.to_string(), |reference| reference.familiar())
 }
 
 /// Returns whether a name has neither a tag nor a digest. For a pull, a push and a save, it then stands for all tags.

@@ -29,7 +29,9 @@ fn layer_message(step: &TransferProgress, is_push: bool) -> Option<Value> {
         ("exists", true) => "Layer already exists",
         ("done", false) => "Pull complete",
         ("done", true) => "Pushed",
-        ("retrying", _) => return Some(json!({"status": format!("Retrying: {}", step.message), "progressDetail": {}, "id": id})),
+        ("retrying", _) => {
+            return Some(json!({"status": format!("Retrying: {}", step.message), "progressDetail": {}, "id": id}));
+        }
         _ => "Preparing",
     };
     let detail = match matches!(status, "Downloading" | "Pushing") {
@@ -68,16 +70,31 @@ pub(super) async fn pull(request: Request) -> Result<Response> {
         all_tags,
     };
     let backend = request.backend.clone();
-    let name = if all_tags { reference.familiar_repository() } else { reference.familiar() };
+    let name = if all_tags {
+        reference.familiar_repository()
+    } else {
+        reference.familiar()
+    };
     let before = details(&backend, &name).await.unwrap_or_default();
     let steps = backend.engine().pull_image(pull).await?.into_inner();
     // A failure before the first layer is the status of the response.
-    let mut steps = steps.skip_while(|step| future::ready(step.as_ref().is_ok_and(|step| step.what == "manifest"))).boxed();
-    let first = steps.next().await.transpose().map_err(|status| pull_error(status.into(), &reference))?;
+    let mut steps = steps
+        .skip_while(|step| future::ready(step.as_ref().is_ok_and(|step| step.what == "manifest")))
+        .boxed();
+    let first = steps
+        .next()
+        .await
+        .transpose()
+        .map_err(|status| pull_error(status.into(), &reference))?;
     let mut steps = stream::iter(first.map(Ok)).chain(steps);
     Ok(response::json_lines(response::produce(move |sender| async move {
-        let id = reference.digest().map_or_else(|| reference.tag().unwrap_or_default().to_string(), |digest| digest.to_string());
-        sender.send(json!({"status": format!("Pulling from {}", reference.repository()), "id": id})).await;
+        let id = reference.digest().map_or_else(
+            || reference.tag().unwrap_or_default().to_string(),
+            |digest| digest.to_string(),
+        );
+        sender
+            .send(json!({"status": format!("Pulling from {}", reference.repository()), "id": id}))
+            .await;
         while let Some(step) = steps.next().await.transpose()? {
             if let Some(message) = layer_message(&step, false) {
                 sender.send(message).await;
@@ -89,11 +106,19 @@ pub(super) async fn pull(request: Request) -> Result<Response> {
                 let mut names = pulled["RepoDigests"].as_array().into_iter().flatten();
                 let tagged = names.find_map(|name| name.as_str()?.strip_prefix(&prefix).map(str::to_string));
                 let digest = reference.digest().map(|digest| digest.to_string()).or(tagged);
-                sender.send(json!({"status": format!("Digest: {}", digest.as_ref().unwrap_or(&image.digest))})).await;
+                sender
+                    .send(json!({"status": format!("Digest: {}", digest.as_ref().unwrap_or(&image.digest))}))
+                    .await;
             }
             let is_current = result.images.iter().all(|image| before["Id"] == image.config_digest);
-            let outcome = if is_current { "Image is up to date" } else { "Downloaded newer image" };
-            sender.send(json!({"status": format!("Status: {outcome} for {name}")})).await;
+            let outcome = if is_current {
+                "Image is up to date"
+            } else {
+                "Downloaded newer image"
+            };
+            sender
+                .send(json!({"status": format!("Status: {outcome} for {name}")}))
+                .await;
         }
         Ok(())
     })))
@@ -109,17 +134,26 @@ pub(super) async fn push(request: Request) -> Result<Response> {
     };
     let mut steps = request.engine().push_image(push).await?.into_inner();
     Ok(response::json_lines(response::produce(move |sender| async move {
-        sender.send(json!({"status": format!("The push refers to repository [{}]", reference.name())})).await;
+        sender
+            .send(json!({"status": format!("The push refers to repository [{}]", reference.name())}))
+            .await;
         while let Some(step) = steps.message().await? {
             if let Some(message) = layer_message(&step, true) {
                 sender.send(message).await;
             }
             for image in step.result.into_iter().flat_map(|result| result.images) {
-                let name = image.references.first().and_then(|name| name.parse::<ImageReference>().ok());
+                let name = image
+                    .references
+                    .first()
+                    .and_then(|name| name.parse::<ImageReference>().ok());
                 let tag = name.as_ref().and_then(ImageReference::tag).unwrap_or_default();
                 let size = image.manifest.map_or(0, |manifest| manifest.size_bytes);
-                sender.send(json!({"status": format!("{tag}: digest: {} size: {size}", image.digest)})).await;
-                sender.send(json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": image.digest, "Size": size}})).await;
+                sender
+                    .send(json!({"status": format!("{tag}: digest: {} size: {size}", image.digest)}))
+                    .await;
+                sender
+                    .send(json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": image.digest, "Size": size}}))
+                    .await;
             }
         }
         Ok(())
@@ -129,11 +163,17 @@ pub(super) async fn push(request: Request) -> Result<Response> {
 pub(super) async fn login(mut request: Request) -> Result<Response> {
     let config: AuthConfig = request.json().await?;
     let login = CheckLoginRequest {
-        registry: if config.serveraddress.is_empty() { "docker.io".to_string() } else { config.serveraddress.clone() },
+        registry: if config.serveraddress.is_empty() {
+            "docker.io".to_string()
+        } else {
+            config.serveraddress.clone()
+        },
         auth: config.credentials(),
     };
     match request.engine().check_login(login).await.map_err(Error::from) {
-        Ok(_) => Ok(response::json(&json!({"IdentityToken": "", "Status": "Login Succeeded"}))),
+        Ok(_) => Ok(response::json(
+            &json!({"IdentityToken": "", "Status": "Login Succeeded"}),
+        )),
         Err(error) if error.status == StatusCode::FORBIDDEN => Err(Error::new(StatusCode::UNAUTHORIZED, error.message)),
         Err(error) => Err(error),
     }

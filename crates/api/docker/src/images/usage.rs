@@ -19,7 +19,8 @@ pub(super) async fn disk_usage(request: Request) -> Result<Response> {
     if let Some(unknown) = requested.iter().find(|kind| !TYPES.contains(kind)) {
         return Err(Error::invalid(format!("unknown object type: {unknown}")));
     }
-    let [has_images, has_containers, has_volumes, has_cache] = TYPES.map(|kind| requested.is_empty() || requested.contains(&kind));
+    let [has_images, has_containers, has_volumes, has_cache] =
+        TYPES.map(|kind| requested.is_empty() || requested.contains(&kind));
     let mut reply = json!({"LayersSize": 0, "Images": null, "Containers": null, "Volumes": null, "BuildCache": null});
     if has_images || has_cache {
         let usage = request.engine().disk_usage(Empty {}).await?.into_inner();

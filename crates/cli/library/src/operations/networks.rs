@@ -72,15 +72,29 @@ impl Network {
             subnet: network.static_subnets.first().and_then(|subnet| subnet.parse().ok()),
             ipv6: false,
             services: Vec::new(),
-            containers: network.endpoints.into_iter().map(|endpoint| endpoint.container_name).collect(),
+            containers: network
+                .endpoints
+                .into_iter()
+                .map(|endpoint| endpoint.container_name)
+                .collect(),
         }
     }
 
     /// Returns the local networks of the agent on this machine; none if the user cannot reach one.
     pub async fn local() -> Vec<Self> {
-        let Some(engine) = Engine::local().await else { return Vec::new() };
-        let networks = engine.list_networks(Empty {}).await.unwrap_or_default().items.into_iter();
-        networks.filter(|network| network.kind() == engine_network::Kind::Local).map(Self::of_engine).collect()
+        let Some(engine) = Engine::local().await else {
+            return Vec::new();
+        };
+        let networks = engine
+            .list_networks(Empty {})
+            .await
+            .unwrap_or_default()
+            .items
+            .into_iter();
+        networks
+            .filter(|network| network.kind() == engine_network::Kind::Local)
+            .map(Self::of_engine)
+            .collect()
     }
 
     /// Returns all networks of the cluster.
@@ -101,10 +115,18 @@ impl Network {
 
 /// Removes a network of the cluster, or else a local one.
 pub async fn remove(client: &Client, name: &str) -> Result<(), ApiError> {
-    let Err(error) = client.delete_resource(Kind::Network, "", name).await else { return Ok(()) };
-    let is_local = error.code == ErrorCode::NotFound && Network::local().await.iter().any(|network| network.name == name);
+    let Err(error) = client.delete_resource(Kind::Network, "", name).await else {
+        return Ok(());
+    };
+    let is_local =
+        error.code == ErrorCode::NotFound && Network::local().await.iter().any(|network| network.name == name);
     match Engine::local().await.filter(|_| is_local) {
-        Some(engine) => engine.remove_network(NetworkRequest { network: name.to_string() }).await.map(drop),
+        Some(engine) => engine
+            .remove_network(NetworkRequest {
+                network: name.to_string(),
+            })
+            .await
+            .map(drop),
         None => Err(error),
     }
 }
@@ -161,7 +183,11 @@ pub async fn fetch_details(global: &Global, name: &str) -> Result<Vec<InspectedO
     let client = Client::open(global).await?;
     let network = match Network::named(&client, name).await {
         Ok(network) => network,
-        Err(error) => Network::local().await.into_iter().find(|network| network.name == name).ok_or(error)?,
+        Err(error) => Network::local()
+            .await
+            .into_iter()
+            .find(|network| network.name == name)
+            .ok_or(error)?,
     };
     Ok(vec![InspectedObject {
         name: name.to_string(),

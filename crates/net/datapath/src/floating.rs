@@ -124,7 +124,7 @@ impl FloatingAnnouncer {
             }
             tokio::select! {
                 changed = self.assigned.changed() => match changed {
-                    // A successor takes over now, before the replicas of a drained holder are told to stop.
+                    // A successor takes over now, before the replicas of a drained holder stop.
                     Ok(()) => (scan_at, tick_at) = (Duration::ZERO, Duration::ZERO),
                     Err(_) => return,
                 },

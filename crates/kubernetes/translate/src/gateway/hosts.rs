@@ -132,7 +132,7 @@ impl<'a> Hosts<'a> {
                 .any(|own| own.namespace.as_str() == owner)
         };
         holders.extend(self.of_sets(host).filter(|(_, owner)| is_rival(owner)));
-        // Nobody can block a listener that the Gateway reserves for others.
+        // A namespace cannot block a listener that the Gateway reserves for others.
         if request.parent.kind == Type::Gateway {
             let is_resident = |owner: &str| owner == self.gateway.namespace.as_str();
             holders.retain(|(_, owner)| is_resident(owner) || reader.is_among(owner, &section.namespaces));

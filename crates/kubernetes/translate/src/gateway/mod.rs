@@ -15,6 +15,7 @@ mod class;
 mod condition;
 mod controller;
 mod filters;
+mod handler;
 mod hosts;
 mod index;
 mod listener;
@@ -27,7 +28,7 @@ mod rules;
 mod subject;
 mod unattached;
 
-pub(crate) use approval::{WithApproval, needs_approval};
 pub use controller::Controller;
+pub(crate) use handler::{WithApproval, needs_approval};
 pub use subject::is_installed;
 pub use unattached::{UnattachedRoute, listener_failure, unattached_routes};

@@ -12,7 +12,6 @@ pub(crate) mod docker;
 mod engine;
 mod exec;
 mod image_users;
-mod images;
 pub(crate) mod local;
 mod logs;
 pub(crate) mod names;
@@ -387,7 +386,7 @@ impl NodeAgent for NodeService {
         request: Request<Streaming<ImportImageChunk>>,
     ) -> Result<Response<ImportImageReply>, Status> {
         authorize(&request, &[Role::Server])?;
-        respond(images::import(self, request.into_inner()).await)
+        respond(engine::archives::import(self, request.into_inner()).await)
     }
 
     async fn export_image(
@@ -395,12 +394,12 @@ impl NodeAgent for NodeService {
         request: Request<ExportImageRequest>,
     ) -> Result<Response<Self::ExportImageStream>, Status> {
         authorize(&request, &[Role::Server])?;
-        respond(images::export(self, request.into_inner()))
+        respond(engine::archives::export(self, request.into_inner()))
     }
 
     async fn remove_image(&self, request: Request<RemoveImageRequest>) -> Result<Response<RemoveImageReply>, Status> {
         authorize(&request, &[Role::Server])?;
-        respond(images::remove(self, request.into_inner()).await)
+        respond(engine::images::remove_for_cluster(self, request.into_inner()).await)
     }
 
     async fn diagnose(&self, request: Request<Empty>) -> Result<Response<MemberReport>, Status> {

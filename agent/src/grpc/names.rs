@@ -8,7 +8,8 @@ use gantry_proto::api::RemoveImageRequest;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{NodeService, images};
+use super::NodeService;
+use super::engine::images;
 use crate::host::blocking;
 use crate::limits::{NAME_SYNC_DELAY, NAME_SYNC_RETRY};
 
@@ -62,7 +63,7 @@ async fn sync_once(service: &NodeService) -> Result<(), ApiError> {
             image: image.clone(),
             force: false,
         };
-        match images::remove(service, removal).await {
+        match images::remove_for_cluster(service, removal).await {
             Ok(_) => {}
             Err(error) if error.code == ErrorCode::NotFound => {}
             // The next session retries the removal.

@@ -59,7 +59,7 @@ fn images_keep_their_id_and_a_prune_spares_the_cluster() {
         "Loaded image: localhost:7600/app:1"
     );
 
-    let token = cluster.gantry(&words("registry token create --name ci --push")).ok();
+    let token = cluster.gantry(&words("registry token create ci --push")).ok();
     assert_fails(
         &docker,
         "login --username ci --password wrong localhost:7600",

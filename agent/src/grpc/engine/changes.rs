@@ -44,7 +44,7 @@ pub(super) fn container(config: &mut RuntimeConfig, container: &ContainerSpec) {
 }
 
 /// Builds the import options for a new image from instructions.
-pub(in crate::grpc) fn import_options(changes: &[String]) -> Result<ImportOptions, ApiError> {
+pub(super) fn import_options(changes: &[String]) -> Result<ImportOptions, ApiError> {
     let mut config = RuntimeConfig::default();
     apply_all(&mut config, changes)?;
     Ok(ImportOptions {

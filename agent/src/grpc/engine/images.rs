@@ -169,7 +169,10 @@ pub(super) async fn tag(service: &NodeService, request: TagImageRequest) -> Resu
             Selector::Reference(source) => store.target(&source).unwrap_or(image),
         };
         store.tag(&reference, target)?;
-        Ok(store.info(image)?)
+        Ok(ImageInfo {
+            references: vec![reference],
+            ..store.info(image)?
+        })
     });
     let named = named.await?;
     service.images.refresh();
@@ -227,6 +230,31 @@ pub(super) async fn remove(service: &NodeService, request: RemoveImageRequest) -
     let deleted = removed.iter().flat_map(|removed| &removed.deleted);
     let untagged: Vec<String> = untagged.map(ToString::to_string).collect();
     let deleted: Vec<String> = deleted.map(ToString::to_string).collect();
+    events::emit_removal_events(service, &untagged, &deleted);
+    Ok(RemoveImageReply { untagged, deleted })
+}
+
+/// Removes an image that the cluster no longer has, but never one that a replica of this node may still need.
+pub(in crate::grpc) async fn remove_for_cluster(
+    service: &NodeService,
+    request: RemoveImageRequest,
+) -> Result<RemoveImageReply, ApiError> {
+    let _guard = service.images.lock_for_removal().await;
+    let pinned = service.images.pinned().clone();
+    let removed = service.with_used_images(move |store, mut used| {
+        let selector = store.find(&request.image)?;
+        match &selector {
+            // Removing by digest deletes the whole image, so unpin it.
+            Selector::Digest(digest) => pinned.set(store, *digest, false)?,
+            // Removing by reference only drops the name; pinned images stay.
+            Selector::Reference(_) => used.extend(pinned.all()),
+        }
+        Ok(store.remove(&selector, &used)?)
+    });
+    let removed = removed.await?;
+    service.images.refresh();
+    let untagged: Vec<String> = removed.untagged.iter().map(ToString::to_string).collect();
+    let deleted: Vec<String> = removed.deleted.iter().map(ToString::to_string).collect();
     events::emit_removal_events(service, &untagged, &deleted);
     Ok(RemoveImageReply { untagged, deleted })
 }

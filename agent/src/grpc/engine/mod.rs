@@ -1,5 +1,6 @@
 //! `gantry.api.v1.Engine`: standalone containers and images on this node.
 
+pub(super) mod archives;
 mod attach;
 mod changes;
 mod commit;
@@ -31,8 +32,6 @@ use gantry_proto::api::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-pub(super) use self::changes::import_options;
-pub(super) use self::events::{emit_image_events, emit_removal_events};
 use super::{NodeService, ResponseStream, authorize, respond};
 
 /// Authorizes a request and unwraps it. Servers act on behalf of users they have already authorized.
@@ -382,14 +381,14 @@ impl Engine for NodeService {
         &self,
         request: Request<Streaming<api::ImportImageChunk>>,
     ) -> Result<Response<ImportImageReply>, Status> {
-        respond(super::images::import(self, authorized(request)?).await)
+        respond(archives::import(self, authorized(request)?).await)
     }
 
     async fn export_image(
         &self,
         request: Request<api::ExportImageRequest>,
     ) -> Result<Response<Self::ExportImageStream>, Status> {
-        respond(super::images::export(self, authorized(request)?))
+        respond(archives::export(self, authorized(request)?))
     }
 
     async fn remove_image(

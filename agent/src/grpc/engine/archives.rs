@@ -1,4 +1,4 @@
-//! Streaming image import and export, and image removal.
+//! Streaming image import and export.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -7,19 +7,22 @@ use gantry_image_store::{Format, ImageInfo, ImportOptions, Selector, Store};
 use gantry_model::ApiError;
 use gantry_proto::api::import_image_start::Format as ImportFormat;
 use gantry_proto::api::{
-    Chunk, ExportImageRequest, ImportImageChunk, ImportImageReply, ImportImageStart, RemoveImageReply,
-    RemoveImageRequest, import_image_chunk,
+    Chunk, ExportImageRequest, ImportImageChunk, ImportImageReply, ImportImageStart, import_image_chunk,
 };
 use tonic::Streaming;
 
-use super::chunks::{receive_bytes, send_bytes};
-use super::engine::{emit_image_events, emit_removal_events, import_options};
-use super::{NodeService, ResponseStream, first_message, no_start, parse_reference};
+use super::super::chunks::{receive_bytes, send_bytes};
+use super::super::{NodeService, ResponseStream, first_message, no_start, parse_reference};
+use super::changes::import_options;
+use super::events::emit_image_events;
 use crate::drivers::images::wire_info;
 use crate::host::ChunkReader;
 
 /// Exports images as an archive.
-pub(super) fn export(service: &NodeService, request: ExportImageRequest) -> Result<ResponseStream<Chunk>, ApiError> {
+pub(in crate::grpc) fn export(
+    service: &NodeService,
+    request: ExportImageRequest,
+) -> Result<ResponseStream<Chunk>, ApiError> {
     let store = Arc::clone(service.images.store());
     let found = request
         .images
@@ -56,7 +59,7 @@ fn export_files(store: Arc<Store>, images: &[Selector]) -> Result<ResponseStream
 }
 
 /// Imports images from a stream.
-pub(super) async fn import(
+pub(in crate::grpc) async fn import(
     service: &NodeService,
     mut input: Streaming<ImportImageChunk>,
 ) -> Result<ImportImageReply, ApiError> {
@@ -109,26 +112,4 @@ fn import_from(store: &Store, start: &ImportImageStart, source: impl Read) -> Re
         ImportFormat::Archive => Ok(store.load(source)?),
         ImportFormat::Unspecified => Err(ApiError::invalid("image import", "missing format")),
     }
-}
-
-/// Removes an image, but never one that a replica of this node may still need.
-pub(super) async fn remove(service: &NodeService, request: RemoveImageRequest) -> Result<RemoveImageReply, ApiError> {
-    let _guard = service.images.lock_for_removal().await;
-    let pinned = service.images.pinned().clone();
-    let removed = service.with_used_images(move |store, mut used| {
-        let selector = store.find(&request.image)?;
-        match &selector {
-            // Removing by digest deletes the whole image, so unpin it.
-            Selector::Digest(digest) => pinned.set(store, *digest, false)?,
-            // Removing by reference only drops the name; pinned images stay.
-            Selector::Reference(_) => used.extend(pinned.all()),
-        }
-        Ok(store.remove(&selector, &used)?)
-    });
-    let removed = removed.await?;
-    service.images.refresh();
-    let untagged: Vec<String> = removed.untagged.iter().map(ToString::to_string).collect();
-    let deleted: Vec<String> = removed.deleted.iter().map(ToString::to_string).collect();
-    emit_removal_events(service, &untagged, &deleted);
-    Ok(RemoveImageReply { untagged, deleted })
 }

@@ -77,9 +77,29 @@ impl<'a> DockerCli<'a> {
     /// Returns the command `docker ARGUMENTS` for further configuration.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = self.with_environment();
+        command.arg(self.prefix.join("bin/docker")).args(arguments);
+        command
+    }
+
+    /// Runs a shell script without input, in which `docker` is this client.
+    ///
+    /// # Panics
+    /// Panics if the shell cannot be run.
+    #[must_use]
+    pub fn shell(&self, script: &str) -> CommandOutput {
+        let script = format!("PATH={}/bin:$PATH\n{script}", self.prefix.display());
+        let output = self
+            .with_environment()
+            .args(["sh", "-c", &script])
+            .stdin(Stdio::null())
+            .output();
+        CommandOutput::of(&output.expect("sh can be run"))
+    }
+
+    fn with_environment(&self) -> Command {
         let mut command = self.lab.command(self.host);
         command.args(["timeout", COMMAND_SECONDS_MAX]);
-        command.arg(self.prefix.join("bin/docker")).args(arguments);
         command.env("DOCKER_CONFIG", self.config());
         command.env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST");
         command.envs(self.socket.map(|socket| ("DOCKER_HOST", format!("unix://{socket}"))));

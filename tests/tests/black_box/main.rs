@@ -13,6 +13,7 @@ mod data;
 mod data_directories;
 mod dev;
 mod disk_pressure;
+mod docker;
 mod docker_resources;
 mod dockerfiles;
 mod docs;

@@ -1,0 +1,3 @@
+//! The Docker Engine API, with Docker's own clients.
+
+mod transcripts;

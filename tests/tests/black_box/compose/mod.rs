@@ -9,4 +9,5 @@ mod names;
 mod releases;
 mod run;
 mod sequences;
+mod socket;
 mod swarm;

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use gantry_model::Timestamp;
 use gantry_model::container::network_id;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::phase::{Desired, Phase};
@@ -23,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::query::Filters;
 use crate::request::Request;
 use crate::response;
+use crate::time::rfc3339;
 use crate::workloads::Workloads;
 
 type Labels = BTreeMap<String, String>;
@@ -200,13 +200,6 @@ fn in_stack(service: &Service, labels: &Labels) -> Labels {
     labels
 }
 
-fn time(at: Timestamp) -> String {
-    let at = i64::try_from(at.0)
-        .ok()
-        .and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
-    at.unwrap_or_default().to_string()
-}
-
 /// Returns the name of a mode in filters, and its form in a spec.
 fn mode(mode: Mode) -> (&'static str, Value) {
     match mode {
@@ -265,8 +258,8 @@ fn render_service(service: &Service) -> Value {
     json!({
         "ID": service.id.to_string(),
         "Version": {"Index": service.updated_at.0},
-        "CreatedAt": time(service.created_at),
-        "UpdatedAt": time(service.updated_at),
+        "CreatedAt": rfc3339(service.created_at),
+        "UpdatedAt": rfc3339(service.updated_at),
         "Spec": {
             "Name": name_of(service),
             "Labels": in_stack(service, &service.spec.labels),
@@ -323,11 +316,11 @@ fn render_task(workloads: &Workloads, replica: &Replica) -> Option<Value> {
     let status = container.map(|container| {
         json!({"ContainerID": container.id.to_hex(), "PID": container.state.pid, "ExitCode": container.state.exit_code})
     });
-    let changed_at = time(replica.observed.at.max(replica.created_at));
+    let changed_at = rfc3339(replica.observed.at.max(replica.created_at));
     Some(json!({
         "ID": replica.id.to_string(),
         "Version": {"Index": replica.observed.sequence},
-        "CreatedAt": time(replica.created_at),
+        "CreatedAt": rfc3339(replica.created_at),
         "UpdatedAt": changed_at,
         "Labels": {},
         "Spec": task_spec(service, spec),
@@ -360,8 +353,8 @@ fn render_node(node: &Node) -> Value {
     json!({
         "ID": node.id.to_string(),
         "Version": {"Index": node.status_since.0},
-        "CreatedAt": time(node.joined_at),
-        "UpdatedAt": time(node.status_since),
+        "CreatedAt": rfc3339(node.joined_at),
+        "UpdatedAt": rfc3339(node.status_since),
         "Spec": {"Labels": node.labels, "Role": role(node), "Availability": node.availability.to_string()},
         "Description": {
             "Hostname": node.name,

@@ -191,8 +191,8 @@ pub fn binding_name(request: &BindRoleRequest) -> String {
     let role = &request.role;
     match (request.users.first(), request.groups.first()) {
         _ if !request.name.is_empty() => request.name.clone(),
-        (Some(user), _) => format!("user-{user}-{role}"),
-        // System groups contain a colon, which a name cannot.
+        // Service accounts and system groups contain a colon, which a name cannot.
+        (Some(user), _) => format!("user-{}-{role}", user.replace(':', "-")),
         (None, Some(group)) => format!("group-{}-{role}", group.replace(':', "-")),
         (None, None) => role.clone(),
     }

@@ -72,8 +72,14 @@ fn a_service_reads_its_namespace_through_the_docker_socket_and_an_admin_can_gran
     until_listed(cluster, &own);
 
     let container = get(cluster, "/containers/shop-web-1/json");
-    let first = web.iter().find(|replica| replica["slot"]["index"] == 1).expect("a first slot");
-    assert_eq!(container["NetworkSettings"]["Networks"]["shop_default"]["IPAddress"], first["address"]);
+    let first = web
+        .iter()
+        .find(|replica| replica["slot"]["index"] == 1)
+        .expect("a first slot");
+    assert_eq!(
+        container["NetworkSettings"]["Networks"]["shop_default"]["IPAddress"],
+        first["address"]
+    );
     assert_eq!(container["Config"]["Labels"]["com.docker.compose.service"], "web");
     assert_eq!(container["Config"]["Labels"]["rule"], "Host(shop)");
     assert!(!container.to_string().contains("s3cret"), "{container}");
@@ -105,8 +111,8 @@ fn a_service_reads_its_namespace_through_the_docker_socket_and_an_admin_can_gran
     let after = cluster.until_ready("probe", 1).remove(0);
     assert_eq!(after["observed"]["pid"], probe["observed"]["pid"]);
 
-    let _ = run(cluster, &format!("role bind view -n bank --user {ACCOUNT} --name socket")).ok();
-    let _ = run(cluster, &format!("role bind edit -n shop --user {ACCOUNT} --name socket")).ok();
+    let _ = run(cluster, &format!("role bind view -n bank --user {ACCOUNT}")).ok();
+    let _ = run(cluster, &format!("role bind edit -n shop --user {ACCOUNT}")).ok();
     assert_eq!(request(cluster, "POST /containers/shop-web-2/stop").0, 204);
     until_listed(cluster, &["/bank-vault-1", "/shop-probe-1", "/shop-web-1"]);
     let variables = &get(cluster, "/containers/shop-web-1/json")["Config"]["Env"];
@@ -143,7 +149,10 @@ configs:
 
 /// Rolls the service out under load, once after each of the `events`.
 fn roll_behind_traefik(provider: &str, events: &[fn(&Cluster)]) {
-    let traefik = format!("{}/traefik/bin/traefik", std::env::var("GANTRY_CACHE").unwrap_or_default());
+    let traefik = format!(
+        "{}/traefik/bin/traefik",
+        std::env::var("GANTRY_CACHE").unwrap_or_default()
+    );
     if !Path::new(&traefik).exists() {
         eprintln!("SKIP: traefik is not installed");
         return;

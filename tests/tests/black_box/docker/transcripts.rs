@@ -61,3 +61,13 @@ fn check(transcript: &str) {
 fn attach_exec_logs_archives_and_statistics_behave_as_in_docker() {
     check(include_str!("streams.txt"));
 }
+
+#[test]
+fn classic_builds_behave_as_in_docker() {
+    check(include_str!("classic_builds.txt"));
+}
+
+#[test]
+fn buildx_and_compose_build_as_in_docker() {
+    check(include_str!("buildx.txt"));
+}

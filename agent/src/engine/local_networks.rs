@@ -54,24 +54,28 @@ impl EngineContext {
     /// Removes a local network. As in Docker, stopped containers do not keep it.
     pub(crate) async fn remove_network(&self, name: &str) -> Result<(), ApiError> {
         let _guard = self.network_changes.lock().await;
-        self.forget_network(name)?;
-        let store = self.store.clone();
-        let removed = name.to_string();
-        blocking(move || store.remove_network(&removed)).await?;
+        let network = self.forget_network(name)?;
+        if let Err(error) = self.store.remove_network(name) {
+            let restore = |dynamic_info: &mut NodeDynamicInfo| {
+                drop(dynamic_info.local_networks.insert(name.to_string(), network))
+            };
+            self.shared.dynamic_info.send_modify(restore);
+            return Err(error);
+        }
         self.journal.emit(Subject::Network, name, "destroy", Attributes::new());
         Ok(())
     }
 
-    fn forget_network(&self, name: &str) -> Result<(), ApiError> {
+    fn forget_network(&self, name: &str) -> Result<LocalNetwork, ApiError> {
         let object = format!("network {name}");
-        let mut outcome = Ok(());
+        let mut outcome = Err(ApiError::not_found(object.as_str(), "not found"));
         self.shared.dynamic_info.send_if_modified(|dynamic_info| {
             let members = members(dynamic_info, name);
             if !members.is_empty() {
                 let error = ApiError::conflict(object, format!("has active endpoints: {}", members.join(", ")));
                 outcome = Err(error.hint("stop or disconnect these containers first"));
-            } else if dynamic_info.local_networks.remove(name).is_none() {
-                outcome = Err(ApiError::not_found(object, "not found"));
+            } else if let Some(network) = dynamic_info.local_networks.remove(name) {
+                outcome = Ok(network);
             }
             false
         });

@@ -289,6 +289,9 @@ fn check_removal(
             format!("is used by {user}, which has stopped"),
             "remove the container first; --force removes only the image's names",
         ),
+        _ if request.image.contains('@') && !tags.is_empty() && !request.force => {
+            refuse("also has a tag".to_string(), "name the tag, or add --force")
+        }
         _ if repositories.len() > 1 && !request.force => refuse(
             "is referenced in multiple repositories".to_string(),
             "name a tag, or add --force",

@@ -372,11 +372,8 @@ async fn connect(mut request: Request) -> Result<Response> {
             network.name
         )));
     }
-    // The response cannot have warnings. Compose links containers under names that they have anyway.
-    let is_renamed = |link: &&String| {
-        link.split_once(':')
-            .is_some_and(|(target, alias)| !target.contains(alias))
-    };
+    // The response cannot have warnings. A link without another name needs nothing on a network.
+    let is_renamed = |link: &&String| link.split_once(':').is_some_and(|(target, alias)| target != alias);
     if let Some(link) = config.links.iter().find(is_renamed) {
         return Err(Error::invalid(format!(
             "link {link}: give the other container an alias on the network instead"

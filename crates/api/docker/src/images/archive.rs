@@ -7,7 +7,9 @@ use futures::{StreamExt, TryStreamExt, future, stream};
 use gantry_model::ImageReference;
 use gantry_proto::api::import_image_chunk::Chunk;
 use gantry_proto::api::import_image_start::Format;
-use gantry_proto::api::{CommitContainerRequest, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageStart};
+use gantry_proto::api::{
+    CommitContainerRequest, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageStart, TagImageRequest,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -119,24 +121,29 @@ pub(super) async fn import(mut request: Request) -> Result<Response> {
     let reference = new_reference(&request)?;
     let start = ImportImageStart {
         format: Format::Rootfs.into(),
-        untagged: reference.is_empty(),
-        reference,
+        untagged: true,
         changes: changes(&request),
         message: request.query.get("message").unwrap_or("Imported from -").to_string(),
-        node: String::new(),
+        ..ImportImageStart::default()
     };
     let images = upload(&mut request, start).await?;
-    let other = images.iter().find(|image| !image.platform.starts_with(&platform));
-    let mismatch = other.map(|image| {
-        Error::invalid(format!(
-            "the image was imported for the node's platform {}, not {platform}",
+    let Some(image) = images.first() else {
+        return Err(Error::invalid("the archive has no files"));
+    };
+    if !image.platform.starts_with(&platform) {
+        return Err(Error::invalid(format!(
+            "an import has the node's platform {}, not {platform}",
             image.platform
-        ))
-    });
-    let lines = images
-        .into_iter()
-        .map(|image| Ok(json!({"status": image.config_digest})));
-    Ok(response::json_lines(stream::iter(lines.chain(mismatch.map(Err)))))
+        )));
+    }
+    if !reference.is_empty() {
+        let source = image.digest.clone();
+        request
+            .engine()
+            .tag_image(TagImageRequest { source, reference })
+            .await?;
+    }
+    Ok(response::json(&json!({"status": image.config_digest})))
 }
 
 pub(super) async fn load(mut request: Request) -> Result<Response> {

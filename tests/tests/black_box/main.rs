@@ -14,7 +14,6 @@ mod data_directories;
 mod dev;
 mod disk_pressure;
 mod docker;
-mod docker_resources;
 mod dockerfiles;
 mod docs;
 mod end_to_end;

@@ -1,3 +1,4 @@
 //! The Docker Engine API, with Docker's own clients.
 
+mod resources;
 mod transcripts;

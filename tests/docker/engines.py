@@ -5,14 +5,16 @@ import http.client
 import json
 import os
 import pathlib
+import re
 import tempfile
 
 import gantry
 import swarm
 import upstream
-from lab import CACHE, Lab, busybox, until
+from lab import CACHE, Lab, busybox, run, until
 
 HOST = "h1"
+ADDRESS = "10.77.0.1"
 # Both engines listen here.
 SOCKET = "/run/gantry/docker.sock"
 BUSYBOX = "busybox:latest"
@@ -35,8 +37,8 @@ class Engine:
 
     @classmethod
     @contextlib.contextmanager
-    def running(cls):
-        with tempfile.TemporaryDirectory() as directory, Lab(1, cls.name) as lab:
+    def running(cls, suffix=""):
+        with tempfile.TemporaryDirectory() as directory, Lab(1, cls.name + suffix) as lab:
             engine = cls(lab, directory)
             engine.start()
             yield engine
@@ -65,6 +67,22 @@ class Engine:
     def docker(self, *arguments, **options):
         return self.client("docker", *arguments, **options)
 
+    def inspect(self, name):
+        return json.loads(self.docker("inspect", name))[0]
+
+    def add_image(self, name, files, *changes):
+        """Imports an image of BusyBox and of these files and directories of this machine, with the libraries that they load."""
+        with tempfile.TemporaryDirectory() as directory:
+            archive = busybox(directory)
+            libraries = set(re.findall(r"(/\S+) \(0x", run(["sh", "-c", 'ldd "$@"; true', "sh", *files])))
+            run(["tar", "--append", "--dereference", "--hard-dereference", "--file", archive, *files, *libraries])
+            self.docker("import", *(f"--change={change}" for change in changes), archive, name)
+
+    def assert_empty(self):
+        """Checks that a client has removed its containers, networks and volumes."""
+        left = self.docker("ps", "--all", "--quiet") + self.docker("network", "ls", "--quiet", "--filter=type=custom") + self.docker("volume", "ls", "--quiet")
+        assert not left, left
+
     def write(self, name, text):
         path = self.directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -82,14 +100,26 @@ class Dockerd(Engine):
         return ["env", f"PATH={root}/usr/sbin:{root}/usr/bin:/usr/sbin:/usr/bin", "dockerd", "--data-root", "/var/lib/gantry/docker",
                 "--host", f"unix://{SOCKET}", "--exec-opt", "native.cgroupdriver=cgroupfs", "--cgroup-parent", f"/{self.cgroup}"]
 
+    def deploy(self, name, file):
+        """Deploys a Compose file as a Swarm stack."""
+        self.docker("swarm", "init", "--advertise-addr", ADDRESS, check=False)
+        self.docker("stack", "deploy", "--detach", "--resolve-image=never", "--compose-file", file, name)
+
 
 class Gantry(Engine):
     """`gantry dev`."""
 
     name = "gantry"
+    SOCKET_OPTIONS = ["--docker-socket"]
 
     def command(self):
-        return [gantry.binary(), "dev", "--docker-socket", "--cgroup-parent", self.cgroup]
+        return [gantry.binary(), "dev", *self.SOCKET_OPTIONS, "--cgroup-parent", self.cgroup]
+
+    def deploy(self, name, file):
+        # The name that a Docker client gives an image is local to the node until it is published.
+        for image in {service["image"] for service in json.loads(file.read_text())["services"].values()}:
+            self.client(gantry.binary(), "image", "tag", image, image)
+        self.client(gantry.binary(), "stack", "deploy", "--compose-file", file, name)
 
 
 ENGINES = {engine.name: engine for engine in (Dockerd, Gantry)}

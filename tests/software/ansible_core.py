@@ -8,7 +8,7 @@ PLAYBOOK = pathlib.Path(__file__).with_name("playbook.yaml")
 
 
 def test(cluster):
-    packages = upstream.cached("ansible", lambda path: upstream.install_python_packages(path, ["ansible==12.3.0", "kubernetes==34.1.0"]))
+    packages = upstream.ansible()
     variables = {"PYTHONPATH": str(packages), "ANSIBLE_PYTHON_INTERPRETER": "/usr/bin/python3", "LC_ALL": "C.UTF-8"}
     # Ansible reports failures on standard output.
     output = cluster.client("sh", "-c", '"$@" >&2 && echo done', "sh", packages / "bin/ansible-playbook", PLAYBOOK, env=variables)

@@ -53,6 +53,10 @@ def install_python_packages(path, packages):
     run(["/usr/bin/python3", "-m", "pip", "install", "-q", "--target", path, *packages])
 
 
+def ansible():
+    return cached("ansible", lambda path: install_python_packages(path, ["ansible==12.3.0", "kubernetes==34.1.0"]))
+
+
 def debian_mirror():
     return run(["apt-get", "indextargets", "--format", "$(REPO_URI)", "Release: bookworm"]).split()[0]
 

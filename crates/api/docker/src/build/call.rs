@@ -154,7 +154,9 @@ impl Build {
         let inputs = self.inputs.clone();
         self.listed.push(Arc::new(files));
         self.tasks.spawn_boxed(async move {
-            for message in context_messages(&name, &entries) {
+            let messages: Vec<_> = context_messages(&name, &entries).collect();
+            drop(entries);
+            for message in messages {
                 inputs.send(Input::Entries(message)).await;
             }
             Ok(None)

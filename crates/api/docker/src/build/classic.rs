@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use axum::response::Response;
-use bytes::Bytes;
-use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
+use futures::TryStreamExt;
 use gantry_model::build::{BuildEvent, BuildRequest, MAIN_CONTEXT};
 use gantry_model::spec::{BuildSpec, Ulimit};
 use gantry_model::{ApiError, ByteSize, ImageReference, go_duration};
@@ -45,18 +43,20 @@ struct NamedUlimit {
 }
 
 pub async fn build(mut request: Request) -> Result<Response> {
-    let mut chunks = request.upload().fuse().boxed();
-    let (options, mut files) = match load(&request, &mut chunks).await {
+    let (options, contexts) = match load(&mut request).await {
         Ok(loaded) => loaded,
         Err(error) => {
             // Some clients read the response only after they have sent the whole context.
-            while let Ok(Some(_)) = chunks.try_next().await {}
+            let mut rest = request.upload();
+            let mut bytes = 0;
+            while let Ok(Some(chunk)) = rest.try_next().await
+                && bytes < CONTEXT_BYTES_MAX
+            {
+                bytes += chunk.len() as u64;
+            }
             return Err(error);
         }
     };
-    let lines = instruction_lines(&options.dockerfile)?;
-    remove_ignored(&mut files, &options.dockerfile_name).await?;
-    let contexts = BTreeMap::from([(MAIN_CONTEXT.to_string(), Context::Files(files))]);
     let build = Build::start(&request.backend, &options, contexts, None).await?;
     let is_set = |name: &&str| {
         request
@@ -68,7 +68,6 @@ pub async fn build(mut request: Request) -> Result<Response> {
         is_quiet: request.query.flag("q"),
         is_buildkit: request.query.get("version") == Some("2"),
         ignored: IGNORED.into_iter().filter(is_set).collect(),
-        lines,
         ..Printer::default()
     };
     Ok(response::json_lines(response::produce(move |sender| {
@@ -77,39 +76,38 @@ pub async fn build(mut request: Request) -> Result<Response> {
 }
 
 /// Receives the context, and returns the request with its Dockerfile.
-async fn load(request: &Request, chunks: &mut BoxStream<'static, Result<Bytes>>) -> Result<(BuildRequest, Files)> {
+async fn load(request: &mut Request) -> Result<(BuildRequest, BTreeMap<String, Context>)> {
     let mut options = options(&request.query)?;
     let credentials = registry_auth::from_config_header(request.header("x-registry-config"));
     options.registry_auth = Convert::from_proto(credentials)?;
     let name = request.query.get("dockerfile").unwrap_or("Dockerfile").to_string();
-    let files = if let Some(url) = request.query.get("remote") {
+    let mut files = if let Some(url) = request.query.get("remote") {
         call::fetch(&request.backend, url, &options, &name).await?
     } else {
         let mut files = call::spool(&request.backend, CONTEXT_BYTES_MAX)?;
+        let mut chunks = request.upload();
         while let Some(chunk) = chunks.try_next().await? {
             files.append(&chunk).await?;
         }
         files.unpack(None, &name).await?
     };
     (options.dockerfile_name, options.dockerfile) = files.dockerfile(&name).await?;
-    Ok((options, files))
-}
-
-/// Returns the line on which each instruction starts.
-fn instruction_lines(text: &str) -> Result<Vec<u32>> {
-    let dockerfile = gantry_dockerfile::parse(text).map_err(|errors| {
-        let line = errors.first().and_then(|error| error.span).map_or(1, |span| span.line);
-        let message = errors.first().map_or("", |error| error.message.as_str());
-        Error::invalid(format!("dockerfile parse error on line {line}: {message}"))
-    })?;
-    let stages = dockerfile.stages.iter();
-    let instructions = stages.flat_map(|stage| std::iter::once(&stage.from).chain(&stage.instructions));
-    Ok(dockerfile
-        .arguments
-        .iter()
-        .chain(instructions)
-        .map(|instruction| instruction.span.line)
-        .collect())
+    if let Some(error) = gantry_dockerfile::parse(&options.dockerfile)
+        .err()
+        .unwrap_or_default()
+        .first()
+    {
+        let line = error.span.map_or(1, |span| span.line);
+        return Err(Error::invalid(format!(
+            "dockerfile parse error on line {line}: {}",
+            error.message
+        )));
+    }
+    remove_ignored(&mut files, &options.dockerfile_name).await?;
+    Ok((
+        options,
+        BTreeMap::from([(MAIN_CONTEXT.to_string(), Context::Files(files))]),
+    ))
 }
 
 /// Clients apply `.dockerignore` to all files but itself and the Dockerfile.
@@ -190,10 +188,9 @@ struct Printer {
     /// Whether the client expects the image's ID in BuildKit's form.
     is_buildkit: bool,
     ignored: Vec<&'static str>,
-    /// The first line of each instruction.
-    lines: Vec<u32>,
-    /// The one-based position and the text of the instruction of each step that has one.
-    instructions: HashMap<u32, (usize, String)>,
+    /// The instructions of the steps that have one.
+    instructions: HashMap<u32, String>,
+    started: usize,
     /// The start of a character that the output of a step has not completed yet.
     partial: HashMap<(u32, u8), Vec<u8>>,
     /// The message and the exit code of the first command that has failed.
@@ -254,15 +251,16 @@ impl Printer {
             BuildEvent::Step {
                 id,
                 title,
-                line: Some(line),
+                line: Some(_),
             } => {
                 let position = title.strip_prefix('[').and_then(|title| title.split_once("] "));
                 let instruction = position.map_or(title.as_str(), |(_, instruction)| instruction);
-                let number = self.lines.partition_point(|start| *start <= line);
-                self.instructions.insert(id, (number, instruction.to_string()));
+                self.instructions.insert(id, instruction.to_string());
             }
-            BuildEvent::Started { id, .. } if let Some((number, instruction)) = self.instructions.get(&id) => {
-                return format!("Step {number}/{} : {instruction}\n", self.lines.len());
+            BuildEvent::Started { id, .. } if let Some(instruction) = self.instructions.get(&id) => {
+                self.started += 1;
+                // Base images are loaded before the other steps are known, so there is no total.
+                return format!("Step {} : {instruction}\n", self.started);
             }
             BuildEvent::Log { id, stream, data } => {
                 let pending = self.partial.entry((id, stream)).or_default();
@@ -275,7 +273,7 @@ impl Printer {
                 if self
                     .instructions
                     .get(&id)
-                    .is_some_and(|(_, text)| !text.starts_with("FROM ")) =>
+                    .is_some_and(|text| !text.starts_with("FROM ")) =>
             {
                 return " ---> Using cache\n".to_string();
             }
@@ -287,7 +285,7 @@ impl Printer {
                 let command = self
                     .instructions
                     .get(&id)
-                    .map_or("", |(_, text)| text.trim_start_matches("RUN "));
+                    .map_or("", |text| text.trim_start_matches("RUN "));
                 let message = format!("The command '{command}' returned a non-zero code: {code}");
                 self.failure.get_or_insert((message, code));
             }

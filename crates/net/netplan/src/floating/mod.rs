@@ -64,8 +64,8 @@ struct Contest {
     /// The highest epoch seen.
     epoch: u32,
     role: Role,
-    /// The highest epoch and the last sequence number from each node.
-    latest: BTreeMap<NodeId, (u32, u64)>,
+    /// The highest sequence number from each node.
+    sequences: BTreeMap<NodeId, u64>,
 }
 
 #[derive(Debug)]
@@ -145,7 +145,7 @@ impl Election {
                 candidates: Vec::new(),
                 epoch: 0,
                 role: Role::backup(None, now),
-                latest: BTreeMap::new(),
+                sequences: BTreeMap::new(),
             });
             contest.candidates.clone_from(&floating.candidates);
             if contest.is_held() || contest.candidates.contains(&self.own.node) {
@@ -164,13 +164,11 @@ impl Election {
             let Some(contest) = self.addresses.get_mut(address) else {
                 continue;
             };
-            // A new epoch is no recording either, and may come from a node whose clock has been set back.
-            let (highest, sequence) = contest.latest.entry(sender.node).or_default();
-            if heartbeat.sequence <= *sequence && *epoch <= *highest {
+            let latest = contest.sequences.entry(sender.node).or_default();
+            if heartbeat.sequence <= *latest {
                 continue;
             }
-            *highest = (*highest).max(*epoch);
-            *sequence = heartbeat.sequence;
+            *latest = heartbeat.sequence;
             let is_outranked = (*epoch, sender.node) > (contest.epoch, self.own.node);
             contest.epoch = contest.epoch.max(*epoch);
             match &mut contest.role {

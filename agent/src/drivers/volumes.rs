@@ -371,6 +371,11 @@ impl LocalVolumes {
         Ok(device.cloned())
     }
 
+    /// Returns the directory with the files of a named volume, which may not exist yet.
+    pub(crate) fn data_path(&self, name: &str) -> Option<String> {
+        Some(self.path_of(name).ok()?.join("_data").display().to_string())
+    }
+
     /// Returns the directory of a volume that may be created and mounted.
     fn dir_of(&self, name: &str) -> Result<PathBuf, Failure> {
         self.gate.check(name)?;

@@ -305,6 +305,15 @@ impl Actor {
         matches!(self.stage(), Stage::Idle | Stage::Ended(_))
     }
 
+    /// Returns whether the container is removed once it has been released: it is not being restarted.
+    fn removes_itself(&self) -> bool {
+        let is_restarting = self
+            .pending
+            .iter()
+            .any(|command| matches!(command, Command::Start { .. }));
+        self.record.spec.auto_remove && self.record.lifecycle.exits > 0 && !is_restarting
+    }
+
     /// Passes an event to the machine and begins the resulting actions.
     fn step(&mut self, event: ContainerEvent) {
         let now = self.now();
@@ -327,7 +336,9 @@ impl Actor {
 
     fn on_start(&mut self, watcher: Option<AttachRequest>, reply: Reply) {
         match (self.task, self.stage()) {
-            (Some(Task::Removing), _) => respond(reply, Err(self.conflict("is being removed", ""))),
+            (Some(task), _) if task == Task::Removing || (task == Task::Releasing && self.removes_itself()) => {
+                respond(reply, Err(self.conflict("is being removed", "")));
+            }
             (Some(_), _) | (None, Stage::Stopping { .. }) => {
                 self.pending.push_back(Command::Start { watcher, reply });
             }
@@ -349,6 +360,7 @@ impl Actor {
 
     fn on_stop(&mut self, stop: Stop, then_start: bool, reply: Reply) {
         match (self.task, self.stage()) {
+            (Some(_), _) if then_start => self.on_start(None, reply),
             (Some(Task::Removing), _) => respond(reply, Ok(())),
             (Some(_), _) => self.queue_after_exit(then_start, reply),
             (None, Stage::Idle | Stage::Backoff { .. } | Stage::Ended(_)) if then_start => self.on_start(None, reply),
@@ -429,6 +441,7 @@ impl Actor {
         self.changed();
         actions.into_iter().for_each(|action| self.begin(action));
         self.attach_to_process();
+        self.announce_to_links();
         for reply in std::mem::take(&mut self.start_waiters) {
             respond(reply, Ok(()));
         }

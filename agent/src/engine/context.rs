@@ -45,6 +45,8 @@ pub(crate) struct EngineContext {
     pub(super) relays: Relays,
     /// Held while a local network is created or removed.
     pub(super) network_changes: tokio::sync::Mutex<()>,
+    /// The gateway of the bridge network, once it has been looked up.
+    pub(super) bridge_gateway: tokio::sync::OnceCell<gantry_netplan::Gateway>,
     table: Mutex<Table>,
 }
 
@@ -115,6 +117,7 @@ impl EngineContext {
             host_name,
             relays: Relays::default(),
             network_changes: tokio::sync::Mutex::default(),
+            bridge_gateway: tokio::sync::OnceCell::new(),
             table: Mutex::default(),
         }
     }

@@ -9,10 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_env::Env;
 use gantry_model::phase::Health;
-use gantry_model::{ApiError, EngineEvent, Subject};
+use gantry_model::{EngineEvent, Subject};
 use tokio::sync::broadcast;
 
-use super::filters::has_label;
 use super::record::Record;
 
 /// Number of events retained. Docker retains 256.
@@ -117,7 +116,12 @@ fn changes(before: &Record, after: &Record) -> Vec<(String, Attributes)> {
             emit("oom", &[]);
         }
         let code = is.exit_code.unwrap_or_default();
-        emit("die", &[("exitCode", code.to_string())]);
+        let ran = is.finished_at.zip(is.started_at).map(|(end, start)| end.since(start));
+        let seconds = ran.unwrap_or_default().0 / 1000;
+        emit(
+            "die",
+            &[("exitCode", code.to_string()), ("execDuration", seconds.to_string())],
+        );
     }
     if after.lifecycle.has_process()
         && (!before.lifecycle.has_process() || before.lifecycle.attempt() != after.lifecycle.attempt())
@@ -139,70 +143,6 @@ fn changes(before: &Record, after: &Record) -> Vec<(String, Attributes)> {
         emit("update", &[]);
     }
     found
-}
-
-/// Filters with the semantics of `docker events --filter`. Values of the same key are ORed; different keys and all
-/// labels are ANDed.
-#[derive(Debug, Default)]
-pub(crate) struct EventFilters(Vec<(&'static str, String)>);
-
-impl EventFilters {
-    const KEYS: [&'static str; 8] = [
-        "type",
-        "event",
-        "container",
-        "image",
-        "volume",
-        "network",
-        "label",
-        "node",
-    ];
-
-    /// Parses `KEY=VALUE` strings.
-    pub(crate) fn parse(texts: &[String]) -> Result<Self, ApiError> {
-        let pair = |text: &String| {
-            let (key, value) = text.split_once('=')?;
-            let known = Self::KEYS.into_iter().find(|known| *known == key)?;
-            Some((known, value.to_string()))
-        };
-        let pairs = texts.iter().map(|text| {
-            pair(text).ok_or_else(|| {
-                let hint = format!("use KEY=VALUE, where KEY is one of {}", Self::KEYS.join(", "));
-                ApiError::invalid(format!("filter '{text}'"), "unknown filter").hint(hint)
-            })
-        });
-        pairs.collect::<Result<_, _>>().map(Self)
-    }
-
-    /// Returns whether an event matches.
-    pub(crate) fn matches(&self, event: &EngineEvent) -> bool {
-        Self::KEYS.into_iter().all(|key| {
-            let mut values = self.0.iter().filter(|(of, _)| *of == key).map(|(_, value)| value);
-            let is_filtered = values.clone().next().is_some();
-            match key {
-                "label" => values.all(|value| has_label(&event.attributes, value)),
-                key => !is_filtered || values.any(|value| matches_filter(event, key, value)),
-            }
-        })
-    }
-}
-
-fn matches_filter(event: &EngineEvent, key: &str, value: &str) -> bool {
-    let attribute = |name: &str| event.attributes.get(name).is_some_and(|found| found == value);
-    let is = |subject| event.subject == subject;
-    match key {
-        "type" => event.subject.as_str() == value,
-        "event" => event.action == value || event.action.split(':').next() == Some(value),
-        "container" => {
-            let named = is(Subject::Container) && (attribute("name") || event.id.starts_with(value));
-            named || attribute("container")
-        }
-        "image" => (is(Subject::Image) && event.id == value) || attribute("image"),
-        "volume" => is(Subject::Volume) && event.id == value,
-        "network" => is(Subject::Network) && event.id == value,
-        "node" => event.node == value,
-        _ => false,
-    }
 }
 
 #[cfg(test)]
@@ -237,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_retained_streamed_and_filtered() {
+    fn events_are_retained_and_streamed() {
         let journal = Journal::new("alpha".into(), Arc::new(System));
         journal.emit_container(&record("web"), "create", Attributes::new());
         let (history, mut receiver) = journal.follow();
@@ -256,23 +196,6 @@ mod tests {
         assert_eq!(history.len(), 1);
         let new = receiver.try_recv().expect("emitted after subscribing");
         assert_eq!(new.action, "pull");
-        for (filters, passing) in [
-            (vec![], [true, true]),
-            (vec!["type=image"], [false, true]),
-            (vec!["container=web"], [true, false]),
-            (vec!["event=pull", "event=create"], [true, true]),
-            (vec!["event=pull", "container=web"], [false, false]),
-            (vec!["label=no"], [false, false]),
-        ] {
-            let texts: Vec<String> = filters.iter().map(ToString::to_string).collect();
-            let filters = EventFilters::parse(&texts).expect("known filters");
-            assert_eq!(
-                [&history[0], &new].map(|event| filters.matches(event)),
-                passing,
-                "{texts:?}"
-            );
-        }
-        assert!(EventFilters::parse(&["colour=red".to_string()]).is_err());
         (0..2 * HISTORY_MAX).for_each(|_| journal.emit(Subject::Volume, "v", "create", Attributes::new()));
         assert_eq!(journal.follow().0.len(), HISTORY_MAX);
     }

@@ -48,7 +48,7 @@ struct NetworkSetup {
 /// Starts the container of a record. On failure, network resources remain until [`networks::release`] frees them.
 pub(super) async fn launch(
     context: &EngineContext,
-    record: Record,
+    mut record: Record,
     ready: Option<ReadyImage>,
     clients: Vec<AttachRequest>,
     dir_lock: &Mutex<()>,
@@ -60,6 +60,7 @@ pub(super) async fn launch(
         let saved = blocking(move || store.save_starting(&saved)).await;
         saved.map_err(engine_failure)
     };
+    super::links::apply(context, &mut record).map_err(engine_failure)?;
     let content = content(context, &record, ready);
     // Await all of them even if one fails: a half-finished operation could not be cleaned up.
     let (content, attachment, saved) = tokio::join!(content, network(context, &record), save);

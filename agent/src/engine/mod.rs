@@ -13,9 +13,9 @@
 mod actor;
 pub(crate) mod command;
 mod context;
-pub(crate) mod filters;
 pub(crate) mod journal;
 mod launch;
+mod links;
 pub(crate) mod local_networks;
 mod membership;
 mod names;
@@ -31,14 +31,19 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use gantry_docker::filter::ContainerFilters;
 use gantry_env::{Env, FreshIds};
-use gantry_model::container::{Container, ContainerState, ContainerStatus, NetworkMembership, NetworkMode, RunSpec};
+use gantry_model::container::{
+    Container, ContainerState, ContainerStatus, Interface, NetworkMembership, NetworkMode, RunSpec,
+};
 use gantry_model::phase::Health;
-use gantry_model::spec::{ContainerSpec, NamespaceMode, PortMode, PortSpec, Protocol, RestartCondition};
+use gantry_model::spec::{
+    ContainerSpec, Mount, MountKind, NamespaceMode, PortMode, PortSpec, Protocol, RestartCondition,
+};
 use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId, signal};
 use gantry_rpc::task::JoinSetExt;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -54,7 +59,6 @@ use actor::Actor;
 use command::{Command, ContainerUpdate, Reply, Stop, removed_error};
 use context::EngineContext;
 pub(crate) use context::{ContainerHandle, ContainerView, EngineDrivers};
-use filters::Filters;
 use journal::Attributes;
 use record::Record;
 
@@ -222,6 +226,7 @@ impl Engine {
 
     async fn register(&self, spec: RunSpec, image: ReadyImage) -> Result<(ReplicaId, ContainerHandle), ApiError> {
         let mut spec = validate_spec(spec, &image)?;
+        links::check(&self.context, &spec).map_err(invalid_reference)?;
         self.resolve_volumes_from(&mut spec).await?;
         let id = self.context.env.replica_id();
         let name = self.context.reserve_name(id, spec.name.as_deref())?;
@@ -249,16 +254,27 @@ impl Engine {
         Ok((id, self.spawn(record, Some(image), false).await))
     }
 
-    /// Resolves `volumes_from` into mounts of the container's own spec.
+    /// Resolves `volumes_from` into mounts of the container's own spec. As in Docker, they replace its anonymous volumes.
     async fn resolve_volumes_from(&self, spec: &mut RunSpec) -> Result<(), ApiError> {
+        let is_anonymous = |mount: &Mount| {
+            matches!(
+                mount.kind,
+                MountKind::Volume {
+                    name: None,
+                    node_name: None,
+                    ..
+                }
+            )
+        };
         for from in std::mem::take(&mut spec.volumes_from) {
-            let mut shared = self
-                .context
-                .shared_mounts(&from.container, &spec.container.mounts)
-                .await
-                .map_err(invalid_reference)?;
-            shared.iter_mut().for_each(|mount| mount.read_only |= from.read_only);
-            spec.container.mounts.extend(shared);
+            let mounts = &mut spec.container.mounts;
+            let own: Vec<Mount> = mounts.iter().filter(|mount| !is_anonymous(mount)).cloned().collect();
+            let shared = self.context.shared_mounts(&from.container, &own).await;
+            for mut mount in shared.map_err(invalid_reference)? {
+                mount.read_only |= from.read_only;
+                mounts.retain(|other| other.target != mount.target);
+                mounts.push(mount);
+            }
         }
         Ok(())
     }
@@ -285,11 +301,15 @@ impl Engine {
 
     /// Returns the API view of a container.
     pub(crate) fn inspect(&self, text: &str) -> Result<Container, ApiError> {
-        let (id, entry) = self.find(text)?;
-        Ok(Container {
-            anonymous_volumes: self.context.shared.drivers.volumes.anonymous(id),
-            ..self.to_container(&entry)
-        })
+        Ok(self.to_container(&self.find(text)?.1))
+    }
+
+    /// Returns the interfaces of a running container by network. A replica has none.
+    pub(crate) async fn interfaces(&self, id: ReplicaId) -> BTreeMap<String, Interface> {
+        match self.context.find(&id.to_string()) {
+            Ok(Some((_, entry))) => networks::interfaces(&self.context, &entry.record()).await,
+            Ok(None) | Err(_) => BTreeMap::new(),
+        }
     }
 
     /// Returns the API view of a container that was already looked up.
@@ -297,16 +317,10 @@ impl Engine {
         entry.record().to_container(&self.context.node)
     }
 
-    /// Lists the containers that match the filters, newest first.
-    pub(crate) fn list(&self, all: bool, filters: &Filters) -> Vec<Container> {
-        let mut records: Vec<Arc<Record>> = self.records();
-        let all = all || filters.includes_stopped();
-        records.retain(|record| (all || !record.lifecycle.is_stopped()) && filters.matches(record));
-        records.sort_by_key(|record| (std::cmp::Reverse(record.created_at), record.id));
-        records
-            .iter()
-            .map(|record| record.to_container(&self.context.node))
-            .collect()
+    /// Returns the API views of all containers.
+    pub(crate) fn list(&self) -> Vec<Container> {
+        let entries = self.context.entries();
+        entries.iter().map(|entry| self.to_container(entry)).collect()
     }
 
     /// Returns all container records.
@@ -428,16 +442,12 @@ impl Engine {
     }
 
     /// Removes the stopped containers that match the filters, and returns their IDs.
-    pub(crate) async fn prune(&self, filters: &Filters) -> Result<Vec<ReplicaId>, ApiError> {
+    pub(crate) async fn prune(&self, filters: &ContainerFilters) -> Result<Vec<ReplicaId>, ApiError> {
         let mut removed = Vec::new();
-        for record in self.records() {
-            let is_stopped = matches!(
-                record.lifecycle.state.status,
-                ContainerStatus::Created | ContainerStatus::Exited
-            );
-            if is_stopped && filters.matches(&record) && self.remove(&record.id.to_string(), false, false).await.is_ok()
-            {
-                removed.push(record.id);
+        for found in self.list() {
+            let is_stopped = matches!(found.state.status, ContainerStatus::Created | ContainerStatus::Exited);
+            if is_stopped && filters.matches(&found) && self.remove(&found.id.to_string(), false, false).await.is_ok() {
+                removed.push(found.id);
             }
         }
         Ok(removed)
@@ -490,10 +500,13 @@ async fn wait(
     };
     let object = view.borrow().record.object();
     let seen = view.wait_for(|view| view.is_removed || is_met(view)).await;
-    let record = seen
-        .map(|view| Arc::clone(&view.record))
+    let (record, is_removed) = seen
+        .map(|view| (Arc::clone(&view.record), view.is_removed))
         .map_err(|_| ApiError::unavailable(&object, "the agent is shutting down").hint("wait again when it is back"))?;
     let mut state = record.lifecycle.state.clone();
+    if is_removed {
+        state.error.clear();
+    }
     if until == WaitCondition::Healthy && state.health != Health::Healthy {
         let conflict = |reason| ApiError::conflict(&object, reason);
         return Err(match record.lifecycle.has_no_health_check() {
@@ -554,6 +567,9 @@ fn validate_spec(mut spec: RunSpec, image: &ReadyImage) -> Result<RunSpec, ApiEr
     {
         return Err(invalid(&format!("unknown stop signal '{name}'")).hint("use a name such as SIGTERM, or a number"));
     }
+    if let Some(source) = spec.container.mounts.iter().find_map(missing_source) {
+        return Err(invalid(&format!("bind source path does not exist: {source}")).hint("create it on the node first"));
+    }
     if let Some((reason, hint)) = conflicting_options(&spec) {
         return Err(invalid(reason).hint(hint));
     }
@@ -588,6 +604,18 @@ fn validate_spec(mut spec: RunSpec, image: &ReadyImage) -> Result<RunSpec, ApiEr
     }
     spec.container.image_digest = Some(image.digest.to_string());
     Ok(spec)
+}
+
+/// Returns the source of a bind mount if it is missing and will not be created.
+fn missing_source(mount: &Mount) -> Option<&str> {
+    match &mount.kind {
+        MountKind::Bind {
+            source,
+            create_host_path: false,
+            ..
+        } if !mount.is_docker_socket() && !std::path::Path::new(source).exists() => Some(source),
+        MountKind::Bind { .. } | MountKind::Volume { .. } | MountKind::Tmpfs { .. } => None,
+    }
 }
 
 /// Returns the reason and hint if options conflict. Docker rejects the same combinations.

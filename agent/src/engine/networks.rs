@@ -3,12 +3,13 @@
 //! **Invariant:** published ports forward to the container's bridge address, or to its cluster address if it has no
 //! bridge address.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use gantry_datapath::LocalPort;
-use gantry_model::container::{NetworkMembership, NetworkMode};
+use gantry_datapath::{LocalPort, mac_of};
+use gantry_model::container::{Interface, NetworkMembership, NetworkMode};
 use gantry_model::spec::PortSpec;
 use gantry_model::{ApiError, ReplicaId};
 
@@ -263,6 +264,33 @@ async fn gateway(context: &EngineContext, addresses: &Addresses) -> Option<Ipv4A
     }
     addresses.bridge?;
     Some(context.bridge.ready(context.cluster_pools()).await.ok()?.address)
+}
+
+/// Returns the container's interface on each network on which it has an address.
+pub(super) async fn interfaces(context: &EngineContext, record: &Record) -> BTreeMap<String, Interface> {
+    let mut interfaces = BTreeMap::new();
+    for joined in record.spec.network.memberships() {
+        let Some(address) = record.addresses.on(joined) else {
+            continue;
+        };
+        let subnet = if joined.is_bridge() {
+            let ready = || context.bridge.ready(context.cluster_pools());
+            let gateway = context.bridge_gateway.get_or_try_init(ready).await.ok();
+            gateway.map(|gateway| (gateway.address, gateway.subnet))
+        } else {
+            let subnet = context.shared.cluster_view.load().node.as_ref().map(|node| node.subnet);
+            membership::gateway(context).zip(subnet)
+        };
+        if let Some((gateway, subnet)) = subnet {
+            let interface = Interface {
+                gateway,
+                prefix_length: subnet.prefix(),
+                mac_address: mac_of(address).map(|byte| format!("{byte:02x}")).join(":"),
+            };
+            interfaces.insert(joined.network.clone(), interface);
+        }
+    }
+    interfaces
 }
 
 /// Returns the contents of `/etc/resolv.conf`. On cluster networks it points to the node's DNS server.

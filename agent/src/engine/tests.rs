@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use gantry_docker::filter::ContainerFilters;
 use gantry_env::System;
 use gantry_model::container::{Container, ContainerStatus, NetworkMembership, NetworkMode, RunSpec};
 use gantry_model::spec::{PortMode, PortSpec, Protocol, Resources, RestartCondition, RestartPolicy, SwapLimit};
@@ -10,7 +11,6 @@ use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 use super::command::{ContainerUpdate, Stop};
-use super::filters::Filters;
 use super::store::RecordStore;
 use super::testing::run_spec;
 use super::{Engine, EngineDrivers, WaitCondition};
@@ -299,6 +299,15 @@ async fn auto_remove_deletes_the_container_and_frees_its_name() {
     let state = next_exit.expect("found").await.expect("exited");
     assert_eq!(state.exit_code, Some(3), "a wait that is polled late misses nothing");
     assert!(agent.machine.state().volumes_removed.contains(&id));
+    agent.run(spec.clone()).await;
+    let restarted = agent
+        .engine
+        .stop("once", Stop::default(), true)
+        .await
+        .expect("restarted");
+    assert_eq!(agent.container("once").id, restarted.id, "a restart keeps the name");
+    agent.machine.exit(restarted.id.0, 0);
+    agent.until_gone("once").await;
     // No caller would retry after a transient kernel error.
     let id = agent.run(spec.clone()).await;
     agent.machine.state().release_failures = 2;
@@ -486,10 +495,10 @@ async fn list_is_filtered_and_prune_removes_stopped_containers() {
     let names = |all, filters: &[&str]| {
         let texts: Vec<String> = filters.iter().map(ToString::to_string).collect();
         let created_at = |name: &str| agent.engine.inspect(name).map(|found| found.created_at);
-        let filters = Filters::parse(&texts, agent.engine.context().shared.clock.now(), created_at).expect("valid");
-        let mut names: Vec<_> = agent
-            .engine
-            .list(all, &filters)
+        let filters =
+            ContainerFilters::parse(&texts, agent.engine.context().shared.clock.now(), created_at).expect("valid");
+        let mut names: Vec<_> = filters
+            .select(agent.engine.list(), all)
             .into_iter()
             .map(|inspected| inspected.name)
             .collect();
@@ -499,7 +508,7 @@ async fn list_is_filtered_and_prune_removes_stopped_containers() {
     assert_eq!(names(false, &[]), ["up"]);
     assert_eq!(names(true, &[]), ["made", "up"]);
     assert_eq!(names(false, &["status=created"]), ["made"]);
-    let removed = agent.engine.prune(&Filters::default()).await.expect("pruned");
+    let removed = agent.engine.prune(&ContainerFilters::default()).await.expect("pruned");
     assert_eq!(removed.len(), 1);
     assert_eq!(names(true, &[]), ["up"]);
 }

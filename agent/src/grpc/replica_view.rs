@@ -84,7 +84,6 @@ fn to_container(shared: &Shared, record: &Record, index: usize, node: &str) -> C
             .collect(),
         ports: spec.ports.clone(),
         state: state(&observed),
-        anonymous_volumes: shared.drivers.volumes.anonymous(id),
         ..Container::new(id, name, node.to_string(), run)
     }
 }

@@ -15,7 +15,7 @@ use crate::container::probe::Route;
 use crate::container::process::{self, Process, with_retries};
 use crate::engine::context::{ContainerView, EngineContext};
 use crate::engine::journal::Attributes;
-use crate::engine::{launch, networks};
+use crate::engine::{launch, links, networks};
 use crate::host::blocking;
 
 /// A change to a container's networks.
@@ -105,6 +105,15 @@ impl Actor {
                 Outcome::Done
             });
         }
+    }
+
+    pub(super) fn announce_to_links(&mut self) {
+        let context = Arc::clone(&self.context);
+        let record = Arc::clone(&self.view.borrow().record);
+        self.tasks.spawn_boxed(async move {
+            links::announce(&context, &record).await;
+            Outcome::Done
+        });
     }
 
     fn operate(&mut self, attempt: Attempt, operation: Operation) {
@@ -300,7 +309,7 @@ impl Actor {
     /// Releases the network resources of an exited container. Pending commands run afterwards.
     pub(super) fn release(&mut self) {
         self.task = Some(Task::Releasing);
-        if self.record.spec.auto_remove && self.record.lifecycle.exits > 0 {
+        if self.removes_itself() {
             // Free the name immediately so that a new container can reuse it.
             self.context.release_name(self.record.id, &self.record.name);
         }

@@ -1,5 +1,7 @@
 //! RPC handlers to create, start, stop, list and remove containers.
 
+use gantry_docker::filter::ContainerFilters;
+use gantry_image_store::Selector;
 use gantry_lifecycle::StopOptions;
 use gantry_model::container::{Container, NetworkMembership, RunSpec};
 use gantry_model::spec::{Resources, RestartPolicy};
@@ -21,7 +23,7 @@ use super::super::{NodeService, ResponseStream};
 use super::{ensure_image, replicas};
 use crate::engine::WaitCondition;
 use crate::engine::command::{ContainerUpdate, Stop};
-use crate::engine::filters::Filters;
+use crate::host::blocking;
 
 /// Decodes the spec of a request.
 pub(super) fn spec(spec: Option<api::RunSpec>) -> Result<RunSpec, ApiError> {
@@ -108,13 +110,51 @@ pub(super) async fn kill(service: &NodeService, request: &KillContainerRequest) 
 /// Describes a container. As in Docker, it counts as OOM killed if any of its processes was, even while it runs.
 pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<Container, ApiError> {
     let mut container = service.inspect(name)?;
+    describe(service, &mut container).await;
+    add_image_settings(service, &mut container).await;
     if container.service.is_some() && container.state.pid.is_some() {
         let containers = service.containers.clone();
         let id = container.id;
-        let stats = crate::host::blocking(move || containers.supervised(id)?.stats().ok()).await;
+        let stats = blocking(move || containers.supervised(id)?.stats().ok()).await;
         container.state.oom_killed |= stats.is_some_and(|stats| stats.memory.oom_kills > 0);
     }
     Ok(container)
+}
+
+/// Adds what the node knows about the container's image, volumes and interfaces.
+async fn describe(service: &NodeService, container: &mut Container) {
+    let digest = container.image_digest.parse().ok();
+    if let Some(info) = digest.and_then(|digest| service.images.store().info(digest).ok()) {
+        container.image.id = info.config_digest.to_string();
+        container.image.size = info.size;
+    }
+    let names = container
+        .spec
+        .container
+        .mounts
+        .iter()
+        .filter_map(|mount| mount.kind.node_name());
+    let paths = names.filter_map(|name| Some((name.to_string(), service.volumes.data_path(name)?)));
+    container.volume_paths = paths.collect();
+    container.anonymous_volumes = service.shared.drivers.volumes.anonymous(container.id);
+    container.interfaces = service.engine.interfaces(container.id).await;
+}
+
+async fn add_image_settings(service: &NodeService, container: &mut Container) {
+    let images = service.images.clone();
+    let digest = container.image_digest.parse().ok();
+    let Some(config) = blocking(move || images.store().config(digest?).ok()).await else {
+        return;
+    };
+    let image = &mut container.image;
+    image.environment = config.env;
+    image.entrypoint = config.entrypoint;
+    image.command = config.cmd;
+    image.user = config.user;
+    image.working_dir = config.working_dir;
+    image.volumes = config.volumes;
+    image.healthcheck = config.healthcheck;
+    image.stop_signal = config.stop_signal;
 }
 
 /// Freezes or thaws a container.
@@ -191,7 +231,16 @@ pub(super) async fn list(
     request: &ListContainersRequest,
 ) -> Result<ListContainersReply, ApiError> {
     let filters = filters(service, &request.filters)?;
-    let mut containers = service.engine.list(request.all, &filters);
+    let mut containers = service.engine.list();
+    if filters.has("volume") {
+        for container in &mut containers {
+            container.anonymous_volumes = service.shared.drivers.volumes.anonymous(container.id);
+        }
+    }
+    let mut containers = filters.select(containers, request.all);
+    for container in &mut containers {
+        describe(service, container).await;
+    }
     if request.sizes {
         let written = super::files::written_bytes(service).await;
         for container in &mut containers {
@@ -217,7 +266,20 @@ pub(super) async fn prune(
     })
 }
 
-fn filters(service: &NodeService, texts: &[String]) -> Result<Filters, ApiError> {
+fn filters(service: &NodeService, texts: &[String]) -> Result<ContainerFilters, ApiError> {
+    // A container records the manifest of its image, whichever name or ID it was created with.
+    let pinned = |text: &String| {
+        let store = service.images.store();
+        let digest = match store.find(text.strip_prefix("ancestor=")?).ok()? {
+            Selector::Digest(digest) => digest,
+            Selector::Reference(reference) => store.resolve(&reference)?,
+        };
+        Some(format!("ancestor={digest}"))
+    };
+    let texts: Vec<String> = texts
+        .iter()
+        .map(|text| pinned(text).unwrap_or_else(|| text.clone()))
+        .collect();
     let created_at = |name: &str| service.inspect(name).map(|found| found.created_at);
-    Filters::parse(texts, service.shared.clock.now(), created_at)
+    ContainerFilters::parse(&texts, service.shared.clock.now(), created_at)
 }

@@ -1,5 +1,6 @@
 //! Container, image and volume events of this node.
 
+use gantry_docker::filter::EventFilters;
 use gantry_model::{ApiError, EngineEvent, Subject, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{EngineEvents, ImageInfo, WatchEventsRequest};
@@ -10,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER};
-use crate::engine::journal::{Attributes, EventFilters};
+use crate::engine::journal::Attributes;
 
 /// Streams the event history, followed by new events.
 pub(super) fn watch(

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use gantry_docker::filter;
 use gantry_image_store::{Finding, GcPolicy, ImageInfo, PruneOptions, Selector, Store};
 use gantry_model::object::LocalImage;
 use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ImageReference, Timestamp};
@@ -19,7 +20,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER, image_users, parse_reference};
 use super::events;
 use crate::drivers::images::wire_info;
-use crate::engine::filters;
 
 /// Like `NodeImages::with_store`, for an operation that can fail.
 async fn with_store<T: Send + 'static>(
@@ -347,7 +347,7 @@ impl Filters {
                 Some(("label", label)) => filters.labels.push((label.to_string(), true)),
                 Some(("label!", label)) => filters.labels.push((label.to_string(), false)),
                 Some(("until", time)) => {
-                    let time = filters::timestamp(time, now).ok_or_else(|| invalid("invalid time"))?;
+                    let time = filter::timestamp(time, now).ok_or_else(|| invalid("invalid time"))?;
                     filters.until.push(time);
                 }
                 Some(("dangling", "true" | "1")) => {}
@@ -373,7 +373,7 @@ impl Filters {
         };
         self.labels
             .iter()
-            .all(|(label, wanted)| filters::has_label(&config.labels, label) == *wanted)
+            .all(|(label, wanted)| filter::has_label(&config.labels, label) == *wanted)
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use gantry_docker::filter::has_label;
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::container::{LABEL_SEEDED, Volume};
 use gantry_model::spec::{MountKind, VolumeDevice, is_anonymous_volume};
@@ -20,7 +21,6 @@ use gantry_proto::api::{
 use super::super::NodeService;
 use crate::drivers::Volumes;
 use crate::drivers::volumes::{NamedVolume, name_on_node};
-use crate::engine::filters::has_label;
 use crate::engine::journal::Attributes;
 use crate::engine::record::Record;
 use crate::host::blocking;

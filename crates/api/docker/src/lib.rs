@@ -7,16 +7,19 @@
 
 mod backend;
 mod build;
-pub mod containers;
+mod containers;
 pub mod detach_keys;
 mod endpoint;
 mod error;
+pub mod filter;
 mod hijack;
 pub mod images;
 mod json;
 mod networks;
+pub mod options;
 mod query;
 mod registry_auth;
+pub mod render;
 mod request;
 mod response;
 mod router;

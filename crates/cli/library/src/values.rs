@@ -3,17 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+pub use gantry_docker::options::{invalid, userns};
 use gantry_env::{Env, System};
-use gantry_model::spec::UserNamespace;
 use gantry_model::{ApiError, Timestamp};
 
 use crate::failure::file_error;
 use crate::output::age;
-
-/// Returns the error for an invalid option value.
-pub fn invalid(option: &str, value: &str, reason: impl std::fmt::Display, hint: &str) -> ApiError {
-    ApiError::invalid(format!("{option} {value}"), reason.to_string()).hint(hint)
-}
 
 /// Parses `--label` values as `KEY=VALUE` pairs. A bare key has an empty value.
 pub fn labels(texts: &[String]) -> Result<BTreeMap<String, String>, ApiError> {
@@ -73,25 +68,6 @@ pub fn lines(path: &std::path::Path) -> Result<Vec<String>, ApiError> {
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .map(str::to_string)
         .collect())
-}
-
-/// Parses `host`, `auto` or `auto:size=COUNT`.
-pub fn userns(text: &str) -> Result<UserNamespace, ApiError> {
-    let hint = "use host, auto or auto:size=65536";
-    match text.split_once(":size=") {
-        None if text == "host" => Ok(UserNamespace::Node),
-        None if text == "auto" => Ok(UserNamespace::Auto { size: None }),
-        Some(("auto", size)) => match size.parse() {
-            Ok(size @ 1..) => Ok(UserNamespace::Auto { size: Some(size) }),
-            _ => Err(invalid(
-                "--userns",
-                text,
-                format!("invalid id range size '{size}'"),
-                hint,
-            )),
-        },
-        _ => Err(invalid("--userns", text, "invalid user namespace mode", hint)),
-    }
 }
 
 /// Splits on commas. As in Docker, fields that contain commas use CSV quoting.

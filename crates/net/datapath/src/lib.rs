@@ -62,6 +62,7 @@ pub use error::NetworkError;
 pub use firewall::{BlockingRule, FirewallReport, Packet, PacketPath};
 pub use floating::FloatingAnnouncer;
 pub use host_ports::{RecentListeners, local_addresses};
+pub use links::mac_of;
 pub use local::{LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
 pub use probes::{InboundTraffic, Probe, ProbeOutcome, ProbePath, ProbeScope, Prober};
 pub use sockets::{Connection, Connections, HostSocket, ListeningPorts, Transfer};

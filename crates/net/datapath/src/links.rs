@@ -298,7 +298,8 @@ fn local_address(message: &AddressMessage) -> Option<IpAddr> {
 }
 
 /// Derives a MAC address from an IPv4 address, so that the ends of a veth pair need no ARP.
-pub(crate) fn mac_of(address: Ipv4Addr) -> [u8; 6] {
+#[must_use]
+pub fn mac_of(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     // 02: locally administered, unicast.
     [0x02, 0x42, a, b, c, d]

@@ -1,5 +1,256 @@
 //! The life cycle of containers, and events.
 
-use crate::endpoint::Endpoint;
+mod create;
+mod events;
+mod fields;
+mod spec;
+#[cfg(test)]
+mod tests;
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[];
+use axum::response::Response;
+use futures::stream;
+use gantry_env::{Env, System};
+use gantry_model::container::Container;
+use gantry_model::{ApiError, Cause, ReplicaId};
+use gantry_proto::Convert;
+use gantry_proto::api::wait_container_request::Until;
+use gantry_proto::api::{
+    ContainerRequest, KillContainerRequest, ListContainersRequest, PruneContainersRequest, RemoveContainerRequest,
+    StandaloneContainer, StopContainerRequest, WaitContainerRequest,
+};
+use gantry_rpc::status::to_error;
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::backend::Scope;
+use crate::endpoint::Endpoint;
+use crate::error::{Error, Result};
+use crate::filter::{CONTAINER_KEYS, ContainerFilters};
+use crate::request::Request;
+use crate::{render, response, scoped};
+
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::both("GET /containers/json", |request| Box::pin(list(request))),
+    Endpoint::node("POST /containers/create", |request| Box::pin(create::create(request))),
+    Endpoint::both("GET /containers/{id}/json", |request| Box::pin(inspect(request))),
+    Endpoint::node("POST /containers/{id}/start", |request| Box::pin(start(request))),
+    Endpoint::node("POST /containers/{id}/stop", |request| Box::pin(stop(request))),
+    Endpoint::node("POST /containers/{id}/restart", |request| Box::pin(restart(request))),
+    Endpoint::node("POST /containers/{id}/kill", |request| Box::pin(kill(request))),
+    Endpoint::node("POST /containers/{id}/pause", |request| Box::pin(pause(request))),
+    Endpoint::node("POST /containers/{id}/unpause", |request| Box::pin(unpause(request))),
+    Endpoint::node("POST /containers/{id}/wait", |request| Box::pin(wait(request))),
+    Endpoint::node("POST /containers/{id}/rename", |request| {
+        Box::pin(create::rename(request))
+    }),
+    Endpoint::node("POST /containers/{id}/update", |request| {
+        Box::pin(create::update(request))
+    }),
+    Endpoint::node("DELETE /containers/{id}", |request| Box::pin(remove(request))),
+    Endpoint::node("POST /containers/prune", |request| Box::pin(prune(request))),
+    Endpoint::both("GET /events", |request| Box::pin(events::events(request))),
+];
+
+/// Returns a conversion that words a 404 as Docker does.
+fn missing<E: Into<Error>>(name: &str) -> impl FnOnce(E) -> Error {
+    Error::or_no_such("container", name)
+}
+
+fn named(request: &Request) -> ContainerRequest {
+    ContainerRequest {
+        container: request.name.clone(),
+    }
+}
+
+/// Returns the container that the path names.
+pub(crate) async fn find(request: &Request) -> Result<Container> {
+    if request.backend.scope != Scope::Node {
+        return Ok(scoped::find(&request.backend, &request.name).await?.0);
+    }
+    let reply = request.engine().inspect_container(named(request)).await;
+    Ok(Container::from_proto(
+        reply.map_err(missing(&request.name))?.into_inner(),
+    )?)
+}
+
+async fn fetch(request: &Request, wanted: ListContainersRequest) -> Result<Vec<Container>> {
+    if request.backend.scope == Scope::Node {
+        let items = request.engine().list_containers(wanted).await?.into_inner().items;
+        return Ok(Vec::from_proto(items)?);
+    }
+    let containers = scoped::containers(&request.backend).await?;
+    let created_at = |name: &str| {
+        let is_named = |found: &&Container| found.name == name.trim_start_matches('/');
+        let named = containers.iter().find(is_named);
+        let found = named.or_else(|| containers.iter().find(|found| found.id.has_prefix(name)));
+        let found = found.ok_or_else(|| ApiError::not_found(format!("container {name}"), "not found"));
+        found.map(|found| found.created_at)
+    };
+    let filters = ContainerFilters::parse(&wanted.filters, System.now(), created_at)?;
+    Ok(filters.select(containers, wanted.all))
+}
+
+async fn list(request: Request) -> Result<Response> {
+    let limit = request.query.number::<i64>("limit")?;
+    let limit = limit
+        .and_then(|limit| usize::try_from(limit).ok())
+        .filter(|limit| *limit > 0);
+    let wanted = ListContainersRequest {
+        all: request.query.flag("all") || limit.is_some(),
+        filters: request.query.filters(CONTAINER_KEYS)?.pairs(),
+        sizes: request.query.flag("size"),
+    };
+    let containers = fetch(&request, wanted).await?;
+    let now = System.now();
+    let shown = containers.iter().take(limit.unwrap_or(usize::MAX));
+    Ok(response::json(
+        &shown.map(|found| render::summary(found, now)).collect::<Vec<_>>(),
+    ))
+}
+
+async fn inspect(request: Request) -> Result<Response> {
+    let mut found = find(&request).await?;
+    if request.query.flag("size") {
+        let wanted = ListContainersRequest {
+            all: true,
+            filters: vec![format!("id={}", found.id)],
+            sizes: true,
+        };
+        found.written = fetch(&request, wanted).await?.pop().and_then(|sized| sized.written);
+    }
+    Ok(response::json(&render::inspect(&found)))
+}
+
+/// Responds to a change of a container's state: 304 if it already had that state.
+fn changed(
+    request: &Request,
+    reply: std::result::Result<tonic::Response<StandaloneContainer>, Status>,
+) -> Result<Response> {
+    Ok(response::empty(
+        match reply.map_err(missing(&request.name))?.get_ref().unchanged {
+            true => StatusCode::NOT_MODIFIED,
+            false => StatusCode::NO_CONTENT,
+        },
+    ))
+}
+
+async fn start(request: Request) -> Result<Response> {
+    let reply = request.engine().start_container(named(&request)).await;
+    let error = reply.as_ref().err().map(|status| to_error(status, "node"));
+    if let Some(error) = error
+        && let Some(Cause::StartFailed(code)) = error.details.cause
+    {
+        // The docker CLI derives its exit code from these words.
+        return Err(match code {
+            127 => Error::invalid(format!("{error}: executable file not found")),
+            126 => Error::invalid(format!("{error}: permission denied")),
+            _ => Error::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        });
+    }
+    changed(&request, reply)
+}
+
+fn stopping(request: &Request) -> Result<StopContainerRequest> {
+    Ok(StopContainerRequest {
+        container: request.name.clone(),
+        grace_ms: request.query.number("t")?.map(|seconds| spec::grace(seconds).0),
+        signal: request.query.get("signal").unwrap_or_default().to_string(),
+    })
+}
+
+async fn stop(request: Request) -> Result<Response> {
+    let reply = request.engine().stop_container(stopping(&request)?).await;
+    changed(&request, reply)
+}
+
+async fn restart(request: Request) -> Result<Response> {
+    let reply = request.engine().restart_container(stopping(&request)?).await;
+    changed(&request, reply)
+}
+
+async fn kill(request: Request) -> Result<Response> {
+    let killing = KillContainerRequest {
+        container: request.name.clone(),
+        signal: request.query.get("signal").unwrap_or_default().to_string(),
+    };
+    let reply = request.engine().kill_container(killing).await;
+    changed(&request, reply)
+}
+
+async fn pause(request: Request) -> Result<Response> {
+    let reply = request.engine().pause_container(named(&request)).await;
+    changed(&request, reply)
+}
+
+async fn unpause(request: Request) -> Result<Response> {
+    let reply = request.engine().unpause_container(named(&request)).await;
+    changed(&request, reply)
+}
+
+/// The head is sent once the node watches the container. The docker CLI waits for it before it starts the container.
+async fn wait(request: Request) -> Result<Response> {
+    let until = match request.query.get("condition") {
+        None | Some("not-running") => Until::NotRunning,
+        Some("next-exit") => Until::NextExit,
+        Some("removed") => Until::Removed,
+        Some(other) => return Err(Error::invalid(format!("invalid condition: {other:?}"))),
+    };
+    let waiting = WaitContainerRequest {
+        container: request.name.clone(),
+        until: until.into(),
+    };
+    let replies = request.engine().wait_container(waiting).await;
+    let mut replies = replies.map_err(missing(&request.name))?.into_inner();
+    let outcome = async move {
+        let (code, error) = match replies.message().await {
+            // The client that has caused a failed start gets its error from that request.
+            Ok(Some(reply)) if until == Until::NextExit => (reply.exit_code, String::new()),
+            Ok(Some(reply)) => (reply.exit_code, reply.error),
+            Ok(None) => (-1, "the node ended the wait early".to_string()),
+            Err(status) => (-1, Error::from(status).message),
+        };
+        let mut body = json!({ "StatusCode": code });
+        if !error.is_empty() {
+            body["Error"] = json!({ "Message": error });
+        }
+        Ok(response::line(&body))
+    };
+    Ok(response::stream("application/json", stream::once(outcome)))
+}
+
+async fn remove(request: Request) -> Result<Response> {
+    if request.query.flag("link") {
+        return Err(Error::invalid(
+            "a link cannot be removed: recreate the container without it",
+        ));
+    }
+    let removal = RemoveContainerRequest {
+        container: request.name.clone(),
+        force: request.query.flag("force"),
+        volumes: request.query.flag("v"),
+    };
+    request
+        .engine()
+        .remove_container(removal)
+        .await
+        .map_err(missing(&request.name))?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+async fn prune(request: Request) -> Result<Response> {
+    let filters = request.query.filters(&["until", "label", "label!"])?.pairs();
+    let reply = request
+        .engine()
+        .prune_containers(PruneContainersRequest { filters })
+        .await?
+        .into_inner();
+    let removed = Vec::<ReplicaId>::from_proto(reply.removed)?;
+    let removed: Value = match removed.is_empty() {
+        true => Value::Null,
+        false => removed.into_iter().map(ReplicaId::to_hex).collect(),
+    };
+    Ok(response::json(
+        &json!({ "ContainersDeleted": removed, "SpaceReclaimed": reply.freed_bytes }),
+    ))
+}

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::list;
 use crate::error::{Error, Result};
 use crate::request::Request;
-use crate::{containers, response, volumes};
+use crate::{render, response, volumes};
 
 const TYPES: [&str; 4] = ["image", "container", "volume", "build-cache"];
 
@@ -42,7 +42,7 @@ pub(super) async fn disk_usage(request: Request) -> Result<Response> {
         };
         let mut items = Vec::new();
         for item in request.engine().list_containers(all).await?.into_inner().items {
-            items.push(containers::summary(&Container::from_proto(item)?, System.now()));
+            items.push(render::summary(&Container::from_proto(item)?, System.now()));
         }
         reply["Containers"] = items.into();
     }

@@ -21,11 +21,9 @@ use crate::backend::Scope;
 use crate::detach_keys::DetachKeys;
 use crate::error::{Error, Result};
 use crate::hijack::Output;
+use crate::render::{self, EXEC_CONTAINER_DIGITS};
 use crate::request::Request;
-use crate::{response, scoped};
-
-/// The digits of an instance's id that belong to the container.
-const CONTAINER_DIGITS: usize = 32;
+use crate::{containers, response, scoped};
 
 const KIND: &str = "exec instance";
 
@@ -83,13 +81,13 @@ pub(super) async fn create(mut request: Request) -> Result<Response> {
         detach_keys: options.detach_keys,
     };
     let instance = request.engine().create_exec(create).await?.into_inner();
-    let id = format!("{}{}", &target.container.id.to_hex()[..CONTAINER_DIGITS], instance.id);
+    let id = render::exec_id(&target.container.id.to_hex(), &instance.id);
     Ok(response::created(&json!({"Id": id})))
 }
 
 /// Returns the container's id, and the instance's name in calls of `Engine`.
 async fn locate(request: &Request) -> Result<(ReplicaId, InspectExecRequest)> {
-    let parts = request.name.split_at_checked(CONTAINER_DIGITS);
+    let parts = request.name.split_at_checked(EXEC_CONTAINER_DIGITS);
     let parts = parts.and_then(|(container, instance)| Some((ReplicaId::from_hex(container)?, instance)));
     let missing = || Error::new(StatusCode::NOT_FOUND, format!("No such {KIND}: {}", request.name));
     let (id, instance) = parts.filter(|(_, instance)| !instance.is_empty()).ok_or_else(missing)?;
@@ -187,8 +185,9 @@ pub(super) async fn resize(request: Request) -> Result<Response> {
     Ok(response::empty(StatusCode::OK))
 }
 
-pub(super) async fn inspect(request: Request) -> Result<Response> {
+pub(super) async fn inspect(mut request: Request) -> Result<Response> {
     let (container, instance) = find(&request).await?;
+    let id = std::mem::replace(&mut request.name, container.to_hex());
     let created = instance.request.unwrap_or_default();
     let start = created.start.unwrap_or_default();
     let mut process = json!({
@@ -197,11 +196,19 @@ pub(super) async fn inspect(request: Request) -> Result<Response> {
         "arguments": start.command.get(1..),
         "privileged": start.privileged,
     });
-    if !start.user.is_empty() {
-        process["user"] = start.user.into();
+    let user = match start.user.as_str() {
+        // The container may have been removed.
+        "" => containers::find(&request)
+            .await
+            .map(|found| render::user(&found))
+            .unwrap_or_default(),
+        _ => start.user,
+    };
+    if !user.is_empty() {
+        process["user"] = user.into();
     }
     Ok(response::json(&json!({
-        "ID": request.name,
+        "ID": id,
         "ContainerID": container.to_hex(),
         "Running": instance.running,
         "ExitCode": instance.exit_code,

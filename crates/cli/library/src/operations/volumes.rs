@@ -1,6 +1,5 @@
 //! Lists and inspects the volumes of nodes, and follows their removal.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -24,15 +23,6 @@ pub const RECOVERY_NOTE: &str =
 
 /// Interval between checks whether a deleted volume has been removed.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Returns the directories of the node's volumes by name, or an empty map on error.
-pub async fn dirs(engine: &Engine) -> BTreeMap<String, String> {
-    let volumes = fetch(engine, &ListVolumesRequest::default())
-        .await
-        .into_iter()
-        .flatten();
-    volumes.map(|found| (found.name, found.path)).collect()
-}
 
 /// Returns a volume with Docker's field names, for both `ls` and `inspect`.
 pub fn docker(volume: &Volume) -> Value {

@@ -1,31 +1,8 @@
 //! Human-readable timestamps and durations.
 
+pub use gantry_docker::render::{duration as docker, time as precise};
 pub use gantry_doctor::age::{ago, short};
 use gantry_model::{DurationMs, Timestamp};
-
-const MINUTE: u64 = 60;
-const HOUR: u64 = 60 * MINUTE;
-
-/// Formats a duration as Docker does: `Less than a second`, `42 seconds`, `About a minute`, `3 hours`, `2 weeks`.
-pub fn docker(duration: DurationMs) -> String {
-    let seconds = duration.0 / 1000;
-    let minutes = seconds / MINUTE;
-    let hours = (seconds + HOUR / 2) / HOUR;
-    let days = hours / 24;
-    match () {
-        () if seconds < 1 => "Less than a second".to_string(),
-        () if seconds == 1 => "1 second".to_string(),
-        () if seconds < MINUTE => format!("{seconds} seconds"),
-        () if minutes == 1 => "About a minute".to_string(),
-        () if minutes < 60 => format!("{minutes} minutes"),
-        () if hours == 1 => "About an hour".to_string(),
-        () if hours < 48 => format!("{hours} hours"),
-        () if days < 14 => format!("{days} days"),
-        () if days < 60 => format!("{} weeks", days / 7),
-        () if days < 730 => format!("{} months", days / 30),
-        () => format!("{} years", days / 365),
-    }
-}
 
 /// Formats a time as `in 23h`, or as `3m ago` if it has passed.
 pub fn until(now: Timestamp, then: Timestamp) -> String {
@@ -35,12 +12,6 @@ pub fn until(now: Timestamp, then: Timestamp) -> String {
     } else {
         ago(now, then)
     }
-}
-
-/// `2026-11-23T10:45:16.123Z`.
-pub fn precise(at: Timestamp) -> String {
-    let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
-    jiff::Timestamp::from_millisecond(millis).map_or_else(|_| at.millis().to_string(), |time| format!("{time:.3}"))
 }
 
 /// Parses an RFC 3339 time, or a duration before `now` such as `10m`.

@@ -1,11 +1,10 @@
 //! `gantry inspect`: detailed information on containers and other named objects.
 
 use clap::{Args, ValueEnum};
-use gantry_client::Engine;
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
-use gantry_proto::api::{ContainerRequest, ImageRequest};
+use gantry_proto::api::ContainerRequest;
 use serde_json::Value;
 
 use super::locate::locate;
@@ -13,7 +12,6 @@ use super::verbs::NamesArgs;
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
 use crate::operations::batch::inspect_each;
-use crate::operations::containers::docker::{self, InspectContext};
 use crate::operations::{images, networks, volumes};
 use crate::output::{Format, InspectedObject};
 
@@ -89,24 +87,14 @@ async fn container(
     let docker = if is_native_format {
         Value::Null
     } else {
-        let context = InspectContext {
-            image: image_of(&engine, &found.image_digest).await,
-            volumes: volumes::dirs(&engine).await,
-        };
-        docker::inspect(&found, &context)
+        let mut shown = gantry_docker::render::inspect(&found);
+        // As `gantry ps` shows it.
+        shown["Id"] = serde_json::json!(found.id);
+        shown
     };
     Ok(vec![InspectedObject {
         name: name.to_string(),
         json: serde_json::json!(found),
         docker,
     }])
-}
-
-/// Returns an image in Docker's format, or null if it no longer exists.
-async fn image_of(engine: &Engine, image: &str) -> Value {
-    let request = ImageRequest {
-        image: image.to_string(),
-    };
-    let details = engine.inspect_image(request).await.ok().and_then(|reply| reply.details);
-    Value::from_proto(details).unwrap_or_default()
 }

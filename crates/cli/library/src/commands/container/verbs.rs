@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::Args;
 use gantry_client::Client;
+use gantry_docker::options::restart as restart_policy;
 use gantry_model::container::{Container, FileChange, FileChangeKind};
 use gantry_model::spec::PortSpec;
 use gantry_model::{ApiError, DurationMs};
@@ -16,7 +17,6 @@ use serde_json::Value;
 
 use super::locate::locate;
 use super::options::resources::ResourceOptions;
-use super::options::restart as restart_policy;
 use super::replicas::Action;
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;

@@ -1,6 +1,6 @@
 //! Lists the standalone containers of a node.
 
-pub mod docker;
+mod docker;
 
 use std::net::SocketAddr;
 
@@ -149,7 +149,11 @@ fn without_reason(state: &ContainerState, now: Timestamp) -> String {
     let running_for = || state.started_at.map(|at| age::short(now.since(at))).unwrap_or_default();
     match state.status {
         ContainerStatus::Running => {
-            format!("running {}{}", running_for(), docker::health(state.health))
+            format!(
+                "running {}{}",
+                running_for(),
+                gantry_docker::render::health(state.health)
+            )
         }
         ContainerStatus::Paused => format!("running {} (paused)", running_for()),
         // As in Docker, a container that failed to start stays in the created state.

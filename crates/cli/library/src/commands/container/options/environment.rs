@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use gantry_docker::options::host;
 use gantry_model::ApiError;
 use gantry_model::spec::ContainerSpec;
 
@@ -61,22 +62,4 @@ impl EnvironmentOptions {
         container.dns_opt = self.dns_option.clone().into();
         Ok(())
     }
-}
-
-fn host(text: &str) -> Result<(String, String), ApiError> {
-    let hint = "use NAME:ADDRESS, such as db:10.0.0.5 or host:host-gateway";
-    let (name, address) = text
-        .split_once(['=', ':'])
-        .filter(|(name, address)| !name.is_empty() && !address.is_empty())
-        .ok_or_else(|| invalid("--add-host", text, "invalid host mapping", hint))?;
-    let plain = address.trim_start_matches('[').trim_end_matches(']');
-    if address != "host-gateway" && plain.parse::<std::net::IpAddr>().is_err() {
-        return Err(invalid(
-            "--add-host",
-            text,
-            format!("invalid IP address '{address}'"),
-            hint,
-        ));
-    }
-    Ok((name.to_string(), plain.to_string()))
 }

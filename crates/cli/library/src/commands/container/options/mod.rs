@@ -17,8 +17,9 @@ mod volumes;
 use std::path::PathBuf;
 
 use clap::Args;
+use gantry_docker::options::{link, restart, user};
 use gantry_model::container::{PullPolicy, RunSpec};
-use gantry_model::spec::{ContainerSpec, RestartCondition, RestartPolicy, User};
+use gantry_model::spec::{ContainerSpec, RestartCondition};
 use gantry_model::{ApiError, DurationMs};
 
 use crate::args::pull_policy;
@@ -85,6 +86,9 @@ pub struct ContainerOptions {
     /// Container NIS domain name
     #[arg(long, value_name = "NAME")]
     domainname: Option<String>,
+    /// Make a running container reachable under another name
+    #[arg(long, value_name = "CONTAINER[:ALIAS]")]
+    link: Vec<String>,
     /// Run an init inside the container that forwards signals and reaps processes
     #[arg(long)]
     init: bool,
@@ -173,6 +177,8 @@ impl ContainerOptions {
             auto_remove: self.rm,
             pull: self.pull,
             platform: self.platform.clone(),
+            exposed_ports: self.ports.exposed()?,
+            links: self.link.iter().map(|text| link(text)).collect(),
             ..RunSpec::new(container)
         })
     }
@@ -187,27 +193,6 @@ fn words(program: &str) -> Vec<String> {
     }
 }
 
-fn user(text: &str) -> Result<User, ApiError> {
-    let (user, group) = match text.split_once(':') {
-        Some((user, group)) => (user, Some(group.to_string())),
-        None => (text, None),
-    };
-    // As in Docker, `web:` means user web with its default group.
-    let group = group.filter(|group| !group.is_empty());
-    if user.is_empty() {
-        return Err(invalid(
-            "--user",
-            text,
-            "missing user",
-            "use USER or USER:GROUP, as names or numeric IDs",
-        ));
-    }
-    Ok(User {
-        user: user.to_string(),
-        group,
-    })
-}
-
 fn working_dir(text: &str) -> Result<String, ApiError> {
     if text.starts_with('/') {
         return Ok(text.to_string());
@@ -218,44 +203,6 @@ fn working_dir(text: &str) -> Result<String, ApiError> {
         "must be an absolute path",
         "start the path with /",
     ))
-}
-
-/// Returns the policy and whether an explicit stop persists across agent restarts. Backoff is as in Docker: 100 ms,
-/// doubling up to 1 min.
-pub(super) fn restart(text: &str) -> Result<(RestartPolicy, bool), ApiError> {
-    let policy = |condition, max_attempts| RestartPolicy {
-        condition,
-        max_attempts,
-        ..RestartPolicy::default()
-    };
-    let (word, max) = match text.split_once(':') {
-        Some((word, max)) => (word, Some(max)),
-        None => (text, None),
-    };
-    let hint = "use no, on-failure, on-failure:MAX, always or unless-stopped";
-    match (word, max) {
-        ("no", None) => Ok((policy(RestartCondition::None, None), false)),
-        ("always", None) => Ok((policy(RestartCondition::Any, None), false)),
-        ("unless-stopped", None) => Ok((policy(RestartCondition::Any, None), true)),
-        ("on-failure", None) => Ok((policy(RestartCondition::OnFailure, None), false)),
-        ("on-failure", Some(max)) => {
-            let max = max
-                .parse()
-                .map_err(|_| invalid("--restart", text, format!("invalid retry count '{max}'"), hint))?;
-            // In Docker, 0 means unlimited.
-            Ok((
-                policy(RestartCondition::OnFailure, Some(max).filter(|max| *max > 0)),
-                false,
-            ))
-        }
-        ("no" | "always" | "unless-stopped", Some(_)) => Err(invalid(
-            "--restart",
-            text,
-            "only on-failure accepts a retry count",
-            hint,
-        )),
-        _ => Err(invalid("--restart", text, "invalid restart policy", hint)),
-    }
 }
 
 #[cfg(test)]
@@ -344,7 +291,6 @@ mod tests {
             ("--tmpfs /run:exce busybox", "--tmpfs /run:exce"),
             ("--log-driver splunk busybox", "--log-driver splunk"),
             ("--log-opt max-size=x busybox", "--log-opt max-size=x"),
-            ("--link db busybox", "--link"),
             ("--volumes-from=db:rx busybox", "--volumes-from db:rx"),
             ("--disable-content-trust=false busybox", "--disable-content-trust"),
             ("--runtime kata busybox", "--runtime"),

@@ -3,8 +3,9 @@
 use std::net::Ipv4Addr;
 
 use clap::Args;
+use gantry_docker::options::set_namespaces;
 use gantry_model::container::{BRIDGE, NetworkMembership, NetworkMode};
-use gantry_model::spec::{ContainerSpec, NamespaceMode, UserNamespace};
+use gantry_model::spec::{ContainerSpec, UserNamespace};
 use gantry_model::{ApiError, Name};
 
 use crate::values::{invalid, userns};
@@ -43,19 +44,8 @@ pub struct NamespaceOptions {
 impl NamespaceOptions {
     /// Applies the namespace options and returns the network mode.
     pub(super) fn apply(&self, container: &mut ContainerSpec) -> Result<NetworkMode, ApiError> {
-        let read = |option, text: &Option<String>, words: &[&str]| match text {
-            Some(text) => mode(option, text, words),
-            None => Ok(NamespaceMode::Private),
-        };
-        container.pid = read("--pid", &self.pid, &["host", "container", "private"])?.into();
-        container.ipc = read(
-            "--ipc",
-            &self.ipc,
-            &["private", "shareable", "none", "host", "container"],
-        )?
-        .into();
-        container.uts = read("--uts", &self.uts, &["host", "private"])?.into();
-        container.cgroup = read("--cgroupns", &self.cgroupns, &["host", "private"])?.into();
+        let modes = [&self.pid, &self.ipc, &self.uts, &self.cgroupns];
+        set_namespaces(container, modes.map(Option::as_deref))?;
         container.userns = self.userns.as_deref().map_or(Ok(UserNamespace::Default), userns)?;
         let mut network = network(&self.network)?;
         let (option, value) = match (self.network_alias.first(), self.ip) {
@@ -139,36 +129,4 @@ fn fields(text: &str) -> Result<(&str, Vec<Name>), ApiError> {
         }
     }
     Ok((name, aliases))
-}
-
-fn mode(option: &str, text: &str, words: &[&str]) -> Result<NamespaceMode, ApiError> {
-    let (word, name) = match text.split_once(':') {
-        Some((word, name)) => (word, Some(name)),
-        None => (text, None),
-    };
-    let to_error = |reason: &str| {
-        let shown: Vec<String> = words
-            .iter()
-            .map(|word| {
-                if *word == "container" {
-                    "container:NAME".to_string()
-                } else {
-                    (*word).to_string()
-                }
-            })
-            .collect();
-        Err(invalid(option, text, reason, &format!("use {}", shown.join(", "))))
-    };
-    if !words.contains(&word) {
-        return to_error("invalid namespace mode");
-    }
-    match (word, name) {
-        ("container", Some(name)) if !name.is_empty() => Ok(NamespaceMode::Container(name.to_string())),
-        ("container", _) => to_error("missing container name"),
-        (_, Some(_)) => to_error("this mode does not take a name"),
-        ("host", None) => Ok(NamespaceMode::Host),
-        ("shareable", None) => Ok(NamespaceMode::Shareable),
-        ("none", None) => Ok(NamespaceMode::None),
-        _ => Ok(NamespaceMode::Private),
-    }
 }

@@ -1,14 +1,11 @@
 //! Port publishing options.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 
 use clap::Args;
+use gantry_docker::options::ports::{key, parse};
 use gantry_model::ApiError;
-use gantry_model::spec::{PortMode, PortSpec, Protocol};
-
-use crate::values::invalid;
-
-const HINT: &str = "use [ADDRESS:][PORT:]PORT[/udp], such as 8080:80, 127.0.0.1::80 or 8000-8003:8000-8003";
+use gantry_model::spec::PortSpec;
 
 // Port publishing options.
 #[derive(Debug, Clone, Default, Args)]
@@ -35,110 +32,14 @@ impl PortOptions {
         for text in &self.publish {
             all.extend(parse("--publish", text)?);
         }
-        for text in &self.expose {
-            // Exposed ports only have an effect with -P.
-            let exposed = parse("--expose", text)?;
-            if self.publish_all {
-                all.extend(exposed);
-            }
-        }
         Ok(all)
     }
-}
 
-fn parse(option: &str, text: &str) -> Result<Vec<PortSpec>, ApiError> {
-    specs(text).map_err(|reason| invalid(option, text, reason, HINT))
-}
-
-fn specs(text: &str) -> Result<Vec<PortSpec>, String> {
-    let (rest, protocol) = match text.rsplit_once('/') {
-        None => (text, Protocol::Tcp),
-        Some((rest, name)) if name.eq_ignore_ascii_case("tcp") => (rest, Protocol::Tcp),
-        Some((rest, name)) if name.eq_ignore_ascii_case("udp") => (rest, Protocol::Udp),
-        Some((_, other)) => {
-            return Err(format!("invalid protocol '{other}': expected tcp or udp"));
+    pub(super) fn exposed(&self) -> Result<BTreeSet<String>, ApiError> {
+        let mut all = BTreeSet::new();
+        for text in &self.expose {
+            all.extend(parse("--expose", text)?.iter().map(key));
         }
-    };
-    let (address, published, target) = split(rest)?;
-    let targets = range(target)?;
-    let published = match published {
-        // As with sockets, 0 means any port.
-        "" | "0" => None,
-        ports => Some(range(ports)?),
-    };
-    let count = targets.1 - targets.0;
-    // A host range for a single container port lets the node choose from the range.
-    let choice = published.filter(|(first, last)| count == 0 && last > first);
-    if choice.is_none() && published.is_some_and(|(first, last)| last - first != count) {
-        return Err("the host and container port ranges differ in length".to_string());
-    }
-    let spec = |offset: u16| PortSpec {
-        target: targets.0 + offset,
-        published: published.map(|(first, _)| first + offset),
-        published_last: choice.map(|(_, last)| last),
-        protocol,
-        mode: PortMode::Host,
-        host_ip: address,
-        interface: None,
-        name: None,
-    };
-    Ok((0..=count).map(spec).collect())
-}
-
-/// Splits into the address, the published ports and the target ports.
-fn split(rest: &str) -> Result<(Option<IpAddr>, &str, &str), String> {
-    let (before, target) = rest.rsplit_once(':').unwrap_or(("", rest));
-    let (address, published) = if before.contains(':') || before.starts_with('[') {
-        before.rsplit_once(':').unwrap_or((before, ""))
-    } else {
-        ("", before)
-    };
-    if address.is_empty() {
-        return Ok((None, published, target));
-    }
-    let plain = address.trim_start_matches('[').trim_end_matches(']');
-    let parsed = plain.parse();
-    let address = parsed.map_err(|_| format!("invalid IP address '{address}'"))?;
-    Ok((Some(address), published, target))
-}
-
-fn range(ports: &str) -> Result<(u16, u16), String> {
-    let number = |part: &str| {
-        let parsed = part.parse().ok().filter(|port: &u16| *port > 0);
-        parsed.ok_or_else(|| format!("invalid port '{part}'"))
-    };
-    let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-    let first = number(first)?;
-    let last = number(last)?;
-    if last < first {
-        return Err(format!("invalid port range '{ports}': start exceeds end"));
-    }
-    Ok((first, last))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn shown(text: &str) -> Vec<String> {
-        let specs = parse("--publish", text).expect(text);
-        let address = |spec: &PortSpec| spec.host_ip.map(|address| format!("{address} ")).unwrap_or_default();
-        specs.iter().map(|spec| format!("{}{spec}", address(spec))).collect()
-    }
-
-    #[test]
-    fn parses_docker_port_syntax() {
-        assert_eq!(shown("80"), ["auto->80/tcp"]);
-        assert_eq!(shown("8080:80"), ["8080->80/tcp"]);
-        assert_eq!(shown("53:53/UDP"), ["53->53/udp"]);
-        assert_eq!(shown("0:80"), ["auto->80/tcp"]);
-        assert_eq!(shown("127.0.0.1:8080:80"), ["127.0.0.1 8080->80/tcp"]);
-        assert_eq!(shown("127.0.0.1::80"), ["127.0.0.1 auto->80/tcp"]);
-        assert_eq!(shown("[::1]:8080:80"), ["::1 8080->80/tcp"]);
-        assert_eq!(shown("8090-8095:80"), ["8090-8095->80/tcp"]);
-        assert_eq!(shown("8000-8001:9000-9001"), ["8000->9000/tcp", "8001->9001/tcp"]);
-        for bad in ["", "0", "x:80", "80:", "1-3:4-5", "9-1:9-1", "80/sctp", "host:1:2"] {
-            assert!(parse("--publish", bad).is_err(), "{bad}");
-        }
+        Ok(all)
     }
 }

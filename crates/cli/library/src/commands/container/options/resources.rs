@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use gantry_docker::options::cpu_quota;
 use gantry_model::limits::PIDS_UNLIMITED;
 use gantry_model::spec::{BlockIo, ContainerSpec, MEMORY_LIMIT_MIN, Resources, SwapLimit, Ulimit};
 use gantry_model::{ApiError, ByteSize, MilliCpu};
 
 use crate::values::{invalid, pairs};
-
-/// The kernel's default period for `--cpu-quota`, in microseconds.
-const CPU_PERIOD_DEFAULT_US: u64 = 100_000;
 
 // Resource limit options.
 #[derive(Debug, Clone, Default, Args)]
@@ -144,12 +142,7 @@ impl ResourceOptions {
             // In Docker, 0 means unlimited.
             return Ok(Some(limit).filter(|limit| limit.0 > 0));
         }
-        let Some(quota) = self.cpu_quota.filter(|quota| *quota > 0) else {
-            return Ok(None);
-        };
-        let period = self.cpu_period.unwrap_or(CPU_PERIOD_DEFAULT_US).max(1);
-        let milli = u64::try_from(quota).unwrap_or_default().saturating_mul(1000) / period;
-        Ok(Some(MilliCpu(milli.max(1))))
+        Ok(cpu_quota(self.cpu_quota.unwrap_or(0), self.cpu_period))
     }
 
     fn swap(&self, memory: Option<ByteSize>) -> Result<Option<SwapLimit>, ApiError> {

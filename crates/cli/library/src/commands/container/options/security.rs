@@ -1,14 +1,12 @@
 //! Capability, seccomp and device options.
 
 use clap::Args;
+use gantry_docker::options::{capability, gpus, security};
 use gantry_model::ApiError;
 use gantry_model::spec::{ContainerSpec, DeviceSpec};
 
 use crate::failure::file_error;
 use crate::values::invalid;
-
-/// The Container Device Interface (CDI) kind of GPUs.
-const GPU_CLASS: &str = "nvidia.com/gpu";
 
 // Security and device options.
 #[derive(Debug, Clone, Default, Args)]
@@ -52,13 +50,23 @@ impl SecurityOptions {
         if let Some(text) = &self.gpus {
             container.cdi_devices.extend(gpus(text)?);
         }
-        self.security_opt.iter().try_for_each(|text| security(container, text))
+        for text in &self.security_opt {
+            security(container, &with_profile(text)?)?;
+        }
+        Ok(())
     }
 }
 
-fn capability(name: &str) -> String {
-    let upper = name.to_ascii_uppercase();
-    upper.strip_prefix("CAP_").unwrap_or(&upper).to_string()
+/// Replaces the path in `seccomp=FILE` with the file's content.
+fn with_profile(text: &str) -> Result<String, ApiError> {
+    match text.split_once(['=', ':']) {
+        Some(("seccomp", path)) if !matches!(path, "" | "unconfined" | "builtin") => {
+            let path = std::path::Path::new(path);
+            let profile = std::fs::read_to_string(path).map_err(|error| file_error("read", path, &error))?;
+            Ok(format!("seccomp={profile}"))
+        }
+        _ => Ok(text.to_string()),
+    }
 }
 
 enum Device {
@@ -110,56 +118,4 @@ fn device(text: &str) -> Result<Device, ApiError> {
         target: target.to_string(),
         permissions: permissions.to_string(),
     }))
-}
-
-fn gpus(text: &str) -> Result<Vec<String>, ApiError> {
-    let plain = text.trim_matches('"');
-    if plain == "all" {
-        return Ok(vec![format!("{GPU_CLASS}=all")]);
-    }
-    if let Ok(count @ 1..) = plain.parse::<u32>() {
-        return Ok((0..count).map(|index| format!("{GPU_CLASS}={index}")).collect());
-    }
-    match plain.strip_prefix("device=") {
-        Some(ids) if !ids.is_empty() => Ok(ids.split(',').map(|id| format!("{GPU_CLASS}={id}")).collect()),
-        _ => Err(invalid(
-            "--gpus",
-            text,
-            "invalid GPU request",
-            "use all, a count, or device=ID,ID",
-        )),
-    }
-}
-
-fn security(container: &mut ContainerSpec, text: &str) -> Result<(), ApiError> {
-    let (key, value) = text.split_once(['=', ':']).unwrap_or((text, ""));
-    match (key, value) {
-        ("no-new-privileges", "" | "true") => container.no_new_privileges = true,
-        ("no-new-privileges", "false") => container.no_new_privileges = false,
-        ("seccomp", "unconfined") => container.seccomp_unconfined = true,
-        ("seccomp", path) if !path.is_empty() => {
-            let path = std::path::Path::new(path);
-            let profile = std::fs::read_to_string(path).map_err(|error| file_error("read", path, &error))?;
-            if let Err(error) = serde_json::from_str::<serde_json::Value>(&profile) {
-                let reason = format!("invalid JSON in the seccomp profile: {error}");
-                return Err(invalid(
-                    "--security-opt",
-                    text,
-                    reason,
-                    "use a seccomp profile in Docker's format",
-                ));
-            }
-            container.seccomp_profile = Some(profile);
-        }
-        ("apparmor", profile) if !profile.is_empty() => container.apparmor_profile = Some(profile.to_string()),
-        // SELinux labels are accepted and ignored.
-        ("label", _) => {}
-        ("systempaths", "unconfined") => container.system_paths_unconfined = true,
-        _ => {
-            let hint =
-                "use no-new-privileges, seccomp=FILE, seccomp=unconfined, apparmor=PROFILE or systempaths=unconfined";
-            return Err(invalid("--security-opt", text, "invalid security option", hint));
-        }
-    }
-    Ok(())
 }

@@ -8,11 +8,6 @@ pub struct RunFlags;
 
 impl UnsupportedSet for RunFlags {
     const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[
-        (
-            "link",
-            "containers discover each other through shared networks",
-            NETWORK_HINT,
-        ),
         ("ip6", "addresses are assigned by the node", ADDRESS_HINT),
         ("link-local-ip", "addresses are assigned by the node", ADDRESS_HINT),
         ("mac-address", "addresses are assigned by the node", ADDRESS_HINT),
@@ -65,5 +60,4 @@ impl UnsupportedSet for RunFlags {
     ];
 }
 
-const NETWORK_HINT: &str = "create one with `gantry network create NAME`, and run both containers with --network NAME";
 const ADDRESS_HINT: &str = "remove the option; publish ports with -p, or find the address with `gantry inspect`";

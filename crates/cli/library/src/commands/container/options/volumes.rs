@@ -1,14 +1,15 @@
 //! Mounts: `-v`, `--mount` and `--tmpfs`.
 
 use clap::Args;
+use gantry_docker::options::mounts::{
+    bind_kind, is_volume_name, parse_propagation, tmpfs, volume, volume_kind, volumes_from,
+};
 use gantry_model::container::VolumesFrom;
-use gantry_model::spec::{ContainerSpec, Mount, MountKind, Propagation, TMPFS_HINT};
+use gantry_model::spec::{ContainerSpec, Mount, MountKind, Propagation};
 use gantry_model::{ApiError, ByteSize};
 
 use crate::values::{invalid, split_fields};
 
-const VOLUME_HINT: &str =
-    "use /path, NAME:/path or /source:/path, with options after another colon: ro, rw, nocopy, rshared…";
 const MOUNT_HINT: &str = "use type=bind|volume|tmpfs,source=…,target=/path[,readonly][,bind-propagation=…][,volume-nocopy]\
                             [,volume-subpath=…][,tmpfs-size=…][,tmpfs-mode=…]";
 
@@ -32,25 +33,12 @@ pub struct VolumeOptions {
 
 impl VolumeOptions {
     pub(super) fn volumes_from(&self) -> Result<Vec<VolumesFrom>, ApiError> {
-        let from = self.volumes_from.iter().map(|text| {
-            let (container, mode) = text.split_once(':').unwrap_or((text, "rw"));
-            let read_only = match mode {
-                "ro" => true,
-                "rw" | "z" | "Z" => false,
-                _ => {
-                    let reason = format!("invalid mode '{mode}': expected ro or rw");
-                    return Err(invalid("--volumes-from", text, reason, "use CONTAINER or CONTAINER:ro"));
-                }
-            };
-            let container = container.to_string();
-            Ok(VolumesFrom { container, read_only })
-        });
-        from.collect()
+        self.volumes_from.iter().map(|text| volumes_from(text)).collect()
     }
 
     pub(super) fn apply(&self, container: &mut ContainerSpec) -> Result<(), ApiError> {
         for text in &self.volume {
-            container.mounts.push(volume(text)?);
+            container.mounts.push(volume(&with_absolute_source(text)?)?);
         }
         for text in &self.mount {
             container.mounts.push(mount(text)?);
@@ -72,72 +60,16 @@ impl VolumeOptions {
     }
 }
 
-fn volume_kind(name: Option<&str>, no_copy: bool, subpath: Option<String>) -> MountKind {
-    MountKind::Volume {
-        name: name.and_then(|name| name.parse().ok()),
-        node_name: name.map(str::to_string),
-        no_copy,
-        subpath,
-        device: None,
-    }
-}
-
-fn bind_kind(source: String, create_host_path: bool, propagation: Propagation) -> MountKind {
-    MountKind::Bind {
-        source,
-        create_host_path,
-        propagation,
-        subpath: None,
-        path_type: None,
-    }
-}
-
-fn volume(text: &str) -> Result<Mount, ApiError> {
-    let to_error = |reason: String| invalid("--volume", text, reason, VOLUME_HINT);
-    let parts: Vec<&str> = text.split(':').collect();
-    let (source, target, options) = match parts.as_slice() {
-        [target] => (None, *target, ""),
-        [source, target] => (Some(*source), *target, ""),
-        [source, target, options] => (Some(*source), *target, *options),
-        _ => return Err(to_error("too many colons".to_string())),
-    };
-    if !target.starts_with('/') || target == "/" {
-        return Err(to_error(format!(
-            "invalid target '{target}': expected an absolute path other than /"
-        )));
-    }
-    let mut read_only = false;
-    let mut no_copy = false;
-    let mut propagation = Propagation::Rprivate;
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option {
-            "ro" | "readonly" => read_only = true,
-            "rw" => read_only = false,
-            "nocopy" => no_copy = true,
-            // SELinux labels, which no supported distribution enforces by default. Docker accepts them on every
-            // platform.
-            "z" | "Z" | "cached" | "delegated" | "consistent" => {}
-            other => {
-                propagation = parse_propagation(other).ok_or_else(|| to_error(format!("unknown option '{other}'")))?
-            }
+/// Resolves the source of `./SOURCE:TARGET` against the working directory.
+fn with_absolute_source(text: &str) -> Result<String, ApiError> {
+    match text.split_once(':') {
+        Some((source, rest)) if is_explicitly_relative(source) => {
+            let source =
+                absolute(source).map_err(|reason| invalid("--volume", text, reason, "use an absolute path"))?;
+            Ok(format!("{source}:{rest}"))
         }
+        _ => Ok(text.to_string()),
     }
-    let kind = match source {
-        None => volume_kind(None, no_copy, None),
-        Some(path) if path.starts_with('/') => bind_kind(path.to_string(), true, propagation),
-        Some(path) if is_explicitly_relative(path) => bind_kind(absolute(path).map_err(to_error)?, true, propagation),
-        Some(name) if is_volume_name(name) => volume_kind(Some(name), no_copy, None),
-        Some(name) => {
-            return Err(to_error(format!(
-                "invalid source '{name}': expected an absolute path or a volume name"
-            )));
-        }
-    };
-    Ok(Mount {
-        target: target.to_string(),
-        read_only,
-        kind,
-    })
 }
 
 /// Returns whether the path is explicitly relative. A bare word is a volume name.
@@ -148,25 +80,6 @@ fn is_explicitly_relative(path: &str) -> bool {
 fn absolute(path: &str) -> Result<String, String> {
     let absolute = std::path::absolute(path).map_err(|error| error.to_string())?;
     Ok(absolute.display().to_string())
-}
-
-/// Docker's rule: a letter or digit, then letters, digits, `_`, `.` and `-`.
-fn is_volume_name(name: &str) -> bool {
-    let mut bytes = name.bytes();
-    bytes.next().is_some_and(|first| first.is_ascii_alphanumeric())
-        && bytes.all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
-}
-
-fn parse_propagation(word: &str) -> Option<Propagation> {
-    Some(match word {
-        "rprivate" => Propagation::Rprivate,
-        "private" => Propagation::Private,
-        "rshared" => Propagation::Rshared,
-        "shared" => Propagation::Shared,
-        "rslave" => Propagation::Rslave,
-        "slave" => Propagation::Slave,
-        _ => return None,
-    })
 }
 
 /// The fields of `--mount`.
@@ -253,26 +166,6 @@ fn set(fields: &mut Fields, key: &str, value: &str) -> Result<(), String> {
 fn mode(text: &str) -> Result<u32, String> {
     let parsed = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o7777);
     parsed.ok_or_else(|| format!("invalid mode '{text}': expected octal digits"))
-}
-
-fn tmpfs(text: &str) -> Result<Mount, ApiError> {
-    let (target, options) = text.split_once(':').unwrap_or((text, ""));
-    if !target.starts_with('/') || target == "/" {
-        let reason = format!("invalid target '{target}': expected an absolute path other than /");
-        return Err(invalid(
-            "--tmpfs",
-            text,
-            reason,
-            "use /path or /path:size=64m,mode=1777",
-        ));
-    }
-    let read = MountKind::tmpfs(options);
-    let (kind, read_only) = read.map_err(|reason| invalid("--tmpfs", text, reason, TMPFS_HINT))?;
-    Ok(Mount {
-        target: target.to_string(),
-        read_only,
-        kind,
-    })
 }
 
 #[cfg(test)]

@@ -1,0 +1,145 @@
+//! Links, as in `docker run --link`: a container finds another one in `/etc/hosts`, and on the bridge network also in its variables.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fs, io};
+
+use gantry_model::ApiError;
+use gantry_model::container::{Link, NetworkMode, RunSpec};
+use gantry_model::spec::ContainerSpec;
+use gantry_runtime::LOOPBACK_HOSTS;
+
+use super::context::EngineContext;
+use super::record::Record;
+use crate::host::blocking;
+
+/// The part of a hosts file that is read.
+const HOSTS_BYTES_MAX: u64 = 1 << 20;
+
+/// Held while a hosts file is rewritten, because several linked containers may start at once.
+static REWRITING: Mutex<()> = Mutex::new(());
+
+/// Returns whether links need running containers. On other networks, a linked container may come and go.
+fn is_on_bridge(spec: &RunSpec) -> bool {
+    spec.network == NetworkMode::default()
+}
+
+fn target(context: &EngineContext, link: &Link) -> Result<Arc<Record>, ApiError> {
+    let found = context.find(&link.container)?;
+    let (_, entry) = found.ok_or_else(|| super::not_found(&link.container, &context.node))?;
+    Ok(entry.record())
+}
+
+/// Checks the links of a new container.
+pub(super) fn check(context: &EngineContext, spec: &RunSpec) -> Result<(), ApiError> {
+    for link in &spec.links {
+        if spec.network.memberships().is_empty() {
+            let error = ApiError::invalid(
+                format!("link to {}", link.container),
+                "needs a network of the container's own",
+            );
+            return Err(error.hint("remove the link, or use another network"));
+        }
+        if is_on_bridge(spec) {
+            target(context, link)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the address of `target` on a network of `record`, unless it has none or DNS already resolves the alias.
+fn address(record: &Record, link: &Link, target: &Record) -> Option<IpAddr> {
+    let own = record.spec.network.memberships();
+    let mut joined = target.spec.network.memberships().iter();
+    let shared = joined.find(|joined| own.iter().any(|own| own.network == joined.network))?;
+    let is_known = link.alias == target.name || shared.aliases.iter().any(|alias| alias.as_str() == link.alias);
+    let found = target.on_networks().find(|(network, _)| *network == shared.network);
+    found
+        .map(|(_, address)| address)
+        .filter(|_| shared.is_bridge() || !is_known)
+}
+
+/// Adds the hosts and variables of its links to a container that is about to start.
+pub(super) fn apply(context: &EngineContext, record: &mut Record) -> Result<(), ApiError> {
+    for link in record.spec.links.clone() {
+        let linked = target(context, &link).ok();
+        let linked = linked.and_then(|target| Some((address(record, &link, &target)?, target)));
+        let is_on_bridge = is_on_bridge(&record.spec);
+        let container = &mut record.spec.container;
+        match linked {
+            Some((address, target)) => {
+                container.extra_hosts.push((link.alias.clone(), address.to_string()));
+                if is_on_bridge {
+                    add_variables(container, &format!("/{}/{}", record.name, link.alias), &target, address);
+                }
+            }
+            None if is_on_bridge => {
+                let reason = format!("cannot link to {}: it is not running on network bridge", link.container);
+                return Err(ApiError::conflict(record.object(), reason).hint("start it first"));
+            }
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Adds variables such as `DB_PORT_5432_TCP_ADDR` for the link with the path `/CONTAINER/db`.
+fn add_variables(container: &mut ContainerSpec, path: &str, target: &Record, address: IpAddr) {
+    let prefix = path.rsplit('/').next().unwrap_or(path).to_uppercase().replace('-', "_");
+    let mut add = |name: &str, value: String| container.environment.or_insert(format!("{prefix}_{name}"), Some(value));
+    add("NAME", path.to_string());
+    let exposed = target.spec.exposed_ports.iter().filter_map(|port| port.split_once('/'));
+    let mut exposed: Vec<(&str, &str)> = exposed.collect();
+    exposed.sort_by_key(|(number, protocol)| (*protocol, number.len(), *number));
+    for (number, protocol) in exposed {
+        let url = format!("{protocol}://{address}:{number}");
+        let port = format!("PORT_{number}_{}", protocol.to_uppercase());
+        add("PORT", url.clone());
+        add(&port, url);
+        add(&format!("{port}_ADDR"), address.to_string());
+        add(&format!("{port}_PORT"), number.to_string());
+        add(&format!("{port}_PROTO"), protocol.to_string());
+    }
+    for (name, value) in target.spec.container.environment.literals() {
+        if !matches!(name, "HOME" | "PATH") {
+            add(&format!("ENV_{name}"), value.to_string());
+        }
+    }
+}
+
+/// Gives the running containers that link to `started` its new address.
+pub(super) async fn announce(context: &EngineContext, started: &Record) {
+    let mut changes = Vec::new();
+    for entry in context.entries() {
+        let record = entry.record();
+        for link in record.spec.links.iter().filter(|_| record.lifecycle.has_process()) {
+            let is_target = target(context, link).is_ok_and(|target| target.id == started.id);
+            let address = address(&record, link, started).filter(|_| is_target);
+            changes.extend(address.map(|address| (record.id, link.alias.clone(), address)));
+        }
+    }
+    for (id, alias, address) in changes {
+        let dir = context.store.container(id).join("bundle/files");
+        if let Err(error) = blocking(move || set_host(&dir, &alias, address)).await {
+            tracing::warn!(%error, container = %id, "failed to update the address of a link");
+        }
+    }
+}
+
+/// Rewrites the hosts file among a container's files, in place because it is bind-mounted into the container.
+fn set_host(dir: &std::path::Path, alias: &str, address: IpAddr) -> io::Result<()> {
+    let _guard = REWRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        // The container can write to the file.
+        let text = io::read_to_string(io::Read::take(fs::File::open(&path)?, HOSTS_BYTES_MAX)).unwrap_or_default();
+        if text.starts_with(LOOPBACK_HOSTS) {
+            let others = text
+                .lines()
+                .filter(|line| line.split_once('\t').is_none_or(|(_, names)| names != alias));
+            let others: Vec<&str> = others.collect();
+            fs::write(&path, format!("{}\n{address}\t{alias}\n", others.join("\n")))?;
+        }
+    }
+    Ok(())
+}

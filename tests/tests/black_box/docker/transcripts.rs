@@ -58,6 +58,11 @@ fn check(transcript: &str) {
 }
 
 #[test]
+fn the_life_cycle_of_containers_is_that_of_docker() {
+    check(include_str!("containers.txt"));
+}
+
+#[test]
 fn attach_exec_logs_archives_and_statistics_behave_as_in_docker() {
     check(include_str!("streams.txt"));
 }

@@ -506,7 +506,7 @@ impl Agent {
             ..service.clone()
         };
         if let Some(socket) = self.docker_socket {
-            tasks.spawn_until_cancelled(socket.serve(local.clone()));
+            tasks.spawn(socket.serve(local.clone()));
         }
         let local_routes = routes_of(local);
         let scope = tasks.scope.clone();
@@ -571,7 +571,7 @@ async fn engine(
         runtime: Arc::new(standalone.clone()),
         bridge: Arc::new(LocalBridge::new(network, forwarder)),
         store: RecordStore::open(&config.data_dir)?,
-        docker_socket: config.docker_socket_path(),
+        docker: engine::docker_mounts::DockerMounts::new(config),
     };
     let shared = Arc::clone(shared);
     let env = Arc::new(System);

@@ -5,6 +5,10 @@ use std::time::Duration;
 use gantry_env::Backoff;
 use gantry_model::{ByteSize, DurationMs};
 
+/// Connections to the node's Docker socket, of which clients keep one for each attach, wait and log. Further ones wait, so that a leak
+/// cannot take all of the agent's descriptors.
+pub(crate) const DOCKER_CONNECTIONS_MAX: usize = 4096;
+
 /// Requests for the containers of replicas that a worker can fall behind by. The caller of one that it misses times out.
 pub(crate) const REPLICA_REQUESTS_MAX: usize = 256;
 

@@ -14,6 +14,7 @@ use gantry_model::spec::{Mount, MountKind, PortSpec, Protocol};
 use gantry_model::{ApiError, Cause, ReplicaId};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::docker_mounts::DockerMounts;
 use super::command::{Command, removed_error};
 use super::journal::Journal;
 use super::names;
@@ -33,8 +34,7 @@ pub(crate) struct EngineContext {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) bridge: Arc<dyn Bridge>,
     pub(crate) store: RecordStore,
-    /// The node's Docker socket, which a container gets in place of `/var/run/docker.sock`.
-    pub(crate) docker_socket: Option<PathBuf>,
+    pub(crate) docker: DockerMounts,
     pub(crate) env: Arc<dyn Env>,
     /// The node's name in the cluster.
     pub(crate) node: String,
@@ -94,7 +94,7 @@ pub(crate) struct EngineDrivers {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) bridge: Arc<dyn Bridge>,
     pub(crate) store: RecordStore,
-    pub(crate) docker_socket: Option<PathBuf>,
+    pub(crate) docker: DockerMounts,
 }
 
 impl EngineContext {
@@ -110,7 +110,7 @@ impl EngineContext {
             runtime: drivers.runtime,
             bridge: drivers.bridge,
             store: drivers.store,
-            docker_socket: drivers.docker_socket,
+            docker: drivers.docker,
             journal: Journal::new(node.clone(), Arc::clone(&env)),
             env,
             node,

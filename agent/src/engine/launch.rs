@@ -7,7 +7,7 @@ use std::path::Path;
 
 use gantry_model::ApiError;
 use gantry_model::container::NetworkMode;
-use gantry_model::spec::{Mount, MountKind, NamespaceMode, PortSpec};
+use gantry_model::spec::{NamespaceMode, PortSpec};
 use gantry_runtime::{HostFile, LaunchOptions, NamespacePeers};
 use gantry_sys::path::Resolve;
 use tokio::sync::Mutex;
@@ -64,9 +64,11 @@ pub(super) async fn launch(
     let content = content(context, &record, ready);
     // Await all of them even if one fails: a half-finished operation could not be cleaned up.
     let (content, attachment, saved) = tokio::join!(content, network(context, &record), save);
-    let (image, mounts) = content?;
+    let (image, mut mounts) = content?;
     let attachment = attachment?;
     let () = saved?;
+    let opened = context.docker.open(record.id, &mut mounts);
+    opened.map_err(|error| LaunchFailure::not_run(format!("failed to create the Docker socket: {error}")))?;
     let options = options(context, &record).map_err(engine_failure)?;
     let launch = LaunchSpec {
         id: record.id,
@@ -153,7 +155,7 @@ async fn content(
         slot: None,
         external: Vec::new(),
     };
-    let mounts = with_docker_socket(context, container.mounts.clone());
+    let mounts = context.docker.redirect(container.mounts.clone());
     let mounts = context
         .shared
         .drivers
@@ -162,16 +164,6 @@ async fn content(
         .await?;
     report_volumes(context, record);
     Ok((image, mounts))
-}
-
-/// Replaces the source `/var/run/docker.sock` with the node's own socket, wherever that is.
-fn with_docker_socket(context: &EngineContext, mut mounts: Vec<Mount>) -> Vec<Mount> {
-    for mount in mounts.iter_mut().filter(|mount| mount.is_docker_socket()) {
-        if let (MountKind::Bind { source, .. }, Some(socket)) = (&mut mount.kind, &context.docker_socket) {
-            *source = socket.display().to_string();
-        }
-    }
-    mounts
 }
 
 /// Reports new volumes to the cluster, since a manifest may refer to them as external.

@@ -13,6 +13,7 @@
 mod actor;
 pub(crate) mod command;
 mod context;
+pub(crate) mod docker_mounts;
 pub(crate) mod journal;
 mod launch;
 mod links;
@@ -124,6 +125,7 @@ impl Engine {
         let (records, corrupt): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, record)| record.is_some());
         for record in records.iter().filter_map(|(_, record)| record.as_ref()) {
             networks::adopt(&self.context, record);
+            self.context.docker.resume(record.id);
             // Names were unique when they were saved.
             drop(self.context.reserve_name(record.id, Some(&record.name)));
         }
@@ -149,6 +151,7 @@ impl Engine {
         for id in left {
             let remove = async {
                 self.context.runtime.release(id).await?;
+                self.context.docker.close(id);
                 self.context.bridge.detach(id).await?;
                 self.context.shared.drivers.volumes.retain_anonymous(id).await?;
                 let store = self.context.store.clone();

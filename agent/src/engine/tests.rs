@@ -74,7 +74,7 @@ impl Fixture {
             runtime: Arc::new(self.machine.clone()),
             bridge: Arc::new(self.machine.clone()),
             store: RecordStore::open(self.data.path()).expect("opened"),
-            docker_socket: None,
+            docker: Default::default(),
         };
         let shutdown = CancellationToken::new();
         let node = "alpha".to_string();

@@ -16,9 +16,8 @@ use tonic::service::Routes;
 
 use super::NodeService;
 use crate::config::AgentConfig;
-
-/// Clients keep a connection for each attach, wait and log. Further ones wait, so that a leak cannot take all of the agent's descriptors.
-const CONNECTIONS_MAX: usize = 4096;
+use crate::host::socket_file::Access;
+use crate::limits::DOCKER_CONNECTIONS_MAX;
 
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
@@ -55,11 +54,7 @@ impl DockerSocket {
                 path: path.clone(),
             };
             // No client can connect before `listen`, whatever the umask was.
-            chown(&path, None, group)?;
-            fs::set_permissions(
-                &path,
-                Permissions::from_mode(if group.is_some() { 0o660 } else { 0o600 }),
-            )?;
+            Access::Root(group).apply(&path)?;
             if let Some(group) = group.filter(|_| path.starts_with(&config.run_dir)) {
                 admit(&config.run_dir, group)?;
             }
@@ -69,13 +64,16 @@ impl DockerSocket {
         listen().map(Some).map_err(|error| failed(&path, &error))
     }
 
-    /// Serves until it is dropped. `service` must have the registries of root.
+    /// Serves this socket and its mounts in containers until shutdown. `service` must have the registries of root.
     pub(crate) async fn serve(self, service: NodeService) {
         let _file = self.file;
-        let spool_dir = service.diagnostics.data_dir.clone();
-        let call = gantry_rpc::call_as_root(Routes::new(EngineServer::new(service).with_limits()));
-        let backend = Backend::new(Scope::Node, call).with_builds("root", &spool_dir);
-        gantry_docker::serve(self.listener, backend, CONNECTIONS_MAX).await;
+        let call = gantry_rpc::call_as_root(Routes::new(EngineServer::new(service.clone()).with_limits()));
+        let backend = Backend::new(Scope::Node, call).with_builds("root", &service.diagnostics.data_dir);
+        let mounts = &service.engine.context().docker;
+        mounts.set_backend(Some(backend.clone()));
+        let serving = gantry_docker::serve(self.listener, backend, DOCKER_CONNECTIONS_MAX);
+        service.shutdown.run_until_cancelled(serving).await;
+        mounts.set_backend(None);
     }
 }
 

@@ -348,6 +348,7 @@ async fn remove(
 ) -> Result<(), ApiError> {
     let id = record.id;
     context.runtime.release(id).await?;
+    context.docker.close(id);
     networks::release(context, record).await?;
     let driver = &context.shared.drivers.volumes;
     if volumes {

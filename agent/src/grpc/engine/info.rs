@@ -11,7 +11,7 @@ use crate::host::{blocking, capacity};
 pub(super) async fn describe(service: &NodeService) -> EngineInfo {
     let context = service.engine.context();
     let (_, cgroups, _) = service.standalone.launcher();
-    let socket = context.docker_socket.as_ref().map(|path| path.display().to_string());
+    let socket = context.docker.path.as_ref().map(|path| path.display().to_string());
     let mut info = EngineInfo {
         node_id: service.diagnostics.node.to_string(),
         node: service.node.clone(),

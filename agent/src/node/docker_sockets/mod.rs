@@ -18,7 +18,7 @@ use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 
 use self::account::Account;
-use crate::host::socket_file;
+use crate::host::socket_file::{self, Access};
 
 /// Connections to one socket. Dashboards keep a stream open for each container.
 const CONNECTIONS_MAX: usize = 128;
@@ -50,7 +50,7 @@ impl DockerSockets {
     /// Serves a new socket for a container that is about to start. Returns the path that it must mount with slave propagation.
     pub(crate) fn open(&self, item: &ReplicaAssignment, container: ReplicaId) -> io::Result<PathBuf> {
         let dir = self.dir_of(item.id).join(container.to_string());
-        let (listener, path) = socket_file::create(&dir)?;
+        let (listener, path) = socket_file::create(&dir, Access::Everyone)?;
         self.serve(item, container, listener)?;
         Ok(path)
     }
@@ -59,7 +59,7 @@ impl DockerSockets {
     pub(crate) fn resume(&self, item: &ReplicaAssignment) -> io::Result<()> {
         for container in item.spec.template.container_ids(item.id) {
             let dir = self.dir_of(item.id).join(container.to_string());
-            if let Some(listener) = socket_file::replace(&dir)? {
+            if let Some(listener) = socket_file::replace(&dir, Access::Everyone)? {
                 self.serve(item, container, listener)?;
             }
         }

@@ -34,5 +34,5 @@ mod volumes;
 mod workloads;
 
 pub use backend::{Backend, Scope};
-pub use router::{handle, refuse};
+pub use router::{handle, reference, refuse};
 pub use socket::serve;

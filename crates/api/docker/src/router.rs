@@ -1,9 +1,11 @@
 //! Negotiates the version of a request, and finds its endpoint.
 
+use std::collections::BTreeMap;
+
 use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use gantry_model::ApiError;
+use gantry_model::{ApiError, Name};
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use percent_encoding::percent_decode_str;
@@ -99,5 +101,72 @@ fn find<'a>(scope: &Scope, method: &str, path: &'a str) -> Result<(&'static Endp
             Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, message))
         }
         (None, _) => Err(Error::new(StatusCode::NOT_FOUND, "page not found")),
+    }
+}
+
+/// Returns the manual's table of endpoints, in Markdown.
+#[must_use]
+pub fn reference() -> String {
+    let scopes = [Scope::Node, Scope::Namespace(Name::new("any").expect("the name is valid"))];
+    let mut rows = BTreeMap::<(&str, &str), [&str; 2]>::new();
+    for endpoint in TABLE.iter().copied().flatten() {
+        let (method, path) = endpoint.route.split_once(' ').unwrap_or_default();
+        for (cell, scope) in rows.entry((path, method)).or_insert(["no"; 2]).iter_mut().zip(&scopes) {
+            if endpoint.is_in(scope) {
+                *cell = "yes";
+            }
+        }
+    }
+    let mut table = "\n| Endpoint | Node | Namespace |\n|---|---|---|\n".to_string();
+    for ((path, method), [node, namespace]) in rows {
+        table += &format!("| `{method} {path}` | {node} | {namespace} |\n");
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_may_name_a_supported_version() {
+        assert_eq!(split_version("/v1.24/info"), Ok((24, "/info")));
+        assert_eq!(split_version("/volumes/v1.24"), Ok((VERSION_MAX, "/volumes/v1.24")));
+        assert_eq!(split_version("/version"), Ok((VERSION_MAX, "/version")));
+        for path in ["/v1.46/info", "/v2.0/info", "/v1.23/info", "/v1.9/info"] {
+            assert_eq!(split_version(path).unwrap_err().status, 400, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_name_may_contain_slashes_and_the_words_of_routes() {
+        for (method, path, name) in [
+            ("GET", "/images/example.org:5000/shop/json/json", "example.org:5000/shop/json"),
+            ("DELETE", "/images/shop/web:v1", "shop/web:v1"),
+            ("GET", "/images/get", ""),
+            ("GET", "/networks/", ""),
+            ("GET", "/containers//web/logs", "web"),
+        ] {
+            assert_eq!(find(&Scope::Node, method, path).map(|found| found.1), Ok(name), "{path}");
+        }
+    }
+
+    #[test]
+    fn an_endpoint_of_the_other_scope_is_explained() {
+        let status = |scope: &Scope, method: &str, path: &str| find(scope, method, path).err().map(|error| error.status.as_u16());
+        let namespace = Scope::Namespace("shop".parse().unwrap());
+        assert_eq!(status(&namespace, "POST", "/build"), Some(403));
+        assert_eq!(status(&Scope::Node, "GET", "/services"), Some(503));
+        assert_eq!(status(&Scope::Node, "GET", "/other"), Some(404));
+    }
+
+    #[test]
+    fn no_route_has_two_handlers_in_a_scope() {
+        for scope in [Scope::Node, Scope::Namespace("shop".parse().unwrap())] {
+            let mut seen = std::collections::BTreeSet::new();
+            for endpoint in TABLE.iter().copied().flatten().filter(|endpoint| endpoint.is_in(&scope)) {
+                assert!(seen.insert(endpoint.route), "{}", endpoint.route);
+            }
+        }
     }
 }

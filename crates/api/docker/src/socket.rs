@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::Response;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use gantry_rpc::task::JoinSetExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -25,13 +26,15 @@ use crate::router::handle;
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+type Handler = fn(Backend, axum::extract::Request) -> BoxFuture<'static, Response>;
+
 /// Serves at most `connections_max` connections at a time; further ones wait. Never completes, and closes all of them when dropped.
 pub async fn serve(listener: UnixListener, backend: Backend, connections_max: usize) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < connections_max => match accepted {
-                Ok((stream, _)) => drop(connections.spawn_boxed(serve_connection(stream, backend.clone()))),
+                Ok((stream, _)) => drop(connections.spawn_boxed(serve_connection(stream, backend.clone(), handle))),
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection of a Docker client");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -42,7 +45,7 @@ pub async fn serve(listener: UnixListener, backend: Backend, connections_max: us
     }
 }
 
-async fn serve_connection(stream: UnixStream, backend: Backend) {
+async fn serve_connection(stream: UnixStream, backend: Backend, handle: Handler) {
     let is_untrusted = backend.scope != Scope::Node;
     let (takeover, mut hijacked) = mpsc::channel(1);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
@@ -70,5 +73,44 @@ async fn serve_connection(stream: UnixStream, backend: Backend) {
     let (reader, mut writer) = stream.into_split();
     if writer.write_all(head.as_bytes()).await.is_ok() {
         session(Box::new(tokio::io::join(Cursor::new(buffered).chain(reader), writer))).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::extract::Request as HttpRequest;
+
+    use super::*;
+    use crate::hijack::{Connection, MULTIPLEXED_STREAM, hijack};
+    use crate::request::Request;
+    use crate::testing::FakeApi;
+
+    /// Returns what a client receives that sends a request with input behind it, and then closes that direction.
+    async fn exchange(headers: &str) -> String {
+        let (mut client, server) = UnixStream::pair().unwrap();
+        let echo: Handler = |backend: Backend, request: HttpRequest| {
+            let session = |mut connection: Connection| async move {
+                let mut input = Vec::new();
+                connection.read_to_end(&mut input).await.unwrap();
+                connection.write_all(&input).await.unwrap();
+            };
+            let request = Request::new(backend, String::new(), 45, request);
+            hijack(request, MULTIPLEXED_STREAM, session).map(Result::unwrap).boxed()
+        };
+        tokio::spawn(serve_connection(server, FakeApi::default().backend(Scope::Node), echo));
+        let request = format!("POST /attach HTTP/1.1\r\n{headers}Content-Length: 2\r\n\r\n{{}}input");
+        client.write_all(request.as_bytes()).await.unwrap();
+        client.shutdown().await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        response
+    }
+
+    #[tokio::test]
+    async fn a_hijacked_connection_has_input_and_outlives_it_with_or_without_an_upgrade() {
+        for (headers, status) in [("Connection: Upgrade\r\nUpgrade: tcp\r\n", "HTTP/1.1 101 "), ("", "HTTP/1.1 200 ")] {
+            let response = exchange(headers).await;
+            assert!(response.starts_with(status) && response.ends_with("\r\n\r\ninput"), "{response}");
+        }
     }
 }

@@ -142,6 +142,11 @@ mod tests {
         assert_generated("kubernetes/fields.md", &gantry_kube_translate::support::reference());
     }
 
+    #[test]
+    fn docker_endpoint_reference_is_up_to_date() {
+        assert_generated("docker/endpoints.md", &gantry_docker::reference());
+    }
+
     /// Compares the generated part of a page with `expected`, or updates it.
     fn assert_generated(name: &str, expected: &str) {
         let path = docs().join(name);

@@ -87,9 +87,12 @@ impl Laptop {
 
     /// Starts a daemon in the background, with its output in `/srv/NAME.log` and its process ID in `/srv/NAME.pid`.
     fn spawn(&self, name: &str) {
+        let options = if name == "dev" { "--docker-socket" } else { "" };
         self.ok(
             "root",
-            &format!(": >/srv/{name}.log; setsid gantry {name} >>/srv/{name}.log 2>&1 & echo $! >/srv/{name}.pid"),
+            &format!(
+                ": >/srv/{name}.log; setsid gantry {name} {options} >>/srv/{name}.log 2>&1 & echo $! >/srv/{name}.pid"
+            ),
         );
     }
 
@@ -124,10 +127,15 @@ fn a_group_uses_it_and_stop_and_reset_leave_nothing_behind() {
     for command in ["gantry up -d", "gantry run busybox true"] {
         laptop.refuses("outsider", command, "usermod -aG gantry");
     }
+    assert_eq!(
+        laptop.ok("member", "gantry docker-context; test -w /run/gantry/docker.sock"),
+        "gantry\n"
+    );
+    laptop.refuses("outsider", "gantry docker-context", "usermod -aG gantry");
     laptop.deploy();
     laptop.ok(
         "member",
-        "gantry run -d --init --name always --restart always busybox sleep 9999",
+        "gantry run -d --init --name always --restart always -v /var/run/docker.sock:/socket busybox sleep 9999",
     );
     laptop.ok("member", "gantry run -d --init --name once busybox sleep 9999");
 

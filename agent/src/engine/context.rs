@@ -14,8 +14,8 @@ use gantry_model::spec::{Mount, MountKind, PortSpec, Protocol};
 use gantry_model::{ApiError, Cause, ReplicaId};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::docker_mounts::DockerMounts;
 use super::command::{Command, removed_error};
+use super::docker_mounts::DockerMounts;
 use super::journal::Journal;
 use super::names;
 use super::ports::{PortAllocator, cluster_owner};

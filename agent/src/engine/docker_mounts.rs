@@ -63,7 +63,8 @@ impl DockerMounts {
 
     /// Replaces the node's socket with a new one, in the mounts of a container that is about to start.
     pub(super) fn open(&self, id: ReplicaId, mounts: &mut [ReadyMount]) -> io::Result<()> {
-        let is_socket = |mount: &&mut ReadyMount| matches!(&mount.source, ReadySource::Bind { path, .. } if self.is_socket(path));
+        let is_socket =
+            |mount: &&mut ReadyMount| matches!(&mount.source, ReadySource::Bind { path, .. } if self.is_socket(path));
         let mut sockets = mounts.iter_mut().filter(is_socket).peekable();
         if sockets.peek().is_none() {
             return Ok(());
@@ -87,7 +88,9 @@ impl DockerMounts {
         match socket_file::replace(&self.socket_dir(id), Access::Root(self.group)) {
             Ok(Some(listener)) => self.serve(id, listener),
             Ok(None) => {}
-            Err(error) => tracing::warn!(%error, container = %id, "failed to restore the Docker socket; restart the container"),
+            Err(error) => {
+                tracing::warn!(%error, container = %id, "failed to restore the Docker socket; restart the container")
+            }
         }
     }
 
@@ -109,7 +112,11 @@ impl DockerMounts {
         let mut receiver = self.backend.subscribe();
         let mut task = JoinSet::new();
         task.spawn_boxed(async move {
-            let backend = receiver.wait_for(Option::is_some).await.ok().and_then(|set| set.clone());
+            let backend = receiver
+                .wait_for(Option::is_some)
+                .await
+                .ok()
+                .and_then(|set| set.clone());
             if let Some(backend) = backend {
                 gantry_docker::serve(listener, backend, DOCKER_CONNECTIONS_MAX).await;
             }

@@ -107,7 +107,10 @@ fn find<'a>(scope: &Scope, method: &str, path: &'a str) -> Result<(&'static Endp
 /// Returns the manual's table of endpoints, in Markdown.
 #[must_use]
 pub fn reference() -> String {
-    let scopes = [Scope::Node, Scope::Namespace(Name::new("any").expect("the name is valid"))];
+    let scopes = [
+        Scope::Node,
+        Scope::Namespace(Name::new("any").expect("the name is valid")),
+    ];
     let mut rows = BTreeMap::<(&str, &str), [&str; 2]>::new();
     for endpoint in TABLE.iter().copied().flatten() {
         let (method, path) = endpoint.route.split_once(' ').unwrap_or_default();
@@ -141,19 +144,29 @@ mod tests {
     #[test]
     fn a_name_may_contain_slashes_and_the_words_of_routes() {
         for (method, path, name) in [
-            ("GET", "/images/example.org:5000/shop/json/json", "example.org:5000/shop/json"),
+            (
+                "GET",
+                "/images/example.org:5000/shop/json/json",
+                "example.org:5000/shop/json",
+            ),
             ("DELETE", "/images/shop/web:v1", "shop/web:v1"),
             ("GET", "/images/get", ""),
             ("GET", "/networks/", ""),
             ("GET", "/containers//web/logs", "web"),
         ] {
-            assert_eq!(find(&Scope::Node, method, path).map(|found| found.1), Ok(name), "{path}");
+            assert_eq!(
+                find(&Scope::Node, method, path).map(|found| found.1),
+                Ok(name),
+                "{path}"
+            );
         }
     }
 
     #[test]
     fn an_endpoint_of_the_other_scope_is_explained() {
-        let status = |scope: &Scope, method: &str, path: &str| find(scope, method, path).err().map(|error| error.status.as_u16());
+        let status = |scope: &Scope, method: &str, path: &str| {
+            find(scope, method, path).err().map(|error| error.status.as_u16())
+        };
         let namespace = Scope::Namespace("shop".parse().unwrap());
         assert_eq!(status(&namespace, "POST", "/build"), Some(403));
         assert_eq!(status(&Scope::Node, "GET", "/services"), Some(503));
@@ -164,7 +177,12 @@ mod tests {
     fn no_route_has_two_handlers_in_a_scope() {
         for scope in [Scope::Node, Scope::Namespace("shop".parse().unwrap())] {
             let mut seen = std::collections::BTreeSet::new();
-            for endpoint in TABLE.iter().copied().flatten().filter(|endpoint| endpoint.is_in(&scope)) {
+            for endpoint in TABLE
+                .iter()
+                .copied()
+                .flatten()
+                .filter(|endpoint| endpoint.is_in(&scope))
+            {
                 assert!(seen.insert(endpoint.route), "{}", endpoint.route);
             }
         }

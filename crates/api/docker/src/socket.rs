@@ -108,9 +108,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_hijacked_connection_has_input_and_outlives_it_with_or_without_an_upgrade() {
-        for (headers, status) in [("Connection: Upgrade\r\nUpgrade: tcp\r\n", "HTTP/1.1 101 "), ("", "HTTP/1.1 200 ")] {
+        for (headers, status) in [
+            ("Connection: Upgrade\r\nUpgrade: tcp\r\n", "HTTP/1.1 101 "),
+            ("", "HTTP/1.1 200 "),
+        ] {
             let response = exchange(headers).await;
-            assert!(response.starts_with(status) && response.ends_with("\r\n\r\ninput"), "{response}");
+            assert!(
+                response.starts_with(status) && response.ends_with("\r\n\r\ninput"),
+                "{response}"
+            );
         }
     }
 }

@@ -47,7 +47,10 @@ fn the_socket_admits_one_group_and_its_mounts_survive_the_agent() {
     };
     cluster.import_busybox(&["busybox:1"]);
     let refused = docker_context(&cluster, &docker, "h2", "");
-    assert!(refused.code != 0 && refused.err.contains("--docker-socket"), "{refused:?}");
+    assert!(
+        refused.code != 0 && refused.err.contains("--docker-socket"),
+        "{refused:?}"
+    );
     let restart = || {
         cluster.process("agent", "h2").kill();
         cluster.start_agent_with("h2", &["--docker-socket", "--docker-socket-group", GROUP.0]);
@@ -99,18 +102,27 @@ fn a_user_reaches_a_node_through_a_server_while_a_role_allows_it() {
     assert_eq!(docker.shell(piped).ok(), "hello\n");
     let _ = docker.run(&words("run -d --name idle busybox:1 sleep 1000")).ok();
     let mut exec = docker.command(&["exec", "idle", "sh", "-c", "touch /entered; sleep 1000"]);
-    let mut exec = exec.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("docker can be run");
+    let mut exec = exec
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("docker can be run");
     until_ok(&docker, "docker exec idle test -e /entered");
 
     admin("role unbind owner");
-    until("the session has ended", || exec.try_wait().expect("a child").ok_or_else(String::new));
+    until("the session has ended", || {
+        exec.try_wait().expect("a child").ok_or_else(String::new)
+    });
     let denied = docker.run(&words("create --name hunter2 busybox:1 true"));
     assert!(denied.code != 0 && denied.err.contains("nodes/proxy"), "{denied:?}");
     let audit = until("the denial is recorded", || {
         let audit = admin("audit -o json");
         audit.contains("/containers/create").then(|| audit.clone()).ok_or(audit)
     });
-    assert!(audit.contains("Engine/CreateContainer") && !audit.contains("hunter2"), "{audit}");
+    assert!(
+        audit.contains("Engine/CreateContainer") && !audit.contains("hunter2"),
+        "{audit}"
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! The Docker Engine API, with Docker's own clients.
 
-mod resources;
 mod access;
+mod resources;
 mod transcripts;

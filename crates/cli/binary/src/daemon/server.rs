@@ -31,7 +31,7 @@ pub struct ServerArgs {
     /// port]
     #[arg(long, value_name = "HOST:PORT", value_parser = daemon::parse_advertised)]
     advertise: Option<String>,
-    /// Additional name or IP address for the registry's TLS certificate, such as a load balancer's
+    /// Additional name or IP address for the TLS certificate that registry and Docker clients verify, such as a load balancer's
     #[arg(long = "tls-name", value_name = "HOST")]
     name: Vec<String>,
     /// File with the cluster's unlock key, if it has one; may list several [default: wait for `gantry cluster unlock`]

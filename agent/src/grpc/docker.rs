@@ -116,6 +116,7 @@ fn admit(dir: &Path, group: u32) -> io::Result<()> {
     if admits(&fs::metadata(dir)?) {
         return Ok(());
     }
+    tracing::info!(dir = %dir.display(), group, "opening the run directory to the group of the Docker socket");
     chown(dir, None, Some(group))?;
     fs::set_permissions(dir, Permissions::from_mode(0o750))
 }

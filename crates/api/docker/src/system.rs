@@ -2,6 +2,7 @@
 
 use axum::response::{IntoResponse, Response};
 use gantry_env::{Env, System};
+use gantry_model::container::ContainerStatus;
 use gantry_proto::api::{Empty, EngineInfo};
 use serde_json::{Value, json};
 
@@ -9,7 +10,7 @@ use crate::backend::Scope;
 use crate::endpoint::Endpoint;
 use crate::error::Result;
 use crate::request::{Request, VERSION_MAX, VERSION_MIN};
-use crate::response;
+use crate::{response, scoped};
 
 pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::both("GET /_ping", |request| Box::pin(ping(request))),
@@ -50,7 +51,10 @@ async fn version(request: Request) -> Result<Response> {
 }
 
 async fn info(request: Request) -> Result<Response> {
-    let engine = describe(&request).await?;
+    let mut engine = describe(&request).await?;
+    if request.backend.scope != Scope::Node {
+        count_replicas(&request, &mut engine).await?;
+    }
     let machine = match engine.arch.as_str() {
         "amd64" => "x86_64",
         "arm64" => "aarch64",
@@ -140,6 +144,30 @@ async fn describe(request: &Request) -> Result<EngineInfo> {
         now_ms: System.now().millis(),
         ..EngineInfo::default()
     })
+}
+
+/// Adds a namespace's containers. Dashboards divide by the CPUs and the memory, so they get those that the container itself sees.
+async fn count_replicas(request: &Request, engine: &mut EngineInfo) -> Result<()> {
+    for container in scoped::containers(&request.backend).await? {
+        match container.state.status {
+            ContainerStatus::Running => engine.running += 1,
+            ContainerStatus::Paused => engine.paused += 1,
+            ContainerStatus::Created
+            | ContainerStatus::Restarting
+            | ContainerStatus::Exited
+            | ContainerStatus::Removing => engine.stopped += 1,
+        }
+    }
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    engine.cpus = u32::try_from(cpus).unwrap_or(u32::MAX);
+    // Its first line is `MemTotal: N kB`.
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let kib = meminfo
+        .split_whitespace()
+        .nth(1)
+        .and_then(|number| number.parse::<u64>().ok());
+    engine.memory_bytes = kib.unwrap_or(0) << 10;
+    Ok(())
 }
 
 #[cfg(test)]

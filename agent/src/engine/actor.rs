@@ -45,6 +45,8 @@ pub(crate) struct Actor {
     inbox: mpsc::Receiver<Command>,
     view: watch::Sender<ContainerView>,
     shutdown: CancellationToken,
+    /// Cancelled once a client has asked for the removal or waits for it.
+    pub(super) removal_wanted: CancellationToken,
     task: Option<Task>,
     tasks: JoinSet<Outcome>,
     /// The image from the last start, while it can be reused for the next one.
@@ -53,7 +55,7 @@ pub(crate) struct Actor {
     clients: Vec<AttachRequest>,
     /// Callers waiting for the start in progress.
     start_waiters: Vec<Reply>,
-    /// Callers waiting for the container to exit.
+    /// Callers waiting for the container to exit, or for the removal in progress.
     exit_waiters: Vec<Reply>,
     /// Commands to run once the container has been released.
     pending: VecDeque<Command>,
@@ -139,6 +141,7 @@ impl Actor {
             inbox,
             view,
             shutdown,
+            removal_wanted: CancellationToken::new(),
             task: None,
             tasks: JoinSet::new(),
             image,
@@ -382,8 +385,15 @@ impl Actor {
 
     fn on_remove(&mut self, force: bool, volumes: bool, reply: Reply) {
         match self.task {
+            Some(Task::Removing) if self.record.spec.auto_remove => {
+                self.removal_wanted.cancel();
+                self.exit_waiters.push(reply);
+            }
             Some(Task::Removing) => respond(reply, Err(self.conflict("is already being removed", ""))),
-            None if self.is_at_rest() => self.remove(volumes, Some(reply)),
+            None if self.is_at_rest() => {
+                self.removal_wanted.cancel();
+                self.remove(volumes, Some(reply));
+            }
             None if !force => {
                 let hint = format!("stop it first with `gantry stop {}`, or use --force", self.record.name);
                 respond(reply, Err(self.conflict("is still running", &hint)));
@@ -474,10 +484,15 @@ impl Actor {
         }
         self.task = None;
         self.changed();
+        let was_stopped = !self.exit_waiters.is_empty();
         for reply in std::mem::take(&mut self.exit_waiters) {
             respond(reply, Ok(()));
         }
-        if self.pending.is_empty() && self.record.spec.auto_remove && self.record.lifecycle.exits > 0 {
+        if self.pending.is_empty() && self.removes_itself() {
+            let has_run = self.record.lifecycle.state.error.is_empty();
+            if was_stopped || !has_run || self.record.spec.docker_config.is_none() {
+                self.removal_wanted.cancel();
+            }
             return self.remove(true, None);
         }
         for command in std::mem::take(&mut self.pending) {
@@ -503,8 +518,8 @@ impl Actor {
                 self.view.send_modify(|view| view.has_failed_removal = true);
             }
         }
-        if let Some(reply) = reply {
-            respond(reply, result);
+        for reply in std::mem::take(&mut self.exit_waiters).into_iter().chain(reply) {
+            respond(reply, result.clone());
         }
     }
 

@@ -7,12 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gantry_docker::filter::has_id;
 use gantry_env::Env;
 use gantry_model::container::NetworkMode;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{Mount, MountKind, PortSpec, Protocol};
 use gantry_model::{ApiError, Cause, ReplicaId};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::command::{Command, removed_error};
 use super::docker_mounts::DockerMounts;
@@ -62,6 +64,8 @@ struct Table {
 pub(crate) struct ContainerHandle {
     pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) view: watch::Receiver<ContainerView>,
+    /// Cancelled once a client has asked for the removal or waits for it.
+    pub(super) removal_wanted: CancellationToken,
 }
 
 impl ContainerHandle {
@@ -208,9 +212,10 @@ impl EngineContext {
         if plain.is_empty() {
             return Ok(None);
         }
-        let mut matching = table.containers.keys().filter(|id| id.has_prefix(plain));
+        let all = table.containers.iter();
+        let mut matching = all.filter(|(id, entry)| has_id(**id, &entry.record().spec, plain));
         match (matching.next(), matching.next()) {
-            (Some(id), None) => Ok(entry(*id)),
+            (Some((id, _)), None) => Ok(entry(*id)),
             (None, _) => Ok(None),
             (Some(_), Some(_)) => {
                 let reason = "the ID prefix matches multiple containers";

@@ -182,7 +182,11 @@ impl Engine {
         if recover {
             actor = actor.recover();
         }
-        let entry = ContainerHandle { commands, view };
+        let entry = ContainerHandle {
+            commands,
+            view,
+            removal_wanted: actor.removal_wanted.clone(),
+        };
         self.context.register(id, entry.clone());
         let mut tasks = self.tasks.lock().await;
         while tasks.try_join_next().is_some() {}
@@ -464,6 +468,9 @@ impl Engine {
     ) -> Result<impl Future<Output = Result<ContainerState, ApiError>> + use<>, ApiError> {
         let (_, entry) = self.find(text)?;
         let exits = entry.record().lifecycle.exits;
+        if until == WaitCondition::Removed {
+            entry.removal_wanted.cancel();
+        }
         Ok(wait(entry.view, exits, until))
     }
 

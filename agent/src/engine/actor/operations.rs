@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use gantry_lifecycle::{Attempt, ContainerAction, ContainerEvent, Operation};
 use gantry_model::ApiError;
@@ -17,6 +18,10 @@ use crate::engine::context::{ContainerView, EngineContext};
 use crate::engine::journal::Attributes;
 use crate::engine::{launch, links, networks};
 use crate::host::blocking;
+
+/// How long an auto-remove container of a Docker client stays after its exit. Some clients ask for its log and its exit code only
+/// after they have started it, which works because dockerd takes longer to remove a container.
+const LINGER: Duration = Duration::from_millis(500);
 
 /// A change to a container's networks.
 enum NetworkChange {
@@ -332,7 +337,9 @@ impl Actor {
         let record = self.record.clone();
         let dir_lock = Arc::clone(&self.dir_lock);
         let network_lock = Arc::clone(&self.network_lock);
+        let wanted = self.removal_wanted.clone();
         self.tasks.spawn_boxed(async move {
+            let _ = tokio::time::timeout(LINGER, wanted.cancelled()).await;
             let _guard = network_lock.lock().await;
             let removed = with_retries(|| remove(&context, &record, volumes, &dir_lock)).await;
             Outcome::Removed(removed, reply)

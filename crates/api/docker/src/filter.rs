@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use gantry_model::container::{Container, ContainerStatus, network_id};
+use gantry_model::container::{Container, ContainerStatus, RunSpec, network_id};
 use gantry_model::{ApiError, EngineEvent, ImageReference, ReplicaId, Subject, Timestamp};
 use regex_lite::Regex;
 
@@ -199,6 +199,16 @@ pub fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
     }
 }
 
+/// Returns whether a prefix stands for a container's ID. A Docker client sees only the hexadecimal form, and a name that it has
+/// mistyped must not match the start of the other form, which has most letters.
+#[must_use]
+pub fn has_id(id: ReplicaId, spec: &RunSpec, prefix: &str) -> bool {
+    match spec.docker_config.is_some() && prefix.len() < 8 {
+        true => id.to_hex().starts_with(prefix),
+        false => id.has_prefix(prefix),
+    }
+}
+
 fn matches_container(found: &Container, key: &str, value: &str) -> bool {
     let state = &found.state;
     let spec = &found.spec;
@@ -209,7 +219,7 @@ fn matches_container(found: &Container, key: &str, value: &str) -> bool {
             .is_some_and(|((range, _), number)| range.contains(&number))
     };
     match key {
-        "id" => found.id.has_prefix(value),
+        "id" => has_id(found.id, spec, value),
         "status" => state.status.as_str() == value,
         "ancestor" => is_ancestor(found, value),
         "exited" => state.status == ContainerStatus::Exited && state.exit_code == value.parse().ok(),
@@ -317,7 +327,6 @@ fn matches_event(event: &EngineEvent, key: &str, value: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::container::RunSpec;
     use gantry_model::spec::ContainerSpec;
 
     use super::*;

@@ -70,7 +70,8 @@ fn batch<'a>(events: impl Iterator<Item = &'a EngineEvent>) -> EngineEvents {
 pub(crate) fn emit_image_events(service: &NodeService, action: &str, images: &[ImageInfo]) {
     for image in images {
         let name = image.references.first().unwrap_or(&image.digest);
-        let attributes = Attributes::from([("digest".to_string(), image.digest.clone())]);
+        let attributes = [("digest", &image.digest), ("imageID", &image.config_digest)];
+        let attributes = attributes.map(|(key, value)| (key.to_string(), value.clone())).into();
         service
             .engine
             .context()

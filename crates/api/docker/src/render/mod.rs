@@ -95,8 +95,19 @@ pub(crate) fn event(event: &EngineEvent) -> Value {
     let id = match event.subject {
         Subject::Container => to_hex(&event.id),
         Subject::Image => {
-            add("name", &event.id);
-            event.id.clone()
+            let reference = event
+                .id
+                .parse::<gantry_model::ImageReference>()
+                .ok()
+                .filter(|_| !event.id.starts_with("sha256:"));
+            let name = reference.map_or_else(|| event.id.clone(), |reference| reference.familiar());
+            add("name", &name);
+            // A transfer is about a name, and anything else about the image.
+            let id = event
+                .attributes
+                .get("imageID")
+                .filter(|_| !matches!(event.action.as_str(), "pull" | "push"));
+            id.cloned().unwrap_or(name)
         }
         Subject::Volume => {
             add("driver", "local");

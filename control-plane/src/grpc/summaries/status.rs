@@ -146,7 +146,8 @@ impl<'a> Status<'a> {
             | ConditionReason::NotListening
             | ConditionReason::AwaitingPort
             | ConditionReason::WrongPort
-            | ConditionReason::OutOfMemory => Self::of_converged(service, status),
+            | ConditionReason::OutOfMemory
+            | ConditionReason::ContainerFailed => Self::of_converged(service, status),
             ConditionReason::ReplicasPending if service.spec.mode.is_job() => waiting("running"),
             ConditionReason::ReplicasPending => waiting("converging"),
             ConditionReason::RollingOut => waiting("rolling out"),

@@ -1,4 +1,4 @@
-//! Finds why a service does not work although its replicas may be ready: a lack of memory, a closed port or a port conflict.
+//! Finds why a service does not work although its replicas may be ready: a lack of memory, a failed container, a closed port or a port conflict.
 //!
 //! Out of scope: acting on it. Such replicas stay endpoints, and rollouts continue.
 
@@ -43,6 +43,7 @@ pub(crate) fn degradation(state: &State, service: &Service, tally: &Tally<'_>, n
         Some(conflict) if conflict.reason == ConditionReason::PortUnpublished => Some(conflict),
         partial => current()
             .find_map(|replica| out_of_memory(state, replica, now))
+            .or_else(|| current().find_map(|replica| failed_container(state, replica)))
             .or_else(|| current().find_map(|replica| closed_port(state, service, replica, now)))
             .or(partial),
     }
@@ -57,6 +58,17 @@ fn out_of_memory(state: &State, replica: &Replica, now: Timestamp) -> Option<Deg
         reason: ConditionReason::OutOfMemory,
         message: format!("{victim}{} was killed for lack of memory", display_name(state, replica)),
         until: Some(until),
+    })
+}
+
+fn failed_container(state: &State, replica: &Replica) -> Option<Degradation> {
+    let mut containers = replica.observed.containers.iter();
+    let container = containers.find(|container| container.has_crashed())?;
+    let name = display_name(state, replica);
+    Some(Degradation {
+        reason: ConditionReason::ContainerFailed,
+        message: format!("container {} of {name} has failed: {}", container.name, container.message),
+        until: None,
     })
 }
 

@@ -184,6 +184,8 @@ pub enum StateReason {
     WrongPort,
     /// A user has frozen the container. For a replica, that is its first container.
     Paused,
+    /// The container has failed and is down, while its replica serves without it.
+    Crashed,
 }
 
 /// The status that an agent last reported for a replica.
@@ -442,6 +444,12 @@ impl ObservedContainer {
             resources: None,
             resize_error: Text::default(),
         }
+    }
+
+    /// Returns whether it has [failed](StateReason::Crashed) beside containers that keep serving.
+    #[must_use]
+    pub fn has_crashed(&self) -> bool {
+        self.reason == Some(StateReason::Crashed)
     }
 
     /// Returns whether the container keeps its replica from being ready: it is not ready, completed or stopped.

@@ -46,6 +46,35 @@ fn failed_release_is_rolled_back_without_running_its_migration_again() {
     assert!(refused.err.contains("has no earlier release"), "{}", refused.err);
 }
 
+#[test]
+fn release_is_judged_by_its_own_containers() {
+    let release = |version: u32, side: &str| {
+        format!(
+            "services:
+  web: {{ <<: *base, environment: {{ VERSION: '{version}' }} }}
+  side: {{ <<: *base, network_mode: 'service:web', restart: 'no', command: [sh, -c, '{side}'] }}
+  db: {{ <<: *base, mem_limit: 16m, memswap_limit: 16m }}
+"
+        )
+    };
+    let stays = "trap exit TERM; sleep 1000 & wait";
+    let project = Project::start(&release(1, stays));
+    project.run("up --wait");
+    assert_eq!(project.compose("exec db tail /dev/zero").code, 137);
+    until_printed(&project, "explain shop/db", "lack of memory");
+    project.write(&release(2, stays));
+    project.run("up --wait");
+
+    project.write(&release(3, "echo bad config; exit 7"));
+    let failed = project.compose("up --rollback-on-failure");
+    assert_eq!(failed.code, 1, "{}", failed.err);
+    for part in ["container side of web.1 exited with code 7", "bad config", "back to release 2"] {
+        assert!(failed.err.contains(part), "{}", failed.err);
+    }
+    let history = project.compose("history --format {{.Release}}:{{.Status}}").ok();
+    assert_eq!(history, "1:superseded\n2:superseded\n3:failed\n4:current\n");
+}
+
 const DATABASE: &str = "  db: { <<: *base, volumes: [/anonymous] }\n";
 
 fn web(version: u32) -> String {

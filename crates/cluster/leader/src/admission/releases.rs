@@ -197,16 +197,12 @@ fn has_failed(state: &State, service: &Service, release: &Release) -> bool {
     if service.rollout.as_deref().is_some_and(|rollout| rollout.paused_by_user) {
         return false;
     }
-    // A process that is killed in a container which has been working, such as a command of `exec`, is no evidence against it.
+    // A process that is killed in a container which keeps working, such as a command of `exec`, is no evidence against it.
     let is_incidental = |replica: &Replica| {
         let observed = &replica.observed;
-        let works_since = observed.ready_since.get().max(observed.started_at.get());
-        let is_late = |at: Timestamp| {
-            observed.ready_since.is_some() && works_since.is_some_and(|since| since.after(START_PERIOD) < at)
-        };
         observed
             .oom_killed_at()
-            .is_none_or(|at| observed.child_oom_killed_at() == Some(at) && is_late(at))
+            .is_none_or(|at| observed.ready && observed.child_oom_killed_at() == Some(at))
     };
     let defect = status.and_then(ServiceStatus::defect).filter(|defect| {
         let mut active = state.replicas_of(service.id).filter(|replica| replica.is_active());

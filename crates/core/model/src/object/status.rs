@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Replica;
-use crate::phase::StateReason;
+use crate::phase::{ObservedContainer, StateReason};
 use crate::{ServiceId, Text, Timestamp};
 
 /// How far a service has converged to its spec.
@@ -138,6 +138,8 @@ pub enum ConditionReason {
     WrongPort,
     /// A container has just been killed for lack of memory.
     OutOfMemory,
+    /// A ready replica serves without a container that has failed.
+    ContainerFailed,
 }
 
 impl ServiceCondition {
@@ -149,6 +151,7 @@ impl ServiceCondition {
             ConditionReason::NotListening => Some("not listening"),
             ConditionReason::AwaitingPort | ConditionReason::WrongPort => Some("wrong port"),
             ConditionReason::OutOfMemory => Some("out of memory"),
+            ConditionReason::ContainerFailed => Some("container failed"),
             _ => None,
         }
     }
@@ -174,7 +177,7 @@ impl ServiceStatus {
         self.condition(ConditionKind::Degraded).filter(|degraded| {
             matches!(
                 degraded.reason,
-                ConditionReason::PortUnpublished | ConditionReason::WrongPort | ConditionReason::OutOfMemory
+                ConditionReason::PortUnpublished | ConditionReason::WrongPort | ConditionReason::OutOfMemory | ConditionReason::ContainerFailed
             )
         })
     }
@@ -187,6 +190,7 @@ impl ServiceStatus {
         let is_affected = match degraded.reason {
             ConditionReason::OutOfMemory => observed.oom_killed_at().is_some(),
             ConditionReason::PortUnpublished => true,
+            ConditionReason::ContainerFailed => observed.containers.iter().any(ObservedContainer::has_crashed),
             _ => matches!(
                 observed.reason,
                 Some(StateReason::NotListening | StateReason::WrongPort)

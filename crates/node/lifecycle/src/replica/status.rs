@@ -117,6 +117,17 @@ impl Machine {
             && !(container.is_running() && container.health() == Health::Unhealthy)
     }
 
+    /// Whether the replica serves although a dependent container has failed, and no user has stopped that one since.
+    fn has_crashed_alone(&self, index: usize) -> bool {
+        let container = &self.containers[index];
+        let has_failed = match container.stage() {
+            Stage::Ended(ending) => matches!(ending, Ending::Failed | Ending::Rejected),
+            Stage::Backoff { .. } => container.last_exit().is_none_or(|exit| exit.code != 0),
+            _ => false,
+        };
+        has_failed && container.is_wanted() && (self.is_stopped_alone(index) || self.serves_without(index))
+    }
+
     /// A container that has completed, or that a user has stopped, is not needed to serve.
     fn allows_traffic(&self, index: usize) -> bool {
         match self.role(index) {
@@ -294,7 +305,7 @@ impl Machine {
             termination_message: termination_message.into(),
             health: container.health(),
             message: container.message().into(),
-            reason: container.reason(),
+            reason: self.has_crashed_alone(index).then_some(StateReason::Crashed).or(container.reason()),
             is_ephemeral: self.role(index) == Role::Ephemeral,
             resources: size.map(|size| Box::new(size.resources.cpu_and_memory())),
             resize_error: size.map_or("", |size| size.error.as_str()).into(),

@@ -7,7 +7,7 @@ use futures::stream::{self, LocalBoxStream};
 use futures::{FutureExt, StreamExt};
 use gantry_client::{Client, Listed, Query, Update, Watch};
 use gantry_env::{Env, System};
-use gantry_model::object::{Replica, Service, ServiceStatus};
+use gantry_model::object::{ConditionReason, Replica, Service, ServiceStatus};
 use gantry_model::phase::Desired;
 use gantry_model::{ApiError, DurationMs, Name};
 use tokio::time::sleep;
@@ -193,7 +193,16 @@ impl Tracker {
 
     fn progress(&mut self, names: &Names, goal: Goal, before: &BTreeMap<Name, Progress>) -> BTreeMap<Name, Progress> {
         let mut all = BTreeMap::new();
+        let has_changes = !names.is_subset(&self.unchanged);
         for name in names {
+            // A lack of memory in a service that the write has not touched is no failure of that write.
+            if has_changes
+                && self.unchanged.contains(name)
+                && let Some(message) = self.view.degraded_by(name, ConditionReason::OutOfMemory)
+            {
+                all.insert(name.clone(), Progress::Warned("Running", message));
+                continue;
+            }
             let progress = match (before.get(name), self.view.progress(name, goal)) {
                 // A service that has started stays so, as its container may exit at any time.
                 (Some(done), now)
@@ -218,10 +227,11 @@ impl Tracker {
         all
     }
 
-    /// Withholds the success of a service, or its failure because of a pause, until it has lasted for its [settle time](View::settle_time).
+    /// Withholds the success of a service, or a failure that a command may just have ended, until it has lasted for its [settle time](View::settle_time).
     fn settled(&mut self, name: &Name, goal: Goal, progress: Progress) -> Progress {
         let period = self.view.settle_time(name, goal);
-        if !(progress.is_done() || self.view.is_paused(name)) || period == DurationMs::ZERO {
+        let has_failed_guest = self.view.degraded_by(name, ConditionReason::ContainerFailed).is_some();
+        if !(progress.is_done() || self.view.is_paused(name) || has_failed_guest) || period == DurationMs::ZERO {
             self.settling.remove(name);
             return progress;
         }

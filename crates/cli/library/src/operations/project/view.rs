@@ -258,6 +258,12 @@ impl View {
             .is_some_and(|seen| self.current(seen).any(is_frozen))
     }
 
+    /// Returns the message of the service's `Degraded` condition, if that has this reason.
+    pub fn degraded_by(&self, name: &Name, reason: ConditionReason) -> Option<String> {
+        let degraded = self.services.get(name)?.degraded()?;
+        (degraded.reason == reason).then(|| degraded.message.to_string())
+    }
+
     /// Returns whether a container that has just started is likely to crash: its process has exited and the status is still to come,
     /// or its predecessor has crashed.
     fn is_start_doubtful(&self, seen: &Seen) -> bool {
@@ -293,6 +299,9 @@ impl View {
         };
         let spec = &seen.service.spec;
         let is_unchecked = |replica: &Replica| replica.is_ready() && replica.observed.health == Health::None;
+        // A service in the network of another can crash while their replica stays ready.
+        let mut containers = spec.template.all();
+        let has_guests = containers.any(|container| container.start_after.is_some());
         let is_doubtful = match goal {
             Goal::Started => self.is_start_doubtful(seen),
             Goal::Ready => spec.ports.is_empty() && self.current(seen).any(is_unchecked),
@@ -305,7 +314,7 @@ impl View {
             .is_some_and(|degraded| degraded.reason == ConditionReason::PortPartlyPublished)
         {
             CONFLICT_SETTLE_TIME
-        } else if is_doubtful && seen.converged_by().is_none() {
+        } else if (is_doubtful && seen.converged_by().is_none()) || (goal == Goal::Ready && has_guests) {
             UNCHECKED_SETTLE_TIME
         } else {
             DurationMs::ZERO

@@ -139,7 +139,9 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
     let observed = &replica.observed;
     let message = &observed.message;
     let name = culprit.name();
-    let again = if replica.is_active() {
+    let mut containers = observed.containers.iter();
+    let stays_down = containers.any(|container| container.is_stopped && Some(&container.name) == culprit.container.as_ref());
+    let again = if replica.is_active() && !stays_down {
         " and is being restarted"
     } else {
         ""

@@ -67,7 +67,10 @@ fn failed_container(state: &State, replica: &Replica) -> Option<Degradation> {
     let name = display_name(state, replica);
     Some(Degradation {
         reason: ConditionReason::ContainerFailed,
-        message: format!("container {} of {name} has failed: {}", container.name, container.message),
+        message: format!(
+            "container {} of {name} has failed: {}",
+            container.name, container.message
+        ),
         until: None,
     })
 }

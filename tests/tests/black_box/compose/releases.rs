@@ -68,7 +68,11 @@ fn release_is_judged_by_its_own_containers() {
     project.write(&release(3, "echo bad config; exit 7"));
     let failed = project.compose("up --rollback-on-failure");
     assert_eq!(failed.code, 1, "{}", failed.err);
-    for part in ["container side of web.1 exited with code 7", "bad config", "back to release 2"] {
+    for part in [
+        "container side of web.1 exited with code 7",
+        "bad config",
+        "back to release 2",
+    ] {
         assert!(failed.err.contains(part), "{}", failed.err);
     }
     let history = project.compose("history --format {{.Release}}:{{.Status}}").ok();

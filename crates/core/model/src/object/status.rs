@@ -177,7 +177,10 @@ impl ServiceStatus {
         self.condition(ConditionKind::Degraded).filter(|degraded| {
             matches!(
                 degraded.reason,
-                ConditionReason::PortUnpublished | ConditionReason::WrongPort | ConditionReason::OutOfMemory | ConditionReason::ContainerFailed
+                ConditionReason::PortUnpublished
+                    | ConditionReason::WrongPort
+                    | ConditionReason::OutOfMemory
+                    | ConditionReason::ContainerFailed
             )
         })
     }

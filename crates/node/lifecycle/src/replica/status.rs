@@ -305,7 +305,10 @@ impl Machine {
             termination_message: termination_message.into(),
             health: container.health(),
             message: container.message().into(),
-            reason: self.has_crashed_alone(index).then_some(StateReason::Crashed).or(container.reason()),
+            reason: self
+                .has_crashed_alone(index)
+                .then_some(StateReason::Crashed)
+                .or(container.reason()),
             is_ephemeral: self.role(index) == Role::Ephemeral,
             resources: size.map(|size| Box::new(size.resources.cpu_and_memory())),
             resize_error: size.map_or("", |size| size.error.as_str()).into(),

@@ -140,7 +140,8 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
     let message = &observed.message;
     let name = culprit.name();
     let mut containers = observed.containers.iter();
-    let stays_down = containers.any(|container| container.is_stopped && Some(&container.name) == culprit.container.as_ref());
+    let stays_down =
+        containers.any(|container| container.is_stopped && Some(&container.name) == culprit.container.as_ref());
     let again = if replica.is_active() && !stays_down {
         " and is being restarted"
     } else {

@@ -70,14 +70,17 @@ impl Culprit {
     fn of(replica: &Replica, service: Option<&Service>) -> Self {
         let observed = &replica.observed;
         let containers = observed.containers.iter().filter(|_| observed.containers.len() > 1);
-        let awaited = containers.filter(|container| container.has_crashed() || (container.is_awaited() && container.started_at.is_some()));
+        let awaited = containers
+            .filter(|container| container.has_crashed() || (container.is_awaited() && container.started_at.is_some()));
         let first =
             awaited.min_by_key(|container| (container.last_exit.is_none(), container.last_exit.map(|exit| exit.at)));
         let exit = first.map_or(*observed.last_exit, |container| container.last_exit);
         // A replica that was stopped on request has failed only if it had been restarted.
         let is_requested =
             replica.desired != Desired::Run && observed.phase == Phase::Stopped && observed.total_restarts() == 0;
-        let has_recovered = first.is_none_or(|container| !container.has_crashed()) && observed.ready && observed.health == Health::Healthy;
+        let has_recovered = first.is_none_or(|container| !container.has_crashed())
+            && observed.ready
+            && observed.health == Health::Healthy;
         Self {
             replica: replica.clone(),
             replica_name: replica_name(replica, service),

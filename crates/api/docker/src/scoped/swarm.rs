@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
+use gantry_model::Slot;
 use gantry_model::container::network_id;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::slot::Slot;
 use gantry_model::spec::{EndpointMode, Mode, PortMode, ServiceSpec};
 use gantry_model::system_ports::host_of;
 use gantry_proto::api::resources_client::ResourcesClient;
@@ -257,7 +257,7 @@ fn render_service(service: &Service) -> Value {
     });
     json!({
         "ID": service.id.to_string(),
-        "Version": {"Index": service.updated_at.0},
+        "Version": {"Index": service.updated_at.millis()},
         "CreatedAt": rfc3339(service.created_at),
         "UpdatedAt": rfc3339(service.updated_at),
         "Spec": {
@@ -352,7 +352,7 @@ fn render_node(node: &Node) -> Value {
     };
     json!({
         "ID": node.id.to_string(),
-        "Version": {"Index": node.status_since.0},
+        "Version": {"Index": node.status_since.millis()},
         "CreatedAt": rfc3339(node.joined_at),
         "UpdatedAt": rfc3339(node.status_since),
         "Spec": {"Labels": node.labels, "Role": role(node), "Availability": node.availability.to_string()},

@@ -9,9 +9,8 @@ use std::num::NonZeroU32;
 use gantry_model::container::{Container, ContainerState, ContainerStatus, NetworkMembership, NetworkMode, RunSpec};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Health, ObservedContainer, RunState, StateReason};
-use gantry_model::slot::Slot;
 use gantry_model::spec::{self, ServiceSpec};
-use gantry_model::{Name, ReplicaId};
+use gantry_model::{Name, ReplicaId, Slot};
 use gantry_proto::api::WorkloadImage;
 
 use super::{Member, Workloads};

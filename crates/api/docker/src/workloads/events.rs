@@ -1,9 +1,8 @@
 //! Derives Docker's events from the difference between two moments.
 
-use gantry_model::Timestamp;
 use gantry_model::container::{Container, ContainerStatus};
-use gantry_model::engine_event::{EngineEvent, Subject};
 use gantry_model::phase::Health;
+use gantry_model::{EngineEvent, Subject, Timestamp};
 
 use super::Workloads;
 use super::containers::is_up;

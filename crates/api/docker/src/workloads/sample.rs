@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Observed, Phase};
-use gantry_model::slot::Slot;
 use gantry_model::spec::{ContainerSpec, NetworkAttachment, ServiceSpec};
-use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Slot, Timestamp};
 use gantry_proto::{Convert, api};
 
 use super::Workloads;

@@ -54,11 +54,23 @@ pub async fn explain(context: &Context, request: &ExplainRequest) -> Result<Expl
         .await
 }
 
+/// Returns the service in whose replicas the named Compose service runs, because it shares their network.
+fn host_of<'a>(state: &'a State, request: &ExplainRequest) -> Option<&'a Service> {
+    let (namespace, name) = qualify(&request.namespace, &request.object);
+    let mut services = lookup::services_within(state, namespace).into_iter();
+    services.find(|service| {
+        let mut containers = service.spec.template.all();
+        !namespace.is_empty()
+            && containers.any(|container| container.start_after.is_some() && container.name.as_str() == name)
+    })
+}
+
 fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Result<ExplainReply, ApiError> {
     if !request.node.is_empty() {
         return Ok(explain_node(context, state, lookup::node(state, &request.node)?));
     }
-    let target = match lookup::service(state, &request.namespace, &request.object) {
+    let service = lookup::service(state, &request.namespace, &request.object);
+    let target = match service.or_else(|error| host_of(state, request).ok_or(error)) {
         Ok(service) => Target::Service(service.id),
         Err(no_service) => match lookup::replicas(state, &request.namespace, &request.object) {
             Ok(replicas) => Target::Replica(lookup::current(&replicas).ok_or(no_service)?.id),

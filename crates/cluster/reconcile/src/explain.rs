@@ -127,6 +127,8 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         }
         if degraded.reason == ConditionReason::OutOfMemory {
             diagnosis.hint = "raise the memory limit".to_string();
+        } else if degraded.reason == ConditionReason::ContainerFailed {
+            diagnosis.hint = format!("see 'gantry compose -p {} logs'", service.namespace);
         }
     }
     diagnosis.reasons.extend(still_serving(state, service, progress.failed));

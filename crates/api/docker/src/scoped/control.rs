@@ -6,7 +6,7 @@ use gantry_proto::api::control_replica_request::Action;
 use gantry_proto::api::{ContainerRequest, ControlReplicaRequest, KillContainerRequest, StopContainerRequest};
 use hyper::StatusCode;
 
-use super::source::{self, Need};
+use super::source::{self, Follower, Need};
 use crate::error::{Error, Result};
 use crate::request::Request;
 use crate::response::empty;
@@ -49,10 +49,10 @@ pub(super) async fn stop(request: Request) -> Result<Response> {
         stop_timeout_seconds: timeout_seconds(&request)?,
         ..control(&member, Action::Stop)
     };
+    let mut follower = Follower::start(&request.backend).await?;
     source::cluster(&request.backend).control_replica(stop).await?;
-    let mut stream = None;
     loop {
-        let workloads = source::follow(&request.backend, &mut stream).await?;
+        let workloads = follower.next().await;
         if workloads.members.get(&member.container.id).is_none_or(has_exited) {
             return done(&request).await;
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use gantry_env::{Env, System};
+use gantry_env::{Backoff, Env, System};
 use gantry_model::container::Container;
 use gantry_model::engine_event::EngineEvent;
 use gantry_proto::api::cluster_client::ClusterClient;
@@ -31,8 +31,12 @@ const REUSE_US: u64 = 1_000_000;
 /// How long drains wait for a proxy that has stopped polling. Traefik polls every 15 s.
 const HOLD_MAX: Duration = Duration::from_secs(30);
 
-/// Delay before a stream of events connects again.
-const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+/// The delay before a stream connects again. The leader remembers a closed one for 5 s.
+const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// Streams of one socket that follow the changes. Each keeps a copy of the workloads in the agent, and a stream on a server.
+const FOLLOWERS_MAX: usize = 8;
 
 /// How recent the workloads must be.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -134,40 +138,60 @@ pub(super) async fn invalidate(backend: &Backend) {
 /// The stream outlasts a failover and an outage of the servers, and then reports what has changed meanwhile.
 pub(crate) async fn events(backend: &Backend) -> Result<BoxStream<'static, Result<EngineEvent>>> {
     let mut known = fetch(backend, Need::Recent).await?;
-    let mut stream = Some(open(backend, Mode::Follow).await?);
-    let backend = backend.clone();
+    let mut follower = Follower::start(backend).await?;
     Ok(produce(move |sender| async move {
         loop {
-            match follow(&backend, &mut stream).await {
-                Ok(workloads) => {
-                    let events = workloads.events_since(&known, System.now());
-                    known = workloads;
-                    if !events.is_empty() {
-                        invalidate(&backend).await;
-                    }
-                    for event in events {
-                        sender.send(event).await;
-                    }
-                }
-                Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
-                Err(_) => tokio::time::sleep(RECONNECT_DELAY).await,
+            let workloads = follower.next().await;
+            let events = workloads.events_since(&known, System.now());
+            known = workloads;
+            if !events.is_empty() {
+                invalidate(&follower.backend).await;
+            }
+            for event in events {
+                sender.send(event).await;
             }
         }
     }))
 }
 
-/// Returns the next message of a stream that follows the changes. It opens the stream if necessary, and closes it after an error.
-pub(super) async fn follow(
-    backend: &Backend,
-    stream: &mut Option<Streaming<api::Workloads>>,
-) -> Result<Arc<Workloads>> {
-    let mut current = match stream.take() {
-        Some(current) => current,
-        None => open(backend, Mode::Follow).await?,
-    };
-    let workloads = next(&mut current).await?;
-    *stream = Some(current);
-    Ok(workloads)
+/// Follows the changes, on whichever server responds.
+pub(super) struct Follower {
+    backend: Backend,
+    stream: Option<Streaming<api::Workloads>>,
+    _permit: Arc<()>,
+}
+
+impl Follower {
+    /// Fails if no server responds, or the socket has too many followers.
+    pub(super) async fn start(backend: &Backend) -> Result<Self> {
+        let permit = backend.recent.lock().await.followers.clone();
+        // One reference is the socket's own.
+        if Arc::strong_count(&permit) > FOLLOWERS_MAX + 1 {
+            let message = format!("this socket already has {FOLLOWERS_MAX} streams of events: close one");
+            return Err(Error::new(StatusCode::TOO_MANY_REQUESTS, message));
+        }
+        Ok(Self {
+            backend: backend.clone(),
+            stream: Some(open(backend, Mode::Follow).await?),
+            _permit: permit,
+        })
+    }
+
+    /// Returns the current workloads at first and after a reconnection, and otherwise waits for a change.
+    pub(super) async fn next(&mut self) -> Arc<Workloads> {
+        let mut backoff = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
+        loop {
+            if let Some(stream) = &mut self.stream
+                && let Ok(workloads) = next(stream).await
+            {
+                return workloads;
+            }
+            self.stream = None;
+            let delay = backoff.next_delay(&System);
+            tokio::time::sleep(delay).await;
+            self.stream = open(&self.backend, Mode::Follow).await.ok();
+        }
+    }
 }
 
 async fn open(backend: &Backend, mode: Mode) -> Result<Streaming<api::Workloads>> {
@@ -195,6 +219,19 @@ mod tests {
     use super::*;
     use crate::testing::FakeApi;
     use crate::workloads::sample::{message, name, replica};
+
+    #[tokio::test]
+    async fn the_streams_of_a_socket_are_limited() {
+        let api = FakeApi::default().on("WatchWorkloads", |_: WatchWorkloadsRequest| Ok(vec![message(&[])]));
+        let backend = api.backend(Scope::Namespace(name("shop")));
+        let mut streams = Vec::new();
+        for _ in 0..FOLLOWERS_MAX {
+            streams.push(events(&backend).await.unwrap());
+        }
+        assert!(events(&backend).await.is_err_and(|error| error.status == 429));
+        streams.pop();
+        assert!(events(&backend).await.is_ok());
+    }
 
     #[tokio::test]
     async fn without_a_server_a_list_fails_and_its_items_remain() {

@@ -49,6 +49,8 @@ pub(crate) struct Recent {
     pub(crate) is_held: bool,
     /// Keeps the stream open that makes drains wait for a proxy's next poll.
     pub(crate) hold: JoinSet<()>,
+    /// Each stream that follows the changes has a clone.
+    pub(crate) followers: Arc<()>,
 }
 
 impl Workloads {

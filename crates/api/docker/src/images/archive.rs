@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use futures::{StreamExt, TryStreamExt, future, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use gantry_model::ImageReference;
 use gantry_proto::api::import_image_chunk::Chunk;
 use gantry_proto::api::import_image_start::Format;
@@ -12,6 +12,7 @@ use gantry_proto::api::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio_stream::wrappers::ReceiverStream;
 
 use super::names::{all, details, familiar, is_repository, with_tag};
 use crate::error::{Error, Result};
@@ -87,28 +88,23 @@ fn new_reference(request: &Request) -> Result<String> {
         .unwrap_or_default())
 }
 
-/// Passes the body to the engine. If the client's connection breaks, so does the call: the engine must not see a regular end.
+/// Passes the body to the engine, which rejects an archive that is cut short.
 async fn upload(request: &mut Request, start: ImportImageStart) -> Result<Vec<ImageInfo>> {
-    let (failure, mut failed) = tokio::sync::mpsc::channel::<Error>(1);
-    let data = request.upload().then(move |bytes| {
-        let failure = failure.clone();
-        async move {
-            match bytes {
-                Ok(bytes) => Chunk::Data(bytes),
-                Err(error) => {
-                    drop(failure.try_send(error));
-                    future::pending().await
-                }
-            }
+    let (sender, receiver) = tokio::sync::mpsc::channel(2);
+    let mut body = request.upload();
+    let feeding = async move {
+        let mut next = Some(Chunk::Start(start));
+        while next.is_some() {
+            // If the call has ended, its status has the reason. Some clients read that only after they have sent everything.
+            drop(sender.send(ImportImageChunk { chunk: next }).await);
+            next = body.try_next().await?.map(Chunk::Data);
         }
-    });
-    let chunks = stream::iter([Chunk::Start(start)]).chain(data);
-    let chunks = chunks.map(|chunk| ImportImageChunk { chunk: Some(chunk) }).boxed();
+        Ok::<(), Error>(())
+    };
     let mut engine = request.engine();
-    tokio::select! {
-        reply = engine.import_image(chunks) => Ok(reply?.into_inner().images),
-        Some(error) = failed.recv() => Err(error),
-    }
+    let (fed, reply) = tokio::join!(feeding, engine.import_image(ReceiverStream::new(receiver)));
+    fed?;
+    Ok(reply?.into_inner().images)
 }
 
 pub(super) async fn import(mut request: Request) -> Result<Response> {

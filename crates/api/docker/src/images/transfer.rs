@@ -1,7 +1,6 @@
 //! Pulls, pushes and logins. Clients parse the messages of a transfer, so they are worded as Docker's.
 
 use axum::response::Response;
-use futures::{StreamExt, future, stream};
 use gantry_model::ImageReference;
 use gantry_proto::api::{CheckLoginRequest, PullImageRequest, PushImageRequest, TransferProgress};
 use hyper::StatusCode;
@@ -60,6 +59,16 @@ fn pull_error(error: Error, reference: &ImageReference) -> Error {
     Error::new(StatusCode::NOT_FOUND, format!("{reason}: {}", error.message))
 }
 
+/// Returns the digest that an image has in the repository of `reference`.
+fn remote_digest(reference: &ImageReference, details: &Value) -> Option<String> {
+    if let Some(digest) = reference.digest() {
+        return Some(digest.to_string());
+    }
+    let prefix = format!("{}@", reference.familiar_repository());
+    let mut names = details["RepoDigests"].as_array()?.iter();
+    names.find_map(|name| name.as_str()?.strip_prefix(&prefix).map(str::to_string))
+}
+
 pub(super) async fn pull(request: Request) -> Result<Response> {
     let (reference, all_tags) = target(&request, request.query.get("fromImage").unwrap_or_default())?;
     let pull = PullImageRequest {
@@ -76,17 +85,15 @@ pub(super) async fn pull(request: Request) -> Result<Response> {
         reference.familiar()
     };
     let before = details(&backend, &name).await.unwrap_or_default();
-    let steps = backend.engine().pull_image(pull).await?.into_inner();
+    let mut steps = backend.engine().pull_image(pull).await?.into_inner();
     // A failure before the first layer is the status of the response.
-    let mut steps = steps
-        .skip_while(|step| future::ready(step.as_ref().is_ok_and(|step| step.what == "manifest")))
-        .boxed();
-    let first = steps
-        .next()
-        .await
-        .transpose()
-        .map_err(|status| pull_error(status.into(), &reference))?;
-    let mut steps = stream::iter(first.map(Ok)).chain(steps);
+    let mut next = loop {
+        match steps.message().await {
+            Ok(Some(step)) if step.what == "manifest" => {}
+            Ok(step) => break step,
+            Err(status) => return Err(pull_error(status.into(), &reference)),
+        }
+    };
     Ok(response::json_lines(response::produce(move |sender| async move {
         let id = reference.digest().map_or_else(
             || reference.tag().unwrap_or_default().to_string(),
@@ -95,20 +102,18 @@ pub(super) async fn pull(request: Request) -> Result<Response> {
         sender
             .send(json!({"status": format!("Pulling from {}", reference.repository()), "id": id}))
             .await;
-        while let Some(step) = steps.next().await.transpose()? {
+        while let Some(step) = next {
             if let Some(message) = layer_message(&step, false) {
                 sender.send(message).await;
             }
-            let Some(result) = step.result else { continue };
-            let prefix = format!("{}@", reference.familiar_repository());
+            let Some(result) = step.result else {
+                next = steps.message().await?;
+                continue;
+            };
             for image in &result.images {
                 let pulled = details(&backend, &image.digest).await?;
-                let mut names = pulled["RepoDigests"].as_array().into_iter().flatten();
-                let tagged = names.find_map(|name| name.as_str()?.strip_prefix(&prefix).map(str::to_string));
-                let digest = reference.digest().map(|digest| digest.to_string()).or(tagged);
-                sender
-                    .send(json!({"status": format!("Digest: {}", digest.as_ref().unwrap_or(&image.digest))}))
-                    .await;
+                let digest = remote_digest(&reference, &pulled).unwrap_or_else(|| image.digest.clone());
+                sender.send(json!({"status": format!("Digest: {digest}")})).await;
             }
             let is_current = result.images.iter().all(|image| before["Id"] == image.config_digest);
             let outcome = if is_current {
@@ -119,6 +124,7 @@ pub(super) async fn pull(request: Request) -> Result<Response> {
             sender
                 .send(json!({"status": format!("Status: {outcome} for {name}")}))
                 .await;
+            break;
         }
         Ok(())
     })))

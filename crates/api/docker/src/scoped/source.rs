@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use gantry_env::{Backoff, Env, System};
+use gantry_model::EngineEvent;
 use gantry_model::container::Container;
-use gantry_model::engine_event::EngineEvent;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::watch_workloads_request::Mode;
 use gantry_proto::api::{self, WatchWorkloadsRequest};

@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use gantry_model::Slot;
 use gantry_model::container::network_id;
-use gantry_model::object::{Node, Replica, Service};
+use gantry_model::object::{Node, Replica, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{EndpointMode, Mode, PortMode, ServiceSpec};
 use gantry_model::system_ports::host_of;

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 
 use gantry_model::container::{Container, ContainerState, ContainerStatus, NetworkMembership, NetworkMode, RunSpec};
-use gantry_model::object::{Replica, Service};
+use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::phase::{Desired, Health, ObservedContainer, RunState, StateReason};
 use gantry_model::spec::{self, ServiceSpec};
-use gantry_model::{Name, ReplicaId, Slot};
+use gantry_model::{Name, ReplicaId};
 use gantry_proto::api::WorkloadImage;
 
 use super::{Member, Workloads};

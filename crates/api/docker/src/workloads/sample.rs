@@ -4,10 +4,10 @@ use std::net::Ipv4Addr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use gantry_model::object::{Replica, Service};
+use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{ContainerSpec, NetworkAttachment, ServiceSpec};
-use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Slot, Timestamp};
+use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_proto::{Convert, api};
 
 use super::Workloads;

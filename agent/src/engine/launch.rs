@@ -206,7 +206,7 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
             };
             let ports = context.claim_ports(record, &own).map_err(engine_failure)?;
             let attachment = networks::attach(context, record, &ports).await;
-            let attachment = attachment.map_err(engine_failure)?;
+            let attachment = attachment.map_err(|error| LaunchFailure::not_run(error.to_string()))?;
             let path = attachment
                 .as_ref()
                 .map(|attachment| LaunchNetwork::Path(attachment.namespace.clone()));

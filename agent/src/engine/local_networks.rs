@@ -6,7 +6,6 @@
 //! meaning for as long as the container runs.
 
 use gantry_model::container::{BRIDGE, network_id};
-use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ErrorCode, Subject};
 
 use super::context::EngineContext;
@@ -25,15 +24,8 @@ impl EngineContext {
         check_name(name)?;
         let _guard = self.network_changes.lock().await;
         let mut outcome = Ok(());
-        let mut taken = self.cluster_pools();
         self.shared.dynamic_info.send_if_modified(|dynamic_info| {
-            taken.extend(
-                dynamic_info
-                    .local_networks
-                    .values()
-                    .flat_map(|other| &other.static_subnets),
-            );
-            outcome = check_new(dynamic_info, name, &network, &taken);
+            outcome = check_new(dynamic_info, name, &network);
             if outcome.is_ok() {
                 dynamic_info.local_networks.insert(name.to_string(), network.clone());
             }
@@ -119,12 +111,7 @@ fn check_name(name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn check_new(
-    dynamic_info: &NodeDynamicInfo,
-    name: &str,
-    network: &LocalNetwork,
-    taken: &[Ipv4Net],
-) -> Result<(), ApiError> {
+fn check_new(dynamic_info: &NodeDynamicInfo, name: &str, network: &LocalNetwork) -> Result<(), ApiError> {
     let object = format!("network {name}");
     if dynamic_info.local_networks.contains_key(name) || !members(dynamic_info, name).is_empty() {
         return Err(ApiError::new(ErrorCode::AlreadyExists, object, "already exists"));
@@ -134,8 +121,12 @@ fn check_new(
             let reason = format!("{subnet} is not a unicast network with a prefix length from 8 to 30");
             return Err(ApiError::invalid(object, reason).hint("use a private network, such as 172.28.0.0/24"));
         }
-        if let Some(other) = taken.iter().find(|other| other.overlaps(*subnet)) {
-            let reason = format!("subnet {subnet} overlaps {other}, which the cluster or another network uses");
+        let mut taken = dynamic_info
+            .local_networks
+            .values()
+            .flat_map(|other| &other.static_subnets);
+        if let Some(other) = taken.find(|other| other.overlaps(*subnet)) {
+            let reason = format!("subnet {subnet} overlaps {other}, which another network uses");
             return Err(ApiError::denied(object, reason).hint("choose an unused subnet"));
         }
     }

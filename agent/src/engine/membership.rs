@@ -42,17 +42,12 @@ pub(super) async fn join(
     let first = networks.first().map_or("", |joined| joined.network.as_str());
     let node = context.shared.cluster_view.load().node.clone();
     let node = node.ok_or_else(|| leader_unreachable(first))?;
+    for joined in networks {
+        check_local_address(context, joined)?;
+    }
     let address = allocate_address(context, record, networks, &node)?;
     for joined in networks {
-        let local = context
-            .shared
-            .dynamic_info
-            .borrow()
-            .local_networks
-            .get(&joined.network)
-            .cloned();
-        if let Some(local) = local {
-            check_local_address(joined, &local)?;
+        if key_of(context, &joined.network) != joined.network {
             continue;
         }
         wait_for_network(context, &joined.network).await?;
@@ -90,12 +85,25 @@ fn key_of(context: &EngineContext, network: &str) -> String {
     }
 }
 
-fn check_local_address(joined: &NetworkMembership, network: &LocalNetwork) -> Result<(), ApiError> {
-    let is_inside = |address: &Ipv4Addr| network.static_subnets.iter().any(|subnet| subnet.contains(*address));
-    let outside = joined.static_address.filter(|address| !is_inside(address));
-    outside.map_or(Ok(()), |address| {
-        Err(address_refused(joined, address, "it is in no subnet of the network"))
-    })
+/// Checks a static address on a local network. On a cluster network, the leader does.
+fn check_local_address(context: &EngineContext, joined: &NetworkMembership) -> Result<(), ApiError> {
+    let pools = context.cluster_pools();
+    let dynamic_info = context.shared.dynamic_info.borrow();
+    let (Some(network), Some(address)) = (dynamic_info.local_networks.get(&joined.network), joined.static_address)
+    else {
+        return Ok(());
+    };
+    if let Some(pool) = pools.iter().find(|pool| pool.contains(address)) {
+        return Err(address_refused(
+            joined,
+            address,
+            &format!("it is in the cluster's address pool {pool}"),
+        ));
+    }
+    match network.static_subnets.iter().any(|subnet| subnet.contains(address)) {
+        true => Ok(()),
+        false => Err(address_refused(joined, address, "it is in no subnet of the network")),
+    }
 }
 
 /// Returns the node's gateway address on cluster networks.

@@ -32,8 +32,9 @@ pub(super) async fn commit(
     service: &NodeService,
     request: CommitContainerRequest,
 ) -> Result<ImportImageReply, ApiError> {
-    let container = service.inspect(&request.container)?;
+    let mut container = service.inspect(&request.container)?;
     let id = container.id;
+    container.anonymous_volumes = service.shared.drivers.volumes.anonymous(id);
     let containers = service.target(&request.container).await?.containers;
     let reference = match request.reference.as_str() {
         "" => None,
@@ -55,6 +56,7 @@ pub(super) async fn commit(
         containers.freeze(id, false).await?;
     }
     let info = written?;
+    service.emit(id, "commit", &[("imageID", info.config_digest.to_string())]);
     service.images.refresh();
     service.images.record(vec![wire_info(&info)]).await;
     Ok(ImportImageReply {
@@ -111,6 +113,13 @@ impl Commit {
             empty_layer: false,
         });
         changes::container(&mut config.config, &self.container.spec.container);
+        let spec = &self.container.spec;
+        let set = |key: &String| (key.clone(), serde_json::json!({}));
+        config.config.exposed_ports.extend(spec.exposed_ports.iter().map(set));
+        if spec.docker_config.is_some() {
+            let volumes = self.container.anonymous_volumes.iter();
+            config.config.volumes.extend(volumes.map(|volume| set(&volume.target)));
+        }
         changes::apply_all(&mut config.config, &self.request.changes)
     }
 }

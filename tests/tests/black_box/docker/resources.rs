@@ -146,6 +146,11 @@ fn two_nodes_run_the_same_project_on_networks_of_their_own() {
     assert_fails(&first, "network rm back", "has active endpoints: my_proj-web-1");
     ok(&first, "network disconnect back my_proj-web-1");
     assert_eq!(ok(&first, "network prune --force"), "Deleted Networks:\nback");
+    assert_fails(
+        &first,
+        "run --rm --network back busybox true",
+        "network back: not found",
+    );
     assert_fails(&second, "network rm shared", "belongs to the cluster");
 
     ok(&second, &format!("{compose} down"));

@@ -266,7 +266,13 @@ pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) ->
         (false, 0) => DurationMs::secs(DEFAULT_UNUSED_S),
         (false, ms) => DurationMs(ms),
     };
-    let pruned = blocking(move || builder.prune(unused_for, request.dry_run)).await;
+    // Removing the entry of a layer that an image has would free nothing.
+    let kept = if request.all {
+        BTreeSet::new()
+    } else {
+        service.images.store().image_layers()
+    };
+    let pruned = blocking(move || builder.prune_except(&kept, unused_for, request.dry_run)).await;
     let pruned = pruned.map_err(|error| error.into_api_error("build cache"))?;
     Ok(api::PruneImagesReply {
         untagged: Vec::new(),

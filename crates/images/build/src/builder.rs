@@ -9,6 +9,7 @@
 //! DIR/mounts/             active mount points, cleared on open
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use gantry_cgroup::Layout;
 use gantry_dialer::Dialer;
 use gantry_env::Env;
 use gantry_image_store::Store;
-use gantry_model::DurationMs;
+use gantry_model::{Digest, DurationMs};
 
 use crate::cache::{Cache, CacheRecord};
 use crate::cache_mounts::CacheMounts;
@@ -148,8 +149,16 @@ impl Builder {
     /// # Errors
     /// Returns an error if a disk operation fails.
     pub fn prune(&self, unused_for: DurationMs, dry_run: bool) -> Result<PrunedCache> {
+        self.prune_except(&BTreeSet::new(), unused_for, dry_run)
+    }
+
+    /// Like [`Self::prune`], but keeps the entries of the layers with these chain IDs.
+    ///
+    /// # Errors
+    /// Returns an error if a disk operation fails.
+    pub fn prune_except(&self, kept: &BTreeSet<Digest>, unused_for: DurationMs, dry_run: bool) -> Result<PrunedCache> {
         let env = &*self.config.env;
-        let pruned = self.cache.prune(unused_for, env, dry_run)?;
+        let pruned = self.cache.prune(kept, unused_for, env, dry_run)?;
         let mut freed = pruned.freed + self.contents.prune(unused_for, env, dry_run)?;
         if unused_for.0 == 0 {
             freed += self.cache_mounts.prune(dry_run)?;

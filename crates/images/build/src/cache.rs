@@ -178,15 +178,21 @@ impl Cache {
         Ok(store.set_roots(ROOTS, roots)?)
     }
 
-    /// Removes records unused for `unused_for`, or all records if it is zero.
-    pub(crate) fn prune(&self, unused_for: DurationMs, env: &dyn Env, dry_run: bool) -> Result<Pruned> {
+    /// Removes records unused for `unused_for`, or all records if it is zero, apart from those of the `kept` layers.
+    pub(crate) fn prune(
+        &self,
+        kept: &BTreeSet<Digest>,
+        unused_for: DurationMs,
+        env: &dyn Env,
+        dry_run: bool,
+    ) -> Result<Pruned> {
         let now = env.now();
         let mut pruned = Pruned::default();
         let mut records = self.records();
         let is_old = |record: &CacheRecord| unused_for.0 == 0 || now.since(record.used_at) >= unused_for;
         let old: Vec<Key> = records
             .iter()
-            .filter(|(_, record)| is_old(record))
+            .filter(|(_, record)| is_old(record) && !kept.contains(&record.chain))
             .map(|(key, _)| *key)
             .collect();
         for key in old {

@@ -256,6 +256,14 @@ impl Store {
         self.state().catalog.target(reference)
     }
 
+    /// Returns the chain IDs of the layers of all images.
+    #[must_use]
+    pub fn image_layers(&self) -> BTreeSet<Digest> {
+        let state = self.state();
+        let chains = state.catalog.images.values().flat_map(|entry| entry.chain.iter());
+        chains.copied().collect()
+    }
+
     /// Returns the index's manifest for a platform, or the manifest itself if it is for that platform.
     #[must_use]
     pub fn for_platform(&self, target: Digest, platform: &Platform) -> Option<Digest> {

@@ -322,7 +322,8 @@ pub async fn prune(request: Request) -> Result<Response> {
     }
     let pruning = PruneImagesRequest {
         all: query.flag("all") && unused_for_ms == 0,
-        unused_for_ms,
+        // Zero would select the default age, which Docker does not have.
+        unused_for_ms: unused_for_ms.max(1),
         ..PruneImagesRequest::default()
     };
     let pruned = request.engine().prune_build_cache(pruning).await?.into_inner();

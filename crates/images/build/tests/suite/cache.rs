@@ -141,6 +141,9 @@ fn cache_survives_a_restart_and_can_be_pruned() {
             .len(),
         0
     );
+    let layers = usage.records.iter().map(|record| record.chain).collect();
+    let pruned = lab.builder.prune_except(&layers, DurationMs(0), true);
+    assert_eq!(pruned.expect("prunes").removed.len(), 0);
     assert_eq!(lab.builder.prune(DurationMs(0), true).expect("prunes").removed.len(), 6);
     assert_eq!(lab.build(DOCKERFILE).recording.executed(), Vec::<String>::new());
     assert_eq!(

@@ -189,13 +189,19 @@ impl Jobs {
 
     /// Fails if the client restricts the sources of the build, because nothing would enforce that.
     async fn check_policy(&self, request: &SolveRequest) -> Result<(), ApiError> {
-        let has_rules = request.source_policy.as_ref().is_some_and(|policy| !policy.rules.is_empty());
+        let has_rules = request
+            .source_policy
+            .as_ref()
+            .is_some_and(|policy| !policy.rules.is_empty());
         let has_verifier = match request.source_policy_session.as_str() {
             "" => false,
             id => session::find(&self.backend.caller, id).await?.has_policy().await,
         };
         if has_rules || has_verifier || request.proxy_network {
-            return Err(unsupported("a build policy", "add --policy disabled=true to build without it"));
+            return Err(unsupported(
+                "a build policy",
+                "add --policy disabled=true to build without it",
+            ));
         }
         Ok(())
     }

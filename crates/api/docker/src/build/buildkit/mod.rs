@@ -189,7 +189,7 @@ async fn prune(jobs: Arc<Jobs>, request: PruneRequest, dry_run: bool) -> Result<
     let unused_for_ms = u64::try_from(request.keep_duration).unwrap_or(0).div_ceil(1_000_000);
     let pruning = PruneImagesRequest {
         all: request.all && unused_for_ms == 0,
-        unused_for_ms,
+        unused_for_ms: unused_for_ms.max(1),
         filters: request.filter.into_iter().filter(|filter| !filter.is_empty()).collect(),
         dry_run,
         ..PruneImagesRequest::default()

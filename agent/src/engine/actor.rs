@@ -132,6 +132,7 @@ impl Actor {
         let view = ContainerView {
             record: Arc::new(record.clone()),
             is_removed: false,
+            is_releasing: false,
             has_failed_removal: false,
         };
         let (view, seen) = watch::channel(view);
@@ -395,8 +396,8 @@ impl Actor {
                 self.remove(volumes, Some(reply));
             }
             None if !force => {
-                let hint = format!("stop it first with `gantry stop {}`, or use --force", self.record.name);
-                respond(reply, Err(self.conflict("is still running", &hint)));
+                let hint = "stop the container before removing it, or use --force";
+                respond(reply, Err(self.conflict("is still running", hint)));
             }
             Some(Task::Recovering | Task::Releasing) | None => {
                 self.pending.push_back(Command::Remove { force, volumes, reply });

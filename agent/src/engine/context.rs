@@ -89,6 +89,8 @@ pub(crate) struct ContainerView {
     pub(crate) record: Arc<Record>,
     /// Whether the container has been removed.
     pub(crate) is_removed: bool,
+    /// Whether it has exited, but still has its ports and networks.
+    pub(crate) is_releasing: bool,
     /// Whether the latest change was a removal that failed. The state has the reason.
     pub(crate) has_failed_removal: bool,
 }

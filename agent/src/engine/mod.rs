@@ -500,6 +500,8 @@ async fn wait(
         let lifecycle = &view.record.lifecycle;
         let state = &lifecycle.state;
         match until {
+            // The client's next step may need the ports, or remove a network.
+            WaitCondition::NotRunning | WaitCondition::NextExit if view.is_releasing => false,
             WaitCondition::NotRunning => lifecycle.is_stopped() || lifecycle.exits > exits,
             WaitCondition::NextExit => lifecycle.exits > exits,
             WaitCondition::Removed => view.has_failed_removal,

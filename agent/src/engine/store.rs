@@ -72,6 +72,11 @@ impl RecordStore {
         self.write(record, RECORD, !record.spec.auto_remove)
     }
 
+    /// Saves the record of a container that is being removed. If a power loss corrupts it, the next agent completes the removal.
+    pub(crate) fn save_unsynced(&self, record: &Record) -> Result<(), ApiError> {
+        self.write(record, RECORD, false)
+    }
+
     /// Saves the record of a start that is about to happen, for the next agent in case this one is killed.
     pub(crate) fn save_starting(&self, record: &Record) -> Result<(), ApiError> {
         self.write(record, STARTING, false)

@@ -14,8 +14,10 @@ use nix::libc;
 use super::{Actor, ContainerUpdate, Lock, Outcome, Reply, Task, respond};
 use crate::container::probe::Route;
 use crate::container::process::{self, Process, with_retries};
+use crate::engine::command::Command;
 use crate::engine::context::{ContainerView, EngineContext};
 use crate::engine::journal::Attributes;
+use crate::engine::store::RecordStore;
 use crate::engine::{launch, links, networks};
 use crate::host::blocking;
 
@@ -35,6 +37,7 @@ impl Actor {
         let before = self.view.send_replace(ContainerView {
             record: Arc::new(self.record.clone()),
             is_removed: false,
+            is_releasing: self.task == Some(Task::Releasing),
             has_failed_removal: false,
         });
         self.context.journal.emit_changes(&before.record, &self.record);
@@ -50,9 +53,17 @@ impl Actor {
         let store = self.context.store.clone();
         let record = self.record.clone();
         let dir_lock = Arc::clone(&self.dir_lock);
+        // The removal would wait for the sync.
+        let is_leaving =
+            self.task == Some(Task::Removing) || matches!(self.pending.front(), Some(Command::Remove { .. }));
+        let save = if is_leaving {
+            RecordStore::save_unsynced
+        } else {
+            RecordStore::save
+        };
         self.tasks.spawn_boxed(async move {
             let _guard = dir_lock.lock().await;
-            let saved = blocking(move || store.save(&record)).await;
+            let saved = blocking(move || save(&store, &record)).await;
             if let Err(error) = &saved {
                 tracing::error!(%error, "failed to save container record");
             }

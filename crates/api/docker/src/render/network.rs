@@ -114,7 +114,7 @@ fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value) -> 
         "IPAMConfig": joined.static_address.map(|address| json!({ "IPv4Address": address })),
         "Links": received["Links"],
         "Aliases": Some(aliases).filter(|aliases| !aliases.is_empty()),
-        "DriverOpts": null,
+        "DriverOpts": received["DriverOpts"],
         "NetworkID": network_id(&joined.network),
         "DNSNames": has_names.then_some(names),
     });

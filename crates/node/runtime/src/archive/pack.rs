@@ -9,8 +9,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use gantry_archive::{Entry, Kind, TarWriter};
+use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, open_in_root};
-use gantry_sys::tree::{Visit, check_path_length, file_type, open_directory, walk};
+use gantry_sys::tree::{Visit, check_path_length, file_type, names, open_directory, walk};
 use nix::fcntl::{AtFlags, OFlag, readlinkat};
 use nix::libc::stat as Status;
 use nix::sys::stat::{Mode, SFlag, fstat, fstatat};
@@ -93,6 +94,7 @@ pub(super) fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(
                 packer.append(dir.as_fd(), last, &status, name)
             }
         }
+        (None, _) => packer.root(open_tree(view, path)?.as_fd(), name),
         // A path that can only denote a directory.
         _ => packer.tree(open_tree(view, path)?.as_fd(), name),
     };
@@ -139,6 +141,25 @@ impl<'a, W: Write> Packer<'a, W> {
     fn tree(&mut self, root: BorrowedFd<'_>, entry_name: &Path) -> io::Result<()> {
         self.append(root, OsStr::new("."), &fstat(root)?, entry_name)?;
         self.contents(root, entry_name)
+    }
+
+    /// Like [`Self::tree`], without the contents of the kernel's file systems, which cannot be read as files.
+    fn root(&mut self, root: BorrowedFd<'_>, entry_name: &Path) -> io::Result<()> {
+        let own = fstat(root)?;
+        self.append(root, OsStr::new("."), &own, entry_name)?;
+        for name in names(root)? {
+            let name = name.as_os_str();
+            let status = match fstatat(root, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+                Err(Errno::ENOENT) => continue,
+                status => status?,
+            };
+            let is_virtual = status.st_dev != own.st_dev && matches!(name.as_bytes(), b"dev" | b"proc" | b"sys");
+            match file_type(&status) == SFlag::S_IFDIR && !is_virtual {
+                true => self.tree(open_directory(root, name)?.as_fd(), &entry_name.join(name))?,
+                false => self.append(root, name, &status, &entry_name.join(name))?,
+            }
+        }
+        Ok(())
     }
 
     fn contents(&mut self, root: BorrowedFd<'_>, parent: &Path) -> io::Result<()> {

@@ -117,7 +117,7 @@ pub(crate) struct Target {
     pub(crate) is_paused: bool,
     /// Its resource limits.
     pub(crate) resources: Resources,
-    /// Returns whether it may still produce output.
+    /// Returns whether it may still produce output. For a standalone container, as in Docker, that ends with its next exit.
     pub(crate) is_active: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
@@ -151,6 +151,7 @@ impl NodeService {
 
     fn standalone(&self, id: ReplicaId, entry: ContainerHandle) -> Target {
         let record = entry.record();
+        let exits = record.lifecycle.exits;
         Target {
             id,
             name: record.name.clone(),
@@ -160,7 +161,8 @@ impl NodeService {
             resources: record.spec.resources.clone(),
             is_active: Box::new(move || {
                 let view = entry.view.borrow();
-                !view.is_removed && !view.record.lifecycle.is_stopped()
+                let lifecycle = &view.record.lifecycle;
+                !view.is_removed && !lifecycle.is_stopped() && lifecycle.exits == exits
             }),
         }
     }

@@ -8,6 +8,7 @@
 mod checks;
 pub(crate) mod copies;
 mod device;
+mod docker;
 mod ephemeral;
 pub(crate) mod gate;
 pub(crate) mod image;
@@ -34,7 +35,7 @@ use gantry_model::spec::{
     ContainerSpec, Mount, MountKind, SharedVolume, VolumeDevice, anonymous_volume, is_anonymous_volume,
 };
 use gantry_model::volume_copy::{CopyKind, RetiredName};
-use gantry_model::{ApiError, ErrorCode, MoveId, Name, ReplicaId, Timestamp, Uid};
+use gantry_model::{ApiError, Digest, ErrorCode, MoveId, Name, ReplicaId, Timestamp, Uid};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::sync::Notify;
 
@@ -236,6 +237,10 @@ impl LocalVolumes {
     /// Moves an anonymous volume to the named volumes and leaves a symlink in its place. The owner still finds it, and
     /// deleting the owner removes only the symlink.
     fn share_anonymous(&self, owner: ReplicaId, target: &str) -> Result<String, Failure> {
+        self.share_as(owner, target, None)
+    }
+
+    fn share_as(&self, owner: ReplicaId, target: &str, name: Option<String>) -> Result<String, Failure> {
         let _guard = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
         let own = self.anonymous_dir(owner, target);
         if let Ok(shared) = fs::read_link(&own) {
@@ -243,7 +248,7 @@ impl LocalVolumes {
             return Ok(name.into_owned());
         }
         self.ensure_anonymous(owner, target)?;
-        let name = self.free_name(owner);
+        let name = name.unwrap_or_else(|| self.free_name(owner));
         let shared = ensure_dir(self.data_dir.join("volumes"))?.join(&name);
         let exchange = || -> io::Result<()> {
             // The symlink points to itself until the two paths are exchanged atomically.
@@ -411,7 +416,7 @@ impl LocalVolumes {
             let labels = fs::read(dir.join(LABELS)).ok();
             let labels = labels.and_then(|text| serde_json::from_slice(&text).ok());
             let labels = copies::labels(&dir, &name).or(labels);
-            let is_generated = is_generated_name(&name);
+            let is_generated = is_generated_name(&name) || (Digest::from_hex(&name).is_some() && dir.join(TARGET).exists());
             Some(NamedVolume {
                 created_at: timestamp(created_at),
                 size: sizes.then(|| gantry_sys::tree::size_bytes(&path)),

@@ -80,10 +80,25 @@ impl Journal {
             self.emit_network(after, network, "connect");
         }
         for (action, extra) in changes(before, after) {
+            match action.as_str() {
+                "start" => self.emit_volumes(after, "mount"),
+                "die" => self.emit_volumes(after, "unmount"),
+                _ => {}
+            }
             self.emit_container(after, &action, extra);
         }
         for network in was_on.keys().filter(|network| !is_on.contains_key(*network)) {
             self.emit_network(after, network, "disconnect");
+        }
+    }
+
+    /// Emits an event for each named volume of a container, if a Docker client has created it.
+    fn emit_volumes(&self, record: &Record, action: &str) {
+        if record.spec.docker_config.is_some() {
+            for volume in crate::drivers::volumes::mounted(None, &record.spec.container) {
+                let attributes = Attributes::from([("container".to_string(), record.id.to_string())]);
+                self.emit(Subject::Volume, &volume, action, attributes);
+            }
         }
     }
 

@@ -44,6 +44,8 @@ pub(super) async fn commit(
     if should_pause {
         containers.freeze(id, true).await?;
     }
+    let name = reference.as_ref().map(ImageReference::familiar).unwrap_or_default();
+    let mut attributes = vec![("comment", request.message.clone()), ("imageRef", name)];
     let commit = Commit {
         upper: containers.bundle(id).join("upper"),
         container,
@@ -56,7 +58,11 @@ pub(super) async fn commit(
         containers.freeze(id, false).await?;
     }
     let info = written?;
-    service.emit(id, "commit", &[("imageID", info.config_digest.to_string())]);
+    attributes.push(("imageID", info.config_digest.to_string()));
+    service.emit(id, "commit", &attributes);
+    if !info.references.is_empty() {
+        super::events::emit_image_events(service, "tag", &[wire_info(&info)]);
+    }
     service.images.refresh();
     service.images.record(vec![wire_info(&info)]).await;
     Ok(ImportImageReply {

@@ -185,6 +185,7 @@ pub(super) async fn tag(service: &NodeService, request: TagImageRequest) -> Resu
 /// Removes a name, or an image with its names, by the rules of `docker rmi`.
 pub(super) async fn remove(service: &NodeService, request: RemoveImageRequest) -> Result<RemoveImageReply, ApiError> {
     let _guard = service.images.lock_for_removal().await;
+    let before = service.images.with_store(Store::list).await;
     let pinned = service.images.pinned().all();
     let records = service.engine.records();
     let removed = service.with_used_images(move |store, mut used| {
@@ -230,7 +231,7 @@ pub(super) async fn remove(service: &NodeService, request: RemoveImageRequest) -
     let deleted = removed.iter().flat_map(|removed| &removed.deleted);
     let untagged: Vec<String> = untagged.map(ToString::to_string).collect();
     let deleted: Vec<String> = deleted.map(ToString::to_string).collect();
-    events::emit_removal_events(service, &untagged, &deleted);
+    events::emit_removal_events(service, &before, &untagged, &deleted);
     Ok(RemoveImageReply { untagged, deleted })
 }
 
@@ -240,6 +241,7 @@ pub(in crate::grpc) async fn remove_for_cluster(
     request: RemoveImageRequest,
 ) -> Result<RemoveImageReply, ApiError> {
     let _guard = service.images.lock_for_removal().await;
+    let before = service.images.with_store(Store::list).await;
     let pinned = service.images.pinned().clone();
     let removed = service.with_used_images(move |store, mut used| {
         let selector = store.find(&request.image)?;
@@ -255,7 +257,7 @@ pub(in crate::grpc) async fn remove_for_cluster(
     service.images.refresh();
     let untagged: Vec<String> = removed.untagged.iter().map(ToString::to_string).collect();
     let deleted: Vec<String> = removed.deleted.iter().map(ToString::to_string).collect();
-    events::emit_removal_events(service, &untagged, &deleted);
+    events::emit_removal_events(service, &before, &untagged, &deleted);
     Ok(RemoveImageReply { untagged, deleted })
 }
 
@@ -302,6 +304,7 @@ fn check_removal(
 
 pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) -> Result<PruneImagesReply, ApiError> {
     let filters = Filters::parse(&request.filters, service.shared.clock.now())?;
+    let before = service.images.with_store(Store::list).await;
     let options = PruneOptions {
         all: request.all,
         unused_for: DurationMs(request.unused_for_ms),
@@ -317,7 +320,7 @@ pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) ->
     let deleted: Vec<String> = removed.deleted.iter().map(ToString::to_string).collect();
     if !request.dry_run {
         service.images.refresh();
-        events::emit_removal_events(service, &untagged, &deleted);
+        events::emit_removal_events(service, &before, &untagged, &deleted);
     }
     Ok(PruneImagesReply {
         untagged,

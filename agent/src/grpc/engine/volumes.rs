@@ -157,7 +157,7 @@ pub(super) async fn create_for(
         for target in anonymous {
             emit(
                 service,
-                &service.volumes.share(record.id, target.clone()).await?,
+                &service.volumes.name_anonymous(record.id, target.clone()).await?,
                 "create",
             );
         }

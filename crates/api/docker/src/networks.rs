@@ -9,7 +9,7 @@ use gantry_model::{ReplicaId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::engine_network::Kind;
 use gantry_proto::api::{
-    ConnectNetworkRequest, DisconnectNetworkRequest, Empty, EngineNetwork, NetworkEndpoint, NetworkRequest,
+    ConnectNetworkRequest, ContainerRequest, DisconnectNetworkRequest, Empty, EngineNetwork, NetworkEndpoint, NetworkRequest,
 };
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -400,6 +400,9 @@ async fn disconnect(mut request: Request) -> Result<Response> {
         Ok(network) => network.name,
         Err(_) => request.name.clone(),
     };
+    let container = body.container.clone();
+    let found = request.engine().inspect_container(ContainerRequest { container }).await;
+    found.map_err(Error::or_no_such("container", &body.container))?;
     let disconnection = DisconnectNetworkRequest {
         container: body.container,
         network,

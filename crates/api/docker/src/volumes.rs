@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use gantry_model::Timestamp;
+use gantry_env::{Env, System};
+use gantry_model::{ReplicaId, Timestamp};
 use gantry_model::container::Volume;
 use gantry_model::volume_copy::CopyKind;
 use gantry_proto::Convert;
@@ -75,7 +76,7 @@ pub(crate) fn render(volume: &Volume) -> Value {
     json!({
         "CreatedAt": time::rfc3339(Timestamp(volume.created_at.0 / 1000 * 1000)),
         "Driver": DRIVER,
-        "Labels": Some(&volume.labels).filter(|labels| !labels.is_empty()),
+        "Labels": volume.labels,
         "Mountpoint": volume.path,
         "Name": volume.name,
         "Options": volume.device,
@@ -111,6 +112,7 @@ async fn create(mut request: Request) -> Result<Response> {
         return Err(Error::new(StatusCode::NOT_FOUND, message));
     }
     if body.name.is_empty() {
+        body.name = ReplicaId(System.random_u64()).to_hex();
         body.labels.insert(LABEL_ANONYMOUS.to_string(), String::new());
     }
     let volume = CreateVolumeRequest {
@@ -162,7 +164,8 @@ async fn prune(request: Request) -> Result<Response> {
         .unwrap_or(request.version < PRUNES_ONLY_ANONYMOUS_SINCE);
     let mut deleted = Vec::new();
     for volume in all(&request, false).await? {
-        let is_selected = includes_named || volume.labels.contains_key(LABEL_ANONYMOUS);
+        // Removing a mounted file system frees nothing, and loses its options.
+        let is_selected = volume.device.is_none() && (includes_named || volume.labels.contains_key(LABEL_ANONYMOUS));
         if is_selected && is_dangling(&volume) && filters.allows_labels(&volume.labels) {
             match delete(&request, &volume).await {
                 Ok(()) => deleted.push(volume.name),

@@ -416,7 +416,8 @@ impl LocalVolumes {
             let labels = fs::read(dir.join(LABELS)).ok();
             let labels = labels.and_then(|text| serde_json::from_slice(&text).ok());
             let labels = copies::labels(&dir, &name).or(labels);
-            let is_generated = is_generated_name(&name) || (Digest::from_hex(&name).is_some() && dir.join(TARGET).exists());
+            let is_generated =
+                is_generated_name(&name) || (Digest::from_hex(&name).is_some() && dir.join(TARGET).exists());
             Some(NamedVolume {
                 created_at: timestamp(created_at),
                 size: sizes.then(|| gantry_sys::tree::size_bytes(&path)),

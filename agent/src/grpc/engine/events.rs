@@ -81,14 +81,22 @@ pub(crate) fn emit_image_events(service: &NodeService, action: &str, images: &[I
 }
 
 /// Emits events for removed references and deleted images. `before` has the images from before the removal.
-pub(crate) fn emit_removal_events(service: &NodeService, before: &[gantry_image_store::ImageInfo], untagged: &[String], deleted: &[String]) {
+pub(crate) fn emit_removal_events(
+    service: &NodeService,
+    before: &[gantry_image_store::ImageInfo],
+    untagged: &[String],
+    deleted: &[String],
+) {
     for (action, removed) in [("untag", untagged), ("delete", deleted)] {
         for image in removed {
             let journal = &service.engine.context().journal;
             let is_named = |info: &&gantry_image_store::ImageInfo| {
                 info.digest.to_string() == *image || info.references.iter().any(|name| name.to_string() == *image)
             };
-            let id = before.iter().find(is_named).map(|info| ("imageID".to_string(), info.config_digest.to_string()));
+            let id = before
+                .iter()
+                .find(is_named)
+                .map(|info| ("imageID".to_string(), info.config_digest.to_string()));
             journal.emit(Subject::Image, image, action, Attributes::from_iter(id));
         }
     }

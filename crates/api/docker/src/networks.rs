@@ -9,7 +9,8 @@ use gantry_model::{ReplicaId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::engine_network::Kind;
 use gantry_proto::api::{
-    ConnectNetworkRequest, ContainerRequest, DisconnectNetworkRequest, Empty, EngineNetwork, NetworkEndpoint, NetworkRequest,
+    ConnectNetworkRequest, ContainerRequest, DisconnectNetworkRequest, Empty, EngineNetwork, NetworkEndpoint,
+    NetworkRequest,
 };
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use axum::response::Response;
 use gantry_env::{Env, System};
-use gantry_model::{ReplicaId, Timestamp};
 use gantry_model::container::Volume;
 use gantry_model::volume_copy::CopyKind;
+use gantry_model::{ReplicaId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateVolumeRequest, ListVolumesRequest, RemoveVolumeRequest};
 use hyper::StatusCode;

@@ -137,7 +137,8 @@ async fn bind(global: &Global, client: &Client, args: BindArgs) -> Outcome {
     access::warn_of_binding(&bound);
     // Only a caller who may read users gets the warning. For the others, each lookup would be audited as denied.
     if client.is_allowed(verb::GET, Kind::User.plural()).await.unwrap_or(false) {
-        for user in &args.users {
+        // A name with a colon is that of a service account or an admin, which are not stored as users.
+        for user in args.users.iter().filter(|user| !user.contains(':')) {
             if matches!(client.get_resource(Kind::User, "", user).await, Ok(None)) {
                 output::note(&format!(
                     "warning: user '{user}' does not exist; the binding applies to any user that is added with this name"

@@ -1,7 +1,8 @@
 //! Serves the API on a Unix socket. Its file mode decides who may connect.
 
 use std::convert::Infallible;
-use std::io::Cursor;
+use std::io::{self, Cursor};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -13,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -25,6 +26,9 @@ use crate::router::handle;
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How long a client may take to read a response. Many read none until they have sent the whole request, even one that is refused.
+const LINGER: Duration = Duration::from_secs(2);
 
 type Handler = fn(Backend, axum::extract::Request) -> BoxFuture<'static, Response>;
 
@@ -65,15 +69,31 @@ async fn serve_connection(stream: UnixStream, backend: Backend, handle: Handler)
         // hyper reports the end of the input as an error, even if that comes right after a request that hijacks the connection.
         _ = &mut connection => hijacked.try_recv().ok(),
     };
-    let Some((head, session)) = taken else { return };
-    let (stream, buffered) = {
+    let (mut stream, buffered) = {
         let parts = connection.into_parts();
         (parts.io.into_inner(), parts.read_buf)
     };
-    let (reader, mut writer) = stream.into_split();
-    if writer.write_all(head.as_bytes()).await.is_ok() {
+    let Some((head, session)) = taken else {
+        drop(stream.shutdown().await);
+        return drop(tokio::time::timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
+    };
+    let delivered = tokio::time::timeout(LINGER, deliver(&mut stream, head.as_bytes())).await;
+    if delivered.unwrap_or(Ok(())).is_ok() {
+        let (reader, writer) = stream.into_split();
         session(Box::new(tokio::io::join(Cursor::new(buffered).chain(reader), writer))).await;
     }
+}
+
+/// Sends the head of a response, and waits until the client has read it. Docker's Python SDK loses any output that it reads together with
+/// the head, and a command can write before the client is scheduled.
+async fn deliver(stream: &mut UnixStream, head: &[u8]) -> io::Result<()> {
+    // Linux reports the socket as writable again when the peer consumes the data. A new registration has no earlier event pending.
+    let watched = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+    watched.writable().await?;
+    let clear_readiness = || Err::<(), _>(io::Error::from(io::ErrorKind::WouldBlock));
+    drop(watched.try_io(Interest::WRITABLE, clear_readiness));
+    stream.write_all(head).await?;
+    watched.writable().await
 }
 
 #[cfg(test)]
@@ -104,6 +124,20 @@ mod tests {
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         response
+    }
+
+    #[tokio::test]
+    #[cfg(target_os = "linux")]
+    async fn the_head_is_delivered_only_when_the_client_has_read_it() {
+        let (mut client, mut server) = UnixStream::pair().unwrap();
+        let mut delivering = std::pin::pin!(deliver(&mut server, b"head"));
+        tokio::select! {
+            biased;
+            _ = &mut delivering => panic!("the client has not read"),
+            ready = client.readable() => ready.unwrap(),
+        }
+        client.read_exact(&mut [0; 4]).await.unwrap();
+        delivering.await.unwrap();
     }
 
     #[tokio::test]

@@ -267,7 +267,13 @@ impl Printer {
                 pending.extend(data.0);
                 let incomplete = pending.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
                 let rest = pending.split_off(pending.len() - incomplete);
-                return String::from_utf8_lossy(&std::mem::replace(pending, rest)).into_owned();
+                let text = String::from_utf8_lossy(&std::mem::replace(pending, rest)).into_owned();
+                // Only its color marks the standard error.
+                return if stream == 2 {
+                    format!("\x1b[91m{text}\x1b[0m")
+                } else {
+                    text
+                };
             }
             BuildEvent::Done { id, cached: true, .. }
                 if self
@@ -286,7 +292,12 @@ impl Printer {
                     .instructions
                     .get(&id)
                     .map_or("", |text| text.trim_start_matches("RUN "));
-                let message = format!("The command '{command}' returned a non-zero code: {code}");
+                let shell = if command.starts_with(['[', '-']) {
+                    ""
+                } else {
+                    "/bin/sh -c "
+                };
+                let message = format!("The command '{shell}{command}' returned a non-zero code: {code}");
                 self.failure.get_or_insert((message, code));
             }
             BuildEvent::Warning { message, .. } => return format!("[Warning] {message}\n"),

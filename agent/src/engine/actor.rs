@@ -57,6 +57,8 @@ pub(crate) struct Actor {
     start_waiters: Vec<Reply>,
     /// Callers waiting for the container to exit, or for the removal in progress.
     exit_waiters: Vec<Reply>,
+    /// Whether a caller has stopped the container, which is an event once it has been released.
+    is_stopping: bool,
     /// Commands to run once the container has been released.
     pending: VecDeque<Command>,
     saves: SaveState,
@@ -149,6 +151,7 @@ impl Actor {
             clients: Vec::new(),
             start_waiters: Vec::new(),
             exit_waiters: Vec::new(),
+            is_stopping: false,
             pending: VecDeque::new(),
             saves: SaveState::default(),
             dir_lock: Lock::default(),
@@ -371,6 +374,7 @@ impl Actor {
             (None, Stage::Idle | Stage::Ended(_)) => respond(reply, Ok(())),
             (None, _) => {
                 self.queue_after_exit(then_start, reply);
+                self.is_stopping = true;
                 self.on_event(ContainerEvent::Stop(stop));
             }
         }
@@ -485,6 +489,11 @@ impl Actor {
         }
         self.task = None;
         self.changed();
+        if std::mem::take(&mut self.is_stopping) {
+            self.context
+                .journal
+                .emit_container(&self.record, "stop", Attributes::new());
+        }
         let was_stopped = !self.exit_waiters.is_empty();
         for reply in std::mem::take(&mut self.exit_waiters) {
             respond(reply, Ok(()));

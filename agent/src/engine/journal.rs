@@ -126,7 +126,8 @@ fn changes(before: &Record, after: &Record) -> Vec<(String, Attributes)> {
     if before.name != after.name {
         emit("rename", &[("oldName", before.name.clone())]);
     }
-    if after.lifecycle.exits > before.lifecycle.exits {
+    // A failed start counts as an exit, but no process has died.
+    if after.lifecycle.exits > before.lifecycle.exits && is.error.is_empty() {
         if is.oom_killed {
             emit("oom", &[]);
         }

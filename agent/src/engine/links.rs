@@ -1,6 +1,7 @@
-//! Links, as in `docker run --link`: a container finds another one in `/etc/hosts`, and on the bridge network also in its variables.
+//! Links, as in `docker run --link`. On the bridge network, a container finds another one in `/etc/hosts` and in its variables. On other
+//! networks, the DNS server resolves the alias (`membership`).
 
-use std::net::IpAddr;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fs, io};
 
@@ -30,9 +31,10 @@ fn target(context: &EngineContext, link: &Link) -> Result<Arc<Record>, ApiError>
     Ok(entry.record())
 }
 
-/// Checks the links of a new container.
-pub(super) fn check(context: &EngineContext, spec: &RunSpec) -> Result<(), ApiError> {
-    for link in &spec.links {
+/// Checks the links of a new container, and makes them refer to an ID on the bridge network and to a name on others.
+pub(super) fn resolve(context: &EngineContext, spec: &mut RunSpec) -> Result<(), ApiError> {
+    let is_on_bridge = is_on_bridge(spec);
+    for link in &mut spec.links {
         if spec.network.memberships().is_empty() {
             let error = ApiError::invalid(
                 format!("link to {}", link.container),
@@ -40,51 +42,36 @@ pub(super) fn check(context: &EngineContext, spec: &RunSpec) -> Result<(), ApiEr
             );
             return Err(error.hint("remove the link, or use another network"));
         }
-        if is_on_bridge(spec) {
-            target(context, link)?;
+        if is_on_bridge {
+            link.container = target(context, link)?.id.to_string();
+        } else if let Some(target) = target(context, link).ok().filter(|_| link.container.len() >= 12) {
+            // Anything shorter may be the name of a container that does not exist yet.
+            link.container.clone_from(&target.name);
         }
     }
     Ok(())
 }
 
-/// Returns the address of `target` on a network of `record`, unless it has none or DNS already resolves the alias.
-fn address(record: &Record, link: &Link, target: &Record) -> Option<IpAddr> {
-    let own = record.spec.network.memberships();
-    let mut joined = target.spec.network.memberships().iter();
-    let shared = joined.find(|joined| own.iter().any(|own| own.network == joined.network))?;
-    let is_known = link.alias == target.name || shared.aliases.iter().any(|alias| alias.as_str() == link.alias);
-    let found = target.on_networks().find(|(network, _)| *network == shared.network);
-    found
-        .map(|(_, address)| address)
-        .filter(|_| shared.is_bridge() || !is_known)
-}
-
-/// Adds the hosts and variables of its links to a container that is about to start.
+/// Adds the hosts and variables of its links to a container that is about to start on the bridge network.
 pub(super) fn apply(context: &EngineContext, record: &mut Record) -> Result<(), ApiError> {
-    for link in record.spec.links.clone() {
-        let linked = target(context, &link).ok();
-        let linked = linked.and_then(|target| Some((address(record, &link, &target)?, target)));
-        let is_on_bridge = is_on_bridge(&record.spec);
+    if !is_on_bridge(&record.spec) {
+        return Ok(());
+    }
+    for link in &record.spec.links {
+        let linked = target(context, link).ok();
+        let Some((address, target)) = linked.and_then(|target| Some((target.addresses.bridge?, target))) else {
+            let reason = format!("cannot link to {}: it is not running on network bridge", link.alias);
+            return Err(ApiError::conflict(record.object(), reason).hint("start it first"));
+        };
         let container = &mut record.spec.container;
-        match linked {
-            Some((address, target)) => {
-                container.extra_hosts.push((link.alias.clone(), address.to_string()));
-                if is_on_bridge {
-                    add_variables(container, &format!("/{}/{}", record.name, link.alias), &target, address);
-                }
-            }
-            None if is_on_bridge => {
-                let reason = format!("cannot link to {}: it is not running on network bridge", link.container);
-                return Err(ApiError::conflict(record.object(), reason).hint("start it first"));
-            }
-            None => {}
-        }
+        container.extra_hosts.push((link.alias.clone(), address.to_string()));
+        add_variables(container, &format!("/{}/{}", record.name, link.alias), &target, address);
     }
     Ok(())
 }
 
 /// Adds variables such as `DB_PORT_5432_TCP_ADDR` for the link with the path `/CONTAINER/db`.
-fn add_variables(container: &mut ContainerSpec, path: &str, target: &Record, address: IpAddr) {
+fn add_variables(container: &mut ContainerSpec, path: &str, target: &Record, address: Ipv4Addr) {
     let prefix = path.rsplit('/').next().unwrap_or(path).to_uppercase().replace('-', "_");
     let mut add = |name: &str, value: String| container.environment.or_insert(format!("{prefix}_{name}"), Some(value));
     add("NAME", path.to_string());
@@ -109,16 +96,21 @@ fn add_variables(container: &mut ContainerSpec, path: &str, target: &Record, add
 
 /// Gives the running containers that link to `started` its new address.
 pub(super) async fn announce(context: &EngineContext, started: &Record) {
+    let Some(address) = started.addresses.bridge else {
+        return;
+    };
+    let target = started.id.to_string();
     let mut changes = Vec::new();
     for entry in context.entries() {
         let record = entry.record();
-        for link in record.spec.links.iter().filter(|_| record.lifecycle.has_process()) {
-            let is_target = target(context, link).is_ok_and(|target| target.id == started.id);
-            let address = address(&record, link, started).filter(|_| is_target);
-            changes.extend(address.map(|address| (record.id, link.alias.clone(), address)));
-        }
+        let links = record
+            .spec
+            .links
+            .iter()
+            .filter(|link| link.container == target && record.lifecycle.has_process());
+        changes.extend(links.map(|link| (record.id, link.alias.clone())));
     }
-    for (id, alias, address) in changes {
+    for (id, alias) in changes {
         let dir = context.store.container(id).join("bundle/files");
         if let Err(error) = blocking(move || set_host(&dir, &alias, address)).await {
             tracing::warn!(%error, container = %id, "failed to update the address of a link");
@@ -127,7 +119,7 @@ pub(super) async fn announce(context: &EngineContext, started: &Record) {
 }
 
 /// Rewrites the hosts file among a container's files, in place because it is bind-mounted into the container.
-fn set_host(dir: &std::path::Path, alias: &str, address: IpAddr) -> io::Result<()> {
+fn set_host(dir: &std::path::Path, alias: &str, address: Ipv4Addr) -> io::Result<()> {
     let _guard = REWRITING.lock().unwrap_or_else(PoisonError::into_inner);
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();

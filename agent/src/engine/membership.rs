@@ -155,6 +155,7 @@ fn remove_attachments(context: &EngineContext, should_remove: impl Fn(ReplicaId,
         let remaining = &dynamic_info.attached;
         let is_attached = |id: &ReplicaId| remaining.keys().any(|(other, _)| other == id);
         dynamic_info.attached_dns.retain(|id, _| is_attached(id));
+        dynamic_info.attached_links.retain(|id, _| is_attached(id));
         dynamic_info.attached.len() < before
     });
 }
@@ -180,6 +181,15 @@ pub(super) fn adopt(context: &EngineContext, record: &Record, joined: &NetworkMe
 fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &NetworkMembership, address: Ipv4Addr) {
     let key = (record.id, joined.network.clone());
     dynamic_info.attached.insert(key, attached(record, joined, address));
+    for link in &record.spec.links {
+        if let (Ok(alias), Ok(name)) = (Name::long(&link.alias), Name::long(&link.container)) {
+            dynamic_info
+                .attached_links
+                .entry(record.id)
+                .or_default()
+                .insert(alias, name);
+        }
+    }
     let servers = dns_servers(&record.spec.container);
     if !servers.is_empty() {
         dynamic_info.attached_dns.insert(record.id, servers);

@@ -233,7 +233,7 @@ impl Engine {
 
     async fn register(&self, spec: RunSpec, image: ReadyImage) -> Result<(ReplicaId, ContainerHandle), ApiError> {
         let mut spec = validate_spec(spec, &image)?;
-        links::check(&self.context, &spec).map_err(invalid_reference)?;
+        links::resolve(&self.context, &mut spec).map_err(invalid_reference)?;
         self.resolve_volumes_from(&mut spec).await?;
         let id = self.context.env.replica_id();
         let name = self.context.reserve_name(id, spec.name.as_deref())?;
@@ -391,10 +391,10 @@ impl Engine {
             reply,
         };
         self.send(id, &entry, stop).await?;
-        if is_running || then_start {
-            let record = entry.record();
-            let action = if then_start { "restart" } else { "stop" };
-            self.context.journal.emit_container(&record, action, Attributes::new());
+        if then_start {
+            self.context
+                .journal
+                .emit_container(&entry.record(), "restart", Attributes::new());
         }
         Ok(Container {
             unchanged: !is_running && !then_start,

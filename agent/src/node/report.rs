@@ -50,6 +50,8 @@ pub struct NodeDynamicInfo {
     pub attached: BTreeMap<(ReplicaId, String), AttachedContainer>,
     /// The DNS servers that those containers have chosen. The leader does not need them.
     pub attached_dns: BTreeMap<ReplicaId, Vec<IpAddr>>,
+    /// The link aliases of those containers, each with the name that it stands for.
+    pub attached_links: BTreeMap<ReplicaId, BTreeMap<Name, Name>>,
     /// Named volumes, each with the time a replica last started using it or its creation time. This lets a recreated
     /// service find its data.
     pub volumes: BTreeMap<String, Timestamp>,
@@ -103,6 +105,11 @@ impl NodeDynamicInfo {
                     .take_if(|address| !node.static_addresses.contains(address));
             }
             network.add_attached(*id, &attached);
+        }
+        for (id, links) in &self.attached_links {
+            if let Some(container) = network.replicas.get_mut(id) {
+                container.links.clone_from(links);
+            }
         }
         for (id, servers) in &self.attached_dns {
             if let Some(container) = network.replicas.get_mut(id) {

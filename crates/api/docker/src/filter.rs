@@ -108,8 +108,12 @@ impl ContainerFilters {
             .iter()
             .flat_map(|(key, values)| values.iter().map(move |value| (*key, value.as_str())))
         {
-            let invalid =
-                |expected: &str| ApiError::invalid(format!("filter '{key}={value}'"), format!("expected {expected}"));
+            let invalid = |expected: &str| {
+                ApiError::invalid(
+                    format!("invalid filter '{key}={value}'"),
+                    format!("expected {expected}"),
+                )
+            };
             match key {
                 "until" => {
                     let expected = "a time such as 2026-01-31T08:00:00Z, or a duration such as 24h";

@@ -15,8 +15,8 @@ use gantry_model::{ApiError, Cause, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
 use gantry_proto::api::{
-    ContainerRequest, KillContainerRequest, ListContainersRequest, PruneContainersRequest, RemoveContainerRequest,
-    StandaloneContainer, StopContainerRequest, WaitContainerRequest,
+    ContainerRequest, KillContainerRequest, ListContainersRequest, NetworkRequest, PruneContainersRequest,
+    RemoveContainerRequest, StandaloneContainer, StopContainerRequest, WaitContainerRequest,
 };
 use gantry_rpc::status::to_error;
 use hyper::StatusCode;
@@ -145,10 +145,26 @@ async fn start(request: Request) -> Result<Response> {
         return Err(match code {
             127 => Error::invalid(format!("{error}: executable file not found")),
             126 => Error::invalid(format!("{error}: permission denied")),
-            _ => Error::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+            _ => match missing_network(&request).await {
+                Some(name) => Error::new(StatusCode::NOT_FOUND, format!("network {name} not found")),
+                None => Error::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+            },
         });
     }
     changed(&request, reply)
+}
+
+/// Returns a network of the container that does not exist.
+async fn missing_network(request: &Request) -> Option<String> {
+    let found = find(request).await.ok()?;
+    for joined in found.spec.network.memberships() {
+        let network = joined.network.clone();
+        let inspected = request.engine().inspect_network(NetworkRequest { network }).await;
+        if inspected.is_err_and(|status| status.code() == tonic::Code::NotFound) {
+            return Some(joined.network.clone());
+        }
+    }
+    None
 }
 
 fn stopping(request: &Request) -> Result<StopContainerRequest> {
@@ -206,7 +222,7 @@ async fn wait(request: Request) -> Result<Response> {
         let (code, error) = match replies.message().await {
             // The client that has caused a failed start gets its error from that request.
             Ok(Some(reply)) if until == Until::NextExit => (reply.exit_code, String::new()),
-            Ok(Some(reply)) => (reply.exit_code, reply.error),
+            Ok(Some(reply)) => (render::exit_code(reply.exit_code, &reply.error), reply.error),
             Ok(None) => (-1, "the node ended the wait early".to_string()),
             Err(status) => (-1, Error::from(status).message),
         };

@@ -14,6 +14,13 @@ use crate::options::cpu_quota;
 /// Docker's default.
 const SHM_SIZE: ByteSize = ByteSize::mib(64);
 
+/// What the runtime masks. A client that copies a container of Docker's lists these.
+pub(crate) const MASKED_PATHS: &str = "/proc/acpi /proc/asound /proc/interrupts /proc/kcore /proc/keys /proc/latency_stats /proc/sched_debug \
+    /proc/scsi /proc/timer_list /proc/timer_stats /sys/devices/virtual/powercap /sys/firmware";
+
+/// What the runtime makes read-only.
+pub(crate) const READ_ONLY_PATHS: &str = "/proc/bus /proc/fs /proc/irq /proc/sys /proc/sysrq-trigger";
+
 pub(super) fn config(spec: &RunSpec, received: &Value) -> Value {
     let host = &received["HostConfig"];
     let mut shown = settings(spec);
@@ -24,6 +31,10 @@ pub(super) fn config(spec: &RunSpec, received: &Value) -> Value {
             .values_mut()
             .filter(|value| value.is_array() || value.is_object());
         lists.for_each(|value| *value = Value::Null);
+    }
+    let is_restricted = !spec.container.privileged && !spec.container.system_paths_unconfined;
+    for (name, paths) in [("MaskedPaths", MASKED_PATHS), ("ReadonlyPaths", READ_ONLY_PATHS)] {
+        shown[name] = json!(is_restricted.then(|| paths.split_whitespace().collect::<Vec<_>>()));
     }
     shown["ConsoleSize"] = json!([spec.terminal_rows, spec.terminal_columns]);
     overlay(&mut shown, host);
@@ -98,8 +109,6 @@ fn isolation(container: &ContainerSpec) -> Value {
         "Devices": devices.collect::<Vec<_>>(),
         "DeviceCgroupRules": container.device_cgroup_rules,
         "DeviceRequests": null,
-        "MaskedPaths": null,
-        "ReadonlyPaths": null,
         "Cgroup": "", "CgroupParent": "", "Isolation": "",
         "CpuCount": 0, "CpuPercent": 0, "IOMaximumIOps": 0, "IOMaximumBandwidth": 0,
     })

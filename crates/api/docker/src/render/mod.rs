@@ -16,7 +16,7 @@ use gantry_model::{EngineEvent, ReplicaId, Subject, Timestamp};
 use serde_json::{Value, json};
 
 pub(crate) use self::config::user;
-pub(crate) use self::host::cpu_limit;
+pub(crate) use self::host::{MASKED_PATHS, READ_ONLY_PATHS, cpu_limit};
 pub use self::network::host_address;
 pub(crate) use self::text::health_name;
 pub use self::text::{duration, health, status, time};
@@ -208,6 +208,11 @@ fn add_sizes(shown: &mut Value, found: &Container) {
     }
 }
 
+/// Returns Docker's exit code. For a start that has failed before the program was looked up, that is 128.
+pub(crate) const fn exit_code(code: i32, error: &str) -> i32 {
+    if code == 125 && !error.is_empty() { 128 } else { code }
+}
+
 fn state(state: &ContainerState) -> Value {
     let at = |at: Option<Timestamp>| at.map_or_else(|| "0001-01-01T00:00:00Z".to_string(), time);
     let is_restarting = state.status == ContainerStatus::Restarting;
@@ -219,7 +224,7 @@ fn state(state: &ContainerState) -> Value {
         "OOMKilled": state.oom_killed,
         "Dead": false,
         "Pid": state.pid.unwrap_or_default(),
-        "ExitCode": state.exit_code.unwrap_or_default(),
+        "ExitCode": exit_code(state.exit_code.unwrap_or_default(), &state.error),
         "Error": state.error,
         "StartedAt": at(state.started_at),
         "FinishedAt": at(state.finished_at),

@@ -6,7 +6,7 @@ use gantry_model::container::{BRIDGE, Container, NetworkMembership, RunSpec, net
 use gantry_model::spec::PortSpec;
 use serde_json::{Map, Value, json};
 
-use super::extend;
+use super::{extend, overlay};
 use crate::options::ports::key;
 
 /// Returns the host address that a port is bound to.
@@ -104,7 +104,13 @@ pub(super) fn endpoints(found: &Container, received: &Value) -> Value {
 fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value) -> Value {
     let aliases: Vec<String> = joined.aliases.iter().map(ToString::to_string).collect();
     let mut names = vec![found.name.clone()];
-    for name in aliases.iter().cloned().chain([found.spec.hostname(found.id)]) {
+    let short_id = found.spec.docker_config.as_ref().map(|_| found.id.to_short_hex());
+    for name in aliases
+        .iter()
+        .cloned()
+        .chain(short_id)
+        .chain([found.spec.hostname(found.id)])
+    {
         if !names.contains(&name) {
             names.push(name);
         }
@@ -118,6 +124,7 @@ fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value) -> 
         "NetworkID": network_id(&joined.network),
         "DNSNames": has_names.then_some(names),
     });
+    overlay(&mut shown, &json!({ "IPAMConfig": received["IPAMConfig"] }));
     extend(&mut shown, addresses(found, &joined.network));
     shown
 }

@@ -18,13 +18,7 @@ use serde_json::{Map, Value, json};
 use super::fields::{self, Fields, Warnings};
 use crate::error::{Error, Result};
 use crate::options;
-
-/// What the runtime masks. A client that copies a container of Docker's lists these.
-const MASKED_PATHS: &str = "/proc/acpi /proc/asound /proc/interrupts /proc/kcore /proc/keys /proc/latency_stats /proc/sched_debug \
-    /proc/scsi /proc/timer_list /proc/timer_stats /sys/devices/virtual/powercap /sys/firmware";
-
-/// What the runtime makes read-only.
-const READ_ONLY_PATHS: &str = "/proc/bus /proc/fs /proc/irq /proc/sys /proc/sysrq-trigger";
+use crate::render::{MASKED_PATHS, READ_ONLY_PATHS};
 
 /// What a request creates.
 #[derive(Debug)]

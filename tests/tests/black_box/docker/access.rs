@@ -98,7 +98,7 @@ fn a_user_reaches_a_node_through_a_server_while_a_role_allows_it() {
     assert_eq!(create().ok(), "gantry-h3\n");
 
     assert_eq!(docker.run(&["info", "-f", "{{.Name}}"]).ok(), "h3\n");
-    let piped = "echo hello | docker run -i --rm -e PASSWORD=hunter2 --name hunter2 busybox:1 cat";
+    let piped = "echo hello | docker run -i --rm --name hunter2 busybox:1 cat";
     assert_eq!(docker.shell(piped).ok(), "hello\n");
     let _ = docker.run(&words("run -d --name idle busybox:1 sleep 1000")).ok();
     let mut exec = docker.command(&["exec", "idle", "sh", "-c", "touch /entered; sleep 1000"]);
@@ -113,8 +113,11 @@ fn a_user_reaches_a_node_through_a_server_while_a_role_allows_it() {
     until("the session has ended", || {
         exec.try_wait().expect("a child").ok_or_else(String::new)
     });
-    let denied = docker.run(&words("create --name hunter2 busybox:1 true"));
+    let denied = docker.run(&["ps"]);
     assert!(denied.code != 0 && denied.err.contains("nodes/proxy"), "{denied:?}");
+    let curl = "cd $DOCKER_CONFIG/contexts/tls/*/docker; curl -sS --noproxy '*' --cacert ca.pem --cert cert.pem --key key.pem \
+        -X POST -o /dev/null -w '%{http_code}' https://10.77.0.1:7600/containers/create?Env=hunter2";
+    assert_eq!(docker.shell(curl).ok(), "403");
     let audit = until("the denial is recorded", || {
         let audit = admin("audit -o json");
         audit.contains("/containers/create").then(|| audit.clone()).ok_or(audit)

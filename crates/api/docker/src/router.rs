@@ -27,6 +27,9 @@ const TABLE: &[&[Endpoint]] = &[
     scoped::ENDPOINTS,
 ];
 
+/// The first segments of Swarm's paths.
+const SWARM_OBJECTS: [&str; 6] = ["swarm", "nodes", "services", "tasks", "secrets", "configs"];
+
 /// Responds to a request of the Docker Engine API.
 pub fn handle(backend: Backend, request: axum::extract::Request) -> BoxFuture<'static, Response> {
     let handling = async move {
@@ -86,21 +89,34 @@ fn find<'a>(scope: &Scope, method: &str, path: &'a str) -> Result<(&'static Endp
     let endpoints = TABLE.iter().copied().flatten();
     let matching = endpoints.filter_map(|endpoint| Some((endpoint, endpoint.parameter(method, path)?)));
     let found = matching.min_by_key(|(endpoint, name)| (name.len(), !endpoint.is_in(scope)));
-    match (found, scope) {
-        (Some((endpoint, name)), _) if endpoint.is_in(scope) => Ok((endpoint, name)),
-        (Some((endpoint, _)), Scope::Namespace(namespace)) => {
-            let route = endpoint.route;
+    match found {
+        Some((endpoint, name)) if endpoint.is_in(scope) => Ok((endpoint, name)),
+        None if !SWARM_OBJECTS.contains(&path.split('/').nth(1).unwrap_or_default()) => {
+            Err(Error::new(StatusCode::NOT_FOUND, "page not found"))
+        }
+        Some(_) | None => Err(unavailable(scope, method, path)),
+    }
+}
+
+/// Returns the error for an endpoint that Docker has, but this scope does not.
+fn unavailable(scope: &Scope, method: &str, path: &str) -> Error {
+    const REMEDY: &str = "Use `gantry stack` and `gantry service` for the services of Gantry's cluster";
+    match (scope, path) {
+        (Scope::Namespace(namespace), _) => {
             let message = format!(
-                "{route} is not available: this socket shows the replicas of namespace {namespace}, not a node"
+                "{method} {path} is not available: this socket only shows the replicas of namespace {namespace}"
             );
-            Err(Error::new(StatusCode::FORBIDDEN, message))
+            Error::new(StatusCode::FORBIDDEN, message)
         }
+        (Scope::Node, "/swarm/init" | "/swarm/join") => Error::new(
+            StatusCode::NOT_IMPLEMENTED,
+            format!("This node cannot be part of a swarm. {REMEDY}"),
+        ),
         // Clients take this status for a daemon without Swarm, and continue.
-        (Some(_), Scope::Node) => {
-            let message = "This node is not a swarm manager. Manage Gantry's services with `gantry service`";
-            Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, message))
-        }
-        (None, _) => Err(Error::new(StatusCode::NOT_FOUND, "page not found")),
+        (Scope::Node, _) => Error::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("This node is not a swarm manager. {REMEDY}"),
+        ),
     }
 }
 
@@ -170,6 +186,8 @@ mod tests {
         let namespace = Scope::Namespace("shop".parse().unwrap());
         assert_eq!(status(&namespace, "POST", "/build"), Some(403));
         assert_eq!(status(&Scope::Node, "GET", "/services"), Some(503));
+        assert_eq!(status(&Scope::Node, "POST", "/swarm/leave"), Some(503));
+        assert_eq!(status(&Scope::Node, "POST", "/swarm/init"), Some(501));
         assert_eq!(status(&Scope::Node, "GET", "/other"), Some(404));
     }
 

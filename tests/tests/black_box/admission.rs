@@ -211,7 +211,7 @@ fn image_load_sets_only_the_tags_in_the_archive() {
     let _ = cluster
         .gantry(&["image", "save", "--oci", "--to", &archive, "web:v1"])
         .ok();
-    // The node reports every name that it has for a loaded image, including this local one.
+    // The node has another name for the loaded image.
     let binary = binary();
     let no_context = cluster.dir().join("none").display().to_string();
     let as_root = [&binary, "--context", &no_context, "image", "tag", "web:v1", "db:v1"];

@@ -84,7 +84,6 @@ struct Pool {
 #[serde(default, rename_all = "PascalCase")]
 struct MemberBody {
     container: String,
-    force: bool,
     endpoint_config: EndpointConfig,
 }
 
@@ -407,7 +406,8 @@ async fn disconnect(mut request: Request) -> Result<Response> {
     let disconnection = DisconnectNetworkRequest {
         container: body.container,
         network,
-        force: body.force,
+        // In Docker, this is for the leftovers of a removed container, which a node never has.
+        force: false,
     };
     request
         .engine()

@@ -50,13 +50,19 @@ struct ArchiveFiles {
 
 impl Store {
     /// Loads all images for the host platform from an archive, which may be compressed, with their tags. Loads nothing
-    /// if any of them is corrupt.
+    /// if any of them is corrupt. The result lists only the tags that the archive has.
     ///
     /// # Errors
     /// Fails if the archive is truncated, corrupt, not an image archive, or contains only images for other platforms.
     pub fn load(&self, source: impl Read) -> Result<Vec<ImageInfo>> {
         let (batch, images) = self.read_archive(source)?;
-        batch.commit(images)
+        let names = images.iter().flat_map(|image| &image.references);
+        let names: BTreeSet<ImageReference> = names.map(|name| name.clone().without_digest()).collect();
+        let mut loaded = batch.commit(images)?;
+        for image in &mut loaded {
+            image.references.retain(|name| names.contains(name));
+        }
+        Ok(loaded)
     }
 
     /// Like [`Self::load`], but ignores the names in the archive, so that no tag changes.

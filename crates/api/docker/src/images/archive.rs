@@ -10,6 +10,7 @@ use gantry_proto::api::import_image_start::Format;
 use gantry_proto::api::{
     CommitContainerRequest, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageStart, TagImageRequest,
 };
+use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio_stream::wrappers::ReceiverStream;
@@ -147,8 +148,15 @@ pub(super) async fn load(mut request: Request) -> Result<Response> {
         format: Format::Archive.into(),
         ..ImportImageStart::default()
     };
+    let images = match upload(&mut request, start).await {
+        // Clients expect the error for an invalid archive in the stream.
+        Err(error) if error.status == StatusCode::BAD_REQUEST => {
+            return Ok(response::json_lines(stream::iter([Err(error)])));
+        }
+        images => images?,
+    };
     let mut lines = Vec::new();
-    for image in upload(&mut request, start).await? {
+    for image in images {
         if image.references.is_empty() {
             lines.push(format!("Loaded image ID: {}\n", image.config_digest));
         }

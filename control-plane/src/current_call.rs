@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
+use gantry_leader::admission::policy::ExecOptions;
 use gantry_leader::admission::{Decision, policy};
 use gantry_leader::image_access;
 use gantry_leader::tasks::pulls;
@@ -62,6 +63,8 @@ pub struct Call {
     pub annotations: Mutex<BTreeMap<String, String>>,
     /// The replica to which a call of `Engine` is confined, with the namespace in which it was authorized.
     pub replica: Option<(Name, ReplicaId)>,
+    /// The options of the command that such a call creates.
+    pub exec_options: ExecOptions,
     /// Whether it was authorized on a linearizable view, so that the server's state has every write that preceded the call.
     pub is_synchronized: bool,
     /// Whether the audit record has been committed.

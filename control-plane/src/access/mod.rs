@@ -308,6 +308,7 @@ impl Layer {
             target_name: Mutex::default(),
             annotations: Mutex::default(),
             replica: admission.requirement.replica.clone(),
+            exec_options: admission.requirement.exec_options,
             is_synchronized: admission.credential.is_user() && auditor.audit != Audit::Read,
             is_recorded: AtomicBool::new(false),
             share: admitted.share,

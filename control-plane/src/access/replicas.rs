@@ -5,6 +5,7 @@
 use gantry_auth::resource::{NODES_PROXY, REPLICAS, REPLICAS_EXEC};
 use gantry_auth::verb::{CREATE, GET};
 use gantry_auth::{Attributes, Scope};
+use gantry_leader::admission::policy::ExecOptions;
 use gantry_model::{Name, ReplicaId};
 use gantry_proto::api;
 
@@ -37,7 +38,7 @@ pub fn attach(request: api::AttachInput) -> Derived {
         Some(api::attach_input::Input::Start(start)) if start.run.is_none() => Some(start.container),
         Some(_) | None => None,
     };
-    on_container(CREATE, REPLICAS_EXEC, container.as_deref())
+    on_container(CREATE, REPLICAS_EXEC, container.as_deref().map(replica_of))
 }
 
 pub fn copy_from(request: api::CopyFromRequest) -> Derived {
@@ -66,8 +67,16 @@ pub fn enter(request: api::ContainerRequest) -> Derived {
     on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
 }
 
+/// `Exec` checks the options again, but the docker CLI does not show why that call was refused.
 pub fn create_exec(request: api::CreateExecRequest) -> Derived {
-    on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
+    let start = request.start.unwrap_or_default();
+    Ok(Requirement {
+        exec_options: ExecOptions {
+            privileged: start.privileged,
+            sets_user: !start.user.is_empty(),
+        },
+        ..on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))?
+    })
 }
 
 pub fn inspect_exec(request: api::InspectExecRequest) -> Derived {

@@ -12,6 +12,7 @@ use gantry_auth::resource::{
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Principal, Scope};
 use gantry_leader::admission::data_references;
+use gantry_leader::admission::policy::ExecOptions;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
 use gantry_model::resource::{GatewaySpec, Kind, ResourceKey, RouteSpec, image_namespace};
@@ -40,6 +41,8 @@ pub struct Requirement {
     pub is_self_service: bool,
     /// The replica to which a call of `Engine` is confined.
     pub replica: Option<(Name, ReplicaId)>,
+    /// The options of the command that such a call creates.
+    pub exec_options: ExecOptions,
     /// The user that the caller acts as, who must have the permissions instead.
     pub impersonation: Option<Impersonation>,
 }

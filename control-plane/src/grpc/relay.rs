@@ -9,7 +9,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
-use gantry_leader::admission::policy::ExecOptions;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, Name, ReplicaId};
 use gantry_proto::MethodType;
@@ -103,14 +102,12 @@ async fn node_of_replica<'a>(
     if method == "StatsContainers" {
         return exec::node_of(state, replica);
     }
-    let options = ExecOptions {
-        privileged: false,
-        // Files are read and written as the container's root user.
-        sets_user: matches!(
-            method,
-            "CopyFrom" | "CopyTo" | "StatPath" | "DiffContainer" | "ExportContainer"
-        ),
-    };
+    let mut options = call.exec_options;
+    // Files are read and written as the container's root user.
+    options.sets_user |= matches!(
+        method,
+        "CopyFrom" | "CopyTo" | "StatPath" | "DiffContainer" | "ExportContainer"
+    );
     let node = exec::enter(state, replica, options, call)?;
     // The message is not parsed, so each call counts as the most that its equivalent in kubectl could do.
     let (subresource, mut submitted) = match method {

@@ -204,7 +204,10 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
                 true => networks::dns_addresses(context).await,
                 false => Vec::new(),
             };
-            let ports = context.claim_ports(record, &own).map_err(engine_failure)?;
+            let ports = match networks::are_internal(context, record.spec.network.memberships().iter()) {
+                true => Vec::new(),
+                false => context.claim_ports(record, &own).map_err(engine_failure)?,
+            };
             let attachment = networks::attach(context, record, &ports).await;
             let attachment = attachment.map_err(|error| LaunchFailure::not_run(error.to_string()))?;
             let path = attachment

@@ -434,7 +434,7 @@ impl Engine {
         let (id, entry) = self.find(text)?;
         if entry.record().name == name {
             let reason = "already has this name";
-            return Err(ApiError::conflict(format!("container {name}"), reason));
+            return Err(ApiError::invalid(format!("container {name}"), reason));
         }
         let name = self.context.reserve_name(id, Some(name))?;
         self.send(id, &entry, |reply| Command::Rename { name, reply }).await?;

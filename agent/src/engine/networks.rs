@@ -119,6 +119,20 @@ async fn publish(
     Ok(())
 }
 
+/// Returns whether all of these are internal local networks. As in Docker, a container that has only those publishes no ports.
+pub(super) fn are_internal<'a>(
+    context: &EngineContext,
+    mut networks: impl Iterator<Item = &'a NetworkMembership>,
+) -> bool {
+    let dynamic_info = context.shared.dynamic_info.borrow();
+    networks.all(|joined| {
+        dynamic_info
+            .local_networks
+            .get(&joined.network)
+            .is_some_and(|local| local.internal)
+    })
+}
+
 async fn unpublish(context: &EngineContext, id: ReplicaId) -> Result<(), ApiError> {
     context.relays.close(id);
     context.bridge.withdraw(id).await
@@ -239,6 +253,11 @@ pub(super) async fn disconnect(
             unpublish(context, record.id).await?;
         }
         after.addresses.cluster = None;
+    }
+    let mut remaining = record.spec.network.memberships().to_vec();
+    remaining.retain(|other| other.network != joined.network);
+    if are_internal(context, remaining.iter()) {
+        unpublish(context, record.id).await?;
     }
     after.gateway = gateway(context, &after.addresses).await;
     let addresses = after.addresses;

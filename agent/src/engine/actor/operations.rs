@@ -207,11 +207,18 @@ impl Actor {
             Ok(networks) => networks,
             Err(error) => return respond(reply, Err(error)),
         };
-        if networks.iter().any(|known| known.network == joined.network) {
-            let reason = format!("is already connected to network {}", joined.network);
-            return respond(reply, Err(self.conflict(&reason, "")));
+        match networks.iter_mut().find(|known| known.network == joined.network) {
+            None => networks.push(joined.clone()),
+            // As in Docker, the new settings replace the old ones.
+            Some(known) if self.is_at_rest() => known.clone_from(&joined),
+            Some(_) => {
+                let reason = format!(
+                    "is already connected to network {}: its endpoint already exists",
+                    joined.network
+                );
+                return respond(reply, Err(self.conflict(&reason, "")));
+            }
         }
-        networks.push(joined.clone());
         self.change_networks(networks, NetworkChange::Join(joined), reply);
     }
 

@@ -135,13 +135,14 @@ fn what_is_not_carried_out_is_a_warning_or_an_error() {
 }
 
 #[test]
-fn endpoints_take_precedence_over_a_network_mode_that_allows_them() {
+fn endpoints_replace_only_the_default_network() {
     let network = |mode: &str, endpoints: Value| {
         let body =
             json!({ "HostConfig": { "NetworkMode": mode }, "NetworkingConfig": { "EndpointsConfig": endpoints } });
         creation(body).map(|created| created.spec.network).ok()
     };
     assert_eq!(network("default", json!({ "back": {} })).unwrap().name(), "back");
+    assert_eq!(network("front", json!({ "back": {} })).unwrap().memberships().len(), 2);
     assert_eq!(network("host", json!({ "host": {} })), Some(NetworkMode::Host));
     assert_eq!(network("none", json!({})), Some(NetworkMode::Own(Vec::new())));
     assert_eq!(

@@ -47,7 +47,7 @@ pub(super) fn apply(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut R
     Ok(())
 }
 
-/// As in Docker, the endpoints are the container's networks. Only if there are none does `NetworkMode` name a network.
+/// As in Docker, a container joins `NetworkMode` and its endpoints, but the default network only if it has no endpoints.
 fn mode(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut RunSpec) -> Result<NetworkMode> {
     let or_bridge = |name: String| match name.as_str() {
         "" | "default" => BRIDGE.to_string(),
@@ -67,10 +67,9 @@ fn mode(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut RunSpec) -> R
     ranked.sort_by_key(|(priority, joined)| (Reverse(*priority), joined.network != mode, joined.network.clone()));
     let mut joined: Vec<NetworkMembership> = ranked.into_iter().map(|(_, joined)| joined).collect();
     let is_exclusive = |name: &str| matches!(name, "host" | "none") || name.starts_with("container:");
-    if joined.is_empty() || is_exclusive(&mode) {
+    if joined.is_empty() || (mode != BRIDGE && joined.iter().all(|joined| joined.network != mode)) {
         joined.insert(0, NetworkMembership::new(mode));
     }
-    joined.dedup_by(|second, first| second.network == first.network);
     let Some(exclusive) = joined.iter().find(|joined| is_exclusive(&joined.network)) else {
         return Ok(NetworkMode::Own(joined));
     };

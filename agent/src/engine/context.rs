@@ -214,6 +214,10 @@ impl EngineContext {
         if plain.is_empty() {
             return Ok(None);
         }
+        // A container that removes itself has released its name, but is still listed.
+        if let Some((id, _)) = table.containers.iter().find(|(_, entry)| entry.record().name == plain) {
+            return Ok(entry(*id));
+        }
         let all = table.containers.iter();
         let mut matching = all.filter(|(id, entry)| has_id(**id, &entry.record().spec, plain));
         match (matching.next(), matching.next()) {

@@ -47,6 +47,9 @@ pub(crate) struct RootRecord {
     pub(crate) targets: Vec<PathBuf>,
     /// The mapping between container and host IDs, if they differ.
     pub(crate) ranges: Option<IdRanges>,
+    /// Whether the root file system is read-only.
+    #[serde(default)]
+    pub(crate) is_read_only: bool,
     /// The container's user and group. The user is empty if neither the spec nor the image names one.
     #[serde(default)]
     pub(crate) user: (String, Option<String>),
@@ -113,6 +116,7 @@ impl RootRecord {
                 .cloned()
                 .collect(),
             ranges: namespaces.user.ranges().cloned(),
+            is_read_only: input.container.read_only,
             user: process::user(input.container, input.image),
             unpopulated: Vec::new(),
         }

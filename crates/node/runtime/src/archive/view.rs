@@ -168,6 +168,13 @@ fn assemble(record: &RootRecord, with_mounts: bool) -> Result<RootView, CopyErro
         bind(&root, mount, record.unpopulated.contains(&mount.target))?;
     }
     mask_tmpfs_targets(&root, record)?;
+    if record.is_read_only {
+        let read_only = MountChange {
+            set: attribute::READ_ONLY,
+            ..MountChange::default()
+        };
+        change(&root, read_only).map_err(failed("restrict the root at"))?;
+    }
     // Files on disk have container IDs.
     Ok(RootView { root, ranges: None })
 }

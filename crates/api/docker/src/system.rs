@@ -17,17 +17,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::both("HEAD /_ping", |request| Box::pin(ping(request))),
     Endpoint::both("GET /version", |request| Box::pin(version(request))),
     Endpoint::both("GET /info", |request| Box::pin(info(request))),
-    Endpoint::node("POST /swarm/leave", |_| Box::pin(leave_swarm())),
 ];
-
-/// Test suites leave the swarm after each test, and accept only this status from a daemon that is in none.
-async fn leave_swarm() -> Result<Response> {
-    let message = "This node is not part of a swarm. Remove it from its cluster with `gantry node rm`";
-    Err(crate::error::Error::new(
-        hyper::StatusCode::SERVICE_UNAVAILABLE,
-        message,
-    ))
-}
 
 /// The release of Docker that has this version of the API. Some clients check for a minimum.
 const DOCKER_RELEASE: &str = "26.1.5";

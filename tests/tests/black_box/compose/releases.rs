@@ -77,6 +77,15 @@ fn release_is_judged_by_its_own_containers() {
     }
     let history = project.compose("history --format {{.Release}}:{{.Status}}").ok();
     assert_eq!(history, "1:superseded\n2:superseded\n3:failed\n4:current\n");
+
+    // A stop hides the crash, but the release has still failed.
+    project.write(&release(5, "exit 7"));
+    assert_eq!(project.compose("up --wait").code, 1);
+    project.run("stop");
+    project.write(&release(6, stays));
+    project.run("up -d");
+    let planned = project.compose("--dry-run rollback -o json").ok();
+    assert!(planned.replace(' ', "").contains("\"restored\":4"), "{planned}");
 }
 
 const DATABASE: &str = "  db: { <<: *base, volumes: [/anonymous] }\n";

@@ -146,6 +146,18 @@ pub(super) fn keep_outcome(builder: &mut TransactionBuilder<'_>, namespace: &Nam
     }
 }
 
+/// Makes a stop store the failures of the current release, which its services then no longer show.
+pub(super) fn keep_failures(state: &State, namespace: &Name, transaction: &mut Transaction) {
+    let Some(current) = state.releases(namespace).next_back() else {
+        return;
+    };
+    let concluded = with_outcome(state, current);
+    if concluded.failed != current.failed {
+        transaction.require.push(unchanged(state, key(current)));
+        transaction.ops.push(Op::put(concluded.outline()));
+    }
+}
+
 /// Deletes the releases of a project.
 pub(super) fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
     let releases = builder.state.releases(namespace);
@@ -181,6 +193,8 @@ fn conclude(state: &State, release: &Release, ended_at: Option<Timestamp>) -> Re
         let is_retried = predecessor.is_some_and(|earlier| earlier.failed.contains(name)) && release.restores.is_none();
         if (!is_unchanged || is_retried) && (has_failed(state, service, release) || ends_unproven()) {
             concluded.failed.insert(name.clone());
+        } else if has_recovered(state, service) {
+            concluded.failed.remove(name);
         }
         let was_job = is_unchanged && predecessor.is_some_and(|earlier| earlier.jobs.contains(name));
         if was_job || !gantry_reconcile::completed(state, service).is_empty() {
@@ -188,6 +202,16 @@ fn conclude(state: &State, release: &Release, ended_at: Option<Timestamp>) -> Re
         }
     }
     concluded
+}
+
+/// Returns whether a service works, as it may when it is started again after a failure with an outside cause.
+fn has_recovered(state: &State, service: &Service) -> bool {
+    state.status_of(service.id).is_some_and(|status| {
+        let converged = status.condition(ConditionKind::Converged);
+        status.observed_generation == service.generation()
+            && status.defect().is_none()
+            && converged.is_some_and(|condition| condition.holds && condition.reason == ConditionReason::ReplicasReady)
+    })
 }
 
 /// Returns whether a service has failed soon after a release. A later failure is more likely to have another cause.

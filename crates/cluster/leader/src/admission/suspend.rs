@@ -14,7 +14,7 @@ use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 
 use super::services::update_service;
 use super::update_cause::UpdateCause;
-use super::{Action, Change, Decision, TransactionBuilder, service_positions, unchanged, workload};
+use super::{Action, Change, Decision, TransactionBuilder, releases, service_positions, unchanged, workload};
 
 /// Admits the stop of services, and of the unfinished runs of those that are cron jobs.
 ///
@@ -27,6 +27,7 @@ pub fn stop(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> R
     write(state, &mut decision, services, EventKind::Stopped, |service, _| {
         service.suspension = Some(Suspension::Stopped);
     });
+    releases::keep_failures(state, namespace, &mut decision.transaction);
     Ok(decision)
 }
 
@@ -232,6 +233,7 @@ fn stop_slot(state: &State, env: &dyn Env, service: &Service, slot: Slot) -> Dec
             service.metadata.stopped_slots.clone_from(&stopped);
         }
     });
+    releases::keep_failures(state, &service.namespace, &mut decision.transaction);
     decision
 }
 

@@ -117,12 +117,12 @@ impl Machine {
             && !(container.is_running() && container.health() == Health::Unhealthy)
     }
 
-    /// Whether the replica serves although a dependent container has failed, and no user has stopped that one since.
+    /// Whether the replica serves although a dependent container has failed or waits for a restart, and no user has stopped that one since.
     fn has_crashed_alone(&self, index: usize) -> bool {
         let container = &self.containers[index];
         let has_failed = match container.stage() {
             Stage::Ended(ending) => matches!(ending, Ending::Failed | Ending::Rejected),
-            Stage::Backoff { .. } => container.last_exit().is_none_or(|exit| exit.code != 0),
+            Stage::Backoff { .. } => true,
             _ => false,
         };
         has_failed && container.is_wanted() && (self.is_stopped_alone(index) || self.serves_without(index))

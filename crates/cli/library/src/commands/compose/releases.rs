@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use clap::Args;
 use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
-use gantry_model::object::{ConditionReason, Service, ServiceStatus, Suspension};
+use gantry_model::object::{ConditionReason, Replica, Service, ServiceStatus, Suspension};
 use gantry_model::phase::Phase;
 use gantry_model::spec::DependencyCondition;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Name, Timestamp};
 use gantry_proto::api::change::Action;
 use gantry_proto::api::{
     Change, Kind, ListReleasesReply, ListReleasesRequest, Release, ReleaseImage, RollbackProjectReply,
@@ -320,16 +320,35 @@ async fn require_running(client: &Client, namespace: &str, selected: &Names) -> 
         let was_running = predecessor.is_some_and(|replica| replica.observed.phase == Phase::Stopped);
         let has_exited =
             !current.is_empty() && current.iter().all(|replica| replica.observed.phase == Phase::Completed);
-        if was_running && has_exited && !is_awaited {
+        let exited = match has_exited && !is_awaited {
+            true => Some(&service.name),
+            false => predecessor.and_then(|predecessor| exited_guest(service, &current, predecessor)),
+        };
+        if let Some(name) = exited.filter(|_| was_running) {
             let error = ApiError::conflict(
-                service.object(),
+                format!("service {namespace}/{name}"),
                 "has exited with code 0, and its previous version kept running",
             );
-            failure::print(&error.hint(format!("see `gantry logs {namespace}/{}`", service.name)));
+            failure::print(&error.hint(format!("see `gantry compose -p {namespace} logs {name}`")));
             outcome = Err(Failure::REPORTED);
         }
     }
     outcome
+}
+
+/// Returns a service in the network of `service` that has exited in all `current` replicas, and ran in `predecessor` until the rollout.
+fn exited_guest<'a>(service: &Service, current: &[&Replica], predecessor: &'a Replica) -> Option<&'a Name> {
+    let began_at = service.rollout.as_deref()?.started_at;
+    let has_exited = |replica: &Replica, name: &Name| {
+        let mut containers = replica.observed.containers.iter();
+        containers
+            .any(|guest| guest.name == *name && guest.is_stopped && guest.last_exit.is_some_and(|exit| exit.code == 0))
+    };
+    let earlier = predecessor.observed.containers.iter();
+    let mut names = earlier
+        .filter(|guest| guest.last_exit.is_some_and(|exit| exit.at >= began_at))
+        .map(|guest| &guest.name);
+    names.find(|name| !current.is_empty() && current.iter().all(|replica| has_exited(replica, name)))
 }
 
 /// Requests a rollback. A service cannot be created again while it is being deleted, so that is waited for.

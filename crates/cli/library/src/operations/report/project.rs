@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_client::{Client, Query};
 use gantry_model::Name;
 use gantry_model::object::{ConditionKind, ConditionReason, Replica, RolloutState, Service, ServiceStatus};
-use gantry_model::phase::Phase;
+use gantry_model::phase::{ObservedContainer, Phase};
 use gantry_model::spec::DependencyCondition;
 
 use super::Incident;
@@ -83,7 +83,9 @@ impl Member {
             .filter(|_| !self.service.spec.mode.is_job() && !self.service.is_undone())?;
         let serving = self.replicas.iter().filter(|replica| {
             let is_culprit = culprit.is_some_and(|culprit| culprit.replica.id == replica.id);
-            replica.is_endpoint() && !is_culprit && status.impairment_of(replica).is_none()
+            // It keeps its traffic beside a container that only shares its network.
+            let lacks_guest = replica.observed.containers.iter().any(ObservedContainer::has_crashed);
+            replica.is_endpoint() && (lacks_guest || (!is_culprit && status.impairment_of(replica).is_none()))
         });
         // The status does not count replicas on nodes that are down.
         let count = serving.clone().count().min(status.replicas.ready as usize);

@@ -351,6 +351,14 @@ impl Engine {
         Ok(self.to_container(&entry))
     }
 
+    /// Like `call`, and returns only when the change would survive a crash of the agent.
+    async fn change(&self, text: &str, command: impl FnOnce(Reply) -> Command) -> Result<Container, ApiError> {
+        let (id, entry) = self.find(text)?;
+        self.send(id, &entry, command).await?;
+        self.send(id, &entry, |reply| Command::Persist { reply }).await?;
+        Ok(self.to_container(&entry))
+    }
+
     async fn send(
         &self,
         id: ReplicaId,
@@ -414,19 +422,19 @@ impl Engine {
 
     /// Connects a container to a network.
     pub(crate) async fn connect(&self, text: &str, joined: NetworkMembership) -> Result<Container, ApiError> {
-        self.call(text, |reply| Command::Connect { joined, reply }).await
+        self.change(text, |reply| Command::Connect { joined, reply }).await
     }
 
     /// Disconnects a container from a network.
     pub(crate) async fn disconnect(&self, text: &str, network: String) -> Result<Container, ApiError> {
-        self.call(text, |reply| Command::Disconnect { network, reply }).await
+        self.change(text, |reply| Command::Disconnect { network, reply }).await
     }
 
     /// Updates a container's resource limits and restart policy.
     pub(crate) async fn update(&self, text: &str, changes: ContainerUpdate) -> Result<Container, ApiError> {
         let changes = Box::new(changes);
         let update = |reply| Command::Update { changes, reply };
-        self.call(text, update).await
+        self.change(text, update).await
     }
 
     /// Renames a container.

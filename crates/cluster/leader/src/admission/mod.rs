@@ -33,6 +33,7 @@ mod diff;
 pub mod empty_volumes;
 mod external;
 pub mod frontends;
+pub mod hosts;
 pub(crate) mod images;
 pub mod in_place;
 mod left_volumes;

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_leader::admission::hosts::{ANNOTATION, Assignments, host_pattern};
 use gantry_leader::admission::policy::is_privileged;
 use gantry_model::resource::{FIELD_SETTINGS, GATEWAY_API_GROUP, Kind, ResourceKey};
 use gantry_state::State;
 use serde_json::Value;
 
 use super::approval::{WITH_HOSTNAMES, lists, reserved_port};
-use super::hosts::{ANNOTATION, Assignments};
-use super::listener::host_pattern;
 use super::subject::Type;
 use crate::{Entry, Handler, Object, ObjectKey, Put, Write, document};
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::Json;
+use gantry_leader::admission::hosts::host_pattern;
 use gantry_model::limits::RULES_MAX;
 use gantry_model::resource::{ClientValidation, GATEWAY_API_GROUP, Kind, Listener, ListenerProtocol, ResourceKey};
 use gantry_model::spec::{HostPattern, IngressTls, Protocol};
@@ -258,26 +259,6 @@ fn protocol(listener: &Value) -> Result<(ListenerProtocol, &'static [Type]), Fai
             format!("unsupported protocol {name:?}: expected HTTP, HTTPS, TLS, TCP or UDP"),
         )),
     }
-}
-
-/// Parses a hostname of the API, in which a wildcard stands for any number of labels.
-pub(super) fn host_pattern(hostname: &str) -> Result<HostPattern, String> {
-    match hostname.parse::<HostPattern>() {
-        _ if hostname.is_empty() => Ok(HostPattern::Any),
-        Ok(HostPattern::Wildcard(domain)) => Ok(HostPattern::Suffix(domain)),
-        Ok(pattern) => Ok(pattern),
-        Err(_) => Err(format!("hostname {hostname:?} is no valid DNS name")),
-    }
-}
-
-/// Returns whether some host matches both patterns.
-pub(super) fn intersects(left: &HostPattern, right: &HostPattern) -> bool {
-    let covers = |outer: &HostPattern, inner: &HostPattern| match inner {
-        HostPattern::Exact(host) => outer.matches(host),
-        HostPattern::Wildcard(domain) | HostPattern::Suffix(domain) => outer.matches(&format!("*.{domain}")),
-        HostPattern::Any => true,
-    };
-    covers(left, right) || covers(right, left)
 }
 
 /// The listeners that a Gateway has accepted so far.

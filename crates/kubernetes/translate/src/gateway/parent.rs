@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_kube_objects::Json;
+use gantry_leader::admission::hosts::{ANNOTATION, Assignments};
 use gantry_leader::admission::addresses::pending_reason;
 use gantry_model::resource::{ClientValidation, GatewaySpec, ListenerProtocol, Spec};
 use gantry_model::spec::Protocol;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::batch::Batch;
 use super::condition::{ACCEPTED, Condition, Failure, INSECURE_VALIDATION, PROGRAMMED, RESOLVED_REFS};
-use super::hosts::{ANNOTATION, Assignments, Hosts};
+use super::hosts::Hosts;
 use super::index::Index;
 use super::listener::{Candidate, Merged, port_of};
 use super::reader::{Input, Namespaces, Reader};
@@ -355,6 +356,10 @@ fn store(
         let mut derived = gateway.derive(subject, Spec::Gateway(Box::new(spec.clone())));
         derived.metadata.labels = gateway.spec().string_map("infrastructure.labels");
         derived.metadata.annotations = gateway.spec().string_map("infrastructure.annotations");
+        // The admission of Ingresses and services reads it there.
+        if let Some(assignments) = gateway.body.at("metadata.annotations")[ANNOTATION].as_str() {
+            derived.metadata.annotations.insert(ANNOTATION.into(), assignments.into());
+        }
         batch.put(derived)
     };
     let parse = |text: &str| {

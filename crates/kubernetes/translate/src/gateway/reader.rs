@@ -33,6 +33,8 @@ pub(super) enum Input {
     Sets(Subject),
     /// The route, service or gateway that has a hostname.
     Holder(ServiceId),
+    /// The Ingresses and services of a namespace that have rules.
+    DefaultRules(Text),
     /// The pools, and which of their addresses are free.
     Addresses,
 }

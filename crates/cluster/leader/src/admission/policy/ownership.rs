@@ -1,11 +1,11 @@
-//! Decides which namespace a cluster-wide volume name, network name or ingress host belongs to.
+//! Decides which namespace a cluster-wide volume name or network name belongs to.
 
 use gantry_model::Name;
 use gantry_model::object::{Node, Service, VolumeRecord};
-use gantry_model::resource::{Attachment, Kind, Listener};
-use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec, VOLUME_SLOT};
+use gantry_model::resource::Kind;
+use gantry_model::spec::{Delivery, MountKind, ServiceSpec, VOLUME_SLOT};
 use gantry_reconcile::live_specs;
-use gantry_state::{Claimant, Source, State};
+use gantry_state::{Claimant, State};
 
 use crate::admission::leftovers;
 
@@ -162,39 +162,4 @@ fn prefixes(name: &str) -> impl Iterator<Item = Name> {
 
 fn exists(state: &State, namespace: &Name) -> bool {
     state.namespace(namespace).is_some() || state.services_in(namespace).next().is_some()
-}
-
-/// Returns whether another namespace serves `host` on the nodes' ingress ports, if only for the outgoing revisions of a rollout. A rule
-/// without a host is a fallback and claims none. A gateway on those ports claims the hosts of its listeners, and the exact hosts of its
-/// routes: any editor may give such a route a wildcard. Neither counts once the namespace has the host on the default listeners, which come first.
-pub(super) fn is_routed_elsewhere(state: &State, namespace: &Name, host: &str) -> bool {
-    let is_ingress_port = |port: u16| state.nodes().any(|node| node.facts.ingress.contains(&port));
-    let has_ingress_port = |gateway: &Claimant<'_>| {
-        let published = gateway.frontend().map_or(&[][..], |frontend| frontend.published);
-        let mut on_nodes = published.iter().filter(|port| port.host_ip.is_none());
-        on_nodes.any(|port| port.published.is_some_and(is_ingress_port))
-    };
-    let mut same = state.claimants_of_host(&HostPattern::Exact(host.to_string()));
-    let is_own = same.any(|owner| owner.namespace == namespace && owner.attachments().is_empty());
-    let gateways = state.gateways().filter(|gateway| !is_own && has_ingress_port(gateway));
-    let gateways: Vec<Claimant<'_>> = gateways.collect();
-    let is_listened = |gateway: &Claimant<'_>| {
-        let is_match = |listener: &Listener| listener.host != HostPattern::Any && listener.host.matches(host);
-        gateway.namespace != namespace
-            && matches!(gateway.source, Source::Gateway(spec) if spec.listeners.iter().any(is_match))
-    };
-    let is_on_nodes = |attachment: &Attachment| {
-        let mut known = gateways.iter();
-        known.any(|gateway| *gateway.namespace == attachment.namespace && *gateway.name == attachment.gateway)
-    };
-    let is_routed = |pattern: &HostPattern| {
-        let mut others = state
-            .claimants_of_host(pattern)
-            .filter(|other| other.namespace != namespace);
-        others.any(|other| match other.attachments() {
-            [] => *pattern != HostPattern::Any,
-            attachments => matches!(pattern, HostPattern::Exact(_)) && attachments.iter().any(is_on_nodes),
-        })
-    };
-    gateways.iter().any(is_listened) || HostPattern::all_matching(host).iter().any(is_routed)
 }

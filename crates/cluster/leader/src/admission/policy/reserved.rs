@@ -20,6 +20,7 @@ use gantry_model::spec::{
 use gantry_state::{Claimant, Source, State};
 
 use super::ownership;
+use crate::admission::hosts;
 
 /// The first port that a process can bind without privileges.
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;
@@ -397,7 +398,7 @@ impl<'a> Finder<'a> {
             HostPattern::Exact(name) if names_machine(self.state, host) => {
                 Some(format!("ingress host '{name}' of a machine"))
             }
-            HostPattern::Exact(name) => ownership::is_routed_elsewhere(self.state, self.namespace, name)
+            HostPattern::Exact(name) => hosts::is_routed_elsewhere(self.state, self.namespace, name)
                 .then(|| format!("ingress host '{name}' of another namespace")),
         };
         self.found

@@ -2,7 +2,7 @@
 
 use gantry_kube_translate::gateway::unattached_routes;
 
-use super::{become_tenant, conditions, native_route, set_gateway, set_listeners, start, status, verdict};
+use super::{become_tenant, conditions, edge, native_route, set_gateway, set_listeners, start, status, verdict};
 use crate::cluster::Cluster;
 
 const ALL: &str = "protocol: HTTP, allowedRoutes: {namespaces: {from: All}}";
@@ -28,6 +28,40 @@ fn attach(cluster: &mut Cluster, route: &str, hostnames: &str) -> String {
 fn assign(cluster: &mut Cluster, entries: &str) {
     let annotations = format!("{{gantry.io/hosts: '{entries}'}}");
     cluster.set_custom("Gateway/edge", "metadata.annotations", &annotations);
+}
+
+/// Like [`shared`], with HTTPS for `*.example.com`, TLS on a port that the default listeners lack, and ListenerSets.
+fn public() -> Cluster {
+    let mut cluster = shared("");
+    set_public(&mut cluster);
+    cluster
+}
+
+fn set_public(cluster: &mut Cluster) {
+    let fields = "allowedListeners: {namespaces: {from: All}}, listeners: [
+        {name: http, port: 80, protocol: HTTP, allowedRoutes: {namespaces: {from: All}}},
+        {name: https, port: 443, protocol: HTTPS, hostname: '*.example.com', tls: {certificateRefs: [{name: cert}]},
+         allowedRoutes: {namespaces: {from: All}}},
+        {name: tls, port: 8443, protocol: TLS, tls: {mode: Passthrough}, allowedRoutes: {namespaces: {from: All}}}]";
+    set_gateway(cluster, &fields.replace('\n', ""));
+}
+
+/// Writes the ListenerSet `NAMESPACE/NAME`, and returns whether its listener gets the hostname.
+fn listen(cluster: &mut Cluster, set: &str, hostname: &str) -> bool {
+    set_listeners(cluster, set, &format!("{{name: a, port: 80, protocol: HTTP, hostname: {hostname}}}"));
+    let found = conditions(&status(cluster, &format!("ListenerSet/{set}"))["listeners"][0]);
+    !found.ends_with("Conflicted=True/HostnameConflict")
+}
+
+/// Writes the Ingress `NAMESPACE/NAME`, and returns whether it gets the host.
+fn ingress(cluster: &mut Cluster, name: &str, host: &str) -> bool {
+    let paths = "[{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]";
+    let patch = format!("spec: {{rules: [{{host: {host}, http: {{paths: {paths}}}}}]}}");
+    let refusal = cluster.try_apply(&format!("Ingress/{name}"), &patch).err();
+    if let Some(refusal) = &refusal {
+        assert!(refusal.message.contains("of another namespace"), "{refusal:?}");
+    }
+    refusal.is_none()
 }
 
 #[test]
@@ -126,11 +160,79 @@ fn neither_a_listener_set_nor_a_route_takes_the_host_of_another_kind() {
     assert!(refused.ends_with("Conflicted=True/HostnameConflict"), "{refused}");
     set_listeners(&mut cluster, "team/a", &listener("team.test"));
     assert_eq!(attach(&mut cluster, "shop/b", "team.test"), CONFLICT);
+}
 
-    let paths = "[{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]";
-    cluster.apply(
-        "Ingress/site",
-        &format!("spec: {{rules: [{{host: site.test, http: {{paths: {paths}}}}}]}}"),
-    );
+#[test]
+fn an_ingress_keeps_its_host_from_routes_and_listeners_on_every_port() {
+    let mut cluster = public();
+    assert!(ingress(&mut cluster, "shop/site", "site.shop.test"));
+    for hostname in ["site.shop.test", "'*.shop.test'"] {
+        assert_eq!(attach(&mut cluster, "team/a", hostname), CONFLICT, "{hostname}");
+        let spec = format!("{{parentRefs: [{{name: edge, namespace: default}}], hostnames: [{hostname}], rules: [{{}}]}}");
+        cluster.set_spec("TLSRoute/team/a", &spec);
+        let refused = verdict(&cluster, "TLSRoute/team/a");
+        assert!(refused.starts_with("Accepted=False/HostnameConflict"), "{refused}");
+        assert!(!listen(&mut cluster, "team/a", hostname), "{hostname}");
+    }
+    assert_eq!(attach(&mut cluster, "shop/a", "site.shop.test"), SERVED);
+    assert!(listen(&mut cluster, "shop/a", "site.shop.test"));
+    let revision = cluster.state().revision();
+    cluster.restart_gateway_controller();
+    assert_eq!(cluster.state().revision(), revision);
+
+    cluster.delete_custom("HTTPRoute/shop/a");
+    cluster.delete_custom("ListenerSet/shop/a");
+    assert_eq!(verdict(&cluster, "HTTPRoute/team/a"), CONFLICT);
+    cluster.delete("Ingress/shop/site");
+    assert_eq!(verdict(&cluster, "HTTPRoute/team/a"), SERVED);
+}
+
+#[test]
+fn a_listener_set_that_precedes_its_gateway_takes_no_host_of_an_ingress() {
+    let mut cluster = public();
+    cluster.delete_custom("Gateway/edge");
+    assert!(ingress(&mut cluster, "shop/site", "site.test"));
+    set_listeners(&mut cluster, "team/a", "{name: a, port: 80, protocol: HTTP, hostname: site.test}");
+    set_public(&mut cluster);
+    assert_eq!(edge(&cluster).listeners.len(), 3);
+}
+
+#[test]
+fn an_ingress_of_an_admin_takes_a_host_out_of_a_wildcard() {
+    let mut cluster = public();
+    assert_eq!(attach(&mut cluster, "team/a", "'*.test'"), SERVED);
+    assert_eq!(attach(&mut cluster, "shop/a", "site.test"), CONFLICT);
+    assert!(ingress(&mut cluster, "shop/site", "site.test"));
+    assert_eq!(verdict(&cluster, "HTTPRoute/shop/a"), SERVED);
     assert_eq!(attach(&mut cluster, "team/b", "site.test"), CONFLICT);
+    assert_eq!(verdict(&cluster, "HTTPRoute/team/a"), SERVED);
+}
+
+#[test]
+fn only_the_namespace_that_has_a_host_on_the_gateway_adds_an_ingress_for_it() {
+    let mut cluster = public();
+    assign(&mut cluster, "reserved.test=shop");
+    become_tenant(&mut cluster);
+    assert_eq!(attach(&mut cluster, "shop/a", "shop.example.com, '*.shop.test'"), SERVED);
+    assert!(listen(&mut cluster, "shop/a", "set.test"));
+    for host in ["shop.example.com", "a.shop.test", "set.test", "reserved.test"] {
+        assert!(!ingress(&mut cluster, "team/site", host), "{host}");
+        assert!(ingress(&mut cluster, "shop/site", host), "{host}");
+    }
+
+    // The Ingress would get the certificate of a listener that has not admitted the namespace.
+    assert!(!ingress(&mut cluster, "team/site", "team.example.com"));
+    let spec = "{parentRefs: [{name: edge, namespace: default, sectionName: http}], hostnames: [team.example.com]}";
+    cluster.set_spec("HTTPRoute/team/a", spec);
+    assert!(!ingress(&mut cluster, "team/site", "team.example.com"));
+    assert_eq!(attach(&mut cluster, "team/a", "team.example.com"), SERVED);
+    assert!(ingress(&mut cluster, "team/site", "team.example.com"));
+}
+
+#[test]
+fn a_route_has_no_host_through_a_refused_listener() {
+    let mut cluster = public();
+    set_listeners(&mut cluster, "team/a", "{name: a, port: 443, protocol: HTTP, hostname: team.test}");
+    cluster.set_spec("HTTPRoute/team/a", "{parentRefs: [{kind: ListenerSet, name: a}], hostnames: ['*.test']}");
+    assert_eq!(attach(&mut cluster, "shop/a", "shop.test"), SERVED);
 }

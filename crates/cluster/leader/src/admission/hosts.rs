@@ -85,7 +85,9 @@ impl<'a> HostScope<'a> {
     /// Returns the scope of the default listeners.
     #[must_use]
     pub fn of_nodes(state: &'a State) -> Self {
-        let sharing = state.gateways().filter(|gateway| shared_ports(state, *gateway).next().is_some());
+        let sharing = state
+            .gateways()
+            .filter(|gateway| shared_ports(state, *gateway).next().is_some());
         Self::new(state, sharing, true)
     }
 
@@ -116,7 +118,9 @@ impl<'a> HostScope<'a> {
     #[must_use]
     pub fn rivals(&self, host: &HostPattern, namespace: &str) -> Vec<Holding<'a>> {
         let mut all = self.holdings(host);
-        let defaults = all.iter().filter(|held| held.gateway.is_none() && covers(held.host, host));
+        let defaults = all
+            .iter()
+            .filter(|held| held.gateway.is_none() && covers(held.host, host));
         let rank = defaults.clone().map(|held| held.host.specificity()).max();
         let first = defaults.filter(|held| Some(held.host.specificity()) == rank);
         let owners = BTreeSet::from_iter(first.map(|held| held.namespace));
@@ -173,7 +177,9 @@ impl<'a> HostScope<'a> {
         let gateways = self.gateways.iter();
         match host {
             HostPattern::Exact(name) => {
-                let is_listened = gateways.flat_map(|(_, hosts)| hosts.values()).any(|listened| *listened == host);
+                let is_listened = gateways
+                    .flat_map(|(_, hosts)| hosts.values())
+                    .any(|listened| *listened == host);
                 let mut patterns = HostPattern::all_matching(name);
                 patterns.retain(|pattern| is_listened || *pattern != HostPattern::Any);
                 Vec::from_iter(patterns.iter().flat_map(|pattern| state.claimants_of_host(pattern)))
@@ -193,9 +199,12 @@ pub(super) fn is_routed_elsewhere(state: &State, namespace: &Name, name: &str) -
     let scope = HostScope::of_nodes(state);
     let all = scope.holdings(&host);
     let is_own = |held: &Holding<'_>| held.namespace == namespace.as_str();
-    let has_host = all.iter().any(|held| is_own(held) && held.gateway.is_none() && *held.host == host);
+    let has_host = all
+        .iter()
+        .any(|held| is_own(held) && held.gateway.is_none() && *held.host == host);
     let mut gateways = scope.gateways.iter();
-    all.iter().any(|held| !is_own(held) && (held.gateway.is_none() || !has_host))
+    all.iter()
+        .any(|held| !is_own(held) && (held.gateway.is_none() || !has_host))
         || (!has_host && gateways.any(|(gateway, _)| is_withheld(state, *gateway, namespace, name)))
 }
 
@@ -207,28 +216,38 @@ fn is_withheld(state: &State, gateway: Claimant<'_>, namespace: &Name, name: &st
     }
     let host = HostPattern::Exact(name.to_string());
     let key = ResourceKey::new(Kind::Gateway, gateway.namespace.as_str(), gateway.name.as_str());
-    let annotation = state.resource(&key).and_then(|stored| stored.metadata.annotations.get(ANNOTATION));
-    let assigned = annotation.and_then(|text| Assignments::parse(text).ok()).unwrap_or_default();
+    let annotation = state
+        .resource(&key)
+        .and_then(|stored| stored.metadata.annotations.get(ANNOTATION));
+    let assigned = annotation
+        .and_then(|text| Assignments::parse(text).ok())
+        .unwrap_or_default();
     if let Some((_, false)) = assigned.decide(&host, namespace.as_str()) {
         return true;
     }
     let is_named = |listener: &Listener| listener.host != HostPattern::Any && listener.host.matches(name);
     let is_attached = |route: Claimant<'_>| route.attachments().iter().any(|attachment| is_of(attachment, gateway));
     let mut same = state.claimants_of_host(&host);
-    if !listeners(gateway).iter().any(is_named) && !same.any(|route| route.namespace != namespace && is_attached(route)) {
+    if !listeners(gateway).iter().any(is_named) && !same.any(|route| route.namespace != namespace && is_attached(route))
+    {
         return false;
     }
     let patterns = HostPattern::all_matching(name);
     let routes = patterns.iter().flat_map(|pattern| state.claimants_of_host(pattern));
     let own = routes.filter(|route| route.namespace == namespace);
-    let attachments = own.flat_map(Claimant::attachments).filter(|attachment| is_of(attachment, gateway));
+    let attachments = own
+        .flat_map(Claimant::attachments)
+        .filter(|attachment| is_of(attachment, gateway));
     let joined = BTreeSet::from_iter(attachments.map(|attachment| attachment.listener.as_str()));
     let admits = |listener: &Listener| {
         joined.contains(listener.name.as_str()) || set_namespace(&listener.name) == Some(namespace.as_str())
     };
     let selected = shared_ports(state, gateway).filter_map(|port| Listener::select(listeners(gateway), port, name));
     let (open, closed): (Vec<&Listener>, Vec<&Listener>) = selected.partition(|listener| admits(listener));
-    open.is_empty() || closed.into_iter().any(|listener| listener.protocol.is_tls() && is_named(listener))
+    open.is_empty()
+        || closed
+            .into_iter()
+            .any(|listener| listener.protocol.is_tls() && is_named(listener))
 }
 
 /// Iterates over the ports that a gateway shares with the default listeners.
@@ -251,7 +270,11 @@ fn route_hosts<'a>(
         !rule.backends.is_empty() && !rule.path.directory().starts_with("/.well-known/acme-challenge")
     };
     let mut all = BTreeSet::new();
-    for attachment in route.attachments().iter().filter(|attachment| is_of(attachment, gateway)) {
+    for attachment in route
+        .attachments()
+        .iter()
+        .filter(|attachment| is_of(attachment, gateway))
+    {
         // If the gateway's listener has just been renamed, the route has yet to follow it. That of a set may have been refused.
         let listened = hosts.get(attachment.listener.as_str()).copied();
         if listened.is_none() && set_namespace(&attachment.listener).is_some() {

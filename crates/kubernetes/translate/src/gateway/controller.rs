@@ -80,7 +80,10 @@ impl Controller {
         if let Some(holder) = before.and_then(Claimant::of) {
             self.touch(&Input::Holder(holder.id));
         }
-        if let Some(owner) = after.and_then(Claimant::of).filter(|owner| owner.default_rules().next().is_some()) {
+        if let Some(owner) = after
+            .and_then(Claimant::of)
+            .filter(|owner| owner.default_rules().next().is_some())
+        {
             self.touch(&Input::DefaultRules(owner.namespace.as_str().into()));
         }
         let nodes = [before, after].map(|object| match object {

@@ -65,7 +65,9 @@ impl<'a> Hosts<'a> {
         if !request.is_approved {
             self.check_reserved(request, namespace)?;
         }
-        let is_here = |attachment: &Attachment| self.native.is_some_and(|native| is_of(attachment, native)) && attachment.listener == section.native_name;
+        let is_here = |attachment: &Attachment| {
+            self.native.is_some_and(|native| is_of(attachment, native)) && attachment.listener == section.native_name
+        };
         let mut same = self.state.claimants_of_host(request.written);
         if same.any(|other| other.namespace.as_str() == namespace && other.attachments().iter().any(is_here)) {
             return Ok(());
@@ -80,7 +82,9 @@ impl<'a> Hosts<'a> {
         // A namespace cannot block a listener that the Gateway reserves for others.
         if request.parent.kind == Type::Gateway {
             rivals.retain(|held| {
-                !self.serves(held) || is_resident(held.namespace) || reader.is_among(held.namespace, &section.namespaces)
+                !self.serves(held)
+                    || is_resident(held.namespace)
+                    || reader.is_among(held.namespace, &section.namespaces)
             });
         }
         self.conflict(reader, namespace, host, &rivals)
@@ -109,7 +113,9 @@ impl<'a> Hosts<'a> {
         // The listener would be kept when the Gateway gets the nodes' ports, and answer the handshakes for the default rules.
         let may_get_ports = self.native.is_none_or(|native| {
             matches!(native.source, Source::Gateway(spec) if spec.allows_node_ports)
-                && native.frontend().is_none_or(|frontend| frontend.floating_address.is_none())
+                && native
+                    .frontend()
+                    .is_none_or(|frontend| frontend.floating_address.is_none())
         });
         if rivals.is_empty() && may_get_ports {
             rivals = HostScope::of_nodes(self.state).rivals(host, namespace);
@@ -164,7 +170,9 @@ impl<'a> Hosts<'a> {
 
 /// Fails if there is an entry of the annotation, which lists only other namespaces.
 fn unless_assigned(entry: Option<&HostPattern>) -> Result<(), Failure> {
-    let Some(entry) = entry.map(as_written) else { return Ok(()) };
+    let Some(entry) = entry.map(as_written) else {
+        return Ok(());
+    };
     let message = format!("the Gateway's annotation {ANNOTATION} assigns {entry} to other namespaces");
     Err(Failure::new(NOT_ALLOWED, message))
 }

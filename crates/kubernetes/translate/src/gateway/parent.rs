@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_kube_objects::Json;
-use gantry_leader::admission::hosts::{ANNOTATION, Assignments};
 use gantry_leader::admission::addresses::pending_reason;
+use gantry_leader::admission::hosts::{ANNOTATION, Assignments};
 use gantry_model::resource::{ClientValidation, GatewaySpec, ListenerProtocol, Spec};
 use gantry_model::spec::Protocol;
 use gantry_model::{ApiError, Timestamp};
@@ -358,7 +358,10 @@ fn store(
         derived.metadata.annotations = gateway.spec().string_map("infrastructure.annotations");
         // The admission of Ingresses and services reads it there.
         if let Some(assignments) = gateway.body.at("metadata.annotations")[ANNOTATION].as_str() {
-            derived.metadata.annotations.insert(ANNOTATION.into(), assignments.into());
+            derived
+                .metadata
+                .annotations
+                .insert(ANNOTATION.into(), assignments.into());
         }
         batch.put(derived)
     };

@@ -135,7 +135,8 @@ impl<'a> Reader<'a> {
         let secret = secret.ok_or_else(|| invalid("does not exist"))?;
         Validity::from_pem(entry(secret, "tls.crt")).map_err(|_| invalid("has no certificate in tls.crt"))?;
         private_key_der(entry(secret, "tls.key")).map_err(|_| invalid("has no private key in tls.key"))?;
-        let is_foreign = key.namespace != self.subject.namespace.as_str();
+        // The listeners of a set are stored in the namespace of its Gateway.
+        let is_foreign = self.subject.kind == Type::ListenerSet || key.namespace != self.subject.namespace.as_str();
         Ok(SecretRef {
             namespace: secret.metadata.namespace.clone().filter(|_| is_foreign),
             ..SecretRef::new(secret.metadata.name.clone())

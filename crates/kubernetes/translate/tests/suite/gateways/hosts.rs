@@ -2,7 +2,9 @@
 
 use gantry_kube_translate::gateway::unattached_routes;
 
-use super::{become_tenant, conditions, edge, native_route, set_gateway, set_listeners, start, status, verdict};
+use super::{
+    add_certificate, become_tenant, conditions, edge, native_route, set_gateway, set_listeners, start, status, verdict,
+};
 use crate::cluster::Cluster;
 
 const ALL: &str = "protocol: HTTP, allowedRoutes: {namespaces: {from: All}}";
@@ -48,7 +50,11 @@ fn set_public(cluster: &mut Cluster) {
 
 /// Writes the ListenerSet `NAMESPACE/NAME`, and returns whether its listener gets the hostname.
 fn listen(cluster: &mut Cluster, set: &str, hostname: &str) -> bool {
-    set_listeners(cluster, set, &format!("{{name: a, port: 80, protocol: HTTP, hostname: {hostname}}}"));
+    set_listeners(
+        cluster,
+        set,
+        &format!("{{name: a, port: 80, protocol: HTTP, hostname: {hostname}}}"),
+    );
     let found = conditions(&status(cluster, &format!("ListenerSet/{set}"))["listeners"][0]);
     !found.ends_with("Conflicted=True/HostnameConflict")
 }
@@ -168,7 +174,8 @@ fn an_ingress_keeps_its_host_from_routes_and_listeners_on_every_port() {
     assert!(ingress(&mut cluster, "shop/site", "site.shop.test"));
     for hostname in ["site.shop.test", "'*.shop.test'"] {
         assert_eq!(attach(&mut cluster, "team/a", hostname), CONFLICT, "{hostname}");
-        let spec = format!("{{parentRefs: [{{name: edge, namespace: default}}], hostnames: [{hostname}], rules: [{{}}]}}");
+        let spec =
+            format!("{{parentRefs: [{{name: edge, namespace: default}}], hostnames: [{hostname}], rules: [{{}}]}}");
         cluster.set_spec("TLSRoute/team/a", &spec);
         let refused = verdict(&cluster, "TLSRoute/team/a");
         assert!(refused.starts_with("Accepted=False/HostnameConflict"), "{refused}");
@@ -192,7 +199,11 @@ fn a_listener_set_that_precedes_its_gateway_takes_no_host_of_an_ingress() {
     let mut cluster = public();
     cluster.delete_custom("Gateway/edge");
     assert!(ingress(&mut cluster, "shop/site", "site.test"));
-    set_listeners(&mut cluster, "team/a", "{name: a, port: 80, protocol: HTTP, hostname: site.test}");
+    set_listeners(
+        &mut cluster,
+        "team/a",
+        "{name: a, port: 80, protocol: HTTP, hostname: site.test}",
+    );
     set_public(&mut cluster);
     assert_eq!(edge(&cluster).listeners.len(), 3);
 }
@@ -213,7 +224,10 @@ fn only_the_namespace_that_has_a_host_on_the_gateway_adds_an_ingress_for_it() {
     let mut cluster = public();
     assign(&mut cluster, "reserved.test=shop");
     become_tenant(&mut cluster);
-    assert_eq!(attach(&mut cluster, "shop/a", "shop.example.com, '*.shop.test'"), SERVED);
+    assert_eq!(
+        attach(&mut cluster, "shop/a", "shop.example.com, '*.shop.test'"),
+        SERVED
+    );
     assert!(listen(&mut cluster, "shop/a", "set.test"));
     for host in ["shop.example.com", "a.shop.test", "set.test", "reserved.test"] {
         assert!(!ingress(&mut cluster, "team/site", host), "{host}");
@@ -232,7 +246,25 @@ fn only_the_namespace_that_has_a_host_on_the_gateway_adds_an_ingress_for_it() {
 #[test]
 fn a_route_has_no_host_through_a_refused_listener() {
     let mut cluster = public();
-    set_listeners(&mut cluster, "team/a", "{name: a, port: 443, protocol: HTTP, hostname: team.test}");
-    cluster.set_spec("HTTPRoute/team/a", "{parentRefs: [{kind: ListenerSet, name: a}], hostnames: ['*.test']}");
+    set_listeners(
+        &mut cluster,
+        "team/a",
+        "{name: a, port: 443, protocol: HTTP, hostname: team.test}",
+    );
+    cluster.set_spec(
+        "HTTPRoute/team/a",
+        "{parentRefs: [{kind: ListenerSet, name: a}], hostnames: ['*.test']}",
+    );
     assert_eq!(attach(&mut cluster, "shop/a", "shop.test"), SERVED);
+}
+
+#[test]
+fn a_listener_set_has_the_certificate_of_its_own_namespace() {
+    let mut cluster = public();
+    add_certificate(&mut cluster, "Secret/team/cert");
+    let listener = "{name: a, port: 443, protocol: HTTPS, hostname: team.test, tls: {certificateRefs: [{name: cert}]}}";
+    set_listeners(&mut cluster, "team/a", listener);
+    let gateway = edge(&cluster);
+    let namespace = gateway.listeners[3].certificates[0].secret.namespace.as_ref();
+    assert_eq!(namespace.map(ToString::to_string).as_deref(), Some("team"));
 }

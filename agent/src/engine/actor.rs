@@ -401,7 +401,11 @@ impl Actor {
             }
             None if !force => {
                 let hint = "stop the container before removing it, or use --force";
-                respond(reply, Err(self.conflict("is still running", hint)));
+                let is_paused = self.record.lifecycle.machine().is_paused();
+                respond(
+                    reply,
+                    Err(self.conflict(if is_paused { "is paused" } else { "is still running" }, hint)),
+                );
             }
             Some(Task::Recovering | Task::Releasing) | None => {
                 self.pending.push_back(Command::Remove { force, volumes, reply });

@@ -48,7 +48,12 @@ impl Record {
             created_at: self.created_at,
             address: self.on_networks().next().map(|(_, address)| address),
             addresses: self.on_networks().collect(),
-            ports: self.ports.clone(),
+            // Without a network, it keeps its ports, but they lead nowhere.
+            ports: self
+                .addresses
+                .published()
+                .map(|_| self.ports.clone())
+                .unwrap_or_default(),
             state: self.lifecycle.state.clone(),
             ..Container::new(self.id, self.name.clone(), node.to_string(), self.spec.clone())
         }

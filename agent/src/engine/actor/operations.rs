@@ -209,8 +209,13 @@ impl Actor {
         };
         match networks.iter_mut().find(|known| known.network == joined.network) {
             None => networks.push(joined.clone()),
-            // As in Docker, the new settings replace the old ones.
-            Some(known) if self.is_at_rest() => known.clone_from(&joined),
+            // As in Docker, the settings that are given replace the old ones.
+            Some(known) if self.is_at_rest() => {
+                known.static_address = joined.static_address.or(known.static_address);
+                if !joined.aliases.is_empty() {
+                    known.aliases.clone_from(&joined.aliases);
+                }
+            }
             Some(_) => {
                 let reason = format!(
                     "is already connected to network {}: its endpoint already exists",

@@ -1,9 +1,9 @@
 //! Modifies an image config with a container's settings, and with the Dockerfile instructions accepted by
 //! `docker commit --change` and `docker import --change`. This module is pure.
 
-use gantry_image_store::{ImportOptions, RuntimeConfig};
-use gantry_model::ApiError;
-use gantry_model::spec::{ContainerSpec, EnvVar};
+use gantry_image_store::{HealthcheckConfig, ImportOptions, RuntimeConfig};
+use gantry_model::spec::{ContainerSpec, EnvVar, HealthCheck, HealthTest};
+use gantry_model::{ApiError, DurationMs};
 use serde_json::{Map, Value};
 
 /// The instructions that only affect the image config.
@@ -37,10 +37,43 @@ pub(super) fn container(config: &mut RuntimeConfig, container: &ContainerSpec) {
     if let Some(signal) = &container.stop_signal {
         config.stop_signal.clone_from(signal);
     }
+    if let Some(check) = &container.healthcheck {
+        config.healthcheck = Some(health_check(check, config.healthcheck.take()));
+    }
     let labels = container.labels.iter();
     config
         .labels
         .extend(labels.map(|(key, value)| (key.clone(), value.clone())));
+}
+
+/// Returns the check that a container has run with. Settings that have their default value are omitted.
+fn health_check(check: &HealthCheck, inherited: Option<HealthcheckConfig>) -> HealthcheckConfig {
+    let own = |kind: &str, words: &[String]| {
+        let config = HealthcheckConfig {
+            test: std::iter::once(kind.to_string()).chain(words.iter().cloned()).collect(),
+            ..HealthcheckConfig::default()
+        };
+        (config, HealthCheck::with_defaults(HealthTest::Disabled))
+    };
+    let (mut config, unset) = match &check.test {
+        HealthTest::Image => (inherited.unwrap_or_default(), HealthCheck::inherit_from_image()),
+        HealthTest::Disabled => own("NONE", &[]),
+        HealthTest::Exec(words) => own("CMD", words),
+        HealthTest::Shell(line) => own("CMD-SHELL", std::slice::from_ref(line)),
+    };
+    let set = |nanoseconds: &mut i64, value: DurationMs, unset: DurationMs| {
+        if value != unset {
+            *nanoseconds = i64::try_from(value.to_std().as_nanos()).unwrap_or(i64::MAX);
+        }
+    };
+    set(&mut config.interval, check.interval, unset.interval);
+    set(&mut config.timeout, check.timeout, unset.timeout);
+    set(&mut config.start_period, check.start_period, unset.start_period);
+    set(&mut config.start_interval, check.start_interval, unset.start_interval);
+    if check.retries != unset.retries {
+        config.retries = check.retries.into();
+    }
+    config
 }
 
 /// Builds the import options for a new image from instructions.
@@ -191,6 +224,23 @@ fn words(text: &str) -> Result<Vec<String>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_container_replaces_or_adjusts_the_health_check() {
+        let own = HealthCheck {
+            interval: DurationMs::secs(2),
+            ..HealthCheck::with_defaults(HealthTest::Shell("true".into()))
+        };
+        let first = health_check(&own, None);
+        let adjusted = HealthCheck {
+            retries: 3,
+            ..HealthCheck::inherit_from_image()
+        };
+        assert_eq!(
+            serde_json::json!(health_check(&adjusted, Some(first))),
+            serde_json::json!({"Test": ["CMD-SHELL", "true"], "Interval": 2_000_000_000, "Retries": 3})
+        );
+    }
 
     #[test]
     fn instructions_modify_the_config() {

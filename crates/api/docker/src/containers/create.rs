@@ -29,7 +29,12 @@ pub(super) async fn create(mut request: Request) -> Result<Response> {
     let name = request.query.get("name").map(|name| name.trim_start_matches('/'));
     spec.name = name.map(str::to_string);
     spec.platform = request.query.get("platform").map(str::to_string);
-    let image = with_tag(&spec.container.image);
+    let mut image = with_tag(&spec.container.image);
+    image.extend(
+        spec.platform
+            .as_ref()
+            .map(|platform| format!(" for platform {platform}")),
+    );
     if needs_image_command {
         let wanted = ImageRequest {
             image: spec.container.image.clone(),

@@ -21,9 +21,8 @@ use hyper::header::HeaderValue;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use crate::access::{Audit, Layer, Refusal, Requirement, guard_response};
+use crate::access::{Audit, Layer, NODE_HEADER, Refusal, Requirement, guard_response};
 use crate::context::Context;
-use crate::grpc::NODE_HEADER;
 
 struct Host {
     access: Layer,

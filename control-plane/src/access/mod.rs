@@ -26,7 +26,7 @@ use axum::extract::{Request, State as LayerState};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use futures::FutureExt;
-use gantry_auth::resource::{REPLICAS_EXEC, REPLICAS_PORT_FORWARD};
+use gantry_auth::resource::{NODES_PROXY, REPLICAS_EXEC, REPLICAS_PORT_FORWARD};
 use gantry_auth::{GROUP_MASTERS, Principal, verb};
 use gantry_model::ApiError;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
@@ -55,6 +55,10 @@ pub use requests::{Impersonation, Requirement};
 pub use scrape::{authorize_agent_scrape, authorize_scrape};
 pub use table::Audit;
 use table::{Method, Rule};
+
+/// Header that selects the node by name or ID. If it is absent, the server picks a node for calls that any node can
+/// serve.
+pub const NODE_HEADER: &str = "gantry-node";
 
 /// Concurrent linearizable reads for credentials that the local state does not know. Any client can cause them.
 const UNKNOWN_CREDENTIAL_READS_MAX: usize = 8;
@@ -179,6 +183,8 @@ impl Layer {
         let (identity, grant) = self.authorize(&credential, &requirement, method.audit).await?;
         if requirement.is_reference && auditor.audit != Audit::Read {
             self.resolve_target(&mut auditor.record).await?;
+        } else if auditor.record.resource == NODES_PROXY && auditor.audit != Audit::Read {
+            self.name_node(&mut auditor.record, request.headers());
         }
         let admitted = Admitted {
             credential,
@@ -276,6 +282,19 @@ impl Layer {
             record.name = gantry_reconcile::replica_name(&state, replica);
         }
         Ok(())
+    }
+
+    /// Names the node that a call selects, as `NODE` or `NODE/CONTAINER`.
+    fn name_node(&self, record: &mut AuditRecord, headers: &HeaderMap) {
+        let Some(selected) = headers.get(NODE_HEADER).and_then(|value| value.to_str().ok()) else {
+            return;
+        };
+        let state = self.context.raft.shared_state();
+        let node = lookup::node(&state, selected).map_or(selected, |node| node.name.as_str());
+        record.name = match record.name.is_empty() {
+            true => node.to_string(),
+            false => format!("{node}/{}", record.name),
+        };
     }
 
     async fn linearizable(&self) -> Result<State, Status> {

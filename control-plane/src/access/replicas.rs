@@ -17,7 +17,7 @@ fn on_container(verb: &str, resource: &str, container: Option<&str>) -> Derived 
         Some((namespace.parse().ok()?, id.parse().ok()?))
     };
     let Some((namespace, id)) = container.and_then(parse) else {
-        return Ok(Requirement::of(Attributes::new(CREATE, NODES_PROXY, Scope::Cluster)));
+        return Ok(on_node(container.unwrap_or_default()));
     };
     let permission = Attributes::new(verb, resource, Scope::of(namespace.as_str()));
     Ok(Requirement {
@@ -26,6 +26,16 @@ fn on_container(verb: &str, resource: &str, container: Option<&str>) -> Derived 
         replica: Some((namespace, id)),
         ..Requirement::of(permission)
     })
+}
+
+/// The container only describes the call in the audit log.
+fn on_node(container: &str) -> Requirement {
+    Requirement::new(CREATE, NODES_PROXY, Scope::Cluster).targeting(container)
+}
+
+/// A replica cannot be removed this way.
+pub fn remove(request: api::RemoveContainerRequest) -> Derived {
+    Ok(on_node(&request.container))
 }
 
 /// Removes the container from `NAMESPACE/ID/CONTAINER`.

@@ -246,6 +246,7 @@ fn relayed(name: &str) -> Method {
         "StatPath" => stream(by_request(replicas::copy_from), Audit::Read),
         "CopyTo" => stream(by_request(replicas::copy_to), Audit::Before),
         "RestartContainer" | "StopContainer" => stream(by_request(replicas::restart), Audit::Before),
+        "RemoveContainer" => stream(by_request(replicas::remove), Audit::Before),
         "KillContainer" => stream(by_request(replicas::kill), Audit::Before),
         "StartContainer" | "PauseContainer" | "UnpauseContainer" => stream(by_request(replicas::enter), Audit::Before),
         "InspectContainer" | "DiffContainer" | "ExportContainer" => stream(by_request(replicas::enter), Audit::Read),

@@ -26,7 +26,7 @@ pub use discovery::with_discovery;
 pub use keys::KeysService;
 pub use manifests::{ManifestsService, run_manifest_trial_if_invoked};
 pub use notifications::NotificationsService;
-pub use relay::{EngineRelay, NODE_HEADER};
+pub use relay::EngineRelay;
 pub use resources::ResourcesService;
 pub use summaries::{SummariesService, expiring_certificates};
 pub use upgrade::UpgradeService;

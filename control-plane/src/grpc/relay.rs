@@ -22,15 +22,12 @@ use tonic::codegen::http;
 use tonic::server::NamedService;
 use tower::ServiceExt;
 
+use crate::access::NODE_HEADER;
 use crate::admission::check_connection;
 use crate::context::Context;
 use crate::current_call::Call;
 use crate::lookup;
 use crate::operations::{exec, image_transfer};
-
-/// Header that selects the node by name or ID. If it is absent, the server picks a node for calls that any node can
-/// serve.
-pub const NODE_HEADER: &str = "gantry-node";
 
 /// Calls that any node can serve, because their results are visible cluster-wide.
 const ANY_NODE: [&str; 3] = ["PullImage", "PushImage", "Build"];

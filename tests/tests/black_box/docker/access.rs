@@ -122,10 +122,7 @@ fn a_user_reaches_a_node_through_a_server_while_a_role_allows_it() {
         let audit = admin("audit -o json");
         audit.contains("/containers/create").then(|| audit.clone()).ok_or(audit)
     });
-    assert!(
-        audit.contains("Engine/CreateContainer") && !audit.contains("hunter2"),
-        "{audit}"
-    );
+    assert!(audit.contains("\"h3/") && !audit.contains("hunter2"), "{audit}");
 }
 
 #[test]

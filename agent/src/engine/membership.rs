@@ -100,6 +100,23 @@ fn check_local_address(context: &EngineContext, joined: &NetworkMembership) -> R
             &format!("it is in the cluster's address pool {pool}"),
         ));
     }
+    // The route to the container would cut the node off from the machine that has the address.
+    if let Some(routed) = dynamic_info
+        .routed_networks
+        .iter()
+        .find(|routed| routed.contains(address))
+    {
+        let reason = format!("it is in {routed}, to which the node already has a route");
+        return Err(address_refused(joined, address, &reason));
+    }
+    let view = context.shared.cluster_view.load();
+    if let Some(peer) = view.peers.values().find(|peer| peer.address == address) {
+        return Err(address_refused(
+            joined,
+            address,
+            &format!("it belongs to node {}", peer.name),
+        ));
+    }
     match network.static_subnets.iter().any(|subnet| subnet.contains(address)) {
         true => Ok(()),
         false => Err(address_refused(joined, address, "it is in no subnet of the network")),

@@ -5,6 +5,7 @@
 //! `volumes/.anonymous.ID/N/_data`, from where a rename can retire them. Those of a slot outlive its replicas and are stored
 //! under generated names in `volumes`.
 
+mod bind;
 mod checks;
 pub(crate) mod copies;
 mod device;
@@ -21,6 +22,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -301,7 +303,7 @@ impl LocalVolumes {
                 propagation,
                 ..
             } => Ok(ReadySource::Bind {
-                path: bind(Path::new(source), *create_host_path)?,
+                path: bind::source(Path::new(source), *create_host_path)?,
                 propagation: *propagation,
             }),
             MountKind::Volume {
@@ -649,28 +651,18 @@ fn device_of(dir: &Path) -> Option<VolumeDevice> {
     serde_json::from_slice(&text).ok()
 }
 
+/// Creates a missing directory with the mode of a new volume, whatever the umask is.
 fn ensure_dir(path: PathBuf) -> Result<PathBuf, Failure> {
-    fs::create_dir_all(&path).map_err(|error| io_failure("create volume", &path, &error))?;
+    let create = || {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        match fs::create_dir(&path) {
+            Ok(()) => fs::set_permissions(&path, fs::Permissions::from_mode(0o755)),
+            Err(_) if path.is_dir() => Ok(()),
+            Err(error) => Err(error),
+        }
+    };
+    create().map_err(|error| io_failure("create volume", &path, &error))?;
     Ok(path)
-}
-
-fn bind(source: &Path, create: bool) -> Result<PathBuf, Failure> {
-    if !source.is_absolute() {
-        return Err(permanent_failure(format!(
-            "invalid bind source '{}': expected an absolute path",
-            source.display()
-        )));
-    }
-    checks::docker_socket(source).map_err(permanent_failure)?;
-    match fs::metadata(source) {
-        Ok(_) => Ok(source.to_path_buf()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound && create => ensure_dir(source.to_path_buf()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(permanent_failure(format!(
-            "bind source {} does not exist on this node: create it there, or use a path relative to the project",
-            source.display()
-        ))),
-        Err(error) => Err(io_failure("stat bind source", source, &error)),
-    }
 }
 
 #[async_trait]

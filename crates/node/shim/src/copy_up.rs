@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use gantry_sys::path::{Resolve, open_in_root};
-use gantry_sys::tree::{Entry, Visit, file_type, open_directory, walk};
+use gantry_sys::tree::{Entry, Visit, file_type, names, open_directory, walk};
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, Flock, FlockArg, OFlag, openat, readlinkat};
 use nix::libc::stat as Status;
@@ -39,6 +39,11 @@ pub fn populate(volume: &OwnedFd, root: &OwnedFd, target: &Path) -> Result<(), F
         result => result.context("open", target.display())?,
     };
     let status = fstat(&source).context("inspect", target.display())?;
+    // A mount point that an earlier start has created must not undo a change of the volume's owner or mode.
+    let is_default = (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (0, 0, 0o755);
+    if is_default && names(&source).context("list", target.display())?.is_empty() {
+        return Ok(());
+    }
     let copied = gantry_sys::populate::populate(lock.as_fd(), &status, |staging| {
         let mut copy = Copy {
             volume: staging.as_fd(),

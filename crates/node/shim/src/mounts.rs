@@ -171,6 +171,7 @@ fn attach_one(
         }
     };
     let covered_mode = covered_mode(root, plan);
+    let is_in_image = copies_up && open_in_root(root, &plan.target, OFlag::O_PATH, Mode::empty()).is_ok();
     let target = mount_point::for_mount(root, plan, kind)?;
     if let Some(mode) = covered_mode {
         let dir = openat(
@@ -182,8 +183,10 @@ fn attach_one(
         dir.and_then(|dir| fchmod(&dir, mode))
             .context("set mode of", &target_path)?;
     }
-    if copies_up {
+    if is_in_image {
         copy_up::populate(&mount, root, &plan.target)?;
+    }
+    if copies_up {
         apply_read_only(&mount, plan).context("make read-only", &target_path)?;
     }
     attach(&mount, &target).context("mount", target_path)

@@ -229,6 +229,26 @@ fn new_volume_is_populated_from_the_image_once() {
 }
 
 #[test]
+fn empty_volume_keeps_its_owner_and_mode_if_the_image_lacks_the_target() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::script("stat -c '%u %a' /not-in-image");
+    let volume_dir = lab.path("volume");
+    fs::create_dir(&volume_dir).expect("volume");
+    nix::unistd::chown(&volume_dir, Some(7.into()), None).expect("chown");
+    fs::set_permissions(&volume_dir, fs::Permissions::from_mode(0o700)).expect("chmod");
+    lab.mounts = vec![volume(volume_dir, "/not-in-image", true)];
+    assert_eq!(lab.run().1, "7 700\n");
+    // The log has the output of both runs.
+    assert_eq!(
+        lab.run().1,
+        "7 700\n7 700\n",
+        "the mount point of the first run is not copied"
+    );
+}
+
+#[test]
 fn configs_secrets_and_host_files_are_mounted() {
     if !can_run() {
         return;

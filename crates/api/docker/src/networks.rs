@@ -309,6 +309,14 @@ impl CreateBody {
         if subnets.any(|subnet| subnet.contains('.')) {
             warnings.push("the subnet holds only the addresses that containers request; their interfaces are in the node's subnet".to_string());
         }
+        if self
+            .ipam
+            .config
+            .iter()
+            .any(|pool| !pool.gateway.is_empty() || !pool.ip_range.is_empty())
+        {
+            warnings.push("the gateway and the IP range are ignored: both are those of the node's subnet".to_string());
+        }
         Ok(warnings)
     }
 }

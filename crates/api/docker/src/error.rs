@@ -3,7 +3,7 @@
 use axum::response::{IntoResponse, Response};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::DecodeError;
-use gantry_rpc::status::{is_overloaded, to_error};
+use gantry_rpc::status::{is_from_peer, is_overloaded, to_error};
 use hyper::StatusCode;
 use hyper::header::CONTENT_TYPE;
 use serde_json::json;
@@ -59,7 +59,13 @@ impl From<ApiError> for Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        to_error(&status, "node").into()
+        let error = to_error(&status, "node");
+        match error.code == ErrorCode::Unavailable && !is_from_peer(&status) {
+            true => error
+                .hint("check with `gantry node ls` that its agent is running")
+                .into(),
+            false => error.into(),
+        }
     }
 }
 

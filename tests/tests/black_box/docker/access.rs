@@ -140,4 +140,13 @@ fn a_context_outlives_the_leader_and_a_rotation_of_the_ca() {
     let _ = docker.run(&words("run -d --name idle busybox:1 sleep 1000")).ok();
     cluster.process("server", &leader).kill();
     assert_eq!(until_ok(&docker, "docker exec idle echo alive"), "alive\n");
+
+    let mut wait = docker
+        .command(&["wait", "idle"])
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("docker can be run");
+    let _ = docker.run(&["exec", "idle", "true"]).ok();
+    cluster.process("agent", "h4").kill();
+    assert!(!wait.wait().expect("a child").success(), "the container still runs");
 }

@@ -223,8 +223,17 @@ async fn wait(request: Request) -> Result<Response> {
             // The client that has caused a failed start gets its error from that request.
             Ok(Some(reply)) if until == Until::NextExit => (reply.exit_code, String::new()),
             Ok(Some(reply)) => (render::exit_code(reply.exit_code, &reply.error), reply.error),
-            Ok(None) => (-1, "the node ended the wait early".to_string()),
-            Err(status) => (-1, Error::from(status).message),
+            // The docker CLI ignores an error in the body, and would report that a running container has exited.
+            Ok(None) => {
+                return Err(Error::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "the node ended the wait early",
+                ));
+            }
+            Err(status) => match Error::from(status) {
+                error if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::CONFLICT) => (-1, error.message),
+                error => return Err(error),
+            },
         };
         let mut body = json!({ "StatusCode": code });
         if !error.is_empty() {

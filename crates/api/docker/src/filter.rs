@@ -12,6 +12,7 @@ use gantry_model::{ApiError, EngineEvent, ImageReference, ReplicaId, Subject, Ti
 use regex_lite::Regex;
 
 use crate::options::ports;
+use crate::pattern;
 use crate::render::{health_name, source};
 
 /// The keys of [`ContainerFilters`].
@@ -123,9 +124,10 @@ impl ContainerFilters {
                 }
                 "before" => filters.until.push(created_at(value)?),
                 "since" => filters.since.push(created_at(value)?),
-                "name" => filters
-                    .names
-                    .push(Regex::new(value).map_err(|_| invalid("a regular expression"))?),
+                "name" => {
+                    let compiled = pattern::compile(value, values[key].len()).map_err(|_| invalid(pattern::EXPECTED))?;
+                    filters.names.push(compiled.ok_or_else(|| invalid("a regular expression"))?);
+                }
                 "status" if !STATUSES.contains(&value) => return Err(invalid(&STATUSES.join(", "))),
                 "health" if !matches!(value, "none" | "starting" | "healthy" | "unhealthy") => {
                     return Err(invalid("none, starting, healthy or unhealthy"));

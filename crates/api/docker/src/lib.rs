@@ -17,6 +17,7 @@ pub mod images;
 mod json;
 mod networks;
 pub mod options;
+mod pattern;
 mod query;
 mod registry_auth;
 pub mod render;

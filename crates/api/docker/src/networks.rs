@@ -225,6 +225,8 @@ async fn list(request: Request) -> Result<Response> {
     {
         return Err(Error::invalid(format!("invalid filter 'type={kind}'")));
     }
+    let has_id = filters.patterns("id")?;
+    let has_name = filters.patterns("name")?;
     let mut networks = all(&request).await?;
     networks.retain(|network| {
         dangling.is_none_or(|dangling| dangling == is_dangling(network))
@@ -233,8 +235,8 @@ async fn list(request: Request) -> Result<Response> {
             && filters.allows("type", |kind| {
                 (kind == "builtin") == (network.kind() == Kind::Predefined)
             })
-            && filters.allows_pattern("id", &network_id(&network.name))
-            && filters.allows_pattern("name", &network.name)
+            && has_id(&network_id(&network.name))
+            && has_name(&network.name)
             && filters.allows_labels(&network.labels)
     });
     Ok(response::json(

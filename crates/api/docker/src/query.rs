@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::Deserialize;
 
 use crate::error::{Error, Result};
+use crate::pattern;
 
 /// The parameters of a request. Unknown ones are ignored, as some clients repeat the body here.
 #[derive(Default)]
@@ -96,10 +97,17 @@ impl Filters {
         values.is_empty() || values.iter().any(|value| is_match(value))
     }
 
-    /// Returns whether a filter is absent, or `text` equals or contains a match of one of its regular expressions.
-    pub(crate) fn allows_pattern(&self, name: &str, text: &str) -> bool {
-        self.allows(name, |pattern| {
-            pattern == text || regex_lite::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text))
+    /// Returns a test of whether a filter is absent, or a text equals or contains a match of one of its regular expressions. Expressions
+    /// that are too complex are a 400.
+    pub(crate) fn patterns(&self, name: &str) -> Result<impl Fn(&str) -> bool + use<>> {
+        let values = self.get(name).to_vec();
+        let mut compiled = Vec::new();
+        for value in &values {
+            let invalid = |_| Error::invalid(format!("invalid filter '{name}': expected {}", pattern::EXPECTED));
+            compiled.extend(pattern::compile(value, values.len()).map_err(invalid)?);
+        }
+        Ok(move |text: &str| {
+            values.is_empty() || values.iter().any(|value| value == text) || compiled.iter().any(|pattern| pattern.is_match(text))
         })
     }
 

@@ -91,11 +91,12 @@ fn is_dangling(volume: &Volume) -> bool {
 async fn list(request: Request) -> Result<Response> {
     let filters = request.query.filters(&["dangling", "driver", "label", "name"])?;
     let dangling = filters.flag("dangling")?;
+    let has_name = filters.patterns("name")?;
     let mut volumes = all(&request, false).await?;
     volumes.retain(|volume| {
         dangling.is_none_or(|dangling| dangling == is_dangling(volume))
             && filters.allows("driver", |driver| driver == DRIVER)
-            && filters.allows_pattern("name", &volume.name)
+            && has_name(&volume.name)
             && filters.allows_labels(&volume.labels)
     });
     let volumes: Value = volumes.iter().map(render).collect();

@@ -81,15 +81,14 @@ impl DockerSockets {
             .as_ref()
             .ok_or_else(|| io::Error::other("no server address is known"))?;
         let mut by_replica = self.lock();
-        let served = by_replica.entry(item.id).or_insert_with(|| {
+        let create = || {
             let account = Account::new(item.id, servers);
-            Served {
-                backend: Backend::new(Scope::Namespace(item.namespace.clone()), move |request| {
-                    account.call(request)
-                }),
-                tasks: BTreeMap::new(),
-            }
-        });
+            let backend = Backend::new(Scope::Namespace(item.namespace.clone()), move |request| account.call(request));
+            backend.beside(by_replica.values().map(|served| &served.backend))
+        };
+        let backend = by_replica.get(&item.id).map_or_else(create, |served| served.backend.clone());
+        let tasks = BTreeMap::new();
+        let served = by_replica.entry(item.id).or_insert(Served { backend, tasks });
         let mut task = JoinSet::new();
         task.spawn_boxed(gantry_docker::serve(listener, served.backend.clone(), CONNECTIONS_MAX));
         served.tasks.insert(container, task);

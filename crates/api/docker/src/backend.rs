@@ -15,6 +15,7 @@ use gantry_proto::api::engine_client::EngineClient;
 use gantry_rpc::REPLY_BYTES_MAX;
 use tokio::sync::Mutex;
 
+use crate::budget::Budget;
 use crate::workloads::Recent;
 
 /// What a client sees as its containers.
@@ -37,6 +38,8 @@ pub struct Backend {
     pub(crate) spool_dir: Option<Arc<Path>>,
     /// Unused in the scope of a node.
     pub(crate) recent: Arc<Mutex<Recent>>,
+    /// Unused in the scope of a node.
+    pub(crate) budget: Arc<Budget>,
 }
 
 /// The transport of gRPC clients, in this process or to a server.
@@ -53,7 +56,17 @@ impl Backend {
             caller: Arc::default(),
             spool_dir: None,
             recent: Arc::default(),
+            budget: Arc::default(),
         }
+    }
+
+    /// Makes it share its memory and time with the first of `others` that has the same scope.
+    #[must_use]
+    pub fn beside<'a>(mut self, mut others: impl Iterator<Item = &'a Self>) -> Self {
+        if let Some(other) = others.find(|other| other.scope == self.scope) {
+            self.budget = other.budget.clone();
+        }
+        self
     }
 
     /// Allows builds. `caller` identifies the caller and the node, because a build spans several connections.

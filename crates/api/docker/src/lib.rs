@@ -6,6 +6,7 @@
 //! **Invariant:** a query string is never logged, because some clients repeat a container's environment in it.
 
 mod backend;
+mod budget;
 mod build;
 mod containers;
 pub mod detach_keys;

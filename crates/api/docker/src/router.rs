@@ -36,7 +36,12 @@ pub fn handle(backend: Backend, request: axum::extract::Request) -> BoxFuture<'s
         let (version, path) = split_version(request.uri().path())?;
         let (endpoint, name) = find(&backend.scope, request.method().as_str(), path)?;
         let name = percent_decode_str(name).decode_utf8_lossy().into_owned();
-        (endpoint.handler)(Request::new(backend, name, version, request)).await
+        let budget = (backend.scope != Scope::Node).then(|| backend.budget.clone());
+        let response = (endpoint.handler)(Request::new(backend, name, version, request)).await?;
+        match budget {
+            Some(budget) => budget.count(response).await,
+            None => Ok(response),
+        }
     };
     handling.map(finish).boxed()
 }

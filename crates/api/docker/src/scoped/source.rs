@@ -70,7 +70,7 @@ pub(crate) async fn find(backend: &Backend, name: &str) -> Result<(Container, St
         found => found,
     };
     let member = match found {
-        Err(error) if error.status.is_server_error() => {
+        Err(error) if error.status.is_server_error() || error.status == StatusCode::TOO_MANY_REQUESTS => {
             let last = backend.recent.lock().await.workloads.clone();
             last.and_then(|last| select(backend, &last, name).ok()).ok_or(error)?
         }
@@ -91,8 +91,17 @@ fn select(backend: &Backend, workloads: &Workloads, name: &str) -> Result<Member
     }
 }
 
-/// Returns the workloads. A socket makes one such call at a time, which also serves the requests that wait for it.
+/// Returns the workloads. All but recent ones are for a list, and so wait for their turn.
 pub(super) async fn fetch(backend: &Backend, need: Need) -> Result<Arc<Workloads>> {
+    let workloads = load(backend, need).await?;
+    if need != Need::Recent {
+        backend.budget.pace(workloads.size()).await;
+    }
+    Ok(workloads)
+}
+
+/// A socket makes one call at a time, which also serves the requests that wait for it.
+async fn load(backend: &Backend, need: Need) -> Result<Arc<Workloads>> {
     let oldest_us = System
         .monotonic_us()
         .saturating_sub(if need == Need::Current { 0 } else { REUSE_US });
@@ -110,7 +119,7 @@ pub(super) async fn fetch(backend: &Backend, need: Need) -> Result<Arc<Workloads
         },
     )
     .await?;
-    let workloads = next(&mut stream).await?;
+    let workloads = next(backend, &mut stream).await?;
     recent.workloads = Some(workloads.clone());
     recent.requested_at_us = Some(requested_at_us);
     recent.is_held = need == Need::Held;
@@ -182,7 +191,7 @@ impl Follower {
         let mut backoff = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
         loop {
             if let Some(stream) = &mut self.stream
-                && let Ok(workloads) = next(stream).await
+                && let Ok(workloads) = next(&self.backend, stream).await
             {
                 return workloads;
             }
@@ -200,10 +209,10 @@ async fn open(backend: &Backend, mode: Mode) -> Result<Streaming<api::Workloads>
     Ok(response.map_err(|status| of_cluster(&status))?.into_inner())
 }
 
-async fn next(stream: &mut Streaming<api::Workloads>) -> Result<Arc<Workloads>> {
+async fn next(backend: &Backend, stream: &mut Streaming<api::Workloads>) -> Result<Arc<Workloads>> {
     let message = stream.message().await.map_err(|status| of_cluster(&status))?;
     let ended = || Error::new(StatusCode::SERVICE_UNAVAILABLE, "the server has closed the stream");
-    Ok(Arc::new(Workloads::decode(message.ok_or_else(ended)?)?))
+    Ok(Arc::new(Workloads::decode(message.ok_or_else(ended)?, &backend.budget)?))
 }
 
 fn of_cluster(status: &Status) -> Error {

@@ -74,13 +74,13 @@ pub(super) async fn list_tasks(request: Request) -> Result<Response> {
     // This is how Traefik polls for the backends of each service.
     let is_proxy = !filters.get("service").is_empty() && filters.get("desired-state") == ["running"];
     let workloads = fetch(&request.backend, if is_proxy { Need::Held } else { Need::Current }).await?;
-    let selected = workloads
-        .replicas
-        .iter()
-        .filter(|replica| is_selected(&workloads, replica, &filters));
-    let items: Vec<Value> = selected
-        .filter_map(|replica| render_task(&workloads, replica))
-        .collect();
+    let mut selected: Vec<&Replica> = workloads.replicas.iter().collect();
+    selected.retain(|replica| is_selected(&workloads, replica, &filters));
+    // The size of the workloads omits the tasks that have no node.
+    let size = workloads.size_of(selected.iter().copied());
+    let _reservation = request.backend.budget.reserve(size)?;
+    request.backend.budget.pace(size).await;
+    let items: Vec<Value> = selected.into_iter().filter_map(|replica| render_task(&workloads, replica)).collect();
     Ok(response::json(&items))
 }
 

@@ -14,9 +14,17 @@ use gantry_model::spec::ServiceSpec;
 use gantry_model::{Name, ReplicaId, ServiceId};
 use gantry_proto::{Convert, api};
 use hyper::StatusCode;
+use prost::Message;
 use tokio::task::JoinSet;
 
+use crate::budget::{Budget, Reservation};
 use crate::error::{Error, Result};
+
+/// Messages take about this multiple of their encoded size.
+const DECODED_FACTOR: usize = 3;
+
+/// What a container or task takes apart from its spec.
+const ITEM_BYTES: usize = 2 << 10;
 
 /// One message of `Cluster.WatchWorkloads`.
 #[derive(Default)]
@@ -24,6 +32,9 @@ pub(crate) struct Workloads {
     pub(crate) services: BTreeMap<ServiceId, Service>,
     pub(crate) replicas: Vec<Replica>,
     specs: BTreeMap<(ServiceId, u32), Arc<ServiceSpec>>,
+    /// The size of what one replica of a revision is rendered as.
+    sizes: BTreeMap<(ServiceId, u32), usize>,
+    reservation: Option<Reservation>,
     /// The long-running containers of the replicas that have a node, by their id.
     pub(crate) members: BTreeMap<ReplicaId, Member>,
 }
@@ -54,14 +65,19 @@ pub(crate) struct Recent {
 }
 
 impl Workloads {
-    pub(crate) fn decode(message: api::Workloads) -> Result<Self> {
+    /// Fails if the budget has no room for them. Each container has a copy of its spec.
+    pub(crate) fn decode(message: api::Workloads, budget: &Budget) -> Result<Self> {
+        let mut reservation = budget.reserve(DECODED_FACTOR * message.encoded_len())?;
         let mut workloads = Self::default();
         for service in message.services {
             let service = Service::from_proto(service)?;
             workloads.services.insert(service.id, service);
         }
         for revision in message.revisions {
+            let encoded = revision.encoded_len();
             let revision = RevisionRecord::from_proto(revision)?;
+            let size = encoded + ITEM_BYTES * revision.spec.template.long_running().count();
+            workloads.sizes.insert((revision.service, revision.number), size);
             workloads
                 .specs
                 .insert((revision.service, revision.number), revision.spec);
@@ -69,8 +85,21 @@ impl Workloads {
         for replica in message.replicas {
             workloads.replicas.push(Replica::from_proto(replica)?);
         }
+        let placed = workloads.replicas.iter().filter(|replica| replica.node.is_some());
+        reservation.merge(budget.reserve(workloads.size_of(placed))?);
+        workloads.reservation = Some(reservation);
         workloads.members = containers::members(&workloads, &message.node_names, &message.images);
         Ok(workloads)
+    }
+
+    /// Returns about how many bytes they take.
+    pub(crate) fn size(&self) -> usize {
+        self.reservation.as_ref().map_or(0, Reservation::num_permits)
+    }
+
+    /// Returns about how many bytes these replicas take as containers or tasks.
+    pub(crate) fn size_of<'a>(&self, replicas: impl Iterator<Item = &'a Replica>) -> usize {
+        replicas.filter_map(|replica| self.sizes.get(&(replica.service, replica.revision))).sum()
     }
 
     /// Returns the service of a replica, and the spec of its revision.

@@ -11,6 +11,7 @@ use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_proto::{Convert, api};
 
 use super::Workloads;
+use crate::budget::Budget;
 
 pub(crate) fn name(text: &str) -> Name {
     Name::new(text).unwrap()
@@ -80,5 +81,5 @@ pub(crate) fn message(replicas: &[Replica]) -> api::Workloads {
 }
 
 pub(crate) fn workloads(replicas: &[Replica]) -> Workloads {
-    Workloads::decode(message(replicas)).unwrap()
+    Workloads::decode(message(replicas), &Budget::default()).unwrap()
 }

@@ -83,10 +83,14 @@ impl DockerSockets {
         let mut by_replica = self.lock();
         let create = || {
             let account = Account::new(item.id, servers);
-            let backend = Backend::new(Scope::Namespace(item.namespace.clone()), move |request| account.call(request));
+            let backend = Backend::new(Scope::Namespace(item.namespace.clone()), move |request| {
+                account.call(request)
+            });
             backend.beside(by_replica.values().map(|served| &served.backend))
         };
-        let backend = by_replica.get(&item.id).map_or_else(create, |served| served.backend.clone());
+        let backend = by_replica
+            .get(&item.id)
+            .map_or_else(create, |served| served.backend.clone());
         let tasks = BTreeMap::new();
         let served = by_replica.entry(item.id).or_insert(Served { backend, tasks });
         let mut task = JoinSet::new();

@@ -50,11 +50,15 @@ impl Budget {
         let refused = |message: String| Error::new(StatusCode::TOO_MANY_REQUESTS, message);
         let Some(permits) = u32::try_from(bytes).ok().filter(|_| bytes <= ITEM_BYTES_MAX) else {
             let limit = ITEM_BYTES_MAX >> 20;
-            return Err(refused(format!("the list exceeds {limit} MiB: select fewer replicas, or give them smaller labels")));
+            return Err(refused(format!(
+                "the list exceeds {limit} MiB: select fewer replicas, or give them smaller labels"
+            )));
         };
         let limit = TOTAL_BYTES >> 20;
         self.memory.clone().try_acquire_many_owned(permits).map_err(|_| {
-            refused(format!("the Docker sockets of this namespace use {limit} MiB on this node: read or close earlier responses"))
+            refused(format!(
+                "the Docker sockets of this namespace use {limit} MiB on this node: read or close earlier responses"
+            ))
         })
     }
 
@@ -99,7 +103,9 @@ mod tests {
         let sizes = [ITEM_BYTES_MAX, ITEM_BYTES_MAX, ITEM_BYTES_MAX, ITEM_BYTES_MAX - 5];
         let _lists = sizes.map(|bytes| budget.reserve(bytes).unwrap());
         let respond = || budget.count(Response::new(Body::from("body")));
-        let unsent = to_bytes(respond().await.unwrap().into_body(), usize::MAX).await.unwrap();
+        let unsent = to_bytes(respond().await.unwrap().into_body(), usize::MAX)
+            .await
+            .unwrap();
         assert_eq!(respond().await.unwrap_err().status, 429);
         drop(unsent);
         assert!(respond().await.is_ok());

@@ -125,8 +125,11 @@ impl ContainerFilters {
                 "before" => filters.until.push(created_at(value)?),
                 "since" => filters.since.push(created_at(value)?),
                 "name" => {
-                    let compiled = pattern::compile(value, values[key].len()).map_err(|_| invalid(pattern::EXPECTED))?;
-                    filters.names.push(compiled.ok_or_else(|| invalid("a regular expression"))?);
+                    let compiled =
+                        pattern::compile(value, values[key].len()).map_err(|_| invalid(pattern::EXPECTED))?;
+                    filters
+                        .names
+                        .push(compiled.ok_or_else(|| invalid("a regular expression"))?);
                 }
                 "status" if !STATUSES.contains(&value) => return Err(invalid(&STATUSES.join(", "))),
                 "health" if !matches!(value, "none" | "starting" | "healthy" | "unhealthy") => {

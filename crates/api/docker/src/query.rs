@@ -107,7 +107,9 @@ impl Filters {
             compiled.extend(pattern::compile(value, values.len()).map_err(invalid)?);
         }
         Ok(move |text: &str| {
-            values.is_empty() || values.iter().any(|value| value == text) || compiled.iter().any(|pattern| pattern.is_match(text))
+            values.is_empty()
+                || values.iter().any(|value| value == text)
+                || compiled.iter().any(|pattern| pattern.is_match(text))
         })
     }
 

@@ -92,13 +92,14 @@ fn split_version(path: &str) -> Result<(u32, &str)> {
 fn find<'a>(scope: &Scope, method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a str)> {
     let path = path.strip_suffix('/').unwrap_or(path);
     let endpoints = TABLE.iter().copied().flatten();
+    let is_swarm = SWARM_OBJECTS.contains(&path.split('/').nth(1).unwrap_or_default());
     let matching = endpoints.filter_map(|endpoint| Some((endpoint, endpoint.parameter(method, path)?)));
+    // The names of Swarm's objects have no slash, so the rest is another endpoint, such as a service's logs.
+    let matching = matching.filter(|(_, name)| !is_swarm || !name.contains('/'));
     let found = matching.min_by_key(|(endpoint, name)| (name.len(), !endpoint.is_in(scope)));
     match found {
         Some((endpoint, name)) if endpoint.is_in(scope) => Ok((endpoint, name)),
-        None if !SWARM_OBJECTS.contains(&path.split('/').nth(1).unwrap_or_default()) => {
-            Err(Error::new(StatusCode::NOT_FOUND, "page not found"))
-        }
+        None if !is_swarm => Err(Error::new(StatusCode::NOT_FOUND, "page not found")),
         Some(_) | None => Err(unavailable(scope, method, path)),
     }
 }
@@ -107,9 +108,10 @@ fn find<'a>(scope: &Scope, method: &str, path: &'a str) -> Result<(&'static Endp
 fn unavailable(scope: &Scope, method: &str, path: &str) -> Error {
     const REMEDY: &str = "Use `gantry stack` and `gantry service` for the services of Gantry's cluster";
     match (scope, path) {
+        // `docker inspect` tries each kind of object, and passes over an error with these words.
         (Scope::Namespace(namespace), _) => {
             let message = format!(
-                "{method} {path} is not available: this socket only shows the replicas of namespace {namespace}"
+                "{method} {path} is not supported: this socket only shows the replicas of namespace {namespace}"
             );
             Error::new(StatusCode::FORBIDDEN, message)
         }

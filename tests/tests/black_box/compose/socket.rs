@@ -97,6 +97,7 @@ fn a_service_reads_its_namespace_through_the_docker_socket_and_an_admin_can_gran
         ("POST /containers/shop-web-1/stop", 403),
         ("POST /containers/create", 403),
         ("GET /images/json", 403),
+        ("GET /services/shop_web/logs", 403),
     ] {
         assert_eq!(request(cluster, line).0, status, "{line}");
     }

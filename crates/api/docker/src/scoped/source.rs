@@ -212,7 +212,10 @@ async fn open(backend: &Backend, mode: Mode) -> Result<Streaming<api::Workloads>
 async fn next(backend: &Backend, stream: &mut Streaming<api::Workloads>) -> Result<Arc<Workloads>> {
     let message = stream.message().await.map_err(|status| of_cluster(&status))?;
     let ended = || Error::new(StatusCode::SERVICE_UNAVAILABLE, "the server has closed the stream");
-    Ok(Arc::new(Workloads::decode(message.ok_or_else(ended)?, &backend.budget)?))
+    Ok(Arc::new(Workloads::decode(
+        message.ok_or_else(ended)?,
+        &backend.budget,
+    )?))
 }
 
 fn of_cluster(status: &Status) -> Error {

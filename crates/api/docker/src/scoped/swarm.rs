@@ -80,7 +80,10 @@ pub(super) async fn list_tasks(request: Request) -> Result<Response> {
     let size = workloads.size_of(selected.iter().copied());
     let _reservation = request.backend.budget.reserve(size)?;
     request.backend.budget.pace(size).await;
-    let items: Vec<Value> = selected.into_iter().filter_map(|replica| render_task(&workloads, replica)).collect();
+    let items: Vec<Value> = selected
+        .into_iter()
+        .filter_map(|replica| render_task(&workloads, replica))
+        .collect();
     Ok(response::json(&items))
 }
 

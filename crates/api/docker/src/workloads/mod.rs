@@ -99,7 +99,9 @@ impl Workloads {
 
     /// Returns about how many bytes these replicas take as containers or tasks.
     pub(crate) fn size_of<'a>(&self, replicas: impl Iterator<Item = &'a Replica>) -> usize {
-        replicas.filter_map(|replica| self.sizes.get(&(replica.service, replica.revision))).sum()
+        replicas
+            .filter_map(|replica| self.sizes.get(&(replica.service, replica.revision)))
+            .sum()
     }
 
     /// Returns the service of a replica, and the spec of its revision.

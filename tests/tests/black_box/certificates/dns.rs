@@ -16,12 +16,12 @@ const KEY: &str = "c2VjcmV0IG9mIHRoZSB0ZXN0J3MgVFNJRyBrZXkgISE=";
 const KNOT: &str = "
 server:
   listen: 10.77.0.1@53
-  rundir: /run
+  rundir: /srv
   udp-workers: 1
   tcp-workers: 1
   background-workers: 1
 database:
-  storage: /run
+  storage: /srv
 key:
   - id: acme
     algorithm: hmac-sha256
@@ -105,7 +105,7 @@ fn start_knot_and_pebble(cluster: &Cluster) -> Pebble {
     let _ = cluster
         .lab
         .spawn("h1", "knot.log", &["/usr/sbin/knotd", "--config", &config]);
-    // With systemd-resolved, the file is a link into /run, which each host has for itself.
+    // With systemd-resolved, the file is a link into /run. The mount is visible only to this host.
     let script = r#"file=$(readlink -m /etc/resolv.conf); [ -e "$file" ] || install -D /dev/null "$file"; mount --bind "$0" "$file""#;
     let resolv_conf = cluster.manifest("resolv.conf", "nameserver 10.77.0.1\n");
     let _ = cluster.lab.exec("h1", &["sh", "-c", script, &resolv_conf]).ok();
@@ -124,7 +124,7 @@ fn until_no_challenge(cluster: &Cluster) {
         let command = [
             "/usr/sbin/knotc",
             "--socket",
-            "/run/knot.sock",
+            "/srv/knot.sock",
             "zone-read",
             "shop.test",
         ];
@@ -172,7 +172,7 @@ fn a_webhook_serves_an_ingress_and_a_gateway_and_a_new_leader_cleans_up() {
     let webhook = cluster.manifest("webhook.py", include_str!("webhook.py"));
     let _ = cluster
         .lab
-        .spawn("h1", "webhook.log", &["python3", &webhook, "/run/knot.sock"]);
+        .spawn("h1", "webhook.log", &["python3", &webhook, "/srv/knot.sock"]);
     let until_calls = |expected: &[&str]| {
         until("the webhook has received the calls", || {
             let log = std::fs::read_to_string(cluster.lab.dir("h1").join("webhook.log")).unwrap_or_default();

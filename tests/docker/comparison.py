@@ -89,6 +89,10 @@ class Server:
 
     def remember(self, name, identifier):
         identifier = identifier.removeprefix("sha256:")
+        # A renamed container lives on beside the next one of its first name, and both can be keys of one map.
+        earlier = self.ids.get(name, identifier)
+        if earlier != identifier and re.search(r"-c\d+$", name):
+            self.names[earlier] = f"<earlier ID of {name}>"
         self.ids[name] = identifier
         self.names[identifier] = f"<ID of {name}>"
         self.names.setdefault(identifier[:12], f"<short ID of {name}>")

@@ -97,7 +97,10 @@ pub(crate) const SERVICE: &[Key] = &[
     ),
     ("isolation", Supported),
     ("runtime", Supported),
-    ("use_api_socket", Ignored("there is no Docker Engine API socket")),
+    (
+        "use_api_socket",
+        Ignored("mount /var/run/docker.sock instead; that socket is read-only"),
+    ),
     // Resources
     ("cpus", Supported),
     (

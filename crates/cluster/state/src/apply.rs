@@ -216,7 +216,12 @@ impl State {
             Op::Delete(Key::Replica(id)) if self.replica(*id).is_some_and(has_finalizers) => {
                 self.edit_replica(*id, at, changes, |edited| terminate(edited, at));
             }
-            Op::Delete(key) => self.delete(key, changes),
+            Op::Delete(key) => {
+                if let Key::Resource(resource) = key {
+                    self.record_namespace_removal(resource, at);
+                }
+                self.delete(key, changes);
+            }
             Op::Assign {
                 replica,
                 node,

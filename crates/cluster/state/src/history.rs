@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use gantry_model::Timestamp;
-use gantry_model::event::Event;
+use gantry_model::event::{Event, EventKind};
 use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
-use imbl::Vector;
+use gantry_model::{ObjectKind, Timestamp};
+use imbl::{OrdMap, Vector};
 
 use crate::{NewEvent, Object};
 
@@ -21,6 +21,8 @@ pub(crate) struct History {
     entries: Vector<(Timestamp, Entry)>,
     /// Total number of events recorded, which is also the last sequence number.
     recorded: u64,
+    /// The sequence number of the last removal of each namespace. It may be that of an event that has been dropped.
+    removals: OrdMap<String, u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -42,10 +44,14 @@ impl History {
             new.related = event.related;
             (event.at, Entry::Event(Arc::new(new)))
         };
-        Self {
-            entries: events.into_iter().map(to_entry).collect(),
-            recorded,
+        let mut history = Self {
+            recorded: recorded.saturating_sub(events.len() as u64),
+            ..Self::default()
+        };
+        for (at, entry) in events.into_iter().map(to_entry) {
+            history.record(at, entry);
         }
+        history
     }
 
     pub(crate) const fn recorded(&self) -> u64 {
@@ -53,11 +59,26 @@ impl History {
     }
 
     pub(crate) fn record(&mut self, at: Timestamp, entry: Entry) {
+        if let Entry::Event(event) = &entry
+            && event.kind == EventKind::Removed
+            && event.object.kind == ObjectKind::Namespace
+        {
+            let first = self.first();
+            let removals = std::mem::take(&mut self.removals).into_iter();
+            self.removals = removals.filter(|(_, sequence)| *sequence >= first).collect();
+            self.removals.insert(event.object.name.to_string(), self.recorded + 1);
+        }
         self.recorded += 1;
         self.entries.push_back((at, entry));
         while self.entries.len() > EVENTS_KEPT {
             self.entries.pop_front();
         }
+    }
+
+    /// Returns when a namespace was last removed, for as long as that event is kept. All earlier events are dropped before it.
+    pub(crate) fn namespace_removed_at(&self, name: &str) -> Option<Timestamp> {
+        let index = self.removals.get(name)?.checked_sub(self.first())?;
+        self.entries.get(usize::try_from(index).ok()?).map(|(at, _)| *at)
     }
 
     /// Sets the actor of the events after sequence number `after`, except for replica transitions.
@@ -131,5 +152,32 @@ fn message(replica: &Replica, node: Option<&Object>) -> String {
         (Some(_), Some(Object::Node(node))) => format!("placed on {}", node.name),
         (Some(id), _) => format!("placed on {id}"),
         (None, _) => observed.message.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::ObjectRef;
+
+    use super::*;
+
+    #[test]
+    fn the_removal_of_a_namespace_is_known_while_its_event_is_kept_also_after_a_restore() {
+        let entry = |kind, name| {
+            let event = NewEvent::new(ObjectRef::new(kind, name), EventKind::Removed, "");
+            Entry::Event(Arc::new(event))
+        };
+        let mut history = History::default();
+        history.record(Timestamp(1), entry(ObjectKind::Namespace, "bank"));
+        history.record(Timestamp(2), entry(ObjectKind::Namespace, "shop"));
+        for _ in 1..EVENTS_KEPT {
+            history.record(Timestamp(3), entry(ObjectKind::Node, "bank"));
+        }
+        let restored = History::from_events(history.events().collect(), history.recorded());
+        for history in [history, restored] {
+            assert_eq!(history.recorded(), EVENTS_KEPT as u64 + 1);
+            assert_eq!(history.namespace_removed_at("shop"), Some(Timestamp(2)));
+            assert_eq!(history.namespace_removed_at("bank"), None);
+        }
     }
 }

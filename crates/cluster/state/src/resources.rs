@@ -1,12 +1,13 @@
 //! Read accessors for resources.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::resource::{
     AccessTokenSpec, ClusterNetwork, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec,
 };
-use gantry_model::{DataId, Name, ServiceId, Timestamp, TokenId};
+use gantry_model::{DataId, Name, ObjectKind, ObjectRef, ServiceId, Timestamp, TokenId};
 
-use crate::{Claimant, Key, State, Stored};
+use crate::{Claimant, Key, NewEvent, State, Stored};
 
 impl State {
     /// The namespaces that always exist.
@@ -127,6 +128,15 @@ impl State {
         Some(spec)
     }
 
+    /// Records the end of a namespace that was deleted with its contents. A successor may have no resource that shows its age.
+    pub(crate) fn record_namespace_removal(&mut self, key: &ResourceKey, at: Timestamp) {
+        let is_deleted = |stored: &Resource| stored.metadata.deleted_at.is_some();
+        if key.kind == Kind::Namespace && self.resource(key).is_some_and(is_deleted) {
+            let object = ObjectRef::new(ObjectKind::Namespace, key.name.as_str());
+            self.record(NewEvent::new(object, EventKind::Removed, ""), at);
+        }
+    }
+
     /// Returns whether a time precedes a namespace, so that its events may be those of a deleted one with the same name.
     ///
     /// A namespace can exist before its resource is stored, so it is at least as old as its oldest service.
@@ -134,6 +144,9 @@ impl State {
     pub fn predates_namespace(&self, name: &str, at: Timestamp) -> bool {
         if name.is_empty() || Self::BUILT_IN_NAMESPACES.contains(&name) {
             return false;
+        }
+        if self.history.namespace_removed_at(name).is_some_and(|end| at <= end) {
+            return true;
         }
         let Some(stored) = self.resource(&ResourceKey::new(Kind::Namespace, "", name)) else {
             return false;

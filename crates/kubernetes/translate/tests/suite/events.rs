@@ -313,6 +313,9 @@ fn a_recreated_namespace_has_no_events_of_its_predecessor() {
     cluster.delete("Namespace/shop");
     cluster.wait(5);
     assert_eq!(cluster.find("Namespace/shop"), None);
+    // A Compose project creates a namespace without a resource, so the removal alone must hide the events.
+    assert!(!has_events(&cluster));
+    cluster.wait(1);
 
     cluster.apply("Namespace/shop", "{}");
     assert!(!has_events(&cluster));

@@ -302,8 +302,7 @@ fn truncate_text(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_string();
     }
-    let end = (0..=bytes_max).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
-    format!("{}…", &text[..end])
+    format!("{}…", &text[..text.floor_char_boundary(bytes_max)])
 }
 
 /// Converts a status into an error; `object` names the callee, such as `server 10.0.0.1:7600`.

@@ -2,16 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::resource::LabelSelector;
+use gantry_model::resource::{LABEL_NAMESPACE_NAME, LabelSelector};
 use gantry_model::spec::{ConstraintKey, LabelAffinity, ServiceAffinityRule, ServiceSpec};
 use gantry_model::{Name, ReplicaId, ServiceId};
 
 use crate::NodeIx;
 use crate::allocation::Count;
 use crate::cache::SchedulerCache;
-
-/// The label that every namespace has, with its name.
-const LABEL_NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 
 /// The number of selected replicas, by service and node. No entry is 0.
 pub(crate) type Selected = BTreeMap<(ServiceId, NodeIx), u32>;

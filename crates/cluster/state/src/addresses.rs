@@ -1,4 +1,4 @@
-//! The addresses of gateways, and the owners and holders of floating addresses.
+//! The addresses of gateways, and the owners of floating addresses.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -51,12 +51,5 @@ impl State {
             .into_iter()
             .flat_map(|cluster| &cluster.config.floating_pool);
         pool.filter_map(move |address| Some((*address, self.claimants_of_vip((*address).into()).next()?)))
-    }
-
-    /// The ready node that reports that it answers for a floating address.
-    #[must_use]
-    pub fn floating_holder(&self, address: Ipv4Addr) -> Option<&Node> {
-        self.nodes()
-            .find(|node| node.status == NodeStatus::Ready && node.facts.floating_addresses.contains(&address))
     }
 }

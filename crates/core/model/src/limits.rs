@@ -126,6 +126,5 @@ const _: () =
 /// Returns the longest prefix of `text` that has at most `bytes_max` bytes and ends at a character boundary.
 #[must_use]
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
-    let end = (0..=bytes_max.min(text.len())).rfind(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or(0)]
+    &text[..text.floor_char_boundary(bytes_max)]
 }

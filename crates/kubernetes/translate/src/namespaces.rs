@@ -15,7 +15,8 @@ use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::{self, DeleteScope, leftovers, policy};
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::resource::{
-    ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, ObjectMeta, PodSecurityLevel, Resource, ResourceKey, Spec,
+    ANNOTATION_PRIVILEGED_FOR, Kind, LABEL_NAMESPACE_NAME, NamespaceSpec, ObjectMeta, PodSecurityLevel, Resource,
+    ResourceKey, Spec,
 };
 use gantry_model::{NAME_LENGTH_MAX, Name, Timestamp, Uid};
 use gantry_state::{Change, Key, Object as Record, State, Table};
@@ -40,8 +41,6 @@ pub(crate) const CONTENTS: [Kind; 8] = [
 
 /// Keeps a deleted namespace until it is empty. Clients see it in `spec.finalizers`.
 pub(crate) const FINALIZER: &str = "kubernetes";
-
-const LABEL_NAME: &str = "kubernetes.io/metadata.name";
 const LABEL_ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
 /// What the existence of a namespace and of the objects that it is provided with depends on.
@@ -253,7 +252,7 @@ pub fn labels(state: &State, name: &str) -> BTreeMap<String, String> {
     let mut labels = stored
         .map(|namespace| namespace.metadata.labels.clone())
         .unwrap_or_default();
-    labels.insert(LABEL_NAME.to_string(), name.to_string());
+    labels.insert(LABEL_NAMESPACE_NAME.to_string(), name.to_string());
     labels.remove(LABEL_ENFORCE);
     if let Some(Spec::Namespace(NamespaceSpec {
         pod_security: Some(level),

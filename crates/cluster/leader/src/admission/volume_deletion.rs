@@ -8,7 +8,7 @@ use gantry_model::object::{Service, VolumeRecord};
 use gantry_model::resource::{Resource, ResourceKey};
 use gantry_model::spec::{LocalKind, anonymous_service_prefix, is_anonymous_volume};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId, QualifiedName, ServiceId, Timestamp};
-use gantry_state::{Key, Object, Op, State, Transaction};
+use gantry_state::{Key, Object, Op, State, Transaction, VolumeClaim};
 
 use super::{DeleteScope, unchanged};
 use crate::volumes::deletion::{anonymous_owner, copy_key, matches_pattern, name_or_prefix, users};
@@ -167,28 +167,17 @@ impl Selection {
 
     /// Returns a record for a copy that no placement is bound to.
     fn new_record(&self, node: NodeId, name: String) -> VolumeRecord {
-        VolumeRecord {
+        let claim = VolumeClaim {
             key: copy_key(&name, node),
             kind: LocalKind::Named,
             name,
-            node,
-            user: QualifiedName {
-                namespace: self.namespace.clone(),
-                name: self.namespace.clone(),
-            },
             pinned: false,
-            used: true,
-            lost: None,
-            directory: None,
-            deleted_at: None,
-            backup: None,
-            lineages: BTreeMap::new(),
-            requested_size: None,
-            is_missing: false,
-            renamed_from: None,
-            created_at: None,
-            document: Default::default(),
-        }
+        };
+        let user = QualifiedName {
+            namespace: self.namespace.clone(),
+            name: self.namespace.clone(),
+        };
+        claim.into_record(node, user)
     }
 }
 

@@ -35,7 +35,8 @@ pub use generic::{FIELD_SETTINGS, GenericObject, GenericType};
 pub use limit_range::ResourceRange;
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{
-    ANNOTATION_PRIVILEGED_FOR, NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota, image_namespace,
+    ANNOTATION_PRIVILEGED_FOR, LABEL_NAMESPACE_NAME, NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota,
+    image_namespace,
 };
 pub use network::{ClusterNetwork, NetworkStatus};
 pub use network_policy::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule};

@@ -10,6 +10,9 @@ use crate::{ByteSize, MilliCpu};
 /// The start of the image references that belong to a namespace, as in `gantry.local/team/web:v1`.
 pub const NAMESPACE_IMAGE_PREFIX: &str = "gantry.local/";
 
+/// The label that every namespace has, with its name.
+pub const LABEL_NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+
 /// The annotation of a namespace that became privileged by itself, with the service that caused it. Such a namespace has no editors,
 /// and loses the level with its last service that has host access.
 pub const ANNOTATION_PRIVILEGED_FOR: &str = "gantry.io/privileged-for";

@@ -9,14 +9,12 @@ use gantry_model::cluster_network::{DNS_NAMESPACE, DNS_PORT, DNS_SERVICE, POD_NE
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Service;
 use gantry_model::resource::{
-    Kind, LabelSelector, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule, ResourceKey,
+    Kind, LABEL_NAMESPACE_NAME, LabelSelector, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule,
+    ResourceKey,
 };
 use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule, Protocol, ServiceSpec};
 use gantry_model::{Name, QualifiedName, ReplicaId, ServiceId};
 use gantry_state::State;
-
-/// The label that every namespace has.
-const LABEL_NAMESPACE: &str = "kubernetes.io/metadata.name";
 
 /// Some policies with the peers that they have in one state.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -338,7 +336,7 @@ fn namespace_labels(state: &State, namespace: &Name) -> BTreeMap<String, String>
     let mut labels = stored
         .map(|resource| resource.metadata.labels.clone())
         .unwrap_or_default();
-    labels.insert(LABEL_NAMESPACE.to_string(), namespace.to_string());
+    labels.insert(LABEL_NAMESPACE_NAME.to_string(), namespace.to_string());
     labels
 }
 

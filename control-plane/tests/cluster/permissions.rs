@@ -551,7 +551,8 @@ fn nodes(table: &mut Table) {
         WaitContainer RemoveContainer RenameContainer ConnectNetwork DisconnectNetwork UpdateContainer ListContainers \
         InspectContainer PruneContainers WatchEvents ListVolumes CreateVolume InspectVolume RemoveVolume UndeleteVolume PruneVolumes \
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
-        ListNetworks InspectNetwork CreateNetwork RemoveNetwork ImportImage ExportImage RemoveImage InspectRemoteImage CheckLogin \
+        ListNetworks InspectNetwork CreateNetwork RemoveNetwork PruneNetworks \
+        ImportImage ExportImage RemoveImage InspectRemoteImage CheckLogin \
         InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec \
         DescribeEngine";
     table.add_empty(methods, CLUSTER_ADMINS);

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::boxed_or_default::is_default;
 use crate::id_map::mix;
+use crate::net::MacAddress;
 use crate::phase::Health;
 pub use crate::spec::PullPolicy;
 use crate::spec::{ContainerSpec, HealthCheck, PortSpec, Resources, RestartCondition, RestartPolicy, VolumeDevice};
@@ -71,6 +72,9 @@ pub struct RunSpec {
     /// The initial width of the terminal; 0 for the default.
     #[serde(default, skip_serializing_if = "is_default")]
     pub terminal_columns: u16,
+    /// Whether the container is in the node's cgroup namespace if the node has cgroup v1, as it is by default in Docker.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shares_cgroup_v1_namespace: bool,
     /// The JSON document from which a Docker client created the container. The node stores it for clients that compare it with their
     /// own, and gives such a container the host name and the volume names that Docker would.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -102,6 +106,7 @@ impl RunSpec {
             stdin_once: false,
             terminal_rows: 0,
             terminal_columns: 0,
+            shares_cgroup_v1_namespace: false,
             docker_config: None,
         }
     }
@@ -185,7 +190,7 @@ impl NetworkMode {
 /// cluster network has this name.
 pub const BRIDGE: &str = "bridge";
 
-/// Returns the ID of a network in Docker's API: 64 hexadecimal digits that depend only on its name.
+/// Returns the ID that a network other than a local one has in Docker's API: 64 hexadecimal digits that depend only on its name.
 #[must_use]
 pub fn network_id(name: &str) -> String {
     let mut hasher = FnvHasher::default();
@@ -206,9 +211,21 @@ pub struct NetworkMembership {
     /// The container's aliases on the network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<Name>,
-    /// A static virtual IP in the network's subnet.
+    /// The requested address in the network's subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub static_address: Option<Ipv4Addr>,
+    /// The requested hardware address. All networks apart from [`BRIDGE`] share one interface.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac_address: Option<MacAddress>,
+    /// Further names under which the container reaches others on this network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<Link>,
+    /// Whether the name stood for a local network, and so never stands for one of the cluster. The node sets it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_local: bool,
+    /// The ID of that local network, once the container has been started on it. The node sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_id: Option<String>,
 }
 
 impl NetworkMembership {
@@ -219,7 +236,17 @@ impl NetworkMembership {
             network: network.into(),
             aliases: Vec::new(),
             static_address: None,
+            mac_address: None,
+            links: Vec::new(),
+            is_local: false,
+            local_id: None,
         }
+    }
+
+    /// Returns the network's ID in Docker's API.
+    #[must_use]
+    pub fn network_id(&self) -> String {
+        self.local_id.clone().unwrap_or_else(|| network_id(&self.network))
     }
 
     /// Returns whether this is the node-local bridge network.
@@ -297,6 +324,15 @@ pub struct Container {
     /// The image. Inspect sets all of it, and list its id and size.
     #[serde(default, skip_serializing_if = "is_default")]
     pub image: ImageDetails,
+    /// Its files on the node. Only set by inspect, for a standalone container.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub paths: ContainerPaths,
+    /// The IDs of its exec instances that have not exited. Only set by inspect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exec_instances: Vec<String>,
+    /// The links that lead to it on the network `bridge`, as `CONTAINER/ALIAS`. Only set by list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub link_names: Vec<String>,
     /// The container already was in the requested state. Only set in the reply to a start or stop.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unchanged: bool,
@@ -325,17 +361,42 @@ impl Container {
             volume_paths: BTreeMap::new(),
             interfaces: BTreeMap::new(),
             image: ImageDetails::default(),
+            paths: ContainerPaths::default(),
+            exec_instances: Vec::new(),
+            link_names: Vec::new(),
             unchanged: false,
         }
     }
+}
+
+/// The paths of a container's files on its node. Each is empty while the container has no such file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ContainerPaths {
+    /// Its `/etc/hostname`.
+    pub hostname: String,
+    /// Its `/etc/hosts`.
+    pub hosts: String,
+    /// Its `/etc/resolv.conf`.
+    pub resolv_conf: String,
+    /// Its network namespace.
+    pub network_namespace: String,
+    /// Its root directory.
+    pub root: String,
+    /// The layers of its image, topmost first, separated by colons.
+    pub lower_dirs: String,
+    /// Its writable layer.
+    pub upper_dir: String,
+    /// The work directory of overlayfs.
+    pub work_dir: String,
 }
 
 /// A container's interface on a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Interface {
-    /// The node's address on the network.
-    pub gateway: Ipv4Addr,
+    /// The node's address on the network; absent on an internal network.
+    pub gateway: Option<Ipv4Addr>,
     /// The length of the subnet's prefix in bits.
     pub prefix_length: u8,
     /// The hardware address, such as `02:42:ac:1e:00:02`.

@@ -26,6 +26,7 @@ pub mod id_map;
 mod ids;
 mod image_ref;
 pub mod limits;
+mod mac_address;
 mod maybe_time;
 mod names;
 pub mod net;

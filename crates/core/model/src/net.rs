@@ -7,6 +7,7 @@ use std::str::FromStr;
 use crate::text_serde::serde_as_text;
 
 pub use crate::address_range::{AddressRange, AddressRangeError, Cidr, CidrError};
+pub use crate::mac_address::{MacAddress, MacAddressError};
 
 /// The prefix of the IPv6 addresses of replicas and services, which their IPv4 address follows. It is never visible externally,
 /// because outgoing traffic is masqueraded.

@@ -12,6 +12,8 @@ message! { container::Link => api::ContainerLink }
 
 message! { container::Interface => api::ContainerInterface }
 
+message! { container::ContainerPaths => api::ContainerPaths }
+
 message! { container::ImageDetails => api::ContainerImageDetails }
 
 message! { container::ContainerState => api::ContainerState }

@@ -7,7 +7,7 @@ use std::num::{NonZeroU8, NonZeroU32};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gantry_model::net::{AddressRange, Cidr, Ipv4Net, LinkName};
+use gantry_model::net::{AddressRange, Cidr, Ipv4Net, LinkName, MacAddress};
 use gantry_model::{
     BoxedOrDefault, ByteSize, Bytes64, DataId, Digest, DurationMs, ImageReference, MaybeTime, MilliCpu, MoveId, Name,
     NodeId, ReplicaId, ServerId, ServiceId, SessionId, SmallMap, StaticDefault, Text, Timestamp, TokenId, Uid,
@@ -16,7 +16,7 @@ use gantry_model::{
 use super::{Convert, DecodeError};
 use crate::api;
 
-text!(Name, Digest, ImageReference, LinkName);
+text!(Name, Digest, ImageReference, LinkName, MacAddress);
 text!(AddressRange, Cidr, Ipv4Net, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr);
 text!(
     DataId, MoveId, NodeId, ReplicaId, ServerId, ServiceId, SessionId, TokenId, Uid

@@ -7,7 +7,9 @@ use gantry_model::container::BRIDGE;
 use gantry_model::net::Ipv4Net;
 use gantry_model::resource::{ClusterNetwork, Resource, Spec};
 use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_proto::api::{ConnectNetworkRequest, DisconnectNetworkRequest, NetworkRequest, engine_network};
+use gantry_proto::api::{
+    ConnectNetworkRequest, DisconnectNetworkRequest, NetworkMembership, NetworkRequest, engine_network,
+};
 use serde_json::json;
 
 use crate::args::{Global, NodeArgs, ShortFormat};
@@ -177,9 +179,11 @@ async fn connect(global: &Global, args: &ConnectArgs) -> Outcome {
     }
     let request = ConnectNetworkRequest {
         container: args.container.clone(),
-        network: args.network.clone(),
-        aliases: args.alias.clone(),
-        static_address: None,
+        membership: Some(NetworkMembership {
+            network: args.network.clone(),
+            aliases: args.alias.clone(),
+            ..NetworkMembership::default()
+        }),
     };
     explain_refusal(global, &args.container, engine.connect_network(request).await.map(drop)).await
 }

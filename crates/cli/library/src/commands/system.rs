@@ -89,6 +89,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
             filters: filters.cloned().collect(),
             all: false,
             now: false,
+            is_conservative: false,
         };
         let volumes = engine.prune_volumes(request).await?;
         freed += volumes.freed_bytes;

@@ -6,7 +6,7 @@ use super::field::{Field, collect};
 use super::resources::check_resources;
 use super::service::port;
 use crate::Name;
-use crate::container::RunSpec;
+use crate::container::{Link, RunSpec};
 use crate::limits::{ITEMS_MAX, PORTS_PER_SERVICE_MAX, SPEC_BYTES_MAX};
 use crate::spec::{ContainerSpec, DnsPolicy, Expansion, Mount, MountKind, ServiceLinks};
 
@@ -29,15 +29,22 @@ impl RunSpec {
             reject_replica_settings(root.key("container"), &self.container);
             check_resources(root.key("resources"), &self.resources);
             root.key("ports").list(&self.ports, PORTS_PER_SERVICE_MAX, port);
-            root.key("links").list(&self.links, ITEMS_MAX, |at, link| {
-                // It is written to /etc/hosts.
-                if let Err(error) = Name::long(&link.alias) {
-                    at.key("alias").reject(error);
-                }
-            });
+            check_links(root.key("links"), &self.links);
+            for joined in self.network.memberships() {
+                check_links(root.key("network").key("links"), &joined.links);
+            }
             root.encoded(self, SPEC_BYTES_MAX);
         })
     }
+}
+
+fn check_links(at: Field<'_>, links: &[Link]) {
+    at.list(links, ITEMS_MAX, |at, link| {
+        // It is written to /etc/hosts.
+        if let Err(error) = Name::long(&link.alias) {
+            at.key("alias").reject(error);
+        }
+    });
 }
 
 /// Rejects the settings that a node resolves only while it prepares a replica.

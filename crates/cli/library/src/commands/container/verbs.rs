@@ -209,11 +209,10 @@ pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         return Err(error.hint("provide at least one option, such as --memory 512m").into());
     }
     let request = UpdateContainerRequest {
-        container: String::new(),
         resources,
         restart,
         unless_stopped,
-        docker_config: None,
+        ..UpdateContainerRequest::default()
     };
     args.named.each(global, Action::Update(Box::new(request))).await
 }

@@ -214,6 +214,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         filters: args.filter.clone(),
         all: args.all,
         now: args.now,
+        is_conservative: false,
     };
     let reply = engine.prune_volumes(request).await?;
     output::emit(&output::lines(&reply.removed))?;

@@ -165,10 +165,10 @@ fn not_started(pod: &Pod<'_>, container: &str) -> Status {
 /// Returns when the requested run began and ended, in milliseconds since the epoch; 0 leaves that side open.
 fn run_of(pod: &Pod<'_>, observed: &ObservedContainer) -> Result<(u64, u64), Status> {
     let started_ms = observed.started_at.map_or(0, |at| at.0);
-    let mut exits = [observed.last_exit.map(|exit| exit.at), observed.earlier_exit_at]
+    let mut exits = [observed.last_exit, observed.earlier_exit]
         .into_iter()
         .flatten()
-        .map(|at| at.0)
+        .map(|exit| exit.at.0)
         .skip_while(|at| *at >= started_ms);
     let earlier_exit = exits.next();
     let from_ms = match observed.restarts {

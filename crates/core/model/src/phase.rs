@@ -366,9 +366,15 @@ pub struct ObservedContainer {
     /// The [message](crate::spec::TerminationMessage) that this run has left.
     #[serde(default, skip_serializing_if = "Text::is_empty")]
     pub termination_message: Text,
-    /// The time of the exit before `last_exit`. The log of the run that ended with `last_exit` begins there.
+    /// The exit before `last_exit`. The log of the run that ended with `last_exit` begins there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub earlier_exit_at: Option<Timestamp>,
+    pub earlier_exit: Option<Exit>,
+    /// When the run that ended with `earlier_exit` had started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_run_started_at: Option<Timestamp>,
+    /// Whether it waits for a restart, and has exited only seconds ago.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_just_exited: bool,
     /// When the OOM killer last killed one of its other processes, if that was in the current run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub child_oom_killed_at: Option<Timestamp>,
@@ -433,7 +439,9 @@ impl ObservedContainer {
             started_at: None,
             last_exit: None,
             last_run_started_at: None,
-            earlier_exit_at: None,
+            earlier_exit: None,
+            earlier_run_started_at: None,
+            has_just_exited: false,
             child_oom_killed_at: None,
             is_stopped: false,
             termination_message: Text::default(),

@@ -66,9 +66,15 @@ pub struct ContainerMachine {
     /// When the run that ended with `last_exit` had started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last_run_started_at: Option<Timestamp>,
-    /// When the run before that one had ended.
+    /// How the run before that one had ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    earlier_exit_at: Option<Timestamp>,
+    earlier_exit: Option<Exit>,
+    /// When that earlier run had started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    earlier_run_started_at: Option<Timestamp>,
+    /// Until when the last exit, and not the backoff, describes a container that will be restarted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exit_shown_until: Option<Timestamp>,
     /// When the OOM killer last killed another process than the init process, in the current run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     child_oom_killed_at: Option<Timestamp>,
@@ -161,7 +167,7 @@ impl ContainerMachine {
             Stage::Preparing { retry_at } => retry_at,
             Stage::Running { in_hooks } if in_hooks || self.is_exiting || self.is_paused => None,
             Stage::Running { .. } => self.checks.next_at(),
-            Stage::Backoff { until } => Some(until),
+            Stage::Backoff { until } => Some(self.exit_shown_until.map_or(until, |shown| shown.min(until))),
             Stage::Stopping { kill_at, .. } => Some(kill_at),
             Stage::Idle | Stage::Starting | Stage::Ended(_) => None,
         }
@@ -255,9 +261,14 @@ impl ContainerMachine {
         (self.last_run_started_at, &self.termination_message)
     }
 
-    /// Returns the time of the exit before [`Self::last_exit`].
-    pub(crate) fn earlier_exit_at(&self) -> Option<Timestamp> {
-        self.earlier_exit_at
+    /// Returns when the run before the last one had started, and its exit.
+    pub(crate) fn earlier_run(&self) -> (Option<Timestamp>, Option<Exit>) {
+        (self.earlier_run_started_at, self.earlier_exit)
+    }
+
+    /// Returns whether the container has exited only seconds ago, and nothing but its backoff delays the restart.
+    pub(crate) fn has_just_exited(&self) -> bool {
+        self.exit_shown_until.is_some() && self.reason().is_none()
     }
 
     /// Returns when the OOM killer last killed another process than the init process, in the current run.
@@ -507,6 +518,10 @@ impl ContainerMachine {
                 let due = self.checks.begin_due(now).into_iter();
                 due.map(|check| self.operate(Operation::Check(check))).collect()
             }
+            Stage::Backoff { until } if until > now => {
+                self.exit_shown_until = None;
+                vec![]
+            }
             Stage::Backoff { .. } => {
                 // The kubelet counts a restart once the new container exists.
                 if !policy.reports_details {
@@ -531,6 +546,7 @@ impl ContainerMachine {
     fn run(&mut self, pid: u32, at: Timestamp, policy: &ContainerPolicy, now: Timestamp) -> Vec<ContainerAction> {
         self.has_run |= policy.role != Role::Init;
         self.count_restart(policy);
+        self.exit_shown_until = None;
         self.pid = Some(pid);
         self.started_at = Some(at);
         self.is_exiting = false;

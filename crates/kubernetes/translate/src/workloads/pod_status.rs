@@ -345,9 +345,15 @@ impl Pod<'_> {
         if observed.started_at.is_some() {
             status.set("containerID", self.container_id(observed));
         }
-        let has_ended = observed.state == RunState::Terminated || self.replica.observed.phase.is_terminal();
+        let has_ended = observed.state == RunState::Terminated
+            || observed.has_just_exited
+            || self.replica.observed.phase.is_terminal();
         if let Some(terminated) = has_ended.then(|| self.end(observed)).flatten() {
             status.set("state.terminated", terminated);
+            if let Some(exit) = observed.earlier_exit {
+                let earlier = self.run(observed, observed.earlier_run_started_at, exit);
+                status.set("lastState.terminated", earlier);
+            }
             return status;
         }
         if let Some(exit) = observed.last_exit {
@@ -413,19 +419,22 @@ impl Pod<'_> {
         )
     }
 
+    /// Returns the state after the last run, which has ended with `exit`.
     fn terminated(&self, observed: &ObservedContainer, exit: Exit) -> Value {
+        let latest_start = observed.started_at.filter(|at| *at <= exit.at);
+        let mut state = self.run(observed, observed.last_run_started_at.or(latest_start), exit);
+        state.set_or_omit("message", observed.termination_message.as_str());
+        state
+    }
+
+    fn run(&self, observed: &ObservedContainer, started_at: Option<Timestamp>, exit: Exit) -> Value {
         let reason = match exit.code {
             0 => "Completed",
             _ if exit.oom_killed => "OOMKilled",
             _ => "Error",
         };
-        let latest_start = observed.started_at.filter(|at| *at <= exit.at);
-        let started_at = observed
-            .last_run_started_at
-            .or(latest_start)
-            .map(|at| format_time(at.0));
+        let started_at = started_at.map(|at| format_time(at.0));
         let mut state = json!({"exitCode": exit.code, "reason": reason, "startedAt": started_at, "finishedAt": format_time(exit.at.0)});
-        state.set_or_omit("message", observed.termination_message.as_str());
         state.set("containerID", self.container_id(observed));
         state
     }

@@ -61,6 +61,28 @@ fn a_failed_init_container_has_its_message_and_leaves_the_others_waiting() {
 }
 
 #[test]
+fn a_container_that_will_be_restarted_is_terminated_before_it_backs_off() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", "{}");
+    cluster.set_ready("a", false);
+    for (has_just_exited, expected) in [(true, "Error  3"), (false, " CrashLoopBackOff 4")] {
+        let container = ObservedContainer {
+            state: RunState::Waiting,
+            earlier_exit: exited("main", 3).last_exit,
+            has_just_exited,
+            ..exited("main", 4)
+        };
+        cluster.observe("a", |observed| *observed.containers = vec![container]);
+        let pod = cluster.get("Pod/a");
+        let status = &pod.items("status.containerStatuses")[0];
+        let [ended, waiting] = ["state.terminated.reason", "state.waiting.reason"].map(|path| status.text(path));
+        let code = status.at("lastState.terminated.exitCode");
+        assert_eq!(format!("{ended} {waiting} {code}"), expected);
+        assert_eq!(pod.text("status.phase"), "Running");
+    }
+}
+
+#[test]
 fn a_closed_gate_affects_only_the_condition_ready() {
     let mut cluster = Cluster::new();
     cluster.apply(

@@ -6,6 +6,9 @@ use gantry_model::{DurationMs, Timestamp};
 use super::{ContainerMachine, Ending, Failure, PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, Stage, StopCause};
 use crate::policy::{ContainerPolicy, Role};
 
+/// How long an exit is reported before the backoff that follows it. Clients of Kubernetes poll every 2 s.
+const EXIT_SHOWN: DurationMs = DurationMs::secs(3);
+
 impl ContainerMachine {
     pub(super) fn on_prepare_failed(&mut self, failure: Failure, policy: &ContainerPolicy, now: Timestamp) {
         if self.is_preparing() {
@@ -48,6 +51,9 @@ impl ContainerMachine {
             }
             reason => self.restart_or_end(reason, ran, policy, now),
         }
+        if policy.reports_details && matches!(self.stage, Stage::Backoff { .. }) {
+            self.exit_shown_until = Some(now.after(EXIT_SHOWN));
+        }
     }
 
     /// Records an exit and returns the run time.
@@ -55,8 +61,8 @@ impl ContainerMachine {
         self.pid = None;
         self.is_paused = false;
         self.child_oom_killed_at = None;
-        self.earlier_exit_at = self.last_exit.replace(exit).map(|earlier| earlier.at);
-        self.last_run_started_at = self.started_at;
+        self.earlier_exit = self.last_exit.replace(exit);
+        self.earlier_run_started_at = std::mem::replace(&mut self.last_run_started_at, self.started_at);
         self.termination_message = std::mem::take(&mut self.next_termination_message);
         self.exits += 1;
         self.started_at.map_or(DurationMs::ZERO, |start| exit.at.since(start))
@@ -71,6 +77,7 @@ impl ContainerMachine {
         now: Timestamp,
     ) {
         self.count_restart(policy);
+        self.exit_shown_until = None;
         let failed = reason.is_err();
         let (Ok(reason) | Err(reason)) = reason;
         if !self.is_wanted() {
@@ -118,6 +125,7 @@ impl ContainerMachine {
 
     pub(super) fn end(&mut self, ending: Ending, message: String) {
         self.stage = Stage::Ended(ending);
+        self.exit_shown_until = None;
         self.message = message;
     }
 }

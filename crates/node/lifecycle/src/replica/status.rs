@@ -79,7 +79,7 @@ impl Machine {
         let ([only], [member]) = (&self.containers[..], &self.policy.members[..]) else {
             return true;
         };
-        let has_details = only.restarts() > 0 || !only.last_run().1.is_empty() || only.is_starting();
+        let has_details = only.restarts() > 0 || only.has_just_exited() || !only.last_run().1.is_empty() || only.is_starting();
         (member.policy.reports_details && has_details) || !self.sizes.is_empty() || only.child_oom_killed_at().is_some()
     }
 
@@ -285,6 +285,7 @@ impl Machine {
     fn container_status(&self, index: usize) -> ObservedContainer {
         let container = &self.containers[index];
         let (last_run_started_at, termination_message) = container.last_run();
+        let (earlier_run_started_at, earlier_exit) = container.earlier_run();
         let size = self.sizes.get(&index);
         ObservedContainer {
             name: self.policy.members[index].name.clone(),
@@ -299,7 +300,9 @@ impl Machine {
             started_at: container.started_at(),
             last_exit: container.last_exit(),
             last_run_started_at,
-            earlier_exit_at: container.earlier_exit_at(),
+            earlier_exit,
+            earlier_run_started_at,
+            has_just_exited: container.has_just_exited(),
             child_oom_killed_at: container.child_oom_killed_at(),
             is_stopped: self.is_stopped_alone(index),
             termination_message: termination_message.into(),

@@ -547,18 +547,25 @@ fn a_replica_fails_at_its_latest_deadline() {
 
 #[test]
 fn a_single_container_is_listed_with_its_termination_message_and_a_restart_counts_at_its_start() {
-    let mut fixture = Fixture::new(replica(vec![ContainerPolicy {
-        reports_details: true,
-        ..policy_for(Role::Service)
-    }]));
+    let mut policy = policy_for(Role::Service);
+    policy.reports_details = true;
+    policy.restart.delay = DurationMs::secs(10);
+    let mut fixture = Fixture::new(replica(vec![policy]));
     fixture.start(0);
     assert!(fixture.observed().containers.is_empty());
     fixture.step(Event::Container(0, ContainerEvent::LeftMessage("full".to_string())));
     fixture.exit(0, 1);
+    assert!(fixture.observed().containers[0].has_just_exited);
+    assert_eq!(fixture.wake(), "");
+    assert!(!fixture.observed().containers[0].has_just_exited);
     assert_eq!((fixture.wake().as_str(), fixture.observed().restarts), ("P0", 0));
     fixture.start(0);
     let status = &fixture.observed().containers[0];
     assert_eq!((status.termination_message.as_str(), status.restarts), ("full", 1));
+    fixture.exit(0, 2);
+    let status = &fixture.observed().containers[0];
+    let codes = [status.earlier_exit, status.last_exit].map(|exit| exit.map(|exit| exit.code));
+    assert_eq!(codes, [Some(1), Some(2)]);
 }
 
 #[test]

@@ -69,6 +69,7 @@ pub(super) async fn prepare_shared(
     item: &ReplicaAssignment,
     container: &Container,
 ) -> Result<Vec<Mount>, PrepareError> {
+    check_drivers(item, container)?;
     SharedVolumes::current(shared, item).wait_for_tokens().await?;
     let volumes = SharedVolumes::current(shared, item);
     let room = volumes.check_room().await?;
@@ -96,6 +97,21 @@ pub(super) async fn prepare_shared(
         });
     }
     Ok(mounts)
+}
+
+/// As with the kubelet, no container starts without all volumes of its pod. One that an ephemeral container has added delays no other.
+fn check_drivers(item: &ReplicaAssignment, container: &Container) -> Result<(), PrepareError> {
+    for volume in item.spec.template.volumes.iter() {
+        let Some(driver) = &volume.csi_driver else { continue };
+        let name = &volume.name;
+        let mut added = item.pod.iter().flat_map(|pod| &pod.ephemeral_volumes);
+        if container.shared_mounts.iter().any(|mount| mount.volume == *name) || added.all(|other| other.name != *name) {
+            return Err(PrepareError::Unmounted(format!(
+                "volume {name}: driver name {driver} not found in the list of registered CSI drivers: use a claim, nfs or hostPath"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Checks the type of each bind source that must have one.

@@ -102,6 +102,7 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         name: name("cache"),
         memory: true,
         size: Some(ByteSize(1 << 20)),
+        csi_driver: Some("disks.example.com".to_string()),
         projection: Some(record(json!({ "files": [
             { "mode": 256, "source": { "all_keys": source } },
             { "path": "token", "mode": 256, "source": { "token": { "audience": "vault", "lifetime": 600_000 } } },

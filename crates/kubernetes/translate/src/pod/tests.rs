@@ -247,9 +247,19 @@ fn service_account_supplies_defaults() {
 }
 
 #[test]
+fn an_inline_csi_volume_names_its_driver() {
+    let spec = valid(json!({
+        "volumes": [{"name": "disk", "csi": {"driver": "disks.example.com"}}],
+        "containers": [{"name": "a", "volumeMounts": [{"name": "disk", "mountPath": "/a"}]}],
+    }));
+    let volume = spec.template.volume(&Name::new("disk").unwrap()).unwrap();
+    assert_eq!(volume.csi_driver.as_deref(), Some("disks.example.com"));
+}
+
+#[test]
 fn unsupported_values_are_reported_with_their_paths() {
     let pod = json!({
-        "volumes": [{"name": "disk", "csi": {}}, {"name": "tmp", "emptyDir": {}}],
+        "volumes": [{"name": "disk", "iscsi": {}}, {"name": "tmp", "emptyDir": {}}],
         "containers": [{
             "name": "a",
             "resources": {"limits": {"hugepages-2Mi": "2Mi"}},
@@ -258,7 +268,7 @@ fn unsupported_values_are_reported_with_their_paths() {
         }],
     });
     let (_, errors, warnings) = run(pod, &Value::Null);
-    let expected = ["spec.volumes[0].csi"];
+    let expected = ["spec.volumes[0].iscsi"];
     assert_eq!(errors, expected);
     assert!(warnings[0].starts_with("spec.containers[0].resources: "));
     assert!(warnings[1].starts_with("spec.containers[0].startupProbe.tcpSocket.port: "));

@@ -106,6 +106,17 @@ impl Translation<'_> {
                 let is_projected = true;
                 Source::Shared { name, is_projected }
             }
+            "csi" => {
+                self.spec.template.declare(&SharedVolume {
+                    name: name.clone(),
+                    memory: false,
+                    size: None,
+                    projection: None,
+                    csi_driver: Some(source.text("driver").to_string()),
+                });
+                let is_projected = false;
+                Source::Shared { name, is_projected }
+            }
             "hostPath" => Source::Host(source.text("path").to_string(), host_path_type(source.text("type"))),
             "persistentVolumeClaim" => Source::Volume(claims::of_claim(self.input, &name, source.text("claimName"))),
             "nfs" => Source::Volume(self.nfs(path, name, source)),
@@ -168,6 +179,7 @@ impl Translation<'_> {
                 memory,
                 size,
                 projection,
+                csi_driver: None,
             });
         }
     }

@@ -198,6 +198,7 @@ impl<'a> Checker<'a> {
             memory: _,
             size: _,
             projection: _,
+            csi_driver: _,
         } in volumes.iter()
         {}
         for (index, container) in containers.iter().chain(init_containers).enumerate() {

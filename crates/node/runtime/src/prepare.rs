@@ -236,7 +236,12 @@ fn user_mounts(input: &LaunchInput<'_>) -> Result<Vec<MountPlan>, LaunchError> {
     }
     all.extend(termination::mount(input)?);
     for mount in &input.mounts {
-        let plan = mounts::plan(mount)?;
+        let mut plan = mounts::plan(mount)?;
+        let mut exceptions = input.container.non_recursive_read_only.iter();
+        if mount.read_only && exceptions.any(|target| Path::new(target) == mount.target) {
+            plan.recursive_attributes.set &= !READ_ONLY;
+            plan.attributes.set |= READ_ONLY;
+        }
         // A user mount overrides a host file with the same target.
         all.retain(|other| other.target != plan.target);
         all.push(plan);

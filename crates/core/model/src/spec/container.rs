@@ -95,6 +95,9 @@ pub struct ContainerSpec {
     /// Whether the missing subpath of a mount is created as a directory. Otherwise the container fails to start.
     #[serde(default, skip_serializing_if = "is_default")]
     pub create_subpaths: bool,
+    /// The targets of the read-only mounts whose submounts stay as they are. Those of any other become read-only too.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub non_recursive_read_only: BoxedOrDefault<Vec<String>>,
     /// Files and directories of the project, as the CLI resolved its project-relative bind mounts.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub project_mounts: BoxedOrDefault<Vec<ProjectMount>>,

@@ -35,6 +35,7 @@ enum Source {
 impl Translation<'_> {
     pub(super) fn mounts(&mut self, path: &str, source: &Value, container: &mut Container) {
         let mounts = source.items("volumeMounts");
+        container.spec.non_recursive_read_only = non_recursive_read_only(source).into();
         for (index, mount) in mounts.iter().enumerate() {
             let path = format!("{path}.volumeMounts[{index}]");
             let Some((volume, is_read_only)) = self.volume(&path, mount) else {
@@ -183,6 +184,13 @@ impl Translation<'_> {
             });
         }
     }
+}
+
+/// Returns the targets of the mounts of a container that leave their submounts writable. Only an explicit `Disabled` does.
+pub(super) fn non_recursive_read_only(container: &Value) -> Vec<String> {
+    let mounts = container.items("volumeMounts").iter();
+    let disabled = mounts.filter(|mount| mount.text("recursiveReadOnly") == "Disabled");
+    disabled.map(|mount| absolute(mount.text("mountPath"))).collect()
 }
 
 fn add_mount(mount: &Value, source: Source, is_read_only: bool, container: &mut Container) {

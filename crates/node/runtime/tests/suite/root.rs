@@ -362,6 +362,21 @@ impl Drop for HostMount {
 }
 
 #[test]
+fn submounts_of_a_read_only_mount_stay_writable_only_on_request() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::script("for at in /all/inner /top /top/inner; do touch $at/x 2>/dev/null && echo wrote $at; done; echo done");
+    let outer = HostMount::tmpfs(lab.path("outer"));
+    let _inner = HostMount::tmpfs(outer.0.join("inner"));
+    lab.mounts = vec![bind(outer.0.clone(), "/all", true), bind(outer.0.clone(), "/top", true)];
+    lab.container.non_recursive_read_only.push("/top".to_string());
+    let _running = lab.start();
+    lab.wait_for_output("done");
+    assert_eq!(lab.output(), "wrote /top/inner\ndone\n");
+}
+
+#[test]
 fn host_mounts_propagate_only_on_request() {
     if !can_run() {
         return;

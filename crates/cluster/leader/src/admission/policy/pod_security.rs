@@ -391,6 +391,8 @@ impl<'a> Checker<'a> {
             // These apply to mounts that are checked themselves, and a subpath cannot leave its volume.
             expansion: _,
             create_subpaths: _,
+            // Only a host path has submounts, and it is checked whether it is read-only or not.
+            non_recursive_read_only: _,
             // These take effect only inside the container.
             entrypoint: _,
             command: _,

@@ -12,7 +12,7 @@ use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::CLUSTER_DOMAIN;
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
-    Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, Propagation, WritableLayer, anonymous_prefix,
+    Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, Propagation, UNUSED_TARGET_PREFIX, WritableLayer, anonymous_prefix,
 };
 use gantry_model::{DurationMs, Name, ReplicaId};
 use gantry_runtime::{HostFile, LaunchOptions};
@@ -238,6 +238,7 @@ async fn prepare_content(
     warn_of_empty_mounts(shared, item, node, &missing, &mounts);
     report_volumes(shared, item, &container);
     limit_volumes(shared, item, &container, &mounts).await;
+    mounts.retain(|mount| !mount.target.starts_with(UNUSED_TARGET_PREFIX));
     mounts.extend(others);
     Ok(Content {
         container,
@@ -368,6 +369,9 @@ fn volume_owner(item: &ReplicaAssignment, container: &Container) -> VolumeOwner 
 async fn mount_images(shared: &Shared, container: &ContainerSpec) -> Result<Vec<ReadyMount>, Failure> {
     let mut mounts = Vec::new();
     for mount in container.image_mounts.iter() {
+        if mount.target.starts_with(UNUSED_TARGET_PREFIX) {
+            continue;
+        }
         let holder = ContainerSpec {
             image: mount.image.clone(),
             image_digest: mount.image_digest.clone(),

@@ -73,7 +73,7 @@ pub use log::{
 };
 pub use mount::{
     DataItems, DataKind, DataMount, HostPathType, Mount, MountKind, MountedSize, Propagation, SubmittedVolume,
-    TMPFS_HINT, VOLUME_SLOT, VolumeDevice,
+    TMPFS_HINT, UNUSED_TARGET_PREFIX, VOLUME_SLOT, VolumeDevice,
 };
 pub use placement::{
     Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread,

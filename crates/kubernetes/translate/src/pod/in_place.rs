@@ -1,13 +1,13 @@
 //! Translates the changes of a running pod: the new sizes of its containers, and its ephemeral containers.
 
-use gantry_kube_objects::{FieldError, Json, Status};
+use gantry_kube_objects::{Json, Status};
 use gantry_model::Name;
 use gantry_model::spec::{
     Container, ImageMount, Join, JoinKind, JoinSource, Mount, ReplicaTemplate, Resize, SharedMount, SharedVolume,
 };
 use serde_json::Value;
 
-use super::volumes::non_recursive_read_only;
+use super::volumes::{non_recursive_read_only, unused_mount};
 use super::{Input, Translation, absolute};
 
 /// Returns the size of a container in the template of `input`, which runs as `native`.
@@ -43,20 +43,10 @@ pub(crate) fn ephemeral_container(
     translation.mounts_token = false;
     let mut reused = Container::default();
     let mut own_mounts = Vec::new();
-    for (position, mount) in source.items("volumeMounts").iter().enumerate() {
-        if share_mount(pod, running, mount, &mut reused) {
-            continue;
+    for mount in source.items("volumeMounts") {
+        if !share_mount(pod, running, mount, &mut reused) {
+            own_mounts.push(mount.clone());
         }
-        let mut volumes = pod.items("volumes").iter();
-        let volume = volumes.find(|volume| volume.at("name") == mount.at("name"));
-        if volume.is_some_and(|volume| volume.has("persistentVolumeClaim") || volume.has("image")) {
-            let detail = "a claim or image must be mounted by another container of the pod";
-            let path = format!("{path}.volumeMounts[{position}].name");
-            translation
-                .errors
-                .push(FieldError::invalid(path, mount.at("name"), detail));
-        }
-        own_mounts.push(mount.clone());
     }
     let mut rest = source.clone();
     rest.set_or_omit("volumeMounts", own_mounts);
@@ -88,8 +78,8 @@ pub(crate) fn ephemeral_container(
     }
 }
 
-/// Gives a container the whole volume of `mount` as another container has it, and returns whether there is one. The replica was placed
-/// only for the claims that it mounts.
+/// Gives a container the whole volume of `mount` as another container has it, and returns whether there is one. There is one
+/// for every claim and image.
 fn share_mount(pod: &Value, running: &ReplicaTemplate, mount: &Value, container: &mut Container) -> bool {
     let is_same = |other: &&Value| other.at("name") == mount.at("name");
     let others = pod.items("containers").iter().chain(pod.items("initContainers"));
@@ -99,9 +89,9 @@ fn share_mount(pod: &Value, running: &ReplicaTemplate, mount: &Value, container:
             other.items("volumeMounts").iter().find(is_same)?,
         ))
     });
-    let Some((user, used)) = users.min_by_key(|(_, used)| used.is_true("readOnly")) else {
-        return false;
-    };
+    let unused = unused_mount(mount.text("name"));
+    let found = users.min_by_key(|(_, used)| used.is_true("readOnly"));
+    let (user, used) = found.unwrap_or((running.first(), &unused));
     let has_subpath = used.has("subPath") || used.has("subPathExpr");
     let used = absolute(used.text("mountPath"));
     let target = absolute(mount.text("mountPath"));

@@ -173,6 +173,7 @@ impl<'a> Translation<'a> {
         translation.spec.template.readiness_gates = readiness_gates(pod).into();
         translation.spec.template.containers = translation.containers("containers");
         translation.spec.template.init_containers = translation.containers("initContainers");
+        translation.keep_unused_volumes();
         translation.spec.template.resources = translation.pod_resources();
         translation.spec.template.drain_timeout = translation.drain_timeout();
         translation.pull_secrets(account);

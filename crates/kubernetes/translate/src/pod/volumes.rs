@@ -1,12 +1,14 @@
-//! Volumes and their mounts. A volume that no container mounts has no effect, as in Kubernetes.
+//! Volumes and their mounts. As in Kubernetes, a volume that no container mounts has no effect, unless it is a claim or an image.
+
+use std::collections::BTreeSet;
 
 use gantry_kube_objects::{FieldError, Json};
 use gantry_model::spec::{
     Container, HostPathType, ImageMount, Mount, MountKind, Projection, Propagation, SharedMount, SharedVolume,
-    VolumeDevice,
+    UNUSED_TARGET_PREFIX, VolumeDevice,
 };
 use gantry_model::{ByteSize, Name};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Translation, absolute, amount, claims, optional_text};
 use crate::input::host_path_type;
@@ -66,6 +68,25 @@ impl Translation<'_> {
             let mount = shared("dev.shm", "/dev/shm", false);
             self.declare(&mount.volume, true, Some(SHM_SIZE), None);
             container.shared_mounts.push(mount);
+        }
+    }
+
+    /// Gives the first container the claims and images that no container mounts, at targets that the node skips.
+    pub(super) fn keep_unused_volumes(&mut self) {
+        let pod = self.pod;
+        let containers = pod.items("containers").iter().chain(pod.items("initContainers"));
+        let mounts = containers.flat_map(|container| container.items("volumeMounts"));
+        let used: BTreeSet<&str> = mounts.map(|mount| mount.text("name")).collect();
+        for (index, volume) in pod.items("volumes").iter().enumerate() {
+            let name = volume.text("name");
+            if used.contains(name) || !(volume.has("persistentVolumeClaim") || volume.has("image")) {
+                continue;
+            }
+            let mount = unused_mount(name);
+            let path = format!("{}.volumes[{index}]", self.input.path);
+            if let Some((source, is_read_only)) = self.volume(&path, &mount) {
+                add_mount(&mount, source, is_read_only, self.spec.template.first_mut());
+            }
         }
     }
 
@@ -184,6 +205,11 @@ impl Translation<'_> {
             });
         }
     }
+}
+
+/// Returns the `VolumeMount` that the first container has for a claim or image that no container mounts.
+pub(super) fn unused_mount(name: &str) -> Value {
+    json!({"name": name, "mountPath": format!("{UNUSED_TARGET_PREFIX}{name}")})
 }
 
 /// Returns the targets of the mounts of a container that leave their submounts writable. Only an explicit `Disabled` does.

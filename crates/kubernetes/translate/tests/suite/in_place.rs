@@ -3,6 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::DurationMs;
+use gantry_model::object::EphemeralContainer;
 
 use crate::cluster::{Cluster, assert_refused};
 
@@ -12,17 +13,25 @@ fn an_ephemeral_container_shares_the_limits_and_mounts_volumes_that_no_other_doe
     let volumes = "[{name: key, secret: {secretName: key}}, {name: data, persistentVolumeClaim: {claimName: data}}]";
     let main = "{name: main, resources: {limits: {memory: 64Mi}}}";
     cluster.apply("Pod/a", &format!("spec: {{volumes: {volumes}, containers: [{main}]}}"));
+    assert_eq!(cluster.get("Pod/a").text("status.phase"), "Pending");
+    cluster.apply("PersistentVolumeClaim/data", "{}");
+    assert_eq!(cluster.get("PersistentVolumeClaim/data").text("status.phase"), "Bound");
     let mut debug = |volume: &str| {
         let container =
             format!("{{name: {volume}, image: 'app:v1', volumeMounts: [{{name: {volume}, mountPath: /v}}]}}");
         let patch = format!("spec: {{ephemeralContainers: [{container}]}}");
         cluster.try_patch("Pod/a", "ephemeralcontainers", &patch)
     };
-    assert_refused(debug("data"), 422, "must be mounted by another container");
     assert_eq!(debug("key"), Ok(()));
+    assert_eq!(debug("data"), Ok(()));
     let replica = replica_named(cluster.state(), "default", "a").expect("it exists");
     let changes = &replica.metadata().changes;
     assert_eq!(changes.ephemeral_volumes[0].name.as_str(), "key");
+    let mounted = |added: &EphemeralContainer| {
+        let mut mounts = added.container.spec.mounts.iter();
+        mounts.any(|mount| mount.target == "/v" && mount.kind.node_name() == Some("default_PVC.data"))
+    };
+    assert!(changes.ephemeral_containers.iter().any(mounted));
     let added = &changes.ephemeral_containers[0].container;
     assert_eq!(added.resources.memory_limit, None);
     assert_eq!(added.spec.stop_grace(), DurationMs::secs(30));

@@ -11,7 +11,7 @@ use crate::{Claimant, Key, NewEvent, State, Stored};
 
 impl State {
     /// The namespaces that always exist.
-    pub const BUILT_IN_NAMESPACES: [&'static str; 3] = ["default", "kube-public", "kube-system"];
+    pub const BUILT_IN_NAMESPACES: [&'static str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
     /// A resource. Its resource version is [`State::modified`] of [`Key::Resource`].
     #[must_use]

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
 /// The namespaces that always exist.
-const BUILT_IN: [&str; 3] = State::BUILT_IN_NAMESPACES;
+const BUILT_IN: [&str; 4] = State::BUILT_IN_NAMESPACES;
 
 /// The kinds of the resources that belong to a namespace, in the order in which they are deleted with it.
 pub(crate) const CONTENTS: [Kind; 8] = [

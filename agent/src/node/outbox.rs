@@ -28,8 +28,8 @@ pub struct StatusOutbox {
 #[derive(Debug, Default)]
 struct Inner {
     observed: BTreeMap<ReplicaId, Observed>,
-    /// Replicas removed from the node but still in the leader's assignment set.
-    removed: BTreeSet<ReplicaId>,
+    /// Replicas removed from the node but still in the leader's assignment set, with the status that precedes that report.
+    removed: BTreeMap<ReplicaId, Option<Observed>>,
     unsent: BTreeSet<ReplicaId>,
     /// The replicas that are starting or stopping, each with the time at which its status is due unless it has been queued.
     in_transition: BTreeMap<ReplicaId, Option<Timestamp>>,
@@ -151,13 +151,13 @@ impl StatusOutbox {
         taken
     }
 
-    /// Records that the replica has been removed.
-    pub fn removed(&self, replica: ReplicaId) {
+    /// Records that the replica has been removed. The last status of a pod is sent too, because its watchers expect that.
+    pub fn removed(&self, replica: ReplicaId, is_pod: bool) {
         let mut inner = self.lock();
-        inner.observed.remove(&replica);
+        let last = inner.observed.remove(&replica).filter(|_| is_pod);
         inner.warnings.remove(&replica);
         inner.in_transition.remove(&replica);
-        inner.removed.insert(replica);
+        inner.removed.insert(replica, last);
         inner.unsent.insert(replica);
         drop(inner);
         self.changed.notify_one();
@@ -166,7 +166,7 @@ impl StatusOutbox {
     /// Drops the removals of replicas that the leader no longer assigns to this node; they need not be resent.
     pub fn retain_removed(&self, wanted: impl Fn(ReplicaId) -> bool) {
         let mut inner = self.lock();
-        inner.removed.retain(|replica| wanted(*replica));
+        inner.removed.retain(|replica, _| wanted(*replica));
     }
 
     /// Returns the replica's last reported status.
@@ -195,7 +195,7 @@ impl StatusOutbox {
     /// Marks everything as unsent, because the leader of a new session may have missed any of it.
     pub fn resend_all(&self) {
         let mut inner = self.lock();
-        let all: BTreeSet<_> = inner.observed.keys().chain(&inner.removed).copied().collect();
+        let all: BTreeSet<_> = inner.observed.keys().chain(inner.removed.keys()).copied().collect();
         inner.unsent = all;
         inner.unsent_warnings = inner.warnings.keys().copied().collect();
         let any = !inner.unsent.is_empty();
@@ -205,17 +205,18 @@ impl StatusOutbox {
         }
     }
 
-    /// Takes up to `max` unsent entries.
+    /// Takes about `max` unsent entries at most.
     #[must_use]
     pub fn take(&self, max: usize) -> Vec<StatusUpdate> {
         let mut inner = self.lock();
         let mut updates = Vec::new();
         while updates.len() < max {
             let Some(replica) = inner.unsent.pop_first() else { break };
-            match inner.observed.get(&replica) {
-                Some(observed) => updates.push(StatusUpdate::Observed(replica, observed.clone())),
-                None if inner.removed.contains(&replica) => updates.push(StatusUpdate::Removed(replica)),
-                None => {}
+            if let Some(observed) = inner.observed.get(&replica) {
+                updates.push(StatusUpdate::Observed(replica, observed.clone()));
+            } else if let Some(last) = inner.removed.get(&replica) {
+                updates.extend(last.clone().map(|last| StatusUpdate::Observed(replica, last)));
+                updates.push(StatusUpdate::Removed(replica));
             }
         }
         if !inner.unsent.is_empty() {
@@ -289,8 +290,18 @@ mod tests {
         outbox.queue_due(Timestamp(100));
         assert_eq!(outbox.take(10), [StatusUpdate::Observed(ReplicaId(2), observed(2))]);
         assert_eq!((outbox.next_due(), outbox.expects_more()), (None, true));
-        outbox.removed(ReplicaId(2));
+        outbox.removed(ReplicaId(2), false);
         assert!(!outbox.expects_more());
+    }
+
+    #[test]
+    fn the_last_status_of_a_pod_precedes_its_removal() {
+        let outbox = StatusOutbox::default();
+        let pod = ReplicaId(1);
+        outbox.report(pod, observed(1));
+        outbox.removed(pod, true);
+        let expected = [StatusUpdate::Observed(pod, observed(1)), StatusUpdate::Removed(pod)];
+        assert_eq!(outbox.take(10), expected);
     }
 
     #[test]
@@ -314,7 +325,7 @@ mod tests {
         let outbox = StatusOutbox::default();
         outbox.report(ReplicaId(1), observed(1));
         outbox.report(ReplicaId(2), observed(1));
-        outbox.removed(ReplicaId(2));
+        outbox.removed(ReplicaId(2), false);
         assert_eq!(outbox.take(10).len(), 2);
         outbox.resend_all();
         assert_eq!(

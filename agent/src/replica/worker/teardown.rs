@@ -52,11 +52,12 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let id = self.id();
         let unassigned = self.unassigned;
+        let is_pod = self.record.item.spec.template.identity.naming.is_some();
         self.wait_for(async move {
             if let Err(error) = shared.on_disk(move |disk| disk.remove_replica(id)).await {
                 tracing::warn!(%error, replica = %id, "failed to remove replica directory");
             }
-            shared.outbox.removed(id);
+            shared.outbox.removed(id, is_pod);
             if unassigned {
                 shared.outbox.retain_removed(|other| other != id);
             }

@@ -261,14 +261,20 @@ impl Handler for Pods {
             .collect()
     }
 
-    /// A deleted pod disappears with the report that it has stopped, and watchers want its exit codes.
+    /// A deleted pod disappears with the report that it has stopped, and watchers want its exit codes. That may also remove its
+    /// replica. A pod that is removed with its node has failed, as after the pod garbage collector of Kubernetes.
     fn last_rendering(&self, before: &State, after: &State, old: &Value) -> Option<Value> {
         let key = ObjectKey::of(old);
-        let running = replica_named(before, &key.namespace, &key.name)?;
-        let has_just_ended =
-            |replica: &&Replica| replica.observed.phase.is_terminal() && !running.observed.phase.is_terminal();
-        let ended = after.replica(running.id).filter(has_just_ended)?;
-        Some(with_status(after, ended, Object::new(old.clone(), 0))?.value)
+        let running = replica_named(before, &key.namespace, &key.name).filter(|replica| replica.holds_resources())?;
+        let last = after.last_version(running.id).map(|(_, replica)| replica);
+        let mut ended = last.unwrap_or(running).clone();
+        if after.replica(running.id).is_none() && !ended.observed.phase.is_terminal() {
+            ended.observed.phase = Phase::Lost;
+        }
+        if !ended.observed.phase.is_terminal() {
+            return None;
+        }
+        Some(with_status(before, &ended, Object::new(old.clone(), 0))?.value)
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {

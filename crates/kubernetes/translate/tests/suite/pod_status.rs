@@ -1,10 +1,12 @@
 //! The status and the events of a pod, from what its agent reports.
 
-use gantry_kube_objects::Json;
+use gantry_kube_objects::{Json, ResourceType};
 use gantry_kube_translate::DeleteOptions;
+use gantry_kube_translate::operations::handler_of;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
 use gantry_model::{DurationMs, Name, Timestamp};
+use gantry_state::{Key, Op, Transaction};
 
 use crate::cluster::{Cluster, condition};
 
@@ -79,6 +81,28 @@ fn a_container_that_will_be_restarted_is_terminated_before_it_backs_off() {
         let code = status.at("lastState.terminated.exitCode");
         assert_eq!(format!("{ended} {waiting} {code}"), expected);
         assert_eq!(pod.text("status.phase"), "Running");
+    }
+}
+
+#[test]
+fn a_pod_ends_in_a_terminal_phase_even_if_one_transaction_stops_and_removes_it() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", "{}");
+    let before = cluster.state();
+    let running = replica_named(before, "default", "a").expect("a replica");
+    let mut observed = running.observed.clone();
+    observed.phase = Phase::Stopped;
+    observed.reason = Some(StateReason::Stopping);
+    *observed.containers = vec![exited("main", 143)];
+    let replica = running.id;
+    let removal = || Op::Delete(Key::Replica(replica));
+    for (ops, code) in [(vec![Op::Observe { replica, observed }, removal()], 143), (vec![removal()], 137)] {
+        let mut after = before.clone();
+        after.apply(before.revision() + 1, 0, &Transaction::new(cluster.now(), ops));
+        let last = handler_of(ResourceType::named("Pod")).last_rendering(before, &after, &cluster.get("Pod/a"));
+        let status = last.expect("a last rendering")["status"].take();
+        assert_eq!(status.text("phase"), "Failed");
+        assert_eq!(status["containerStatuses"][0].integer("state.terminated.exitCode"), Some(code));
     }
 }
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use gantry_env::{Env, System};
 use gantry_kube_objects::custom::Versions;
 use gantry_kube_objects::schema::{Schema, Schemas};
 use gantry_kube_objects::types::split_api_version;
 use gantry_kube_objects::{Json, ResourceType, Status, convert, custom};
-use gantry_kube_translate::{Entry, Object, ObjectKey, document};
+use gantry_kube_translate::{Entry, Object, ObjectKey, document, leases};
 use gantry_state::State;
 use serde_json::Value;
 
@@ -76,6 +77,9 @@ impl Served {
     /// Takes the steps of [`Self::read`] that need no webhook. [`Self::convert`] completes them.
     pub fn present(&self, mut object: Value) -> Value {
         let Some(custom) = &self.custom else {
+            if self.resource.kind == "Lease" {
+                leases::renew(&mut object, System.now());
+            }
             return convert::from_storage(&self.resource, object);
         };
         custom.versions.complete(&mut object);

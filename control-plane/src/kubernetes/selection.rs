@@ -180,7 +180,7 @@ impl Selection {
     }
 
     /// Returns an object as clients see it, if the selectors match it.
-    fn select(&self, object: Object) -> Option<Value> {
+    pub fn select(&self, object: Object) -> Option<Value> {
         let object = self.served.present(object.versioned());
         self.matches(&object).then_some(object)
     }

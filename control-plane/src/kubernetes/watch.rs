@@ -13,9 +13,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream;
 use gantry_kube_objects::{FieldError, Json, Status};
-use gantry_kube_translate::{ObjectKey, version};
+use gantry_kube_translate::{Object, ObjectKey, leases, operations, version};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::limiter::Reservation;
+use gantry_state::State;
 use serde_json::{Value, json};
 use tokio::time::{Interval, Sleep};
 
@@ -286,8 +287,11 @@ impl Watch {
     /// Ends the watch if this server is cut off from the majority, so that the client opens another.
     async fn bookmark(&mut self, buffer: &mut Vec<u8>) -> Result<bool, Status> {
         let served = self.selection.served.clone();
-        if self.context.raft.linearizable().await.is_err() {
+        let Ok(state) = self.context.raft.linearizable().await else {
             return Ok(false);
+        };
+        if served.resource.built_in_kind() == "Lease" {
+            self.write_renewals(buffer, &state);
         }
         let Some(sent) = self.sent.revision() else {
             return Ok(true);
@@ -298,6 +302,21 @@ impl Watch {
             self.write_object(buffer, "BOOKMARK", self.bookmark_object(revision));
         }
         Ok(true)
+    }
+
+    /// Repeats the Leases of the ready nodes, which are renewed without a write. One with an unsent change waits for that event.
+    fn write_renewals(&mut self, buffer: &mut Vec<u8>, state: &State) {
+        self.sent = self.log.borrow().skip_empty(self.sent);
+        let Some(revision) = self.sent.revision() else { return };
+        let selection = &self.selection;
+        let resource = &selection.served.resource;
+        let entries = leases::renewed(state).filter(|entry| selection.includes(&entry.key));
+        let rendered = entries.filter_map(|entry| operations::handler_of(resource).render(state, resource, &entry));
+        for lease in rendered.filter(|lease| lease.version <= revision) {
+            if let Some(lease) = selection.select(Object::new(lease.value, revision)) {
+                self.write_object(buffer, "MODIFIED", lease);
+            }
+        }
     }
 
     fn bookmark_object(&self, revision: u64) -> Value {

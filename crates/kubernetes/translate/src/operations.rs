@@ -51,6 +51,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "Namespace" => &crate::namespaces::Namespaces,
         "APIService" => &crate::api_services::ApiServices,
         "Node" => &crate::nodes::Nodes,
+        "Lease" => &crate::leases::Leases,
         "Event" => &crate::events::Events,
         "CertificateSigningRequest" => &crate::certificates::SigningRequests,
         "Role" | "ClusterRole" => &crate::rbac::Roles,

@@ -1,9 +1,10 @@
 //! Nodes that are unreachable, removed or tainted.
 
 use gantry_kube_objects::Json;
-use gantry_kube_translate::DeleteOptions;
+use gantry_kube_translate::{DeleteOptions, leases};
+use gantry_model::Timestamp;
 
-use crate::cluster::{Cluster, condition};
+use crate::cluster::{Cluster, assert_refused, condition};
 
 const LEASED: &str =
     "tolerations: [{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}]";
@@ -168,4 +169,23 @@ fn a_pod_without_a_workload_is_deleted_with_its_node() {
             "{object}: {yaml}"
         );
     }
+}
+
+#[test]
+fn the_lease_of_a_node_is_renewed_only_while_the_node_is_ready() {
+    const LEASE: &str = "Lease/kube-node-lease/n1";
+    let renewal = |cluster: &Cluster, now_ms: u64| {
+        let mut lease = cluster.get(LEASE);
+        leases::renew(&mut lease, Timestamp(now_ms));
+        lease.text("spec.renewTime").to_string()
+    };
+    let mut cluster = Cluster::new();
+    let owner = cluster.get(LEASE)["metadata"]["ownerReferences"][0].take();
+    assert_eq!(owner.at("uid"), cluster.get("Node/n1").at("metadata.uid"));
+    assert_eq!(renewal(&cluster, 25_000), "1970-01-01T00:00:20.000000Z");
+    assert_refused(cluster.try_apply(LEASE, "spec: {holderIdentity: other}"), 403, "heartbeats");
+    cluster.disconnect("n1");
+    assert_eq!(renewal(&cluster, 25_000), renewal(&cluster, 45_000));
+    cluster.remove_node("n1");
+    assert_eq!(cluster.find(LEASE), None);
 }

@@ -3,6 +3,7 @@
 //! **Invariant:** they only read, and every caller is a server or has a token that a server has authorized.
 
 mod exposition;
+mod logs;
 mod sample;
 mod summary;
 
@@ -64,7 +65,12 @@ pub(super) fn paths(exporter: &Exporter) -> Router {
     let pods = Router::new()
         .route("/pods", get(list_pods))
         .route("/pods/", get(list_pods));
+    let files = Router::new()
+        .route("/logs", get(logs::serve))
+        .route("/logs/", get(logs::serve))
+        .route("/logs/{*path}", get(logs::serve));
     guarded(&["nodes/metrics"], metrics)
+        .merge(guarded(&["nodes/log", "nodes/proxy"], files))
         .merge(guarded(&["nodes/stats"], stats))
         .merge(guarded(&["nodes/healthz", "nodes/proxy"], health))
         .merge(guarded(&["nodes/pods", "nodes/proxy"], pods))

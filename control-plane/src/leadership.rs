@@ -12,7 +12,7 @@ use gantry_rpc::task;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::collectors::{collect_garbage, complete_deletions};
+use crate::collectors::{collect_garbage, complete_deletions, complete_node_writes};
 use crate::context::Context;
 use crate::leader_state::TermHandle;
 use crate::leader_tasks::{
@@ -167,6 +167,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     handle.spawn(renew_certificates(context.clone(), handle.clone()));
     handle.spawn(collect_garbage(context.clone()));
     handle.spawn(complete_deletions(context.clone()));
+    handle.spawn(complete_node_writes(context.clone()));
     handle.spawn(crate::kubernetes::check_api_services(context.clone()));
     handle.spawn(crate::kubernetes::poll_autoscalers(context.clone()));
     handle.spawn(crate::kubernetes::control_gateways(context.clone(), term));

@@ -3,6 +3,8 @@
 mod checks;
 mod deletions;
 mod garbage;
+mod nodes;
 
 pub use deletions::complete_deletions;
 pub use garbage::collect_garbage;
+pub use nodes::complete_node_writes;

@@ -2,12 +2,13 @@
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
-use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
+use gantry_model::object::{Availability, Node, NodeStatus, Replica, Role, VolumeRecord, check_label};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
+use gantry_reconcile::is_exclusive;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use crate::context::Context;
@@ -34,9 +35,7 @@ fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
     let object = format!("node {}", node.name);
     if let Some(availability) = request.availability {
         let requested = Availability::from_proto(availability).map_err(|error| error.within("availability"))?;
-        if std::mem::replace(&mut node.availability, requested) != requested {
-            node.metadata.spec_changes += 1;
-        }
+        node.set_availability(requested);
         node.keeps_volumes = request.keep_volumes;
     }
     if request.keep_volumes && (request.availability.is_none() || node.availability != Availability::Drain) {
@@ -79,6 +78,37 @@ fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
 pub async fn remove(context: &Context, request: &RemoveNodeRequest) -> Result<(), ApiError> {
     context.commit(|state| decide_removal(context, state, request)).await?;
     Ok(())
+}
+
+/// Returns the removal of a deleted node that has no volume, replica, attached container or floating address left; without operations
+/// if there is none. A node that is down cannot stop its replicas, so only those count that must not run twice or have data there.
+pub fn complete_deletion(context: &Context, state: &State) -> Transaction {
+    let may_abandon = |replica: &Replica| {
+        let revision = state.revision_of(replica.service, replica.revision);
+        revision.is_none_or(|revision| !is_exclusive(&revision.spec) && !revision.spec.is_pinned())
+    };
+    let is_drained = |node: &&Node| {
+        let mut left = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
+        match node.status {
+            NodeStatus::Ready => {
+                left.next().is_none() && node.facts.attached.is_empty() && node.facts.floating_addresses.is_empty()
+            }
+            NodeStatus::Down => left.all(may_abandon),
+        }
+    };
+    let deleted = state.nodes().filter(|node| node.metadata.deleted_at.is_some());
+    let removal = deleted.filter(is_drained).find_map(|node| {
+        let request = RemoveNodeRequest {
+            node: node.name.clone(),
+            force: true,
+            abandon_volumes: false,
+        };
+        decide_removal(context, state, &request).ok()
+    });
+    removal.map_or_else(
+        || Transaction::new(context.env.now(), Vec::new()),
+        |decision| decision.transaction,
+    )
 }
 
 fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest) -> Result<Decision, ApiError> {

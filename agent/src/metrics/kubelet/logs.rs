@@ -65,7 +65,11 @@ fn respond(root: &Path, url_path: &str) -> io::Result<Response> {
     if let Some((_, name)) = url_path.rsplit_once('/').filter(|(_, name)| !name.is_empty()) {
         return Ok((StatusCode::MOVED_PERMANENTLY, [(LOCATION, format!("./{name}/"))]).into_response());
     }
-    Ok(([(CONTENT_TYPE, "text/html; charset=utf-8")], listing(&proc_path(&opened))?).into_response())
+    Ok((
+        [(CONTENT_TYPE, "text/html; charset=utf-8")],
+        listing(&proc_path(&opened))?,
+    )
+        .into_response())
 }
 
 fn listing(directory: &Path) -> io::Result<String> {

@@ -1,17 +1,25 @@
 //! Nodes, as views. Their labels, annotations, taints, `unschedulable`, extended resources and additional conditions can be changed.
+//!
+//! A Node that a client creates is only a document, until an agent joins under its name. Deleting a view starts a drain, after which the
+//! leader removes the node.
 
 use std::collections::BTreeMap;
 
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::object::{Availability, LABEL_CAPACITY, LABEL_TAINT, Node, NodeCondition, NodeStatus, check_label};
+use gantry_leader::admission::unchanged;
+use gantry_model::event::EventKind;
+use gantry_model::object::{
+    Availability, LABEL_CAPACITY, LABEL_TAINT, Node, NodeCondition, NodeStatus, Replica, check_label,
+};
+use gantry_model::resource::Kind;
 use gantry_model::spec::{Taint, TaintEffect};
-use gantry_model::{ByteSize, MilliCpu};
-use gantry_state::{Change, Key, Object as Record, Op, State, Table};
+use gantry_model::{ByteSize, MilliCpu, ObjectRef, Timestamp};
+use gantry_state::{Change, Key, NewEvent, Object as Record, Op, State, Table, Transaction};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, status_of, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
 /// The version of Kubernetes whose API is served.
 const KUBELET_VERSION: &str = "v1.34.3+gantry";
@@ -53,35 +61,43 @@ const CONDITIONS: [(NodeCondition, &str, &str); 4] = [
 /// The native annotation that holds the conditions that clients have written, as JSON.
 const ANNOTATION_CONDITIONS: &str = "gantry.kubernetes.conditions";
 
+/// Shown on a deleted node until its replicas and volumes have left it.
+const FINALIZER: &str = "gantry.io/drain";
+
 pub(crate) struct Nodes;
 
 impl Handler for Nodes {
     fn sources(&self) -> &'static [Source] {
-        &[Source::Table(Table::Node)]
+        &[Source::Table(Table::Node), Source::Resources(Kind::Generic)]
     }
 
-    fn find(&self, state: &State, _: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        state.node_named(&key.name).map(entry)
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        let view = state.node_named(&key.name).map(entry);
+        view.or_else(|| document::find(state, resource, key))
     }
 
-    fn list(&self, state: &State, _: &ResourceType, _: Option<&str>) -> Vec<Entry> {
-        state.nodes().map(entry).collect()
+    fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
+        let mut entries = document::list(state, resource, None);
+        entries.retain(|entry| state.node_named(&entry.key.name).is_none());
+        entries.extend(state.nodes().map(entry));
+        entries
     }
 
-    fn render(&self, state: &State, _: &ResourceType, entry: &Entry) -> Option<Object> {
-        let Key::Node(id) = entry.source else { return None };
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let Key::Node(id) = entry.source else {
+            return document::render(state, resource, entry).filter(|_| state.node_named(&entry.key.name).is_none());
+        };
         let node = state.node(id).filter(|node| node.name == entry.key.name)?;
         let version = state.modified(&entry.source);
         Some(Object::new(render(node), version))
     }
 
-    fn affected(&self, _: &State, _: &State, _: &ResourceType, change: &Change) -> Vec<Entry> {
-        let records = change.before.iter().chain(&change.after);
-        let entries = records.filter_map(|record| match record.as_ref() {
-            Record::Node(node) => Some(entry(node)),
-            _ => None,
-        });
-        entries.collect()
+    fn affected(&self, _: &State, _: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        let Some(Record::Node(node)) = change.after.as_deref().or(change.before.as_deref()) else {
+            return document::entry_of(resource, &change.key).into_iter().collect();
+        };
+        let view = entry(node);
+        vec![document::entry(resource, view.key.clone()), view]
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
@@ -93,8 +109,17 @@ impl Handler for Nodes {
         } = put;
         let name = new.text("metadata.name");
         let (Some(old), Some(mut node)) = (old, write.state().node_named(name).cloned()) else {
-            let message = "a node joins the cluster through its agent; see `gantry node add`";
-            return Err(Status::method_not_allowed(message));
+            if old.is_none() {
+                write.warn(format!(
+                    "node {name} gets no pods until an agent joins with this name: see `gantry node add`"
+                ));
+            }
+            if let Some(key) = new.string_map("metadata.labels").keys().find(|key| is_setting(key)) {
+                write.warn(format!(
+                    "metadata.labels[{key}] does not pass to an agent: set it once that has joined"
+                ));
+            }
+            return document::put(write, resource, new);
         };
         edit(&mut node, old, new).map_err(|cause| Status::invalid(resource, name, &[cause]))?;
         if subresource == "status" {
@@ -112,12 +137,101 @@ impl Handler for Nodes {
         write.add_ops(vec![Op::put(node)])
     }
 
-    fn delete(&self, _: &mut Write<'_>, _: &ResourceType, old: &Value, _: &DeleteOptions) -> Result<(), Status> {
-        Err(Status::method_not_allowed(format!(
-            "removing a node revokes its identity and can abandon its volumes; use `gantry node rm {}`",
-            old.text("metadata.name")
-        )))
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let name = old.text("metadata.name");
+        let Some(mut node) = write.state().node_named(name).cloned() else {
+            return document::delete(write, resource, old, options);
+        };
+        let state = write.state();
+        if !node.facts.attached.is_empty()
+            || !node.facts.floating_addresses.is_empty()
+            || state.replicas_on(node.id).any(Replica::holds_resources)
+            || state.volumes_pinned_to(node.id).next().is_some()
+        {
+            write.warn(match node.status {
+                NodeStatus::Ready => format!(
+                    "node {name} remains until its pods, volumes, floating addresses and containers on cluster networks have left it: \
+                     `gantry node drain {name}` shows its progress, and `kubectl uncordon {name}` cancels the deletion"
+                ),
+                NodeStatus::Down => format!(
+                    "node {name} is unreachable, and remains while it has volumes or pods that must not run twice: \
+                     if the machine is permanently off, run `gantry node rm {name}`"
+                ),
+            });
+        }
+        if node.metadata.deleted_at.is_some() {
+            return Ok(());
+        }
+        node.set_availability(Availability::Drain);
+        node.metadata.deleted_at = Some(write.env.now());
+        write.depend_on(Key::Node(node.id));
+        write.add_ops(vec![Op::put(node)])
     }
+}
+
+/// Returns the transaction that gives a node that has joined the settings of the submitted Node of its name, and deletes that. It has no
+/// operations if there is none. The node has joined as drained, so that no pod precedes its taints.
+#[must_use]
+pub fn adopt_submitted(state: &State, now: Timestamp) -> Transaction {
+    let resource = ResourceType::named("Node");
+    let mut transaction = Transaction::new(now, Vec::new());
+    for stored in document::list(state, resource, None) {
+        let Some((node, submitted)) = state
+            .node_named(&stored.key.name)
+            .zip(document::render(state, resource, &stored))
+        else {
+            continue;
+        };
+        transaction.ops.push(match adopted(node, &submitted.value) {
+            Ok(adopted) => Op::put(adopted),
+            Err(reason) => {
+                let name = &node.name;
+                let message = format!(
+                    "stays drained, because the settings of the submitted Node do not apply: {reason}; run `kubectl uncordon {name}`"
+                );
+                Op::Record(NewEvent::new(ObjectRef::node(name), EventKind::Warning, message))
+            }
+        });
+        let read = [Key::Node(node.id), stored.source.clone()];
+        transaction.require.extend(read.map(|key| unchanged(state, key)));
+        transaction.ops.push(Op::Delete(stored.source));
+        break;
+    }
+    transaction
+}
+
+/// Returns a node with the labels, annotations, taints and `unschedulable` of a submitted one, or why it cannot have them.
+fn adopted(node: &Node, submitted: &Value) -> Result<Node, String> {
+    let mut node = node.clone();
+    node.set_availability(Availability::Active);
+    let old = render(&node);
+    let mut new = old.clone();
+    for path in ["metadata.labels", "metadata.annotations"] {
+        let mut merged = submitted.string_map(path);
+        merged.retain(|key, _| !is_setting(key));
+        merged.extend(old.string_map(path));
+        new.set(path, from_string_map(&merged));
+    }
+    new.set(
+        "spec.taints",
+        [old.items("spec.taints"), submitted.items("spec.taints")].concat(),
+    );
+    new.set("spec.unschedulable", submitted.is_true("spec.unschedulable"));
+    edit(&mut node, &old, &new).map_err(|error| error.to_string())?;
+    let valid = node.object_meta().validate();
+    valid.map_err(|found| found.into_error("metadata").to_string())?;
+    Ok(node)
+}
+
+/// Whether a label is one of Gantry's own. Some give a node keys or images, which no agent gets by choosing its name.
+fn is_setting(key: &str) -> bool {
+    key.starts_with("gantry.")
 }
 
 fn entry(node: &Node) -> Entry {
@@ -153,6 +267,11 @@ fn render(node: &Node) -> Value {
     let mut annotations = node.metadata.annotations.clone();
     annotations.remove(ANNOTATION_CONDITIONS);
     metadata.set_or_omit("annotations", from_string_map(&annotations));
+    if let Some(deleted_at) = node.metadata.deleted_at {
+        metadata.set("deletionTimestamp", format_time(deleted_at.0));
+        metadata.set("deletionGracePeriodSeconds", 0);
+        metadata.set("finalizers", vec![FINALIZER]);
+    }
     let subnet = node.subnet.to_string();
     let mut spec = json!({"podCIDR": subnet, "podCIDRs": [subnet]});
     spec.set_or_omit("unschedulable", node.availability != Availability::Active);
@@ -359,12 +478,11 @@ fn edit(node: &mut Node, old: &Value, new: &Value) -> Result<(), FieldError> {
     node.metadata.annotations = annotations;
     let is_cordoned = new.is_true("spec.unschedulable");
     if is_cordoned != old.is_true("spec.unschedulable") {
-        node.availability = if is_cordoned {
+        node.set_availability(if is_cordoned {
             Availability::Pause
         } else {
             Availability::Active
-        };
-        node.metadata.spec_changes += 1;
+        });
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::{
     Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeStatus, Replica,
 };
+use gantry_model::resource::{GenericType, Kind, ResourceKey};
 use gantry_model::{ApiError, NodeId, ObjectRef, Timestamp, pools};
 use gantry_state::{Claimant, Key, NewEvent, Op, Precondition, State, Transaction};
 
@@ -201,6 +202,9 @@ impl<'a> Registration<'a> {
             joined_at: at,
             keeps_volumes: false,
         };
+        if is_submitted(self.state, &node.name) {
+            node.availability = Availability::Drain;
+        }
         if *self.withholds_keys.get_or_init(|| withholds_ingress_keys(self.state)) {
             self.exclude_from_ingress(&mut node);
         }
@@ -282,6 +286,16 @@ impl<'a> Registration<'a> {
         }
         self.transaction
     }
+}
+
+/// Returns whether a client of Kubernetes has created a Node of this name. The node takes no replica until it has got the taints of that.
+fn is_submitted(state: &State, name: &str) -> bool {
+    let generic = GenericType {
+        group: "".into(),
+        kind: "nodes".into(),
+    };
+    let key = ResourceKey::new(Kind::Generic, "", name).with_type(Some(generic));
+    state.resource(&key).is_some()
 }
 
 /// Returns whether a new node needs an admin's consent to run the ingress. The first node does not, or nothing would serve the rules.

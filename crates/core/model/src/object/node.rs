@@ -208,6 +208,14 @@ impl Node {
         self.subnet.replica_addresses().min(limit)
     }
 
+    /// Changes the availability, which ends the drain of a deleted node and so cancels its deletion.
+    pub fn set_availability(&mut self, availability: Availability) {
+        if std::mem::replace(&mut self.availability, availability) != availability {
+            self.metadata.spec_changes += 1;
+            self.metadata.deleted_at = None;
+        }
+    }
+
     /// Returns the node's `zone` label, used for traffic locality.
     #[must_use]
     pub fn zone(&self) -> Option<&String> {

@@ -259,7 +259,11 @@ fn an_inline_csi_volume_names_its_driver() {
 #[test]
 fn submounts_stay_writable_only_on_request() {
     let mount = |path: &str, mode: Option<&str>| json!({"name": "host", "mountPath": path, "readOnly": true, "recursiveReadOnly": mode});
-    let mounts = [mount("/a", None), mount("/b", Some("Disabled")), mount("/c", Some("Enabled"))];
+    let mounts = [
+        mount("/a", None),
+        mount("/b", Some("Disabled")),
+        mount("/c", Some("Enabled")),
+    ];
     let spec = valid(json!({
         "volumes": [{"name": "host", "hostPath": {"path": "/srv"}}],
         "containers": [{"name": "a", "volumeMounts": mounts}],

@@ -378,7 +378,10 @@ fn watches_see_the_provided_objects_of_a_native_namespace_and_a_new_root() {
     assert_eq!(affected(Op::put(secret)), ["shop"]);
     let mut record = before.cluster().unwrap().clone();
     record.root.certificate_pem.push('x');
-    assert_eq!(affected(Op::put(record)), ["default", "kube-node-lease", "kube-public", "kube-system"]);
+    assert_eq!(
+        affected(Op::put(record)),
+        ["default", "kube-node-lease", "kube-public", "kube-system"]
+    );
 }
 
 #[test]

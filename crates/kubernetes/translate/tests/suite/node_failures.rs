@@ -1,7 +1,7 @@
 //! Nodes that are unreachable, removed or tainted.
 
 use gantry_kube_objects::Json;
-use gantry_kube_translate::{DeleteOptions, leases};
+use gantry_kube_translate::{DeleteOptions, leases, nodes};
 use gantry_model::Timestamp;
 
 use crate::cluster::{Cluster, assert_refused, condition};
@@ -183,9 +183,49 @@ fn the_lease_of_a_node_is_renewed_only_while_the_node_is_ready() {
     let owner = cluster.get(LEASE)["metadata"]["ownerReferences"][0].take();
     assert_eq!(owner.at("uid"), cluster.get("Node/n1").at("metadata.uid"));
     assert_eq!(renewal(&cluster, 25_000), "1970-01-01T00:00:20.000000Z");
-    assert_refused(cluster.try_apply(LEASE, "spec: {holderIdentity: other}"), 403, "heartbeats");
+    assert_refused(
+        cluster.try_apply(LEASE, "spec: {holderIdentity: other}"),
+        403,
+        "heartbeats",
+    );
     cluster.disconnect("n1");
     assert_eq!(renewal(&cluster, 25_000), renewal(&cluster, 45_000));
     cluster.remove_node("n1");
     assert_eq!(cluster.find(LEASE), None);
+}
+
+#[test]
+fn a_node_without_an_agent_is_stored_and_passes_its_settings_to_the_agent_that_joins() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Node/other", "{}");
+    cluster.assert_warned("gets no pods");
+    cluster.delete("Node/other");
+    let labels = "metadata: {labels: {rack: a, gantry.images.trusted: 'true'}}";
+    cluster.apply(
+        "Node/n2",
+        &format!("{{{labels}, spec: {{taints: [{{key: gpu, effect: NoSchedule}}]}}}}"),
+    );
+    assert_eq!(cluster.names("Node"), ["n1", "n2"]);
+    cluster.join(2);
+    assert_eq!(cluster.names("Node"), ["n1", "n2"]);
+    assert!(cluster.get("Node/n2").is_true("spec.unschedulable"));
+    let mut state = cluster.state().clone();
+    state.apply(state.revision() + 1, 0, &nodes::adopt_submitted(&state, cluster.now()));
+    let node = state.node_named("n2").expect("it has joined");
+    assert_eq!(Vec::from_iter(node.labels.keys()), ["gantry.taint.gpu", "rack"]);
+    assert!(node.is_schedulable());
+    assert!(nodes::adopt_submitted(&state, cluster.now()).ops.is_empty());
+}
+
+#[test]
+fn a_deleted_node_is_drained_until_it_is_uncordoned() {
+    let (mut cluster, name) = with_pod("Deployment/a", "{}");
+    let node = format!("Node/{name}");
+    cluster.delete(&node);
+    cluster.assert_warned("cancels the deletion");
+    assert!(cluster.get(&node).has("metadata.deletionTimestamp"));
+    cluster.wait(60);
+    assert_ne!(cluster.list("Pod")[0].text("spec.nodeName"), name);
+    cluster.apply(&node, "spec: {unschedulable: false}");
+    assert!(!cluster.get(&node).has("metadata.deletionTimestamp"));
 }

@@ -96,13 +96,19 @@ fn a_pod_ends_in_a_terminal_phase_even_if_one_transaction_stops_and_removes_it()
     *observed.containers = vec![exited("main", 143)];
     let replica = running.id;
     let removal = || Op::Delete(Key::Replica(replica));
-    for (ops, code) in [(vec![Op::Observe { replica, observed }, removal()], 143), (vec![removal()], 137)] {
+    for (ops, code) in [
+        (vec![Op::Observe { replica, observed }, removal()], 143),
+        (vec![removal()], 137),
+    ] {
         let mut after = before.clone();
         after.apply(before.revision() + 1, 0, &Transaction::new(cluster.now(), ops));
         let last = handler_of(ResourceType::named("Pod")).last_rendering(before, &after, &cluster.get("Pod/a"));
         let status = last.expect("a last rendering")["status"].take();
         assert_eq!(status.text("phase"), "Failed");
-        assert_eq!(status["containerStatuses"][0].integer("state.terminated.exitCode"), Some(code));
+        assert_eq!(
+            status["containerStatuses"][0].integer("state.terminated.exitCode"),
+            Some(code)
+        );
     }
 }
 

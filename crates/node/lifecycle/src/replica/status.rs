@@ -79,7 +79,8 @@ impl Machine {
         let ([only], [member]) = (&self.containers[..], &self.policy.members[..]) else {
             return true;
         };
-        let has_details = only.restarts() > 0 || only.has_just_exited() || !only.last_run().1.is_empty() || only.is_starting();
+        let has_details =
+            only.restarts() > 0 || only.has_just_exited() || !only.last_run().1.is_empty() || only.is_starting();
         (member.policy.reports_details && has_details) || !self.sizes.is_empty() || only.child_oom_killed_at().is_some()
     }
 

@@ -366,7 +366,9 @@ fn submounts_of_a_read_only_mount_stay_writable_only_on_request() {
     if !can_run() {
         return;
     }
-    let mut lab = Lab::script("for at in /all/inner /top /top/inner; do touch $at/x 2>/dev/null && echo wrote $at; done; echo done");
+    let mut lab = Lab::script(
+        "for at in /all/inner /top /top/inner; do touch $at/x 2>/dev/null && echo wrote $at; done; echo done",
+    );
     let outer = HostMount::tmpfs(lab.path("outer"));
     let _inner = HostMount::tmpfs(outer.0.join("inner"));
     lab.mounts = vec![bind(outer.0.clone(), "/all", true), bind(outer.0.clone(), "/top", true)];

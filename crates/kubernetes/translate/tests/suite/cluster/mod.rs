@@ -93,7 +93,7 @@ impl Cluster {
         Self::with_nodes(1)
     }
 
-    fn join(&mut self, number: u8) {
+    pub fn join(&mut self, number: u8) {
         let facts = NodeFacts {
             os: "linux".to_string(),
             arch: "amd64".to_string(),

@@ -13,7 +13,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the route table. It is outside the access layer.
 pub fn paths(context: &Arc<Context>) -> Router {
     let probed = context.clone();
-    gantry_rpc::http::probes(move || ready(probed.clone()))
+    gantry_rpc::http::probes("raft", move || ready(probed.clone()))
 }
 
 /// A server is ready if it can serve a linearizable read.

@@ -20,7 +20,7 @@ impl Accounts for Peers {
 /// Returns the route table. Callers need no certificate to reach it.
 pub(crate) fn paths(shared: &Arc<Shared>) -> Router {
     let probed = Arc::clone(shared);
-    gantry_rpc::http::probes(move || std::future::ready(ready(&probed)))
+    gantry_rpc::http::probes("session", move || std::future::ready(ready(&probed)))
 }
 
 /// An agent is ready while it receives assignments. Its replicas run either way.

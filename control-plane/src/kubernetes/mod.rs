@@ -1,6 +1,6 @@
 //! The Kubernetes API over HTTP. See `docs/kubernetes/api.md`.
 //!
-//! **Invariant:** only `/version` and `/livez` are served without the access layer. A request is authorized by its URL, before its type
+//! **Invariant:** only `/version` is served without the access layer. A request is authorized by its URL, before its type
 //! is looked up or its body is read.
 //! Out of scope: what objects look like (`gantry-kube-objects`) and what they make the cluster do (`gantry-kube-translate`).
 
@@ -85,7 +85,6 @@ pub fn paths(context: &Arc<Context>) -> Router {
         sessions: streams::Sessions::default(),
     });
     let mut router = Router::new()
-        .route("/livez", get(|| async { "ok" }))
         .route("/version", get(|| async { discovery::version() }))
         .route("/version/", get(|| async { discovery::version() }));
     for path in [openid::CONFIGURATION_PATH, openid::KEYS_PATH] {

@@ -6,7 +6,7 @@
 use axum::Router;
 use axum::routing::get;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::{HeaderMap, Request, StatusCode};
+use hyper::{HeaderMap, Request, StatusCode, Uri};
 
 /// All paths share the console's origin, and some return what users or containers have written.
 const SECURITY_HEADERS: [(&str, &str); 6] = [
@@ -33,25 +33,37 @@ pub fn add_security_headers(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns a router with `/healthz`, which succeeds while the process serves requests, and `/readyz`, which fails with 503 and
-/// the reason that `ready` returns. Other paths are 404.
-pub fn probes<F, Fut>(ready: F) -> Router
+/// Returns a router with `/healthz` and `/livez`, which succeed while the process serves requests, and `/readyz`, which fails with 503
+/// and the reason that `ready` returns. `check` names what that checks. Other paths are 404.
+pub fn probes<F, Fut>(check: &'static str, ready: F) -> Router
 where
     F: Fn() -> Fut + Clone + Send + Sync + 'static,
     Fut: Future<Output = Result<(), &'static str>> + Send + 'static,
 {
-    let readyz = move || {
+    let readyz = move |uri: Uri| {
         let readiness = ready();
         async move {
             match readiness.await {
-                Ok(()) => (StatusCode::OK, "ok".to_string()),
+                Ok(()) => (StatusCode::OK, passed(&uri, &["ping", check])),
                 Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
             }
         }
     };
+    let live = get(|uri: Uri| async move { passed(&uri, &["ping"]) });
     Router::new()
-        .route("/healthz", get(|| async { "ok" }))
+        .route("/healthz", live.clone())
+        .route("/livez", live)
         .route("/readyz", get(readyz))
+}
+
+/// Returns the body of a successful probe. With the parameter `verbose`, it lists the checks as kube-apiserver does.
+fn passed(uri: &Uri, checks: &[&str]) -> String {
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    if !parameters.any(|parameter| parameter.split('=').next() == Some("verbose")) {
+        return "ok".to_string();
+    }
+    let probe = uri.path().trim_start_matches('/');
+    format!("[+]{} ok\n{probe} check passed\n", checks.join(" ok\n[+]"))
 }
 
 /// Splits the path of a request for the subresource `proxy` of a pod, Service or node after that word. The second part is empty or

@@ -321,8 +321,11 @@ fn a_budget_holds_up_the_eviction_and_the_drain_of_a_pod_with_a_claim() {
     assert!(drain.contains(&format!("copying: waiting for the {budget}")), "{drain}");
     assert_eq!(shell(&cluster, "db-0", "cat /data/log"), "db-0\n");
 
+    // A deleted node remains until its drain has ended.
+    kubectl(&cluster, &format!("delete node {node} --wait=false"));
     kubectl(&cluster, "delete poddisruptionbudget db");
-    let _ = cluster.gantry(&["node", "drain", &node, "--wait"]).ok();
+    kubectl(&cluster, &format!("wait node/{node} --for=delete --timeout=120s"));
+    cluster.until_rolled_out("statefulset/db");
     assert_ne!(node_of(&cluster, "db-0"), node);
     assert_eq!(shell(&cluster, "db-0", "cat /data/log"), "db-0\ndb-0\n");
 }

@@ -197,11 +197,16 @@ fn assert_scrapes(cluster: &Kubernetes) {
         scrape() { curl -sS --cacert ca.crt -o "$3" -w '%{http_code} ' -H "Authorization: Bearer $1" "https://$node/$2"; }
         scrape "$token" metrics/cadvisor scraped
         scrape "$token" stats/summary /dev/null
+        scrape "$token" logs/ /dev/null
         scrape invalid metrics /dev/null
         grep -c '^container_memory_working_set_bytes{container="flaky".*namespace="default",pod="app"}' scraped"#;
-    assert_eq!(shell(cluster, &[], script).ok(), "200 403 401 1\n");
+    assert_eq!(shell(cluster, &[], script).ok(), "200 403 403 401 1\n");
     let pods = cluster.kubectl(&["get", "--raw", "/api/v1/nodes/h2/proxy/pods"]).ok();
     assert!(pods.contains(r#""name":"app""#), "{pods}");
+    let logs = cluster.kubectl(&["get", "--raw", "/api/v1/nodes/h2/proxy/logs/"]).ok();
+    assert!(logs.starts_with("<pre>"), "{logs}");
+    let probe = cluster.kubectl(&["get", "--raw", "/livez?verbose"]).ok();
+    assert_eq!(probe, "[+]ping ok\nlivez check passed\n");
 }
 
 fn assert_proxies(cluster: &Kubernetes) {

@@ -142,8 +142,14 @@ async fn add_namespace(
     let spec = &mut launch.container;
     let peers = &mut launch.options.peers;
     match join.kind {
-        JoinKind::Pid => (*spec.pid, peers.pid) = (NamespaceMode::Container(name), Some(pid)),
-        JoinKind::Ipc => (*spec.ipc, peers.ipc) = (NamespaceMode::Container(name), Some(pid)),
+        JoinKind::Pid => {
+*spec.pid = NamespaceMode::Container(name);
+peers.pid = Some(pid);
+}
+        JoinKind::Ipc => {
+*spec.ipc = NamespaceMode::Container(name);
+peers.ipc = Some(pid);
+}
         JoinKind::Volumes | JoinKind::ReadOnlyVolumes | JoinKind::Network => {}
     }
     Ok(())

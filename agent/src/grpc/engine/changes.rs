@@ -201,7 +201,10 @@ fn words(text: &str) -> Result<Vec<String>, String> {
     while let Some(character) = characters.next() {
         match (quote, character) {
             (None | Some('"'), '\\') => word.extend(characters.next()),
-            (None, '"' | '\'') => (quote, is_open) = (Some(character), true),
+            (None, '"' | '\'') => {
+quote = Some(character);
+is_open = true;
+}
             (Some(open), character) if open == character => quote = None,
             (None, character) if character.is_whitespace() => {
                 if is_open || !word.is_empty() {

@@ -68,7 +68,10 @@ impl<V> Trie<V> {
             match node {
                 TrieNode::Empty => return None,
                 TrieNode::List(list) => return Some(&list[search(list, key).ok()?].1),
-                TrieNode::Branch(children) => (node, depth) = (&children[child_index(key, depth)], depth + 1),
+                TrieNode::Branch(children) => {
+node = &children[child_index(key, depth)];
+depth += 1;
+}
             }
         }
     }
@@ -107,7 +110,10 @@ impl<V> Trie<V> {
             match node {
                 TrieNode::Empty => break &[][..],
                 TrieNode::List(list) => break list,
-                TrieNode::Branch(children) => (node, depth) = (&children[child_index(key, depth)], depth + 1),
+                TrieNode::Branch(children) => {
+node = &children[child_index(key, depth)];
+depth += 1;
+}
             }
         };
         (list, key | u64::MAX >> (depth * BITS))

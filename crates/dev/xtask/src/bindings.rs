@@ -43,13 +43,15 @@ fn binds(code: &str, name: &str) -> bool {
     })
 }
 
-/// Returns whether the line is `(…) = (…, …)`, with or without `let`.
+/// Returns whether the line is `(…) = (…, …)`: with or without `let`, or as the body of a match arm or a closure.
 fn assigns_tuple(code: &str) -> bool {
     // A `let` without a semicolon continues with `else`, and its pattern can fail.
     let statement = code.strip_prefix("let ").and_then(|rest| rest.strip_suffix(';'));
-    let code = statement.unwrap_or(code.trim_end_matches(';'));
+    let start = ["=> (", "| ("].iter().filter_map(|mark| Some(code.find(mark)? + mark.len() - 1)).min();
+    let body = start.filter(|_| !code.contains("let ")).map(|start| &code[start..]);
+    let code = statement.or(body).unwrap_or(code).trim_end_matches([';', ',']);
     let value = code.strip_prefix('(').and_then(|rest| rest.split_once(") = ("));
-    let Some(elements) = value.and_then(|(_, value)| value.strip_suffix(')')) else {
+    let Some(elements) = value.map(|(_, value)| value.trim_end_matches(')')).filter(|_| code.ends_with(')')) else {
         return false;
     };
     // In `(*pointer).get(a, b)`, the first parenthesis closes early.
@@ -71,6 +73,8 @@ mod tests {
             ("Err(problem) => fail(),", 1),
             ("let (a, b) = (f(1), 2);", 1),
             ("(a, b) = (f(1), 2)", 1),
+            ("Some(x) => (a, b) = (x, 2),", 1),
+            ("edit(|x| (x.a, x.b) = (1, f(2)));", 1),
             ("let (a, b) = (*pair).split(1, 2);", 0),
             ("let one_off = \"for one in ten\"; // let one = 1", 0),
         ] {

@@ -125,7 +125,10 @@ impl FloatingAnnouncer {
             tokio::select! {
                 changed = self.assigned.changed() => match changed {
                     // A successor takes over now, before the replicas of a drained holder stop.
-                    Ok(()) => (scan_at, tick_at) = (Duration::ZERO, Duration::ZERO),
+                    Ok(()) => {
+scan_at = Duration::ZERO;
+tick_at = Duration::ZERO;
+}
                     Err(_) => return,
                 },
                 () = sleep(tick_at.saturating_sub(now())), if !is_idle => {}

@@ -36,7 +36,10 @@ impl RegistryAuth {
     pub fn to_pull_secret(&self, registry: &str) -> Vec<u8> {
         let mut login = Login::default();
         match self.clone() {
-            Self::Basic { user, password } => (login.username, login.password) = (user, password),
+            Self::Basic { user, password } => {
+login.username = user;
+login.password = password;
+}
             Self::Identity(token) => login.identitytoken = token,
             Self::Bearer(token) => login.registrytoken = token,
         }

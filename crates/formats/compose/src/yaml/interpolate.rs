@@ -285,7 +285,10 @@ impl Expander<'_> {
         let miscounted = reference[..=end].bytes().position(|byte| {
             match byte {
                 _ if std::mem::take(&mut skip) => {}
-                b'{' => (open, skip) = (open + 1, true),
+                b'{' => {
+open += 1;
+skip = true;
+}
                 b'}' => open = open.saturating_sub(1),
                 _ => {}
             }
@@ -369,7 +372,10 @@ fn closing_brace(text: &str) -> Option<usize> {
         match byte {
             b'{' => open += 1,
             b'}' if open == 1 => return Some(position),
-            b'}' => (open, last) = (open.saturating_sub(1), Some(position)),
+            b'}' => {
+open = open.saturating_sub(1);
+last = Some(position);
+}
             b'\n' if last.is_some() => break,
             _ => {}
         }

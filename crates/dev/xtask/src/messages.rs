@@ -60,14 +60,15 @@ pub fn check(Source { path, text }: &Source) -> Vec<String> {
     calls.map(finding).collect()
 }
 
-/// Returns whether the code starts with a search for a literal or a constant.
+/// Returns whether the code starts with a search for a literal, a formatted text or a constant.
 fn is_search(code: &str) -> bool {
     let argument = SEARCHES
         .iter()
         .find_map(|method| code.strip_prefix(method)?.strip_prefix('('));
     argument.is_some_and(|argument| {
         let is_literal = |first: char| first.is_ascii_uppercase() || "\"'[/".contains(first);
-        argument.trim_start().starts_with(is_literal)
+        let argument = argument.trim_start();
+        argument.starts_with(is_literal) || argument.starts_with("&format!")
     })
 }
 
@@ -90,6 +91,7 @@ mod tests {
         for (path, text, findings) in [
             ("agent/src/a.rs", "event.message.starts_with(\"pre-stop\")", 1),
             ("agent/src/a.rs", "error\n    .to_string()\n    .contains(NOT_FOUND)", 1),
+            ("agent/src/a.rs", "message.strip_prefix(&format!(\"{kind}: \"))", 1),
             ("console/src/a.tsx", "object.split(\"/\")", 1),
             ("agent/src/a.rs", "path.contains('/') && warnings.contains(&warning)", 0),
             (

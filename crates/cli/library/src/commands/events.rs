@@ -306,7 +306,6 @@ fn docker_json_names(docker: &Value) -> Value {
 }
 
 fn line(at: Timestamp, object: &str, what: &str, message: &str) -> String {
-    let message = message.strip_prefix(&format!("{what}: ")).unwrap_or(message);
     let message = if message.is_empty() {
         String::new()
     } else {

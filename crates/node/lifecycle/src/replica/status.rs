@@ -350,7 +350,7 @@ impl Machine {
     /// Returns the outcome of a requested stop.
     pub(super) fn stopped(&self) -> Termination {
         let mut message = match self.last_exit() {
-            Some(exit) => format!("stopped: {}", describe(exit)),
+            Some(exit) => describe(exit),
             None => "stopped before it started".to_string(),
         };
         if self.is_fenced {

@@ -406,7 +406,7 @@ fn stop_signals_then_kills_repeatedly() {
     fixture.step(Event::Released);
     assert_eq!(
         (fixture.phase(), fixture.message()),
-        (Phase::Stopped, "stopped: killed by signal 9")
+        (Phase::Stopped, "killed by signal 9")
     );
 }
 
@@ -504,6 +504,6 @@ fn lost_lease_stops_the_replica_permanently() {
     assert_eq!(fixture.phase(), Phase::Stopped);
     assert_eq!(
         fixture.message(),
-        "stopped: exit code 0, because the node lost its lease"
+        "exit code 0, because the node lost its lease"
     );
 }

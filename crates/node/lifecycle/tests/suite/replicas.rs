@@ -140,7 +140,7 @@ fn containers_start_in_order_and_auxiliary_ones_stop_last() {
     assert_eq!(fixture.exit(3, 0), "G0 G4");
     assert_eq!(fixture.exit(4, 143), "");
     assert_eq!(fixture.exit(0, 143), "L");
-    assert_eq!(fixture.outcome(), (Phase::Stopped, "stopped: exit code 0"));
+    assert_eq!(fixture.outcome(), (Phase::Stopped, "exit code 0"));
 }
 
 #[test]

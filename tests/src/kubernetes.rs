@@ -131,6 +131,28 @@ impl Kubernetes {
         })
     }
 
+    /// Takes a backup of the cluster, and returns its path.
+    #[must_use]
+    pub fn back_up(&self) -> String {
+        let backup = self.dir().join("backup").to_string_lossy().into_owned();
+        let _ = self.gantry(&["cluster", "backup", &backup]).ok();
+        backup
+    }
+
+    /// Replaces the only server with one that is restored from a backup.
+    ///
+    /// # Panics
+    /// Panics if the restore fails.
+    pub fn restore(&self, backup: &str) {
+        self.process("server", "h1").kill();
+        let _ = self.lab.exec("h1", &["rm", "-r", "/var/lib/gantry/server"]).ok();
+        let restore = ["cluster", "restore", backup, "--advertise", "10.77.0.1:7600"];
+        let _ = self.gantry(&restore).ok();
+        self.start_server("h1");
+        self.until_servers(1);
+        std::fs::write(self.kubeconfig(), self.gantry(&["kubeconfig"]).ok()).expect("the kubeconfig can be written");
+    }
+
     /// Waits for the rollout of a workload such as `deployment/web`.
     ///
     /// # Panics

@@ -262,18 +262,11 @@ fn a_failover_a_rollout_and_a_drain_drop_no_request() {
 fn a_restored_cluster_has_the_addresses_and_routes_of_its_backup() {
     let Some(fixture) = Fixture::start(1, 1) else { return };
     let cluster = &fixture.cluster;
-    let backup = cluster.dir().join("backup").to_string_lossy().into_owned();
-    let _ = cluster.gantry(&["cluster", "backup", &backup]).ok();
+    let backup = cluster.back_up();
     fixture.revoke_grant();
     let _ = cluster.kubectl(&["delete", "-nteam", "gateway", "inner"]).ok();
 
-    cluster.process("server", "h1").kill();
-    let _ = cluster.lab.exec("h1", &["rm", "-r", "/var/lib/gantry/server"]).ok();
-    let restore = ["cluster", "restore", &backup, "--advertise", "10.77.0.1:7600"];
-    let _ = cluster.gantry(&restore).ok();
-    cluster.start_server("h1");
-    cluster.until_servers(1);
-    std::fs::write(cluster.kubeconfig(), cluster.gantry(&["kubeconfig"]).ok()).expect("the kubeconfig can be written");
+    cluster.restore(&backup);
     fixture.until_served();
     fixture.revoke_grant();
 }

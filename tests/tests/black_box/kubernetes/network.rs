@@ -9,6 +9,18 @@ const LOAD: &str = env!("CARGO_BIN_EXE_load");
 /// The node port, the load balancer and the Ingress.
 const NODE_PORTS: [u16; 3] = [30080, 8081, 80];
 
+/// Adopts a pod with the label `app=debug`.
+const ADOPTER: &str = "
+apiVersion: apps/v1
+kind: ReplicaSet
+metadata: {name: debug}
+spec:
+  selector: {matchLabels: {app: debug}}
+  template:
+    metadata: {labels: {app: debug}}
+    spec: {containers: [{name: web, image: 'web:1'}]}
+";
+
 fn start() -> Option<Kubernetes> {
     let cluster = Kubernetes::start_as(ClusterSpec {
         servers: 1,
@@ -154,6 +166,19 @@ fn a_service_follows_a_label_and_a_released_pod_keeps_its_container() {
     });
     until_client(&cluster, "primary:8080", second);
     assert!(before.is_some() && started() == before, "{before:?}");
+
+    // A backup from before an adoption returns the pod to the service that it had then.
+    let backup = cluster.back_up();
+    let has_owner = |pod: &serde_json::Value| pod["metadata"]["ownerReferences"][0]["name"] == "debug";
+    let _ = cluster.apply(ADOPTER).ok();
+    let _ = cluster.until_get("the pod is adopted", &["pod", second], has_owner);
+    cluster.restore(&backup);
+    let _ = cluster.until_get("the pod has no owner", &["pod", second], |pod| !has_owner(pod));
+    until_client(&cluster, "primary:8080", second);
+    let _ = cluster.apply(ADOPTER).ok();
+    let _ = cluster.until_get("the pod is adopted again", &["pod", second], has_owner);
+    until_client(&cluster, "primary:8080", second);
+    assert_eq!(started(), before);
 }
 
 fn streams(client: &Container) -> Vec<Stream<'_>> {

@@ -179,6 +179,27 @@ fn a_finalizer_keeps_a_deleted_pod_and_blocks_only_a_successor_of_the_same_name(
 }
 
 #[test]
+fn a_finalizer_does_not_hold_up_a_drain_but_only_a_successor_of_the_same_name() {
+    for (workload, while_kept) in [
+        (WEB, "1 v1 Ready, 1 v1 Terminating"),
+        ("StatefulSet/db", "1 v1 Terminating"),
+    ] {
+        let mut cluster = Cluster::with_nodes(2);
+        let pod = first_pod(&mut cluster, workload, "{}");
+        cluster.apply(&pod, "metadata: {finalizers: [example.com/keep]}");
+        let node = cluster.get(&pod).text("spec.nodeName").to_string();
+        cluster.drain(&node);
+        assert_eq!(cluster.pods(), while_kept);
+        let drained = cluster.state().node_named(&node).expect("the node exists").id;
+        assert!(gantry_reconcile::remaining(cluster.state(), drained).is_empty());
+
+        cluster.apply(&pod, "metadata: {finalizers: null}");
+        assert_eq!(cluster.pods(), "1 v1 Ready");
+        assert_ne!(cluster.list("Pod")[0].text("spec.nodeName"), node);
+    }
+}
+
+#[test]
 fn a_finalizer_keeps_the_pod_of_a_deleted_workload() {
     let mut cluster = Cluster::new();
     let pod = first_pod(&mut cluster, WEB, "{}");

@@ -66,9 +66,7 @@ impl ServerConfig {
 
 /// Returns the host part of an address: `10.0.0.1` for `10.0.0.1:7600`, `::1` for `[::1]:7600`.
 pub(crate) fn host_of(address: &str) -> String {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    host.to_ascii_lowercase()
+    gantry_model::system_ports::host_of(address).to_ascii_lowercase()
 }
 
 /// Settings for joining a cluster.

@@ -115,10 +115,7 @@ impl Filters {
 
     /// Returns whether the labels have every `KEY` and `KEY=VALUE` of the filter `label`, and none of `label!`.
     pub(crate) fn allows_labels(&self, labels: &BTreeMap<String, String>) -> bool {
-        let has = |wanted: &String| match wanted.split_once('=') {
-            Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
-            None => labels.contains_key(wanted),
-        };
+        let has = |wanted: &String| crate::filter::has_label(labels, wanted);
         self.get("label").iter().all(has) && !self.get("label!").iter().any(has)
     }
 

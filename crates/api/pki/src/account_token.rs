@@ -11,7 +11,7 @@ use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, UnparsedPublicKey,
 };
-use data_encoding::BASE64URL_NOPAD;
+use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use gantry_model::Bytes64;
 use gantry_model::object::{ClusterRecord, RootCertificate};
 use serde_json::{Value, json};
@@ -76,11 +76,7 @@ impl AccountToken {
     /// Returns a name for audit records: 64 bits of the signature.
     #[must_use]
     pub fn id(&self) -> String {
-        self.signature
-            .iter()
-            .take(8)
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+        HEXLOWER.encode(&self.signature[..self.signature.len().min(8)])
     }
 }
 

@@ -177,8 +177,7 @@ impl Token {
     }
 
     fn secret_sha256(&self) -> String {
-        let digest: [u8; 32] = Sha256::digest(self.secret).into();
-        digest.iter().map(|byte| format!("{byte:02x}")).collect()
+        data_encoding::HEXLOWER.encode(&Sha256::digest(self.secret))
     }
 
     fn checksum(&self) -> [u8; CHECKSUM_BYTES] {

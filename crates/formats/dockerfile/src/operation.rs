@@ -446,18 +446,6 @@ impl Mount {
         }
     }
 
-    /// Absolute path in the container; a secret may have none.
-    #[must_use]
-    pub fn target(&self) -> Option<&str> {
-        match self {
-            Self::Bind { target, .. }
-            | Self::Cache { target, .. }
-            | Self::Tmpfs { target, .. }
-            | Self::Ssh { target, .. } => Some(target),
-            Self::Secret { target, .. } => target.as_deref(),
-        }
-    }
-
     fn input(&self) -> Option<Input<'_>> {
         match self {
             Self::Bind { from, source, .. } => Some(Input::Tree { from, path: source }),

@@ -138,28 +138,6 @@ impl Client {
         })
     }
 
-    /// Resolves a reference to a digest, without fetching the manifest if the registry reports the digest.
-    ///
-    /// # Errors
-    /// As [`Client::fetch_manifest`].
-    pub async fn resolve(&self, reference: &ImageReference, keychain: &Keychain) -> Result<Digest> {
-        let endpoints = self.transport.sources(reference.registry())?;
-        let head = self
-            .first_success(&endpoints, |endpoint| self.head_manifest(endpoint, reference, keychain))
-            .await;
-        match head {
-            Ok(Some(digest)) => Ok(digest),
-            // A registry that does not support HEAD or omits the digest may still serve the manifest.
-            Ok(None) => Ok(self.fetch_manifest(reference, keychain).await?.digest),
-            Err(error) => match error.cause {
-                Cause::Status { status, .. } if status.is_client_error() => {
-                    Ok(self.fetch_manifest(reference, keychain).await?.digest)
-                }
-                _ => Err(error),
-            },
-        }
-    }
-
     /// Checks that the endpoint has the manifest. Returns its digest if the registry reports it.
     pub(crate) async fn head_manifest(
         &self,

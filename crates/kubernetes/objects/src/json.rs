@@ -159,6 +159,16 @@ pub fn is_empty(value: &Value) -> bool {
     }
 }
 
+/// Returns the number of nested arrays and objects.
+#[must_use]
+pub fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+        _ => 0,
+    }
+}
+
 /// Returns a map of strings as a JSON object.
 #[must_use]
 pub fn from_string_map(map: &BTreeMap<String, String>) -> Value {

@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
+use gantry_kube_objects::json::depth;
 use gantry_kube_objects::decode::DEPTH_MAX;
-use gantry_kube_objects::{Json, ResourceType, Status, patch};
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::ApiError;
 use gantry_state::{Key, State, Transaction};
 use serde_json::Value;
@@ -102,7 +103,7 @@ pub fn put(
         }
     }
     // Managed fields are deeper than the fields that they describe, and a client must be able to send back what it has read.
-    if patch::depth(new) > DEPTH_MAX {
+    if depth(new) > DEPTH_MAX {
         let why = format!("the object, with its managed fields, is nested more than {DEPTH_MAX} levels deep");
         return Err(Status::bad_request(why));
     }

@@ -208,21 +208,4 @@ impl ExecSession<'_> {
             result => result,
         }
     }
-
-    /// Resizes the process's terminal.
-    ///
-    /// # Errors
-    /// Fails if there is no terminal or the streams were taken. In the latter case, call
-    /// [`gantry_sys::terminal::resize`] on the terminal.
-    pub fn resize(&self, rows: u16, columns: u16) -> Result<(), HandleError> {
-        let Some(ExecStreams::Terminal(terminal)) = &self.streams else {
-            return Err(shim_error(
-                "resize",
-                &self.handle.bundle,
-                std::io::ErrorKind::Unsupported.into(),
-            ));
-        };
-        let resized = gantry_sys::terminal::resize(terminal, rows, columns);
-        resized.map_err(|errno| shim_error("resize", &self.handle.bundle, errno.into()))
-    }
 }

@@ -136,12 +136,6 @@ pub struct RegistryToken {
 }
 
 impl RegistryToken {
-    /// Returns whether the token allows an action in a repository, given by its familiar name.
-    #[must_use]
-    pub fn allows(&self, repository: &str, action: RegistryAction) -> bool {
-        self.actions.contains(&action) && self.repositories.matches(repository)
-    }
-
     /// Returns whether the token is unexpired.
     #[must_use]
     pub fn is_valid(&self, now: Timestamp) -> bool {

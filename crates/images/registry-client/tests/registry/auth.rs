@@ -95,9 +95,9 @@ async fn tokens_are_not_shared_between_callers() {
     require_tokens(&registry, &service, 300);
     let client = client(plain(&[&registry, &service]));
     let name = reference(&registry, "app:v1");
-    client.resolve(&name, &user(&registry)).await.expect("correct password");
+    client.fetch_manifest(&name, &user(&registry)).await.expect("correct password");
     let error = client
-        .resolve(&name, &anonymous())
+        .fetch_manifest(&name, &anonymous())
         .await
         .expect_err("no password")
         .to_api_error();
@@ -118,10 +118,10 @@ async fn rejected_token_is_refreshed() {
     let client = client(plain(&[&registry, &service]));
     let name = reference(&registry, "app:v1");
     let keychain = user(&registry);
-    client.resolve(&name, &keychain).await.expect("a token");
+    client.fetch_manifest(&name, &keychain).await.expect("a token");
     // Revoke the token: from now on the registry accepts only the next one.
     tokens.fetch_add(1, Ordering::SeqCst);
-    client.resolve(&name, &keychain).await.expect("a new token");
+    client.fetch_manifest(&name, &keychain).await.expect("a new token");
     assert_eq!(service.requests().len(), 2);
 }
 
@@ -134,7 +134,7 @@ async fn an_identity_token_is_exchanged_by_post() {
     let client = client(plain(&[&registry, &service]));
     let keychain = Keychain::of(&registry.name(), RegistryAuth::Identity("refresh me".into()));
     client
-        .resolve(&reference(&registry, "app:v1"), &keychain)
+        .fetch_manifest(&reference(&registry, "app:v1"), &keychain)
         .await
         .expect("a token");
     assert_eq!(service.requests()[0].method, "POST");

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 
 use super::{DEPTH_MAX, DUPLICATES_MAX, Decoded, VALUES_MAX};
 use crate::Status;
+use crate::json::depth;
 use crate::normalize::size;
 
 /// Maximum number of values that anchors and aliases copy, where 64 bytes of text count as one: some 30 MiB.
@@ -327,14 +328,6 @@ fn check_depth(depth: usize) -> Result<(), String> {
         return Err(format!("exceeded max depth of {DEPTH_MAX}"));
     }
     Ok(())
-}
-
-fn depth(value: &Value) -> usize {
-    match value {
-        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
-        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
-        _ => 0,
-    }
 }
 
 fn scalar(text: &str, is_plain: bool, tag: Option<&Tag>) -> Result<Value, String> {

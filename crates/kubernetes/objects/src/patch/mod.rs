@@ -11,6 +11,7 @@ use serde_json::Value;
 
 pub use strategic::strategic;
 
+use crate::json::depth;
 use crate::{Json, Status};
 
 /// Maximum number of operations in a JSON patch, as in kube-apiserver.
@@ -135,16 +136,6 @@ fn charge(object: &Value, operation: &PatchOperation, copies: &mut Budget, shift
         return Err(unprocessable(&format!("the result has more than {DEPTH_MAX} levels")));
     }
     shifts.spend(siblings(operation.path()))
-}
-
-/// Returns the number of nested arrays and objects.
-#[must_use]
-pub fn depth(value: &Value) -> usize {
-    match value {
-        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
-        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
-        _ => 0,
-    }
 }
 
 /// Applies a JSON merge patch.

@@ -63,13 +63,6 @@ impl FieldSelector {
         self.terms.iter().all(|term| term.holds_for(object))
     }
 
-    /// Returns the value that the field at `path` must have, if the selector requires one.
-    #[must_use]
-    pub fn exact(&self, path: &str) -> Option<&str> {
-        let term = self.terms.iter().find(|term| term.is_equal && term.paths == path)?;
-        Some(&term.value)
-    }
-
     /// Returns whether it selects every object.
     #[must_use]
     pub fn is_everything(&self) -> bool {

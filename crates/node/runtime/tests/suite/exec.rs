@@ -127,10 +127,10 @@ fn exec_terminal_supports_resize_and_ctrl_c() {
             ..spec("read go; tty; stty size; echo $TERM; exit 4")
         })
         .expect("exec");
-    session.resize(33, 101).expect("resize");
     let Some(ExecStreams::Terminal(terminal)) = session.streams.take() else {
         panic!("expected a terminal")
     };
+    gantry_sys::terminal::resize(&terminal, 33, 101).expect("resize");
     let mut terminal = File::from(terminal);
     terminal.write_all(b"go\n").expect("types");
     assert_eq!(session.wait_timeout(DEADLINE).expect("waits"), Some(4));

@@ -17,7 +17,7 @@ use gantry_state::{Change, Object, State};
 use super::ingress;
 use super::members::Networks;
 use super::sent::{HashedAssignment, credentials_mark, metadata_mark};
-use super::shared::SharedAssignments;
+use super::assignment_cache::SharedAssignments;
 
 /// Returns the assignment for `key` that `node`, a member of `networks`, should have, if any.
 pub fn assignment(

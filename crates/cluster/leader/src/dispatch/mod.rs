@@ -22,7 +22,7 @@ mod referrers;
 mod routes;
 mod sent;
 mod set;
-mod shared;
+mod assignment_cache;
 mod subscriptions;
 mod targets;
 
@@ -38,7 +38,7 @@ pub use routes::{attached_listener, listeners, secret_version};
 pub use sent::HashedAssignment;
 pub use set::AssignmentDelta;
 pub(crate) use set::NodeSet;
-pub(crate) use shared::SharedAssignments;
-pub use shared::common_assignment;
+pub(crate) use assignment_cache::SharedAssignments;
+pub use assignment_cache::common_assignment;
 pub use subscriptions::{Pending, Subscriptions};
 pub use targets::{Target, targets};

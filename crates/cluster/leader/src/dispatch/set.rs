@@ -13,7 +13,7 @@ use super::ingress;
 use super::members::{NetworkId, Networks};
 use super::peers::Page;
 use super::sent::{HashedAssignment, Need, SentHashes};
-use super::shared::SharedAssignments;
+use super::assignment_cache::SharedAssignments;
 use super::subscriptions::Pending;
 
 /// The assignment set last sent to a node.

@@ -28,7 +28,7 @@ use super::network_policy::PolicyNamespaces;
 use super::node_access;
 use super::peers::changes_peer;
 use super::sent::settings_mark;
-use super::shared::SharedAssignments;
+use super::assignment_cache::SharedAssignments;
 use crate::record_once;
 
 /// The assignments of one node that may have changed since its last delta.

@@ -143,13 +143,13 @@ async fn add_namespace(
     let peers = &mut launch.options.peers;
     match join.kind {
         JoinKind::Pid => {
-*spec.pid = NamespaceMode::Container(name);
-peers.pid = Some(pid);
-}
+            *spec.pid = NamespaceMode::Container(name);
+            peers.pid = Some(pid);
+        }
         JoinKind::Ipc => {
-*spec.ipc = NamespaceMode::Container(name);
-peers.ipc = Some(pid);
-}
+            *spec.ipc = NamespaceMode::Container(name);
+            peers.ipc = Some(pid);
+        }
         JoinKind::Volumes | JoinKind::ReadOnlyVolumes | JoinKind::Network => {}
     }
     Ok(())

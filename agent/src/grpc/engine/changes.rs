@@ -202,9 +202,9 @@ fn words(text: &str) -> Result<Vec<String>, String> {
         match (quote, character) {
             (None | Some('"'), '\\') => word.extend(characters.next()),
             (None, '"' | '\'') => {
-quote = Some(character);
-is_open = true;
-}
+                quote = Some(character);
+                is_open = true;
+            }
             (Some(open), character) if open == character => quote = None,
             (None, character) if character.is_whitespace() => {
                 if is_open || !word.is_empty() {

@@ -26,6 +26,7 @@ mod encoding;
 mod frontends;
 mod generated_names;
 mod history;
+mod image_locations;
 mod image_quota;
 mod index;
 mod intern;

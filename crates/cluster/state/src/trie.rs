@@ -69,9 +69,9 @@ impl<V> Trie<V> {
                 TrieNode::Empty => return None,
                 TrieNode::List(list) => return Some(&list[search(list, key).ok()?].1),
                 TrieNode::Branch(children) => {
-node = &children[child_index(key, depth)];
-depth += 1;
-}
+                    node = &children[child_index(key, depth)];
+                    depth += 1;
+                }
             }
         }
     }
@@ -111,9 +111,9 @@ depth += 1;
                 TrieNode::Empty => break &[][..],
                 TrieNode::List(list) => break list,
                 TrieNode::Branch(children) => {
-node = &children[child_index(key, depth)];
-depth += 1;
-}
+                    node = &children[child_index(key, depth)];
+                    depth += 1;
+                }
             }
         };
         (list, key | u64::MAX >> (depth * BITS))

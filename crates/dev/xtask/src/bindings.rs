@@ -47,11 +47,17 @@ fn binds(code: &str, name: &str) -> bool {
 fn assigns_tuple(code: &str) -> bool {
     // A `let` without a semicolon continues with `else`, and its pattern can fail.
     let statement = code.strip_prefix("let ").and_then(|rest| rest.strip_suffix(';'));
-    let start = ["=> (", "| ("].iter().filter_map(|mark| Some(code.find(mark)? + mark.len() - 1)).min();
+    let start = ["=> (", "| ("]
+        .iter()
+        .filter_map(|mark| Some(code.find(mark)? + mark.len() - 1))
+        .min();
     let body = start.filter(|_| !code.contains("let ")).map(|start| &code[start..]);
     let code = statement.or(body).unwrap_or(code).trim_end_matches([';', ',']);
     let value = code.strip_prefix('(').and_then(|rest| rest.split_once(") = ("));
-    let Some(elements) = value.map(|(_, value)| value.trim_end_matches(')')).filter(|_| code.ends_with(')')) else {
+    let Some(elements) = value
+        .map(|(_, value)| value.trim_end_matches(')'))
+        .filter(|_| code.ends_with(')'))
+    else {
         return false;
     };
     // In `(*pointer).get(a, b)`, the first parenthesis closes early.

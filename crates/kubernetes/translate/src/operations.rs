@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use gantry_kube_objects::json::depth;
 use gantry_kube_objects::decode::DEPTH_MAX;
+use gantry_kube_objects::json::depth;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::ApiError;
 use gantry_state::{Key, State, Transaction};

@@ -14,10 +14,10 @@ use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId};
 use gantry_reconcile::keeps_writable_layers;
 use gantry_state::{Change, Object, State};
 
+use super::assignment_cache::SharedAssignments;
 use super::ingress;
 use super::members::Networks;
 use super::sent::{HashedAssignment, credentials_mark, metadata_mark};
-use super::assignment_cache::SharedAssignments;
 
 /// Returns the assignment for `key` that `node`, a member of `networks`, should have, if any.
 pub fn assignment(

@@ -9,11 +9,11 @@ use gantry_model::assignment::AssignmentKey;
 use gantry_model::object::Replica;
 use gantry_state::State;
 
+use super::assignment_cache::SharedAssignments;
 use super::assignments::{assignment, stop_timeout};
 use super::ingress;
 use super::members::Networks;
 use super::sent::{credentials_mark, metadata_mark, replica_mark};
-use super::assignment_cache::SharedAssignments;
 
 /// Returns the hashes of all assignments of `node`, a member of `networks`, in order of key. Peers are not included.
 pub fn assignment_hashes(

@@ -4,6 +4,7 @@
 
 mod acks;
 mod addresses;
+mod assignment_cache;
 mod assignments;
 mod cache;
 mod endpoint_status;
@@ -22,11 +23,12 @@ mod referrers;
 mod routes;
 mod sent;
 mod set;
-mod assignment_cache;
 mod subscriptions;
 mod targets;
 
 pub use acks::Acknowledgements;
+pub(crate) use assignment_cache::SharedAssignments;
+pub use assignment_cache::common_assignment;
 pub use cache::Cache;
 pub use endpoint_status::EndpointStatus;
 pub(crate) use ingress::runs_on as runs_ingress;
@@ -38,7 +40,5 @@ pub use routes::{attached_listener, listeners, secret_version};
 pub use sent::HashedAssignment;
 pub use set::AssignmentDelta;
 pub(crate) use set::NodeSet;
-pub(crate) use assignment_cache::SharedAssignments;
-pub use assignment_cache::common_assignment;
 pub use subscriptions::{Pending, Subscriptions};
 pub use targets::{Target, targets};

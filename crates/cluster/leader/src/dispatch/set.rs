@@ -7,13 +7,13 @@ use gantry_model::assignment::{AssignmentKey, FrontendDelta};
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_state::State;
 
+use super::assignment_cache::SharedAssignments;
 use super::assignments::assignment;
 use super::hashes::assignment_hashes;
 use super::ingress;
 use super::members::{NetworkId, Networks};
 use super::peers::Page;
 use super::sent::{HashedAssignment, Need, SentHashes};
-use super::assignment_cache::SharedAssignments;
 use super::subscriptions::Pending;
 
 /// The assignment set last sent to a node.

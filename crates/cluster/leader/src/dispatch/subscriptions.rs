@@ -20,6 +20,7 @@ use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_state::{Change, Claimant, NewEvent, Object, Op, State};
 
 use super::addresses;
+use super::assignment_cache::SharedAssignments;
 use super::assignments::{changes_set, changes_status, data_keys};
 use super::frontends::may_be_policed;
 use super::ingress;
@@ -28,7 +29,6 @@ use super::network_policy::PolicyNamespaces;
 use super::node_access;
 use super::peers::changes_peer;
 use super::sent::settings_mark;
-use super::assignment_cache::SharedAssignments;
 use crate::record_once;
 
 /// The assignments of one node that may have changed since its last delta.

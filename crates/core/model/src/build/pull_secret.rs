@@ -37,9 +37,9 @@ impl RegistryAuth {
         let mut login = Login::default();
         match self.clone() {
             Self::Basic { user, password } => {
-login.username = user;
-login.password = password;
-}
+                login.username = user;
+                login.password = password;
+            }
             Self::Identity(token) => login.identitytoken = token,
             Self::Bearer(token) => login.registrytoken = token,
         }

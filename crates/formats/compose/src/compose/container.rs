@@ -100,9 +100,9 @@ fn security_option(at: &Cursor<'_>, container: &mut ContainerSpec, context: &Con
         ("no-new-privileges", "false" | "False" | "FALSE" | "0") => container.no_new_privileges = false,
         ("seccomp", "unconfined") => container.seccomp_unconfined = true,
         ("seccomp", "builtin") => {
-container.seccomp_unconfined = false;
-container.seccomp_profile = None;
-}
+            container.seccomp_unconfined = false;
+            container.seccomp_profile = None;
+        }
         ("seccomp", file) if !file.is_empty() => container.seccomp_profile = seccomp(at, file, context),
         ("apparmor", profile) if !profile.is_empty() => container.apparmor_profile = Some(profile.to_string()),
         ("systempaths", "unconfined") => container.system_paths_unconfined = true,

@@ -286,9 +286,9 @@ impl Expander<'_> {
             match byte {
                 _ if std::mem::take(&mut skip) => {}
                 b'{' => {
-open += 1;
-skip = true;
-}
+                    open += 1;
+                    skip = true;
+                }
                 b'}' => open = open.saturating_sub(1),
                 _ => {}
             }
@@ -373,9 +373,9 @@ fn closing_brace(text: &str) -> Option<usize> {
             b'{' => open += 1,
             b'}' if open == 1 => return Some(position),
             b'}' => {
-open = open.saturating_sub(1);
-last = Some(position);
-}
+                open = open.saturating_sub(1);
+                last = Some(position);
+            }
             b'\n' if last.is_some() => break,
             _ => {}
         }

@@ -95,7 +95,10 @@ async fn tokens_are_not_shared_between_callers() {
     require_tokens(&registry, &service, 300);
     let client = client(plain(&[&registry, &service]));
     let name = reference(&registry, "app:v1");
-    client.fetch_manifest(&name, &user(&registry)).await.expect("correct password");
+    client
+        .fetch_manifest(&name, &user(&registry))
+        .await
+        .expect("correct password");
     let error = client
         .fetch_manifest(&name, &anonymous())
         .await

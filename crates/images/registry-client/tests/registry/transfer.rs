@@ -213,7 +213,9 @@ async fn plain_http_is_allowed_only_on_loopback() {
     registry.add_image("app", "v1", &Image::new(5, &[10]));
     let keychain = anonymous();
     let loopback = client(options());
-    let found = loopback.fetch_manifest(&reference(&registry, "app:v1"), &keychain).await;
+    let found = loopback
+        .fetch_manifest(&reference(&registry, "app:v1"), &keychain)
+        .await;
     found.expect("TLS was tried first, then plain HTTP");
 
     let dir = tempfile::TempDir::new().expect("create temp dir");
@@ -222,7 +224,9 @@ async fn plain_http_is_allowed_only_on_loopback() {
         ca_files: vec![write_ca(dir.path())],
         ..options()
     };
-    let error = client(strict).fetch_manifest(&reference(&registry, "app:v1"), &keychain).await;
+    let error = client(strict)
+        .fetch_manifest(&reference(&registry, "app:v1"), &keychain)
+        .await;
     let message = error.expect_err("no TLS here").to_api_error().to_string();
     assert!(
         message.contains("plain HTTP instead of TLS") && message.contains("--plain-http"),

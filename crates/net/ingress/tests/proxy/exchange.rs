@@ -257,11 +257,10 @@ fn client_may_send_whole_body_before_reading() {
 
 #[test]
 fn stalled_replica_times_out() {
-    let fixture =
-        Fixture::with(|limits, rule| {
-limits.body_timeout = Duration::from_secs(1);
-rule.timeout = DurationMs(1000);
-});
+    let fixture = Fixture::with(|limits, rule| {
+        limits.body_timeout = Duration::from_secs(1);
+        rule.timeout = DurationMs(1000);
+    });
     let (mut client, _replica, _) = fixture.begin(&post(LARGE));
     client
         .reader

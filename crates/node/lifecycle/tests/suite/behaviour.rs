@@ -502,8 +502,5 @@ fn lost_lease_stops_the_replica_permanently() {
     fixture.step(Event::Released);
     fixture.step(Event::Desired(Desired::Run));
     assert_eq!(fixture.phase(), Phase::Stopped);
-    assert_eq!(
-        fixture.message(),
-        "exit code 0, because the node lost its lease"
-    );
+    assert_eq!(fixture.message(), "exit code 0, because the node lost its lease");
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use arc_swap::ArcSwap;
 use gantry_leader::watchers::{Watch, Watchers};
-use gantry_model::ServerId;
+use gantry_model::{ReplicaId, ServerId};
 use gantry_proto::internal::{EndpointWatch, EndpointWatches};
 use tokio::sync::Notify;
 
@@ -26,6 +26,8 @@ pub struct OpenWatch {
     pub namespace: String,
     /// Returns the state revision up to which the client has been sent every change.
     pub revision: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// The replica whose Docker socket the client uses.
+    pub replica: Option<ReplicaId>,
 }
 
 impl Watches {
@@ -57,15 +59,16 @@ impl Watches {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut revisions = BTreeMap::new();
         for watch in open.iter().filter_map(Weak::upgrade) {
-            let key = (watch.client.clone(), watch.namespace.clone());
+            let key = (watch.client.clone(), watch.namespace.clone(), watch.replica);
             let lowest = revisions.entry(key).or_insert(u64::MAX);
             *lowest = (watch.revision)().min(*lowest);
         }
-        let watch = |((client, namespace), revision)| Watch {
+        let watch = |((client, namespace, replica), revision)| Watch {
             server,
             client,
             namespace,
             revision,
+            replica,
         };
         revisions.into_iter().map(watch).collect()
     }
@@ -77,6 +80,7 @@ impl Watches {
             client: watch.client,
             namespace: watch.namespace,
             revision: watch.revision,
+            replica: watch.replica.map(|id| id.to_string()).unwrap_or_default(),
         };
         EndpointWatches {
             watches: watches.into_iter().map(encode).collect(),
@@ -90,6 +94,7 @@ impl Watches {
             client: watch.client,
             namespace: watch.namespace,
             revision: watch.revision,
+            replica: watch.replica.parse().ok(),
         };
         message.watches.into_iter().map(decode).collect()
     }

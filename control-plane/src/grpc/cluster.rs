@@ -126,7 +126,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<api::WatchWorkloadsRequest>,
     ) -> RpcResult<Self::WatchWorkloadsStream> {
-        respond(workloads::watch(&self.context, request.get_ref().mode()).await)
+        respond(workloads::watch(&self.context, request.get_ref()).await)
     }
 
     async fn list_images(&self, _: Request<Empty>) -> RpcResult<api::ImageCatalog> {

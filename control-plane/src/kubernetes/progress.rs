@@ -44,6 +44,7 @@ impl Progress {
             client: format!("{} at {} ({})", call.authenticated, call.source, call.credential),
             namespace,
             revision: Box::new(revision),
+            replica: None,
         });
         Some(Self {
             sent,

@@ -8,13 +8,13 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use gantry_leader::watchers::Watch;
-use gantry_model::ServerId;
+use gantry_model::{ReplicaId, ServerId};
 use gantry_proto::internal::AwaitWatchRequest;
 use gantry_proto::internal::raft_client::RaftClient;
 use gantry_rpc::Remote;
 use tonic::transport::Channel;
 
-use crate::context::{Context, Watches};
+use crate::context::{Context, Timing, Watches};
 use crate::leader_state::TermHandle;
 
 /// Interval between rounds. A watched drain takes up to this much longer, and a watch that is younger may be missed.
@@ -30,7 +30,7 @@ pub async fn collect_watches(context: Arc<Context>, term: Arc<TermHandle>) {
     let is_empty = || context.watches.cluster.load().watches().next().is_none();
     loop {
         let was_empty = is_empty();
-        let is_complete = collect(&context).await;
+        let is_complete = collect(&context, &term).await;
         tokio::time::sleep(POLL_INTERVAL).await;
         if was_empty && is_complete && is_empty() {
             tokio::select! {
@@ -57,7 +57,7 @@ async fn until_watched(context: &Context) {
 }
 
 /// Runs one round, and returns whether every server has responded.
-async fn collect(context: &Context) -> bool {
+async fn collect(context: &Context, term: &TermHandle) -> bool {
     let servers = context.raft.members().servers;
     let mut requests = Vec::new();
     for server in servers.iter().filter(|server| server.id != context.server) {
@@ -72,9 +72,22 @@ async fn collect(context: &Context) -> bool {
         open.extend(watches);
     }
     let cluster = &context.watches.cluster;
-    let updated = cluster.load().updated(&responded, &open, context.env.monotonic());
+    let is_cut_off = |replica: ReplicaId| is_cut_off(context, term, replica);
+    let updated = cluster.load().updated(&responded, &open, &is_cut_off, context.env.monotonic());
     cluster.store(Arc::new(updated));
     is_complete
+}
+
+/// Returns whether a replica may still run while its agent has no session, or has missed two heartbeats.
+fn is_cut_off(context: &Context, term: &TermHandle, replica: ReplicaId) -> bool {
+    let state = context.raft.shared_state();
+    let running = state.replica(replica).filter(|replica| replica.holds_resources());
+    running.and_then(|replica| replica.node).is_some_and(|node| {
+        let (deadline, has_session) = term.leases().last_renewal(node);
+        let timing = Timing::of(&state);
+        let silence = context.env.monotonic().saturating_sub(deadline.saturating_sub(timing.lease));
+        !has_session || silence.0 > 3 * timing.heartbeat.0
+    })
 }
 
 /// Returns a server with its open watches, or `None` if it does not respond.

@@ -13,7 +13,7 @@ use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_model::object::{RevisionRecord, Service};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{Environment, ServiceSpec};
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, Name, ReplicaId};
 use gantry_proto::api::watch_workloads_request::Mode;
 use gantry_proto::{Convert, api};
 use gantry_raft::Topic;
@@ -57,21 +57,32 @@ pub(super) fn check_docker_sockets(call: &Call, state: &State, transaction: &Tra
 ///
 /// # Errors
 /// Fails without a quorum.
-pub async fn watch(context: &Arc<Context>, mode: Mode) -> Result<ResponseStream<api::Workloads>, ApiError> {
-    let stream = Stream {
+pub async fn watch(
+    context: &Arc<Context>,
+    request: &api::WatchWorkloadsRequest,
+) -> Result<ResponseStream<api::Workloads>, ApiError> {
+    let mode = request.mode();
+    let mut stream = Stream {
         context: context.clone(),
         call: Call::required()?,
+        replica: None,
         follower: Follower::new(context, TOPICS),
         sent: Arc::default(),
         registrations: BTreeMap::new(),
     };
     let state = context.raft.linearizable().await?;
+    let named = request.replica.parse().ok().and_then(|id| state.replica(id));
+    let namespace = stream.call.principal.docker_socket_namespace();
+    let own = named.filter(|replica| namespace == Some(replica.namespace.as_str()));
+    stream.replica = own.map(|replica| replica.id);
     Ok(Outbox::spawn(1, |outbox| stream.run(mode, state, outbox)))
 }
 
 struct Stream {
     context: Arc<Context>,
     call: Arc<Call>,
+    /// The replica whose Docker socket the caller is.
+    replica: Option<ReplicaId>,
     follower: Follower,
     /// The state revision up to which every change has been sent.
     sent: Arc<AtomicU64>,
@@ -115,8 +126,11 @@ impl Stream {
             self.registrations.entry(namespace.clone()).or_insert_with(|| {
                 let call = &self.call;
                 let sent = self.sent.clone();
+                // The token of a socket changes when its agent restarts.
+                let identifier = self.replica.map_or_else(|| call.credential.clone(), |id| format!("replica {id}"));
                 self.context.watches.register(OpenWatch {
-                    client: format!("{} at {} ({})", call.authenticated, call.source, call.credential),
+                    client: format!("{} at {} ({identifier})", call.authenticated, call.source),
+                    replica: self.replica,
                     namespace: namespace.to_string(),
                     revision: Box::new(move || sent.load(Ordering::Relaxed)),
                 })

@@ -86,7 +86,7 @@ impl DockerSockets {
             let backend = Backend::new(Scope::Namespace(item.namespace.clone()), move |request| {
                 account.call(request)
             });
-            backend.beside(by_replica.values().map(|served| &served.backend))
+            backend.of_replica(item.id, by_replica.values().map(|served| &served.backend))
         };
         let backend = by_replica
             .get(&item.id)

@@ -10,7 +10,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use gantry_model::Name;
+use gantry_model::{Name, ReplicaId};
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_rpc::REPLY_BYTES_MAX;
 use tokio::sync::Mutex;
@@ -36,6 +36,8 @@ pub struct Backend {
     pub(crate) caller: Arc<str>,
     /// Where build contexts are kept in unnamed files. Without it, there are no builds.
     pub(crate) spool_dir: Option<Arc<Path>>,
+    /// The replica whose socket this is.
+    pub(crate) replica: Option<ReplicaId>,
     /// Unused in the scope of a node.
     pub(crate) recent: Arc<Mutex<Recent>>,
     /// Unused in the scope of a node.
@@ -55,14 +57,16 @@ impl Backend {
             channel: Channel(Arc::new(call)),
             caller: Arc::default(),
             spool_dir: None,
+            replica: None,
             recent: Arc::default(),
             budget: Arc::default(),
         }
     }
 
-    /// Makes it share its memory and time with the first of `others` that has the same scope.
+    /// Makes it the socket of a replica, which shares its memory and time with the first of `others` that has the same scope.
     #[must_use]
-    pub fn beside<'a>(mut self, mut others: impl Iterator<Item = &'a Self>) -> Self {
+    pub fn of_replica<'a>(mut self, replica: ReplicaId, mut others: impl Iterator<Item = &'a Self>) -> Self {
+        self.replica = Some(replica);
         if let Some(other) = others.find(|other| other.scope == self.scope) {
             self.budget = other.budget.clone();
         }

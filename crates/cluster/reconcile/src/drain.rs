@@ -41,13 +41,16 @@ pub(crate) fn complete(builder: &mut PlanBuilder<'_>, replica: &Replica) -> bool
         return false;
     }
     let now = builder.view.now;
-    match builder.view.acks.watch_status(replica) {
+    let must_wait = match builder.view.acks.watch_status(replica) {
         WatchStatus::Unwatched => return true,
-        WatchStatus::Pending if awaits_watchers(builder, replica) => {
-            builder.requeue_at(now.after(WATCHERS_POLL_INTERVAL));
-            return false;
-        }
-        WatchStatus::Pending | WatchStatus::Sent => {}
+        WatchStatus::Pending => awaits_watchers(builder, replica),
+        // The drain has waited for that agent, so its limit counts from the agent's return.
+        WatchStatus::Reconnecting => true,
+        WatchStatus::Sent => false,
+    };
+    if must_wait {
+        builder.requeue_at(now.after(WATCHERS_POLL_INTERVAL));
+        return false;
     }
     builder.push(Op::MarkWatched { replica: replica.id });
     true

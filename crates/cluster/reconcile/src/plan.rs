@@ -33,6 +33,8 @@ pub enum WatchStatus {
     Unwatched,
     /// Some have not been sent the removal yet.
     Pending,
+    /// One that has not been sent the removal was cut off by an outage of its node's agent, and is still expected back.
+    Reconnecting,
     /// All have been sent the removal, and so also every replica that became ready before it.
     Sent,
 }

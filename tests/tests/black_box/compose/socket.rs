@@ -1,6 +1,7 @@
 //! The Docker socket of a service: what it shows to whom, and Traefik behind it.
 
 use std::path::Path;
+use std::time::Duration;
 
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, Stream, programs_rootfs, under_load, until, web_rootfs};
 use serde_json::{Value, json};
@@ -208,6 +209,18 @@ fn rollouts_behind_traefik_drop_no_request_across_an_agent_restart_and_a_failove
     };
     let kill_leader = |cluster: &Cluster| cluster.process("server", &cluster.leader()).kill();
     roll_behind_traefik("docker", &[|_| {}, restart_agent, kill_leader]);
+}
+
+#[test]
+fn a_rollout_waits_until_traefik_has_reconnected_after_a_long_outage_of_its_agent() {
+    let outage = |cluster: &Cluster| {
+        let host = cluster.host_of(&cluster.until_ready("traefik", 1)[0]);
+        cluster.process("agent", &host).kill();
+        // By then, the delay between Traefik's attempts is longer than a drain.
+        std::thread::sleep(Duration::from_secs(25));
+        cluster.start_agent(&host);
+    };
+    roll_behind_traefik("docker", &[outage]);
 }
 
 #[test]

@@ -204,7 +204,10 @@ impl Follower {
 }
 
 async fn open(backend: &Backend, mode: Mode) -> Result<Streaming<api::Workloads>> {
-    let request = WatchWorkloadsRequest { mode: mode.into() };
+    let request = WatchWorkloadsRequest {
+        mode: mode.into(),
+        replica: backend.replica.map(|id| id.to_string()).unwrap_or_default(),
+    };
     let response = cluster(backend).watch_workloads(request).await;
     Ok(response.map_err(|status| of_cluster(&status))?.into_inner())
 }

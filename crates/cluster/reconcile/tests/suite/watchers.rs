@@ -14,6 +14,7 @@ fn a_stop_waits_for_watchers_within_a_bound() {
         (WatchStatus::Sent, 0, (false, true)),
         (WatchStatus::Pending, 14, (true, false)),
         (WatchStatus::Pending, 15, (false, true)),
+        (WatchStatus::Reconnecting, 50, (true, false)),
     ] {
         let (mut world, _) = World::with_nodes(2);
         let service = world.apply_spec("web", replicated(2));

@@ -270,6 +270,7 @@ impl NodeImages {
         let facts = ManifestMetadata {
             volumes: self.declared_volumes(digest),
             exposed_ports: self.exposed_ports(digest),
+            labels: shortest_labels(self.store.config(digest).map(|config| config.labels).unwrap_or_default()),
             ..facts_of(info)
         };
         let facts: api::ManifestMetadata = facts.to_proto();
@@ -441,6 +442,18 @@ fn failure(reference: &str, error: ApiError) -> Failure {
     Failure { reason, retryable }
 }
 
+/// Returns as many labels as may be replicated. The long ones are descriptions and metadata of tools, not settings of a proxy.
+fn shortest_labels(labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut labels = Vec::from_iter(labels);
+    labels.sort_by_key(|(key, value)| key.len() + value.len());
+    let mut bytes = 0;
+    let fitting = labels.into_iter().take_while(|(key, value)| {
+        bytes += key.len() + value.len();
+        bytes <= gantry_model::limits::IMAGE_LABELS_BYTES_MAX
+    });
+    fitting.collect()
+}
+
 fn facts_of(info: ManifestInfo) -> ManifestMetadata {
     let blobs = info.blobs().into_iter().map(|blob| BlobRef {
         digest: blob.digest,
@@ -453,6 +466,7 @@ fn facts_of(info: ManifestInfo) -> ManifestMetadata {
         blobs: blobs.collect(),
         volumes: Vec::new(),
         exposed_ports: Vec::new(),
+        labels: BTreeMap::new(),
         manifests: manifests.into_iter().collect(),
         subject: info.subject.map(|subject| subject.digest),
         artifact_type: info.artifact_type.as_deref().map(truncate_identifier),

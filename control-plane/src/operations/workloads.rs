@@ -13,6 +13,7 @@ use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_model::object::{RevisionRecord, Service};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{Environment, ServiceSpec};
+use gantry_model::system_ports::host_of;
 use gantry_model::{ApiError, Name, ReplicaId};
 use gantry_proto::api::watch_workloads_request::Mode;
 use gantry_proto::{Convert, api};
@@ -197,6 +198,10 @@ fn render(call: &Call, state: &State, services: &[&Service]) -> api::Workloads {
             message
                 .node_names
                 .extend(node.map(|node| (node.id.to_string(), node.name.clone())));
+            let revision = state.revision_of(service.id, replica.revision);
+            let host = node.filter(|_| revision.is_some_and(|revision| revision.spec.host_network));
+            let address = host.map(|node| (node.id.to_string(), host_of(&node.address).to_string()));
+            message.node_addresses.extend(address);
         }
         for revision in numbers
             .into_iter()
@@ -247,6 +252,7 @@ fn image(state: &State, digest: &str) -> Option<api::WorkloadImage> {
     Some(api::WorkloadImage {
         config_digest: record.config_digest.clone(),
         exposed_ports: record.manifest.exposed_ports.clone(),
+        labels: record.manifest.labels.clone(),
     })
 }
 

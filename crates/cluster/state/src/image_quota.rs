@@ -72,6 +72,8 @@ fn size(image: &ImageRecord) -> usize {
         .volumes
         .iter()
         .chain(&manifest.exposed_ports)
+        .chain(manifest.labels.keys())
+        .chain(manifest.labels.values())
         .map(|text| size_of::<String>() + text.len())
         .sum();
     RECORD_BYTES + declared + REFERENCE_BYTES * (manifest.blobs.len() + manifest.manifests.len())

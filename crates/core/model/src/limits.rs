@@ -118,6 +118,8 @@ pub const IMAGE_VOLUMES_MAX: usize = 1024;
 pub const IMAGE_VOLUMES_BYTES_MAX: usize = 64 << 10;
 /// `EXPOSE` ports in an agent's description of one image.
 pub const IMAGE_PORTS_MAX: usize = 32;
+/// Length of the keys and values of the labels in an agent's description of one image, in bytes.
+pub const IMAGE_LABELS_BYTES_MAX: usize = 4 << 10;
 
 const _: () = assert!(ARGUMENT_BYTES_MAX < STRING_BYTES_MAX && STRING_BYTES_MAX < SPEC_BYTES_MAX);
 const _: () =

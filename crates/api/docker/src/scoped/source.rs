@@ -217,6 +217,7 @@ async fn next(backend: &Backend, stream: &mut Streaming<api::Workloads>) -> Resu
     let ended = || Error::new(StatusCode::SERVICE_UNAVAILABLE, "the server has closed the stream");
     Ok(Arc::new(Workloads::decode(
         message.ok_or_else(ended)?,
+        backend.replica,
         &backend.budget,
     )?))
 }

@@ -11,12 +11,15 @@ use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::phase::{Desired, Health, ObservedContainer, RunState, StateReason};
 use gantry_model::spec::{self, ServiceSpec};
 use gantry_model::{Name, ReplicaId};
-use gantry_proto::api::WorkloadImage;
+use gantry_proto::api::{self, WorkloadImage};
 
 use super::{Member, Workloads};
 
 /// The most ports of one range in `expose` that are listed.
 const RANGE_PORTS_MAX: usize = 256;
+
+/// The network of a replica in the host network of another node. Proxies reach a container with the mode `host` through their own node.
+const NODE_NETWORK: &str = "gantry-node";
 
 /// A replica with what its containers have in common.
 struct Placed<'a> {
@@ -24,6 +27,10 @@ struct Placed<'a> {
     service: &'a Service,
     spec: &'a ServiceSpec,
     node: &'a str,
+    /// The address of its node, if it uses the host's network.
+    host_address: Option<IpAddr>,
+    /// Whether it runs on the node of the socket.
+    is_local: bool,
     /// Whether it has the name of its slot. As in Compose, the others have their id in front.
     has_name: bool,
 }
@@ -31,9 +38,10 @@ struct Placed<'a> {
 /// Returns the long-running containers of the replicas that have a node.
 pub(super) fn members(
     workloads: &Workloads,
-    node_names: &BTreeMap<String, String>,
-    images: &BTreeMap<String, WorkloadImage>,
+    message: &api::Workloads,
+    viewer: Option<ReplicaId>,
 ) -> BTreeMap<ReplicaId, Member> {
+    let viewer = workloads.replicas.iter().find(|replica| Some(replica.id) == viewer);
     let mut replicas: Vec<&Replica> = workloads.replicas.iter().collect();
     replicas.sort_by_key(|replica| (replica.is_endpoint(), replica.is_active(), replica.created_at));
     let mut named_slots = BTreeSet::new();
@@ -42,11 +50,14 @@ pub(super) fn members(
         let (Some(node), Some((service, spec))) = (replica.node, workloads.parents(replica)) else {
             continue;
         };
+        let host_address = message.node_addresses.get(&node.to_string()).filter(|_| spec.host_network);
         let placed = Placed {
             replica,
             service,
             spec,
-            node: node_names.get(&node.to_string()).map_or("", String::as_str),
+            node: message.node_names.get(&node.to_string()).map_or("", String::as_str),
+            host_address: host_address.and_then(|address| address.parse().ok()),
+            is_local: viewer.is_some_and(|viewer| viewer.node == replica.node),
             has_name: named_slots.insert((replica.service, replica.slot)),
         };
         let statuses = replica.observed.container_statuses(&spec.template);
@@ -56,7 +67,7 @@ pub(super) fn members(
                 .spec
                 .image_digest
                 .as_ref()
-                .and_then(|digest| images.get(digest));
+                .and_then(|digest| message.images.get(digest));
             let member = placed.member(container, status, image);
             members.insert(member.container.id, member);
         }
@@ -82,8 +93,12 @@ impl Placed<'_> {
         };
         let mut run = self.run_spec(own, is_first);
         run.container.labels.extend(self.labels(&service));
-        run.exposed_ports
-            .extend(image.into_iter().flat_map(|image| image.exposed_ports.clone()));
+        if let Some(image) = image {
+            run.exposed_ports.extend(image.exposed_ports.clone());
+            for (key, value) in image.labels.clone() {
+                run.container.labels.entry(key).or_insert(value);
+            }
+        }
         let mut container = Container::new(id, self.name(id, &service), self.node.to_string(), run);
         container.service = Some(format!("{}/{}", replica.namespace, replica.service_name));
         container.created_at = replica.created_at;
@@ -104,12 +119,12 @@ impl Placed<'_> {
             .map(NonZeroU32::get)
             .filter(|_| is_first && is_up(&container));
         if is_up(&container) {
-            let networks = container.spec.network.memberships().iter();
-            let address = replica.address.map(IpAddr::V4).filter(|_| networks.len() > 0);
-            container.addresses = networks
-                .filter_map(|joined| Some((joined.network.clone(), address?)))
-                .collect();
-            container.address = address;
+            let network = &container.spec.network;
+            let joined = network.memberships().iter().map(|joined| joined.network.clone());
+            let names = joined.chain((*network == NetworkMode::Host).then(|| network.name()));
+            let address = self.host_address.or(replica.address.map(IpAddr::V4));
+            container.addresses = names.filter_map(|name| Some((name, address?))).collect();
+            container.address = address.filter(|_| !container.addresses.is_empty());
             container.ports.clone_from(&container.spec.ports);
         }
         Member {
@@ -161,7 +176,8 @@ impl Placed<'_> {
         run.resources.clone_from(&own.resources);
         run.restart = self.spec.restart.clone().into_inner();
         run.network = match self.spec.host_network {
-            true => NetworkMode::Host,
+            true if self.is_local => NetworkMode::Host,
+            true => NetworkMode::Own(vec![NetworkMembership::new(NODE_NETWORK)]),
             false => NetworkMode::Own(self.spec.networks.values().map(membership).collect()),
         };
         let declared = own.ports.iter().map(|port| format!("{}/{}", port.port, port.protocol));
@@ -234,8 +250,21 @@ fn state(replica: &Replica, observed: &ObservedContainer) -> ContainerState {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{replica, workloads};
+    use super::super::sample::{message, replica, workloads};
     use super::*;
+    use crate::budget::Budget;
+
+    #[test]
+    fn a_replica_in_the_host_network_has_the_address_of_its_node() {
+        for (viewer, network) in [(Some(ReplicaId(1)), "host"), (None, NODE_NETWORK)] {
+            let mut message = message(&[replica(1)]);
+            message.revisions[0].spec.as_mut().unwrap().host_network = true;
+            let workloads = Workloads::decode(message, viewer, &Budget::default()).unwrap();
+            let container = &workloads.members[&ReplicaId(1)].container;
+            assert_eq!(container.spec.network.name(), network);
+            assert_eq!(container.addresses[network].to_string(), "192.0.2.3");
+        }
+    }
 
     #[test]
     fn a_replica_has_the_name_labels_and_ports_of_a_compose_container() {
@@ -245,6 +274,7 @@ mod tests {
         let labels = &container.spec.container.labels;
         assert_eq!(labels["com.docker.compose.project"], "shop");
         assert_eq!(labels["traefik.enable"], "true");
+        assert_eq!(labels["vendor"], "acme");
         assert_eq!(
             Vec::from_iter(&container.spec.exposed_ports),
             ["53/udp", "54/udp", "80/tcp"]

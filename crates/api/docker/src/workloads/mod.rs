@@ -65,30 +65,33 @@ pub(crate) struct Recent {
 }
 
 impl Workloads {
-    /// Fails if the budget has no room for them. Each container has a copy of its spec.
-    pub(crate) fn decode(message: api::Workloads, budget: &Budget) -> Result<Self> {
+    /// Fails if the budget has no room for them. Each container has a copy of its spec. `viewer` is the replica that has the socket.
+    pub(crate) fn decode(mut message: api::Workloads, viewer: Option<ReplicaId>, budget: &Budget) -> Result<Self> {
         let mut reservation = budget.reserve(DECODED_FACTOR * message.encoded_len())?;
         let mut workloads = Self::default();
-        for service in message.services {
+        for service in std::mem::take(&mut message.services) {
             let service = Service::from_proto(service)?;
             workloads.services.insert(service.id, service);
         }
-        for revision in message.revisions {
+        for revision in std::mem::take(&mut message.revisions) {
             let encoded = revision.encoded_len();
             let revision = RevisionRecord::from_proto(revision)?;
-            let size = encoded + ITEM_BYTES * revision.spec.template.long_running().count();
+            let containers = revision.spec.template.long_running();
+            let images = containers.map(|container| message.images.get(container.spec.image_digest.as_ref()?));
+            let items = images.map(|image| ITEM_BYTES + image.map_or(0, Message::encoded_len));
+            let size = encoded + items.sum::<usize>();
             workloads.sizes.insert((revision.service, revision.number), size);
             workloads
                 .specs
                 .insert((revision.service, revision.number), revision.spec);
         }
-        for replica in message.replicas {
+        for replica in std::mem::take(&mut message.replicas) {
             workloads.replicas.push(Replica::from_proto(replica)?);
         }
         let placed = workloads.replicas.iter().filter(|replica| replica.node.is_some());
         reservation.merge(budget.reserve(workloads.size_of(placed))?);
         workloads.reservation = Some(reservation);
-        workloads.members = containers::members(&workloads, &message.node_names, &message.images);
+        workloads.members = containers::members(&workloads, &message, viewer);
         Ok(workloads)
     }
 

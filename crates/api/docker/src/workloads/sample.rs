@@ -70,6 +70,9 @@ pub(crate) fn message(replicas: &[Replica]) -> api::Workloads {
     let image = api::WorkloadImage {
         config_digest: "sha256:2".to_string(),
         exposed_ports: vec!["80/tcp".to_string()],
+        labels: [("traefik.enable", "false"), ("vendor", "acme")]
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .into(),
     };
     api::Workloads {
         services: vec![service.to_proto()],
@@ -77,9 +80,10 @@ pub(crate) fn message(replicas: &[Replica]) -> api::Workloads {
         revisions: vec![service.revision_record(String::new()).to_proto()],
         node_names: [(NodeId(3).to_string(), "alpha".to_string())].into(),
         images: [("sha256:1".to_string(), image)].into(),
+        node_addresses: [(NodeId(3).to_string(), "192.0.2.3".to_string())].into(),
     }
 }
 
 pub(crate) fn workloads(replicas: &[Replica]) -> Workloads {
-    Workloads::decode(message(replicas), &Budget::default()).unwrap()
+    Workloads::decode(message(replicas), None, &Budget::default()).unwrap()
 }

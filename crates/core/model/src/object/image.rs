@@ -48,6 +48,9 @@ pub struct ManifestMetadata {
     /// The ports that its configuration declares with `EXPOSE`, such as `80/tcp`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposed_ports: Vec<String>,
+    /// The labels of its configuration, apart from the longest if they exceed [a limit](crate::limits::IMAGE_LABELS_BYTES_MAX).
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// The manifests that an index lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub manifests: Vec<Digest>,

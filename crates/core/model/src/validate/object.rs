@@ -6,7 +6,7 @@ use super::Violations;
 use super::field::{Field, collect};
 use crate::floating_pool::FLOATING_ADDRESSES_MAX;
 use crate::limits::{
-    CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_PORTS_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX,
+    CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_LABELS_BYTES_MAX, IMAGE_PORTS_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX,
     LABELS_BYTES_MAX, LABELS_MAX, MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX,
     SIZE_MAX, TOKEN_LIFETIME_MIN,
 };
@@ -165,6 +165,8 @@ impl ImageRecord {
             for port in &manifest.exposed_ports {
                 at.key("exposed_ports").length(port.len(), IDENTIFIER_BYTES_MAX);
             }
+            let bytes = manifest.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+            at.key("labels").length(bytes, IMAGE_LABELS_BYTES_MAX);
             at.count(manifest.blobs.len() + manifest.manifests.len(), MANIFEST_REFERENCES_MAX);
         })
     }

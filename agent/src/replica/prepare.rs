@@ -256,17 +256,21 @@ fn unopened_socket() -> ReadySource {
     }
 }
 
+fn socket_mount(mount: Mount) -> ReadyMount {
+    ReadyMount {
+        target: mount.target,
+        read_only: mount.read_only,
+        source: unopened_socket(),
+    }
+}
+
 /// Removes the mounts of the Docker socket from the `expanded` form of a spec, and returns what replaces them. Admission has exempted
 /// them by their `stored` form, so nothing but their target and mode may have an effect.
 fn take_docker_sockets(stored: &ContainerSpec, expanded: &mut ContainerSpec) -> Vec<ReadyMount> {
     let mut sockets = Vec::new();
     for (original, mount) in stored.mounts.iter().zip(std::mem::take(&mut expanded.mounts)) {
         match original.is_docker_socket() {
-            true => sockets.push(ReadyMount {
-                target: mount.target,
-                read_only: mount.read_only,
-                source: unopened_socket(),
-            }),
+            true => sockets.push(socket_mount(mount)),
             false => expanded.mounts.push(mount),
         }
     }
@@ -482,17 +486,19 @@ async fn inherit(
         }
         JoinSource::Standalone(name) => {
             let engine = joins::standalone(shared)?;
-            let mounts = engine
-                .shared_mounts(name, &spec.mounts)
-                .await
-                .map_err(joins::standalone_failure)?;
+            let inherited = engine.shared_mounts(name, &spec.mounts).await;
+            let inherited = inherited.map_err(joins::standalone_failure)?.into_iter();
+            // The replica gets the socket of a service, never the node's engine.
+            let (sockets, mounts): (Vec<Mount>, Vec<Mount>) = inherited.partition(Mount::is_docker_socket);
             let owner = VolumeOwner {
                 namespace: None,
                 ..volume_owner(item, target)
             };
             let mut config = shared.drivers.images.ensure(spec).await?.config;
             config.volumes.clear();
-            Ok(volumes.ensure(&owner, &mounts, &config).await?)
+            let mut mounts = volumes.ensure(&owner, &mounts, &config).await?;
+            mounts.extend(sockets.into_iter().map(socket_mount));
+            Ok(mounts)
         }
     }
 }

@@ -214,7 +214,7 @@ impl Worker {
             handover.abandoned.cancel();
         }
         let item = &worker.record.item;
-        if item.spec.mounts_docker_socket()
+        if item.spec.may_have_docker_socket()
             && let Err(error) = worker.shared.docker_sockets.resume(item)
         {
             let message = format!("failed to serve its Docker socket again: {error}; restart the replica");

@@ -45,7 +45,7 @@ const PAUSE_PER_OBJECT: Duration = Duration::from_micros(100);
 pub(super) fn check_docker_sockets(call: &Call, state: &State, transaction: &Transaction) -> Result<(), ApiError> {
     for service in transaction.ops.iter().filter_map(Op::service) {
         let stored = state.service(service.owner.unwrap_or(service.id));
-        if service.spec.mounts_docker_socket()
+        if service.spec.may_have_docker_socket()
             && stored.is_none_or(|stored| stored.spec.template != service.spec.template)
         {
             Authorizer::new(state.rbac()).check_docker_socket(&call.principal, &service.namespace)?;

@@ -69,7 +69,7 @@ impl DockerSockets {
     /// Closes and removes the sockets of a replica that has ended.
     pub(crate) fn close(&self, item: &ReplicaAssignment) -> io::Result<()> {
         let served = self.lock().remove(&item.id);
-        if self.servers.is_some() && (served.is_some() || item.spec.mounts_docker_socket()) {
+        if self.servers.is_some() && (served.is_some() || item.spec.may_have_docker_socket()) {
             socket_file::remove_all(&self.dir_of(item.id))?;
         }
         Ok(())

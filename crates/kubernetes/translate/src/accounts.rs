@@ -191,7 +191,7 @@ fn holder(state: &State, claims: &Value) -> Option<Holder> {
 /// Returns the holder of the token of a replica's Docker socket. Its account needs no stored object.
 fn docker_socket_holder(state: &State, id: ReplicaId, expiry: Timestamp) -> Option<Holder> {
     let replica = live_replica(state, id)?;
-    pods::spec_of(state, replica).filter(|spec| spec.mounts_docker_socket())?;
+    pods::spec_of(state, replica).filter(|spec| spec.may_have_docker_socket())?;
     let service = state.service(replica.service)?;
     let owner = service.owner.and_then(|owner| state.service(owner)).unwrap_or(service);
     let mut principal = principal(replica.namespace.as_str(), &owner.docker_socket_account());

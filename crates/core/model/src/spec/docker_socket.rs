@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use super::{Mount, MountKind, ServiceSpec};
+use super::{Join, JoinSource, Mount, MountKind, ServiceSpec};
 
 /// The paths of the socket, with and without the symbolic link `/var/run`.
 const PATHS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -25,6 +25,13 @@ impl ServiceSpec {
     pub fn mounts_docker_socket(&self) -> bool {
         let mut mounts = self.containers().flat_map(|container| &container.mounts);
         mounts.any(Mount::is_docker_socket)
+    }
+
+    /// Returns whether a container mounts the Docker socket, or may inherit that mount from a standalone container.
+    #[must_use]
+    pub fn may_have_docker_socket(&self) -> bool {
+        let may_inherit = |join: &Join| join.kind.is_volumes() && matches!(join.source, JoinSource::Standalone(_));
+        self.mounts_docker_socket() || self.external_joins().any(may_inherit)
     }
 }
 

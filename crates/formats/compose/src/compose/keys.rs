@@ -97,10 +97,7 @@ pub(crate) const SERVICE: &[Key] = &[
     ),
     ("isolation", Supported),
     ("runtime", Supported),
-    (
-        "use_api_socket",
-        Ignored("mount /var/run/docker.sock instead; that socket is read-only"),
-    ),
+    ("use_api_socket", Supported),
     // Resources
     ("cpus", Supported),
     (

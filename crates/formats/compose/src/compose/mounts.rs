@@ -15,6 +15,9 @@ use crate::bind_source;
 use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
 
+/// What `use_api_socket` mounts. Docker Compose also copies the user's registry credentials, for which a replica's socket has no use.
+const API_SOCKET: &str = "/var/run/docker.sock";
+
 const PROPAGATIONS: &[(&str, Propagation)] = &[
     ("rprivate", Propagation::Rprivate),
     ("private", Propagation::Private),
@@ -139,6 +142,13 @@ pub(crate) fn mounts(service: &Cursor<'_>, context: &Context<'_>) -> Vec<Mount> 
         for item in non_empty_items(&list) {
             add(&item, tmpfs(&item.deferring()));
         }
+    }
+    if service.read("use_api_socket", boolean) == Some(true) && mounts.iter().all(|mount| mount.target != API_SOCKET) {
+        mounts.push(Mount {
+            target: API_SOCKET.to_string(),
+            read_only: false,
+            kind: MountKind::bind(API_SOCKET.to_string(), false),
+        });
     }
     mounts
 }

@@ -46,6 +46,17 @@ fn pre_start_inherits_the_image_and_environment_and_runs_once_by_default() {
 }
 
 #[test]
+fn the_api_socket_is_a_mount_that_others_inherit() {
+    let (services, diagnostics) =
+        load("services: {a: {image: i, use_api_socket: true}, b: {image: i, volumes_from: [a]}}");
+    assert_eq!(diagnostics, [""; 0]);
+    for name in ["a", "b"] {
+        let mount = &services[name]["template"]["containers"][0]["spec"]["mounts"][0];
+        assert_eq!([&mount["source"], &mount["target"]], ["/var/run/docker.sock"; 2]);
+    }
+}
+
+#[test]
 fn volumes_from_is_transitive_and_own_mounts_win() {
     let (services, diagnostics) = load(
         "services:

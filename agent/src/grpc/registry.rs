@@ -121,6 +121,22 @@ impl Registries {
         Ok(api::Empty {})
     }
 
+    /// Searches the repositories of a registry.
+    pub(crate) async fn search(&self, request: api::SearchImagesRequest) -> Result<api::SearchImagesReply, ApiError> {
+        let keychain = match request.auth {
+            Some(auth) => Keychain::of(&request.registry, RegistryAuth::from_proto(auth)?),
+            None => Keychain::new(BTreeMap::new()),
+        };
+        let found = self.client.search(&request.registry, &request.term, request.limit, &keychain).await?;
+        let items = found.into_iter().map(|repository| api::search_images_reply::Repository {
+            name: repository.name,
+            description: repository.description.unwrap_or_default(),
+            stars: repository.star_count,
+            is_official: repository.is_official,
+        });
+        Ok(api::SearchImagesReply { items: items.collect() })
+    }
+
     /// Pushes images from the store. The final response lists them.
     pub(crate) fn push(&self, request: PushImageRequest) -> Result<ResponseStream<TransferProgress>, ApiError> {
         let transfer = self.transfer(&request.reference, &request.registry_auth, request.plain_http)?;

@@ -554,7 +554,7 @@ fn nodes(table: &mut Table) {
         ListNetworks InspectNetwork CreateNetwork RemoveNetwork PruneNetworks \
         ImportImage ExportImage RemoveImage InspectRemoteImage CheckLogin \
         InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec \
-        DescribeEngine";
+        DescribeEngine SearchImages";
     table.add_empty(methods, CLUSTER_ADMINS);
     replica_access(table);
     table.service = "gantry.api.v1.Upgrade";

@@ -409,6 +409,13 @@ impl Engine for NodeService {
         respond(self.registries.check_login(authorized(request)?).await)
     }
 
+    async fn search_images(
+        &self,
+        request: Request<api::SearchImagesRequest>,
+    ) -> Result<Response<api::SearchImagesReply>, Status> {
+        respond(self.registries.search(authorized(request)?).await)
+    }
+
     async fn prune_images(&self, request: Request<PruneImagesRequest>) -> Result<Response<PruneImagesReply>, Status> {
         respond(images::prune(self, authorized(request)?).await)
     }

@@ -55,11 +55,12 @@ impl AuthConfig {
 
 /// Reads `X-Registry-Auth`, which is for the registry of `reference`. As in Docker, an invalid header means anonymous access.
 pub(crate) fn from_header(header: Option<&str>, reference: &ImageReference) -> Keychain {
-    let config: Option<AuthConfig> = header.and_then(|header| decode(header).ok());
-    let credentials = config.and_then(AuthConfig::credentials).into_iter();
-    credentials
-        .map(|auth| (reference.registry().to_string(), auth))
-        .collect()
+    Keychain::from_iter(credentials(header).map(|auth| (reference.registry().to_string(), auth)))
+}
+
+/// Like [`from_header`], without the registry.
+pub(crate) fn credentials(header: Option<&str>) -> Option<RegistryAuth> {
+    decode::<AuthConfig>(header?).ok()?.credentials()
 }
 
 /// Reads `X-Registry-Config`, which has the credentials of every registry that a build may use.

@@ -45,6 +45,15 @@ impl Endpoint {
         Self::new(name.clone(), host, tls_policy, false).map_err(|cause| cause.at(&target))
     }
 
+    /// Returns the endpoint that serves the registry's search.
+    pub(crate) fn index(registry: &str, options: &Options) -> Result<Self> {
+        let mut endpoint = Self::origin(registry, options)?;
+        if endpoint.name == "docker.io" {
+            endpoint.base.set_host(Some("index.docker.io")).expect("the host is valid");
+        }
+        Ok(endpoint)
+    }
+
     /// Returns the registry's mirrors, followed by the registry itself.
     pub(crate) fn for_pull(registry: &str, options: &Options) -> Result<Vec<Self>> {
         let mut endpoints = Vec::new();

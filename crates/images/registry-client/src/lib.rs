@@ -29,6 +29,7 @@ mod progress;
 mod pull;
 #[cfg(target_os = "linux")]
 mod push;
+mod search;
 mod settings;
 mod tls;
 mod transport;
@@ -47,4 +48,5 @@ pub use progress::{Phase, Progress, Step};
 pub use pull::{Platforms, PullRequest, Pulled};
 #[cfg(target_os = "linux")]
 pub use push::{PushRequest, Pushed};
+pub use search::Repository;
 pub use tls::InsecureVerifier;

@@ -27,6 +27,7 @@ use names::{all, details, familiar, missing, with_tag};
 
 pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::node("GET /images/json", |request| Box::pin(list::list(request))),
+    Endpoint::node("GET /images/search", |request| Box::pin(transfer::search(request))),
     Endpoint::node("POST /images/create", |request| Box::pin(create(request))),
     Endpoint::node("GET /images/{name}/json", |request| Box::pin(inspect(request))),
     Endpoint::node("GET /images/{name}/history", |request| Box::pin(history(request))),

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use gantry_model::ImageReference;
-use gantry_proto::api::{CheckLoginRequest, PullImageRequest, PushImageRequest, TransferProgress};
+use gantry_proto::api::{CheckLoginRequest, PullImageRequest, PushImageRequest, SearchImagesRequest, TransferProgress};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -201,4 +201,41 @@ pub(super) async fn inspect_remote(request: Request) -> Result<Response> {
         "Descriptor": {"mediaType": image.media_type, "digest": image.digest, "size": image.size_bytes},
         "Platforms": platforms.collect::<Value>(),
     })))
+}
+
+pub(super) async fn search(request: Request) -> Result<Response> {
+    let filters = request.query.filters(&["is-automated", "is-official", "stars"])?;
+    let is_official = filters.flag("is-official")?;
+    // Registries no longer report automated builds.
+    let needs_automated = filters.flag("is-automated")? == Some(true);
+    let mut stars_min = 0;
+    for text in filters.get("stars") {
+        let invalid = |_| Error::invalid(format!("invalid filter 'stars={text}': expected a number"));
+        stars_min = text.parse::<u64>().map_err(invalid)?.max(stars_min);
+    }
+    let limit = request.query.number::<u32>("limit")?.filter(|limit| *limit > 0).unwrap_or(25);
+    if limit > 100 {
+        return Err(Error::invalid(format!("limit {limit} is outside the range of [1, 100]")));
+    }
+    let text = request.query.get("term").unwrap_or_default();
+    let is_host = |first: &str| first.contains(['.', ':']) || first == "localhost";
+    let with_host = text.split_once('/').filter(|(first, _)| is_host(first));
+    let (registry, term) = with_host.unwrap_or(("docker.io", text.trim_start_matches("library/")));
+    let search = SearchImagesRequest {
+        registry: registry.to_string(),
+        term: term.to_string(),
+        limit,
+        auth: registry_auth::credentials(request.header(AUTH_HEADER)),
+    };
+    let mut found = request.engine().search_images(search).await?.into_inner().items;
+    found.retain(|item| {
+        !needs_automated && item.stars >= stars_min && is_official.is_none_or(|wanted| wanted == item.is_official)
+    });
+    let items = found.iter().map(|item| {
+        json!({
+            "name": item.name, "description": item.description, "star_count": item.stars, "is_official": item.is_official,
+            "is_automated": false,
+        })
+    });
+    Ok(response::json(&items.collect::<Value>()))
 }

@@ -270,7 +270,12 @@ impl NodeImages {
         let facts = ManifestMetadata {
             volumes: self.declared_volumes(digest),
             exposed_ports: self.exposed_ports(digest),
-            labels: shortest_labels(self.store.config(digest).map(|config| config.labels).unwrap_or_default()),
+            labels: shortest_labels(
+                self.store
+                    .config(digest)
+                    .map(|config| config.labels)
+                    .unwrap_or_default(),
+            ),
             ..facts_of(info)
         };
         let facts: api::ManifestMetadata = facts.to_proto();

@@ -127,13 +127,18 @@ impl Registries {
             Some(auth) => Keychain::of(&request.registry, RegistryAuth::from_proto(auth)?),
             None => Keychain::new(BTreeMap::new()),
         };
-        let found = self.client.search(&request.registry, &request.term, request.limit, &keychain).await?;
-        let items = found.into_iter().map(|repository| api::search_images_reply::Repository {
-            name: repository.name,
-            description: repository.description.unwrap_or_default(),
-            stars: repository.star_count,
-            is_official: repository.is_official,
-        });
+        let found = self
+            .client
+            .search(&request.registry, &request.term, request.limit, &keychain)
+            .await?;
+        let items = found
+            .into_iter()
+            .map(|repository| api::search_images_reply::Repository {
+                name: repository.name,
+                description: repository.description.unwrap_or_default(),
+                stars: repository.star_count,
+                is_official: repository.is_official,
+            });
         Ok(api::SearchImagesReply { items: items.collect() })
     }
 

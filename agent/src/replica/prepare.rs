@@ -12,7 +12,7 @@ use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::CLUSTER_DOMAIN;
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
-    Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, Propagation, UNUSED_TARGET_PREFIX,
+    Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, Mount, MountKind, Propagation, UNUSED_TARGET_PREFIX,
     WritableLayer, anonymous_prefix,
 };
 use gantry_model::{DurationMs, Name, ReplicaId};

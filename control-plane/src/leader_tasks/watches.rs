@@ -73,7 +73,9 @@ async fn collect(context: &Context, term: &TermHandle) -> bool {
     }
     let cluster = &context.watches.cluster;
     let is_cut_off = |replica: ReplicaId| is_cut_off(context, term, replica);
-    let updated = cluster.load().updated(&responded, &open, &is_cut_off, context.env.monotonic());
+    let updated = cluster
+        .load()
+        .updated(&responded, &open, &is_cut_off, context.env.monotonic());
     cluster.store(Arc::new(updated));
     is_complete
 }
@@ -85,7 +87,10 @@ fn is_cut_off(context: &Context, term: &TermHandle, replica: ReplicaId) -> bool 
     running.and_then(|replica| replica.node).is_some_and(|node| {
         let (deadline, has_session) = term.leases().last_renewal(node);
         let timing = Timing::of(&state);
-        let silence = context.env.monotonic().saturating_sub(deadline.saturating_sub(timing.lease));
+        let silence = context
+            .env
+            .monotonic()
+            .saturating_sub(deadline.saturating_sub(timing.lease));
         !has_session || silence.0 > 3 * timing.heartbeat.0
     })
 }

@@ -153,7 +153,11 @@ fn describe_pending_drain(context: &Context, state: &State, replica: &Replica) -
     let name = replica_name(state, replica);
     let watchers = context.watches.cluster.load();
     match names.len() {
-        0 if matches!(watchers.status(state, replica), WatchStatus::Pending | WatchStatus::Reconnecting) => {
+        0 if matches!(
+            watchers.status(state, replica),
+            WatchStatus::Pending | WatchStatus::Reconnecting
+        ) =>
+        {
             let clients = watchers.pending_clients(state, replica).into_iter();
             let clients = Vec::from_iter(clients.take(NODES_LISTED_MAX)).join(", ");
             Some(format!(

@@ -128,7 +128,9 @@ impl Stream {
                 let call = &self.call;
                 let sent = self.sent.clone();
                 // The token of a socket changes when its agent restarts.
-                let identifier = self.replica.map_or_else(|| call.credential.clone(), |id| format!("replica {id}"));
+                let identifier = self
+                    .replica
+                    .map_or_else(|| call.credential.clone(), |id| format!("replica {id}"));
                 self.context.watches.register(OpenWatch {
                     client: format!("{} at {} ({identifier})", call.authenticated, call.source),
                     replica: self.replica,

@@ -67,7 +67,9 @@ impl Entry {
 
     /// Returns whether the client may still send requests to a draining replica.
     fn lacks_removal(&self, state: &State, replica: &Replica) -> bool {
-        let Watch { namespace, revision, .. } = &self.watch;
+        let Watch {
+            namespace, revision, ..
+        } = &self.watch;
         let covers = namespace.is_empty() || namespace == replica.namespace.as_str();
         // A client that has ended, or whose node is down, delays no drain.
         let may_return = || {
@@ -148,7 +150,11 @@ impl Watchers {
             Some(revision) if revision < state.modified(&Key::Replica(replica.id)) => WatchStatus::Pending,
             Some(_) => WatchStatus::Sent,
         };
-        if has_successor(state, replica) { status } else { WatchStatus::Unwatched }
+        if has_successor(state, replica) {
+            status
+        } else {
+            WatchStatus::Unwatched
+        }
     }
 
     /// Returns the clients that have not been sent the removal of a draining replica.
@@ -233,7 +239,10 @@ mod tests {
         assert_eq!(expected(after(&connected, &[], false, 5)), []);
         let cut_off = after(&after(&connected, &[], true, 1), &[], true, 600);
         assert_eq!(cut_off.revision("shop"), None);
-        assert_eq!(expected(after(&cut_off, &[], false, 659)), [Some(DurationMs::secs(660))]);
+        assert_eq!(
+            expected(after(&cut_off, &[], false, 659)),
+            [Some(DurationMs::secs(660))]
+        );
         assert_eq!(expected(after(&cut_off, &[], false, 660)), []);
         assert_eq!(expected(after(&cut_off, &socket, false, 601)), [None]);
     }

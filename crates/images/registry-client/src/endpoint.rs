@@ -49,7 +49,10 @@ impl Endpoint {
     pub(crate) fn index(registry: &str, options: &Options) -> Result<Self> {
         let mut endpoint = Self::origin(registry, options)?;
         if endpoint.name == "docker.io" {
-            endpoint.base.set_host(Some("index.docker.io")).expect("the host is valid");
+            endpoint
+                .base
+                .set_host(Some("index.docker.io"))
+                .expect("the host is valid");
         }
         Ok(endpoint)
     }

@@ -40,7 +40,10 @@ impl Client {
         let mut call = self.transport.get(&target, &endpoint, keychain, "");
         call.scope = Scope::NONE;
         call.url.set_path("/v1/search");
-        call.url.query_pairs_mut().append_pair("q", term).append_pair("n", &limit.to_string());
+        call.url
+            .query_pairs_mut()
+            .append_pair("q", term)
+            .append_pair("n", &limit.to_string());
         let response = self.transport.send(&call, &[StatusCode::OK]).await?;
         let page = self.transport.json::<Page>(response).await;
         Ok(page.map_err(|cause| cause.at(&target))?.results.unwrap_or_default())

@@ -213,9 +213,15 @@ pub(super) async fn search(request: Request) -> Result<Response> {
         let invalid = |_| Error::invalid(format!("invalid filter 'stars={text}': expected a number"));
         stars_min = text.parse::<u64>().map_err(invalid)?.max(stars_min);
     }
-    let limit = request.query.number::<u32>("limit")?.filter(|limit| *limit > 0).unwrap_or(25);
+    let limit = request
+        .query
+        .number::<u32>("limit")?
+        .filter(|limit| *limit > 0)
+        .unwrap_or(25);
     if limit > 100 {
-        return Err(Error::invalid(format!("limit {limit} is outside the range of [1, 100]")));
+        return Err(Error::invalid(format!(
+            "limit {limit} is outside the range of [1, 100]"
+        )));
     }
     let text = request.query.get("term").unwrap_or_default();
     let is_host = |first: &str| first.contains(['.', ':']) || first == "localhost";

@@ -50,7 +50,10 @@ pub(super) fn members(
         let (Some(node), Some((service, spec))) = (replica.node, workloads.parents(replica)) else {
             continue;
         };
-        let host_address = message.node_addresses.get(&node.to_string()).filter(|_| spec.host_network);
+        let host_address = message
+            .node_addresses
+            .get(&node.to_string())
+            .filter(|_| spec.host_network);
         let placed = Placed {
             replica,
             service,

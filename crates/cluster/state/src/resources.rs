@@ -7,42 +7,36 @@ use gantry_model::resource::{
 };
 use gantry_model::{DataId, Name, ObjectKind, ObjectRef, ServiceId, Timestamp, TokenId};
 
-use crate::{Claimant, Key, NewEvent, State, Stored};
+use crate::{Claimant, NewEvent, State, Stored};
 
 impl State {
     /// The namespaces that always exist.
     pub const BUILT_IN_NAMESPACES: [&'static str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
-    /// A resource. Its resource version is [`State::modified`] of [`Key::Resource`].
+    /// A resource. Its resource version is [`State::modified`] of [`crate::Key::Resource`].
     #[must_use]
     pub fn resource(&self, key: &ResourceKey) -> Option<&Resource> {
-        self.get(&Key::Resource(key.clone()))?.object.as_resource()
+        self.objects.resources(key.kind).get(key)?.object.as_resource()
     }
 
     /// The resources of one kind in order of namespace and name, cluster-scoped ones first.
     pub fn resources(&self, kind: Kind) -> impl Iterator<Item = &Resource> {
-        let from = self.objects.range(Key::Resource(ResourceKey::new(kind, "", ""))..);
-        from.map_while(move |(_, stored)| stored.object.as_resource().filter(|found| found.kind() == kind))
+        let all = self.objects.resources(kind).values();
+        all.filter_map(|stored| stored.object.as_resource())
     }
 
     /// The resources of the key's kind in order, starting at the key.
     pub fn resources_from(&self, first: ResourceKey) -> impl Iterator<Item = (&ResourceKey, &Stored)> {
-        let kind = first.kind;
-        let from = self.objects.range(Key::Resource(first)..);
-        from.map_while(move |(key, stored)| match key {
-            Key::Resource(key) if key.kind == kind => Some((key, stored)),
-            _ => None,
-        })
+        self.objects.resources(first.kind).range(first..)
     }
 
     /// The resources of one kind in one namespace, which is empty for cluster-scoped ones.
     pub fn resources_in<'a>(&'a self, kind: Kind, namespace: &str) -> impl Iterator<Item = &'a Resource> + use<'a> {
         let first = ResourceKey::new(kind, namespace, "");
-        let from = self.objects.range(Key::Resource(first.clone())..);
-        from.map_while(move |(key, stored)| match key {
-            Key::Resource(key) if key.kind == kind && key.namespace == first.namespace => stored.object.as_resource(),
-            _ => None,
-        })
+        let namespace = first.namespace.clone();
+        self.resources_from(first)
+            .take_while(move |(key, _)| key.namespace == namespace)
+            .filter_map(|(_, stored)| stored.object.as_resource())
     }
 
     /// A user-defined network.

@@ -2,12 +2,14 @@
 //!
 //! Numerous object types have dedicated tables, whose keys take an eighth of the memory. A write copies the path to its
 //! entry, since readers keep the old table, so objects that are written together are stored together
-//! ([`ReplicaId::locality_key`]).
+//! ([`ReplicaId::locality_key`]). Each kind of resource has its own table, so that the users and roles that every request reads are
+//! found in a few steps, however many configs there are.
 
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use gantry_model::object::Replica;
+use gantry_model::resource::{Kind, ResourceKey};
 use gantry_model::{ReplicaId, ServiceId, SmallMap};
 use imbl::OrdMap;
 
@@ -30,6 +32,9 @@ pub(crate) struct Tables {
     statuses: Trie<Stored>,
     revisions: Trie<Arc<SmallMap<u32, Stored>>>,
     replicas: Trie<Stored>,
+    data: Trie<Stored>,
+    /// By kind.
+    resources: Arc<[OrdMap<ResourceKey, Stored>; Kind::ALL.len()]>,
     others: OrdMap<Key, Stored>,
 }
 
@@ -37,7 +42,6 @@ pub(crate) struct Tables {
 macro_rules! other {
     () => {
         Key::Cluster
-            | Key::Data(_)
             | Key::Volume(_)
             | Key::VolumeMove(_)
             | Key::BackupSeries(_)
@@ -49,7 +53,6 @@ macro_rules! other {
             | Key::Channel(_)
             | Key::Registry(_)
             | Key::Identity(_)
-            | Key::Resource(_)
     };
 }
 
@@ -62,8 +65,19 @@ impl Tables {
             Key::Status(id) => self.statuses.get(id.0),
             Key::Revision(service, number) => self.revisions.get(service.0)?.get(number),
             Key::Replica(id) => self.replicas.get(id.locality_key()),
+            Key::Data(id) => self.data.get(id.0),
+            Key::Resource(key) => self.resources(key.kind).get(key),
             other!() => self.others.get(key),
         }
+    }
+
+    /// The resources of one kind.
+    pub(crate) fn resources(&self, kind: Kind) -> &OrdMap<ResourceKey, Stored> {
+        &self.resources[kind as usize]
+    }
+
+    fn resources_mut(&mut self, kind: Kind) -> &mut OrdMap<ResourceKey, Stored> {
+        &mut Arc::make_mut(&mut self.resources)[kind as usize]
     }
 
     pub(crate) fn insert(&mut self, key: &Key, stored: Stored) -> Option<Stored> {
@@ -75,6 +89,8 @@ impl Tables {
                 self.edit_revisions(*service, |revisions| revisions.insert(*number, stored))
             }
             Key::Replica(id) => self.replicas.insert(id.locality_key(), stored),
+            Key::Data(id) => self.data.insert(id.0, stored),
+            Key::Resource(key) => self.resources_mut(key.kind).insert(key.clone(), stored),
             other!() => self.others.insert(key.clone(), stored),
         }
     }
@@ -86,6 +102,8 @@ impl Tables {
             Key::Status(id) => self.statuses.remove(id.0),
             Key::Revision(service, number) => self.edit_revisions(*service, |revisions| revisions.remove(number)),
             Key::Replica(id) => self.replicas.remove(id.locality_key()),
+            Key::Data(id) => self.data.remove(id.0),
+            Key::Resource(key) => self.resources_mut(key.kind).remove(key),
             other!() => self.others.remove(key),
         }
     }
@@ -107,8 +125,9 @@ impl Tables {
             Table::Status => Box::new(self.statuses.values()),
             Table::Revision => Box::new(self.revisions.values().flat_map(|revisions| revisions.values())),
             Table::Replica => Box::new(self.replicas.values()),
+            Table::Data => Box::new(self.data.values()),
+            Table::Resource => Box::new(self.resources.iter().flat_map(OrdMap::values)),
             Table::Cluster
-            | Table::Data
             | Table::Volume
             | Table::VolumeMove
             | Table::BackupSeries
@@ -119,7 +138,6 @@ impl Tables {
             | Table::Token
             | Table::Channel
             | Table::Registry
-            | Table::Resource
             | Table::Identity => Box::new(self.range(table.keys()).map(|(_, stored)| stored)),
         }
     }
@@ -176,8 +194,11 @@ impl Tables {
     /// Iterates over all objects; those that replicas refer to come before the replicas.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Stored> {
         let services = self.services.values().chain(self.table(Table::Revision));
-        self.others
+        // Resources and releases share the content of the versions that were loaded before them.
+        self.data
             .values()
+            .chain(self.others.values())
+            .chain(self.table(Table::Resource))
             .chain(self.nodes.values())
             .chain(services)
             .chain(self.statuses.values())

@@ -64,6 +64,11 @@ impl Name {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Returns the name as a text that shares its string.
+    pub(crate) fn to_text(&self) -> Text {
+        self.0.clone()
+    }
 }
 
 /// Every id is a valid name.

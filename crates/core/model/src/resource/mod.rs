@@ -176,8 +176,12 @@ impl Resource {
     /// Returns the key.
     #[must_use]
     pub fn key(&self) -> ResourceKey {
-        let namespace = self.metadata.namespace.as_ref().map_or("", Name::as_str);
-        let key = ResourceKey::new(self.kind(), namespace, self.metadata.name.as_str());
+        let key = ResourceKey {
+            kind: self.kind(),
+            namespace: self.metadata.namespace.as_ref().map(Name::to_text).unwrap_or_default(),
+            generic_type: None,
+            name: self.metadata.name.to_text(),
+        };
         match &self.spec {
             Spec::Generic(generic) => key.with_type(Some(generic.generic_type.clone())),
             _ => key,

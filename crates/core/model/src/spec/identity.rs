@@ -150,15 +150,25 @@ pub fn pod_uid(replica: ReplicaId) -> String {
 /// Returns the `metadata.uid` of an object with this id. `tag` distinguishes the views of a record from the record itself, which has 0.
 #[must_use]
 pub fn object_uid(id: u64, tag: u16) -> String {
-    let high = id >> 32;
-    let middle = (id >> 16) & 0xffff;
-    let low = id & 0xffff;
-    format!("{high:08x}-{middle:04x}-4{tag:03x}-8000-{low:012x}")
+    // Every pod in a list has two, and `format!` pads one character at a time.
+    let mut uid = *b"00000000-0000-4000-8000-000000000000";
+    for (digits, mut value) in [(0..8, id >> 32), (9..13, id >> 16), (15..18, tag.into()), (32..36, id)] {
+        for digit in uid[digits].iter_mut().rev() {
+            *digit = b"0123456789abcdef"[(value & 0xf) as usize];
+            value >>= 4;
+        }
+    }
+    String::from_utf8_lossy(&uid).into_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn uid_holds_the_id_and_the_tag() {
+        assert_eq!(object_uid(0x0123_4567_89ab_cdef, 1), "01234567-89ab-4001-8000-00000000cdef");
+    }
 
     #[test]
     fn host_name_is_a_dns_label() {

@@ -8,8 +8,9 @@ use std::io;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
-use gantry_state::{Change, State};
-use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use gantry_model::panic::contain;
+use gantry_state::{Change, Outcome, State, Transaction};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::task::spawn_blocking;
 
@@ -23,6 +24,9 @@ use crate::types::{Entry, LogId, Reply, SnapshotMeta, StoredMembership, TypeConf
 /// Maximum number of entries applied before the state is published. Bounds the latency of the first entry of a long
 /// batch.
 const APPLY_BATCH_MAX: usize = 512;
+
+/// [`State::apply`] or [`State::apply_or_reject`].
+type Apply = fn(&mut State, u64, u64, &Transaction) -> (Outcome, Vec<Change>);
 
 /// The only writer of the state.
 pub struct StateMachine {
@@ -55,18 +59,34 @@ impl StateMachine {
         }
     }
 
-    fn apply_entry(&mut self, entry: Entry, changes: &mut Vec<Change>) -> Reply {
+    /// Applies entries like [`State::apply_or_reject`]. Keeping a state to return to makes each write copy its paths in the tables, so
+    /// one is kept for the whole batch, which is repeated if an entry panics.
+    fn apply_batch(&mut self, entries: &[Entry]) -> (Vec<Reply>, Vec<Change>) {
+        let before = self.state.clone();
+        contain(|| self.apply_entries(entries, State::apply)).unwrap_or_else(|_| {
+            self.state = before;
+            self.apply_entries(entries, State::apply_or_reject)
+        })
+    }
+
+    fn apply_entries(&mut self, entries: &[Entry], apply: Apply) -> (Vec<Reply>, Vec<Change>) {
+        let mut changes = Vec::new();
+        let replies = entries.iter().map(|entry| self.apply_entry(entry, apply, &mut changes));
+        (replies.collect(), changes)
+    }
+
+    fn apply_entry(&mut self, entry: &Entry, apply: Apply, changes: &mut Vec<Change>) -> Reply {
         let index = entry.log_id.index;
         let term = entry.log_id.committed_leader_id().term;
         self.applied = Some(entry.log_id);
-        match entry.payload {
+        match &entry.payload {
             EntryPayload::Normal(proposal) => {
-                let (outcome, applied_changes) = self.state.apply_or_reject(index, term, proposal.transaction());
+                let (outcome, applied_changes) = apply(&mut self.state, index, term, proposal.transaction());
                 changes.extend(applied_changes);
                 Reply { outcome: Some(outcome) }
             }
             EntryPayload::Membership(membership) => {
-                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
                 self.state.skip(index);
                 Reply::default()
             }
@@ -74,16 +94,6 @@ impl StateMachine {
                 self.state.skip(index);
                 Reply::default()
             }
-        }
-    }
-
-    fn publish(&self, changes: Vec<Change>, responses: &mut Vec<(ApplyResponder<TypeConfig>, Reply)>) {
-        self.feed.publish(&Update::Changes {
-            state: self.state.clone(),
-            changes: changes.into(),
-        });
-        for (responder, reply) in responses.drain(..) {
-            responder.send(reply);
         }
     }
 
@@ -113,17 +123,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         let mut batches = entries.ready_chunks(APPLY_BATCH_MAX);
-        let mut responses = Vec::new();
         while let Some(batch) = batches.next().await {
-            let mut changes = Vec::new();
-            for item in batch {
-                let (entry, responder) = item?;
-                let reply = self.apply_entry(entry, &mut changes);
-                responses.extend(responder.map(|responder| (responder, reply)));
-            }
+            let (entries, responders): (Vec<Entry>, Vec<_>) = batch.into_iter().collect::<io::Result<_>>()?;
+            let (replies, changes) = self.apply_batch(&entries);
             self.version.record(self.state.cluster_version())?;
             clock::configure(&self.state);
-            self.publish(changes, &mut responses);
+            self.feed.publish(&Update::Changes {
+                state: self.state.clone(),
+                changes: changes.into(),
+            });
+            for (responder, reply) in responders.into_iter().zip(replies) {
+                if let Some(responder) = responder {
+                    responder.send(reply);
+                }
+            }
         }
         Ok(())
     }

@@ -78,6 +78,8 @@ pub struct Inner {
     pub awaited_index: watch::Sender<u64>,
     /// Linearizable reads that wait for a quorum.
     pub read_batcher: ReadIndexBatcher<ReadIndexResult>,
+    /// The last term in which this server had applied its whole log while it was the only one; 0 if there was none.
+    pub caught_up_in: AtomicU64,
     /// Proposals that wait for the next round of replication.
     pub writes: mpsc::Sender<Write>,
     /// Dropped last, because Raft runs on it.
@@ -161,6 +163,7 @@ impl Replicated {
             appends_received: AtomicU64::default(),
             has_leader_contact,
             read_batcher: ReadIndexBatcher::default(),
+            caught_up_in: AtomicU64::default(),
             writes,
             runtime,
         };

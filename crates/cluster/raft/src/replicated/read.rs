@@ -1,11 +1,12 @@
 //! Linearizable reads (ReadIndex, Ongaro's dissertation, section 6.4).
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gantry_state::State;
-use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::{ReadPolicy, ServerState};
 
 use crate::replicated::Inner;
 use crate::replicated::leader::{Deadline, LeaderRequest, Routed};
@@ -61,6 +62,10 @@ impl Replicated {
     /// # Errors
     /// Fails if no leader confirmed the read with a majority in time. Never returns a stale state.
     pub async fn linearizable(&self) -> Result<State, ReadError> {
+        if self.inner.is_sole_and_current() {
+            tokio::task::coop::consume_budget().await;
+            return Ok(self.state());
+        }
         let waited_ms = self.inner.options.deadline_ms;
         let timeout = Duration::from_millis(waited_ms);
         let deadline = Deadline::after(timeout);
@@ -103,6 +108,27 @@ impl Replicated {
 }
 
 impl Inner {
+    /// Returns whether a read needs no round, because this server leads a cluster without another voter or learner. It publishes each
+    /// write before it acknowledges it, so it stays current once it has applied the entries from before its term or its start.
+    fn is_sole_and_current(&self) -> bool {
+        let sole = self.metrics(|metrics| {
+            let leads = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
+            let is_sole = metrics.membership_config.nodes().all(|(id, _)| *id == metrics.id);
+            (leads && is_sole).then_some((metrics.current_term, metrics.last_log_index))
+        });
+        let Some((term, Some(last_index))) = sole else {
+            return false;
+        };
+        if term > 0 && self.caught_up_in.load(Ordering::Acquire) == term {
+            return true;
+        }
+        let is_current = self.feed.shared_state().revision() >= last_index;
+        if is_current {
+            self.caught_up_in.fetch_max(term, Ordering::Release);
+        }
+        is_current
+    }
+
     async fn confirm(&self) -> ReadIndexResult {
         let timeout = Duration::from_millis(self.options.deadline_ms);
         match self.route_to_leader(ReadIndex {}, timeout).await {

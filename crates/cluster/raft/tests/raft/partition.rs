@@ -3,7 +3,7 @@
 use gantry_raft::{ProposeError, ReadError};
 use gantry_state::{Outcome, Precondition, PreconditionFailure};
 
-use crate::harness::{Cluster, committed, put, put_all, tag};
+use crate::harness::{Cluster, committed, id, put, put_all, tag};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_with_the_old_leader_neither_writes_nor_reads() {
@@ -54,6 +54,20 @@ async fn a_minority_with_the_old_leader_neither_writes_nor_reads() {
     }
     let state = cluster.converged().await;
     assert!((1..=10).all(|number| state.tag(&tag(number)).is_some()));
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_read_of_a_restarted_sole_server_sees_all_its_writes() {
+    let mut cluster = Cluster::new(1, |_| ()).await;
+    put_all(&cluster.server(id(1)), 1..=20).await;
+    cluster.stop(id(1)).await;
+    let server = cluster.start(id(1)).await;
+    for number in 20..=22 {
+        assert!(server.linearizable().await.unwrap().tag(&tag(number)).is_some());
+        committed(server.propose(put(number + 1)).await);
+    }
+    drop(server);
     cluster.stop_all().await;
 }
 

@@ -167,7 +167,10 @@ mod tests {
 
     #[test]
     fn uid_holds_the_id_and_the_tag() {
-        assert_eq!(object_uid(0x0123_4567_89ab_cdef, 1), "01234567-89ab-4001-8000-00000000cdef");
+        assert_eq!(
+            object_uid(0x0123_4567_89ab_cdef, 1),
+            "01234567-89ab-4001-8000-00000000cdef"
+        );
     }
 
     #[test]

@@ -19,6 +19,9 @@ use crate::drivers::images::wire_info;
 /// Time allowed for writing the image, during which its content is protected from garbage collection.
 const LEASE_TTL: DurationMs = DurationMs::secs(3600);
 
+/// The field of an image's configuration in which Docker records the ID of its parent.
+pub(super) const PARENT_FIELD: &str = "Image";
+
 /// The inputs of a commit.
 struct Commit {
     container: Container,
@@ -80,6 +83,8 @@ impl Commit {
             .parse()
             .map_err(|error| ApiError::internal(object.as_str(), format!("invalid image digest: {error}")))?;
         let mut config = store.config_document(base)?;
+        let parent = store.info(base)?.config_digest.to_string();
+        config.config.extra.insert(PARENT_FIELD.to_string(), parent.into());
         let lease = store.lease(LEASE_TTL)?;
         let workspace = store.workspace();
         let upper = workspace.create_subdir("upper")?;

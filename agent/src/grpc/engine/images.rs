@@ -18,6 +18,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER, image_users, parse_reference};
+use super::commit::PARENT_FIELD;
 use super::events;
 use crate::drivers::images::wire_info;
 
@@ -95,11 +96,13 @@ pub(super) async fn list(service: &NodeService) -> Result<api::ListLocalImagesRe
             let standalone = containers.iter().filter(|used| **used == digest).count();
             u32::try_from(standalone).unwrap_or(u32::MAX) + u32::from(replicas.contains(&digest))
         };
-        Ok(store
-            .list()
-            .iter()
-            .map(|info| local(store, info, count(info.digest), &pinned))
-            .collect::<Vec<_>>())
+        let stored = store.list();
+        let ids: BTreeSet<String> = stored.iter().map(|info| info.config_digest.to_string()).collect();
+        let mut images = Vec::from_iter(stored.iter().map(|info| local(store, info, count(info.digest), &pinned)));
+        for image in images.iter_mut().filter(|image| !ids.contains(&image.parent)) {
+            image.parent.clear();
+        }
+        Ok(images)
     });
     Ok(api::ListLocalImagesReply {
         items: images.await?.to_proto(),
@@ -112,11 +115,11 @@ fn with_children(store: &Store, digests: &BTreeSet<Digest>) -> BTreeSet<Digest> 
 }
 
 fn local(store: &Store, info: &ImageInfo, users: u32, pinned: &BTreeSet<Digest>) -> LocalImage {
+    let config = store.config_document(info.digest).unwrap_or_default().config;
+    let parent = config.extra.get(PARENT_FIELD).and_then(serde_json::Value::as_str);
     LocalImage {
-        labels: store
-            .config(info.digest)
-            .map(|config| config.labels)
-            .unwrap_or_default(),
+        parent: parent.unwrap_or_default().to_string(),
+        labels: config.labels,
         repo_digests: store.repo_digests(info),
         is_pinned: pinned.contains(&info.digest),
         digest: info.digest.to_string(),

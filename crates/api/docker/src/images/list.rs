@@ -36,7 +36,7 @@ pub(super) fn summary(image: &LocalImage, usage: &[ImageUsage]) -> Value {
     let usage = usage.iter().find(|usage| usage.digest == image.digest);
     json!({
         "Id": image.config_digest,
-        "ParentId": "",
+        "ParentId": image.parent,
         "RepoTags": image.references,
         "RepoDigests": image.repo_digests,
         "Created": image.created_at_ms.unwrap_or(0) / 1000,

@@ -134,4 +134,7 @@ pub struct LocalImage {
     /// Whether the node stores the image for the cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_pinned: bool,
+    /// The `config_digest` of the image from whose container it was committed; empty if the node does not have that.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub parent: String,
 }

@@ -80,7 +80,8 @@ impl EngineRelay {
         channel.oneshot(request).await.map_err(|error| {
             let cause = to_error(&Status::from_error(Box::new(error)), "").reason;
             let reason = format!("failed to reach its agent: {cause}");
-            from_error(&ApiError::unavailable(format!("node {name}"), reason))
+            let hint = "check that the node is running and that its agent is not frozen";
+            from_error(&ApiError::unavailable(format!("node {name}"), reason).hint(hint))
         })
     }
 }

@@ -335,6 +335,7 @@ pub fn to_error(status: &Status, object: &str) -> ApiError {
     let reason = match (status.code(), message) {
         (Code::Unimplemented, "") => "does not implement this call".to_string(),
         (_, "") => status.code().description().to_string(),
+        _ if is_silent_peer(status) => "stopped responding".to_string(),
         (_, message) => describe_transport_error(message),
     };
     let error = ApiError::new(code, object, reason);
@@ -385,8 +386,13 @@ fn too_large(object: &str, message: &str) -> ApiError {
     ApiError::exhausted(object, reason).hint("split the application into several, or move large configs out of it")
 }
 
+/// Returns whether the connection was closed because the peer did not acknowledge a ping, as when its process is frozen.
+fn is_silent_peer(status: &Status) -> bool {
+    sources(status).any(|error| error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_timeout))
+}
+
 fn describe_transport_error(message: &str) -> String {
-    if message == "transport error" || message.starts_with("h2 protocol error") {
+    if matches!(message, "transport error" | "http2 error") || message.starts_with("h2 protocol error") {
         return "connection lost".to_string();
     }
     message.to_string()
@@ -509,5 +515,6 @@ mod tests {
             let status = Status::unknown(format!("h2 protocol error: {detail}"));
             assert_eq!(to_error(&status, "server").reason, "connection lost");
         }
+        assert_eq!(to_error(&Status::unavailable("http2 error"), "server").reason, "connection lost");
     }
 }

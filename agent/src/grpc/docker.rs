@@ -4,7 +4,7 @@
 
 use std::fs::{self, Metadata, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use gantry_docker::{Backend, Scope};
@@ -47,6 +47,10 @@ impl DockerSocket {
         remove_stale(&path).await?;
         let group = config.docker_socket_group;
         let listen = || -> io::Result<Self> {
+            // A directory in `/run` is gone after every boot.
+            if let Some(dir) = path.parent() {
+                fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
+            }
             let socket = UnixSocket::new_stream()?;
             socket.bind(&path)?;
             let file = SocketFile {

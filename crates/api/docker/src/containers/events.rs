@@ -52,7 +52,6 @@ async fn of_node(request: &Request, watch: WatchEventsRequest) -> Result<Events>
     Ok(events.try_flatten().boxed())
 }
 
-/// A namespace has no history of events.
 async fn of_namespace(request: &Request, watch: WatchEventsRequest) -> Result<Events> {
     let filters = EventFilters::parse(&watch.filters)?;
     let since = Timestamp(watch.since_ms.unwrap_or(0));
@@ -63,7 +62,9 @@ async fn of_namespace(request: &Request, watch: WatchEventsRequest) -> Result<Ev
             None => future::pending().await,
         }
     };
-    let events = scoped::events(&request.backend).await?;
+    let period = since..=until.unwrap_or(Timestamp(u64::MAX));
+    let is_past = |event: &EngineEvent| period.contains(&event.at) && filters.matches(event);
+    let (past, events) = scoped::events(&request.backend, (!watch.only_new).then_some(is_past)).await?;
     let events = events.try_filter(move |event| future::ready(event.at >= since && filters.matches(event)));
-    Ok(events.take_until(end).boxed())
+    Ok(stream::iter(past).map(Ok).chain(events.take_until(end)).boxed())
 }

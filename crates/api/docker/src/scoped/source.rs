@@ -142,13 +142,22 @@ pub(super) async fn invalidate(backend: &Backend) {
     backend.recent.lock().await.requested_at_us = None;
 }
 
-/// Returns the events from now on. It starts at a list of a moment ago, because clients list first and would miss what follows.
+/// Returns the past events that `is_past` selects, and the events from now on. These start at a list of a moment ago, because clients list
+/// first and would miss what follows.
 ///
 /// The stream outlasts a failover and an outage of the servers, and then reports what has changed meanwhile.
-pub(crate) async fn events(backend: &Backend) -> Result<BoxStream<'static, Result<EngineEvent>>> {
-    let mut known = fetch(backend, Need::Recent).await?;
-    let mut follower = Follower::start(backend).await?;
-    Ok(produce(move |sender| async move {
+pub(crate) async fn events(
+    backend: &Backend,
+    is_past: Option<impl Fn(&EngineEvent) -> bool>,
+) -> Result<(Vec<EngineEvent>, BoxStream<'static, Result<EngineEvent>>)> {
+    let need = if is_past.is_some() { Need::Current } else { Need::Recent };
+    let known = fetch(backend, need).await?;
+    let past = is_past.map(|filter| known.history(filter));
+    Ok((past.unwrap_or_default(), changes(known, Follower::start(backend).await?)))
+}
+
+fn changes(mut known: Arc<Workloads>, mut follower: Follower) -> BoxStream<'static, Result<EngineEvent>> {
+    produce(move |sender| async move {
         loop {
             let workloads = follower.next().await;
             let events = workloads.events_since(&known, System.now());
@@ -160,7 +169,7 @@ pub(crate) async fn events(backend: &Backend) -> Result<BoxStream<'static, Resul
                 sender.send(event).await;
             }
         }
-    }))
+    })
 }
 
 /// Follows the changes, on whichever server responds.
@@ -242,11 +251,11 @@ mod tests {
         let backend = api.backend(Scope::Namespace(name("shop")));
         let mut streams = Vec::new();
         for _ in 0..FOLLOWERS_MAX {
-            streams.push(events(&backend).await.unwrap());
+            streams.push(Follower::start(&backend).await.unwrap());
         }
-        assert!(events(&backend).await.is_err_and(|error| error.status == 429));
+        assert!(Follower::start(&backend).await.is_err_and(|error| error.status == 429));
         streams.pop();
-        assert!(events(&backend).await.is_ok());
+        assert!(Follower::start(&backend).await.is_ok());
     }
 
     #[tokio::test]

@@ -4,8 +4,11 @@ use gantry_model::container::{Container, ContainerStatus};
 use gantry_model::phase::Health;
 use gantry_model::{EngineEvent, Subject, Timestamp};
 
-use super::Workloads;
 use super::containers::is_up;
+use super::{Member, Workloads};
+
+/// The most past events that a request returns, as in Docker.
+const HISTORY_MAX: usize = 256;
 
 impl Workloads {
     /// Returns the events that lead from `before` to these containers.
@@ -22,6 +25,32 @@ impl Workloads {
         }
         events
     }
+
+    /// Returns the past events that these containers still show, oldest first: of each, its creation and its last start and exit.
+    pub(crate) fn history(&self, filter: impl Fn(&EngineEvent) -> bool) -> Vec<EngineEvent> {
+        let mut events = Vec::new();
+        for Member { container, .. } in self.members.values() {
+            let state = &container.state;
+            let candidates = [
+                ("create", Some(container.created_at)),
+                ("oom", state.finished_at.filter(|_| state.oom_killed)),
+                ("die", state.finished_at),
+                ("start", state.started_at),
+            ];
+            let past = candidates.into_iter().filter_map(|(action, at)| Some(event(container, action, at?)));
+            events.extend(past.filter(&filter));
+            if events.len() > 2 * HISTORY_MAX {
+                keep_latest(&mut events);
+            }
+        }
+        keep_latest(&mut events);
+        events
+    }
+}
+
+fn keep_latest(events: &mut Vec<EngineEvent>) {
+    events.sort_by_key(|event| event.at);
+    events.drain(..events.len().saturating_sub(HISTORY_MAX));
 }
 
 fn actions(old: Option<&Container>, new: &Container) -> Vec<&'static str> {
@@ -122,5 +151,16 @@ mod tests {
         assert_eq!(between(&serving, &restarted), "die, start");
         assert_eq!(between(&[], &stopped), "create, start, die");
         assert_eq!(between(&serving, &[]), "die, destroy");
+    }
+
+    #[test]
+    fn the_past_is_read_from_the_times_of_the_replicas() {
+        let restarted = changed(|replica| replica.observed.started_at = Some(Timestamp(9)).into());
+        let past = |since: u64| {
+            let events = workloads(&restarted).history(|event| event.at.0 >= since);
+            Vec::from_iter(events.into_iter().map(|event| format!("{} {}", event.action, event.at.0)))
+        };
+        assert_eq!(past(0), ["create 1", "start 9"]);
+        assert_eq!(past(2), ["start 9"]);
     }
 }

@@ -98,7 +98,11 @@ pub(super) async fn list(service: &NodeService) -> Result<api::ListLocalImagesRe
         };
         let stored = store.list();
         let ids: BTreeSet<String> = stored.iter().map(|info| info.config_digest.to_string()).collect();
-        let mut images = Vec::from_iter(stored.iter().map(|info| local(store, info, count(info.digest), &pinned)));
+        let mut images = Vec::from_iter(
+            stored
+                .iter()
+                .map(|info| local(store, info, count(info.digest), &pinned)),
+        );
         for image in images.iter_mut().filter(|image| !ids.contains(&image.parent)) {
             image.parent.clear();
         }

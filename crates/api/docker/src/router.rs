@@ -94,7 +94,7 @@ fn find<'a>(scope: &Scope, method: &str, path: &'a str) -> Result<(&'static Endp
     let endpoints = TABLE.iter().copied().flatten();
     let is_swarm = SWARM_OBJECTS.contains(&path.split('/').nth(1).unwrap_or_default());
     let matching = endpoints.filter_map(|endpoint| Some((endpoint, endpoint.parameter(method, path)?)));
-    // The names of Swarm's objects have no slash, so the rest is another endpoint, such as a service's logs.
+    // The names of Swarm's objects have no slash, so the rest is another endpoint, such as a service's update.
     let matching = matching.filter(|(_, name)| !is_swarm || !name.contains('/'));
     let found = matching.min_by_key(|(endpoint, name)| (name.len(), !endpoint.is_in(scope)));
     match found {

@@ -388,7 +388,11 @@ fn too_large(object: &str, message: &str) -> ApiError {
 
 /// Returns whether the connection was closed because the peer did not acknowledge a ping, as when its process is frozen.
 fn is_silent_peer(status: &Status) -> bool {
-    sources(status).any(|error| error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_timeout))
+    sources(status).any(|error| {
+        error
+            .downcast_ref::<hyper::Error>()
+            .is_some_and(hyper::Error::is_timeout)
+    })
 }
 
 fn describe_transport_error(message: &str) -> String {
@@ -515,6 +519,9 @@ mod tests {
             let status = Status::unknown(format!("h2 protocol error: {detail}"));
             assert_eq!(to_error(&status, "server").reason, "connection lost");
         }
-        assert_eq!(to_error(&Status::unavailable("http2 error"), "server").reason, "connection lost");
+        assert_eq!(
+            to_error(&Status::unavailable("http2 error"), "server").reason,
+            "connection lost"
+        );
     }
 }

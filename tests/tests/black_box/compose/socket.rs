@@ -91,6 +91,12 @@ fn a_service_reads_its_namespace_through_the_docker_socket_and_an_admin_can_gran
         let (_, log) = request(cluster, "GET /containers/shop-web-2/logs?stdout=1");
         log.contains("started").then_some(()).ok_or(log)
     });
+    until("the logs of a service", || {
+        let (_, log) = request(cluster, "GET /services/shop_web/logs?stdout=1");
+        (log.matches("started").count() == 2).then_some(()).ok_or(log)
+    });
+    let (_, past) = request(cluster, "GET /events?since=0&until=0s");
+    assert!(past.contains(r#""Action":"create""#), "{past}");
     for (line, status) in [
         ("GET /containers/bank-vault-1/json", 404),
         ("GET /containers/shop-web-1/archive?path=/etc", 403),
@@ -98,7 +104,7 @@ fn a_service_reads_its_namespace_through_the_docker_socket_and_an_admin_can_gran
         ("POST /containers/shop-web-1/stop", 403),
         ("POST /containers/create", 403),
         ("GET /images/json", 403),
-        ("GET /services/shop_web/logs", 403),
+        ("GET /services/bank_vault/logs?stdout=1", 404),
     ] {
         assert_eq!(request(cluster, line).0, status, "{line}");
     }

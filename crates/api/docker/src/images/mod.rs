@@ -106,7 +106,10 @@ async fn inspect(request: Request) -> Result<Response> {
     let mut image = with_defaults(details(&request.backend, &request.name).await?);
     image["RootFS"] = json!({"Type": "layers", "Layers": image["RootFS"]["Layers"]});
     if image["Config"]["Image"] != "" {
-        let listed = all(&request).await?.into_iter().find(|listed| image["Id"] == listed.config_digest);
+        let listed = all(&request)
+            .await?
+            .into_iter()
+            .find(|listed| image["Id"] == listed.config_digest);
         image["Parent"] = listed.unwrap_or_default().parent.into();
     }
     // An image that was pulled by digest has no name on the node.

@@ -5,6 +5,7 @@ mod source;
 mod swarm;
 
 pub(crate) use source::{containers, events, find};
+pub(crate) use swarm::{LogSource, service_logs, task_logs};
 
 use crate::endpoint::Endpoint;
 

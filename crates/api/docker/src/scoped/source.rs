@@ -153,7 +153,10 @@ pub(crate) async fn events(
     let need = if is_past.is_some() { Need::Current } else { Need::Recent };
     let known = fetch(backend, need).await?;
     let past = is_past.map(|filter| known.history(filter));
-    Ok((past.unwrap_or_default(), changes(known, Follower::start(backend).await?)))
+    Ok((
+        past.unwrap_or_default(),
+        changes(known, Follower::start(backend).await?),
+    ))
 }
 
 fn changes(mut known: Arc<Workloads>, mut follower: Follower) -> BoxStream<'static, Result<EngineEvent>> {

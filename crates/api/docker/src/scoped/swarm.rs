@@ -10,6 +10,7 @@ use gantry_model::object::{Node, Replica, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{EndpointMode, Mode, PortMode, ServiceSpec};
 use gantry_model::system_ports::host_of;
+use gantry_model::{NodeId, ReplicaId, ServiceId};
 use gantry_proto::api::resources_client::ResourcesClient;
 use gantry_proto::{Convert, api};
 use gantry_rpc::REPLY_BYTES_MAX;
@@ -17,7 +18,9 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 
 use super::source::{Need, fetch};
+use crate::backend::Backend;
 use crate::error::{Error, Result};
+use crate::filter::has_label;
 use crate::query::Filters;
 use crate::request::Request;
 use crate::response;
@@ -48,14 +51,9 @@ pub(super) async fn list_services(request: Request) -> Result<Response> {
 
 pub(super) async fn inspect_service(request: Request) -> Result<Response> {
     let workloads = fetch(&request.backend, Need::Current).await?;
-    let named = workloads
-        .services
-        .values()
-        .map(|service| (service.id.to_string(), name_of(service), service));
-    Ok(response::json(&render_service(select(
-        "service",
+    Ok(response::json(&render_service(find_service(
+        &workloads,
         &request.name,
-        named,
     )?)))
 }
 
@@ -89,24 +87,73 @@ pub(super) async fn list_tasks(request: Request) -> Result<Response> {
 
 pub(super) async fn inspect_task(request: Request) -> Result<Response> {
     let workloads = fetch(&request.backend, Need::Current).await?;
-    let named = workloads
-        .replicas
-        .iter()
-        .map(|replica| (replica.id.to_string(), task_name(replica), replica));
     Ok(response::json(&render_task(
         &workloads,
-        select("task", &request.name, named)?,
+        find_task(&workloads, &request.name)?,
     )))
+}
+
+/// The logs of a service or a task.
+pub(crate) struct LogSource {
+    pub(crate) namespace: String,
+    /// The name of the service, or the ID of the replica.
+    pub(crate) name: String,
+    pub(crate) has_terminal: bool,
+    service: ServiceId,
+    /// By the name of each node of the service, its ID and one of its tasks.
+    nodes: BTreeMap<String, (NodeId, ReplicaId)>,
+}
+
+impl LogSource {
+    fn new(workloads: &Workloads, service: &Service, name: String) -> Self {
+        let own = workloads
+            .replicas
+            .iter()
+            .filter(|replica| replica.service == service.id);
+        let nodes = own.filter_map(|replica| {
+            let name = workloads.members.get(&replica.id)?.container.node.clone();
+            Some((name, (replica.node?, replica.id)))
+        });
+        Self {
+            namespace: service.namespace.to_string(),
+            name,
+            has_terminal: service.spec.template.first().spec.tty,
+            service: service.id,
+            nodes: nodes.collect(),
+        }
+    }
+
+    /// Returns the attributes from which the docker CLI labels a line. It fails without a task, which a warning about a node lacks.
+    pub(crate) fn details(&self, record: &api::LogRecord) -> String {
+        let known = self.nodes.get(&record.node);
+        // The name of a node also works in requests.
+        let node = known.map_or_else(|| record.node.clone(), |(node, _)| node.to_string());
+        let task = match known.or_else(|| self.nodes.values().next()) {
+            Some((_, task)) if record.replica_id.is_empty() => task.to_string(),
+            Some(_) | None => record.replica_id.clone(),
+        };
+        let service = self.service;
+        format!("com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task}")
+    }
+}
+
+pub(crate) async fn service_logs(backend: &Backend, name: &str) -> Result<LogSource> {
+    let workloads = fetch(backend, Need::Current).await?;
+    let service = find_service(&workloads, name)?;
+    Ok(LogSource::new(&workloads, service, service.name.to_string()))
+}
+
+pub(crate) async fn task_logs(backend: &Backend, name: &str) -> Result<LogSource> {
+    let workloads = fetch(backend, Need::Current).await?;
+    let replica = find_task(&workloads, name)?;
+    let service = find_service(&workloads, &replica.service.to_string())?;
+    Ok(LogSource::new(&workloads, service, replica.id.to_string()))
 }
 
 pub(super) async fn list_nodes(request: Request) -> Result<Response> {
     let filters = request
         .query
         .filters(&["id", "label", "membership", "name", "node.label", "role"])?;
-    let has_label = |node: &Node, wanted: &str| match wanted.split_once('=') {
-        Some((key, value)) => node.labels.get(key).is_some_and(|found| found == value),
-        None => node.labels.contains_key(wanted),
-    };
     let mut nodes = nodes(&request).await?;
     nodes.retain(|node| {
         filters.allows("id", |prefix| node.id.to_string().starts_with(prefix))
@@ -114,7 +161,10 @@ pub(super) async fn list_nodes(request: Request) -> Result<Response> {
             && filters.allows("membership", |wanted| wanted == "accepted")
             && filters.allows("role", |wanted| wanted == role(node))
             && filters.allows_labels(&node.facts.labels)
-            && filters.get("node.label").iter().all(|wanted| has_label(node, wanted))
+            && filters
+                .get("node.label")
+                .iter()
+                .all(|wanted| has_label(&node.labels, wanted))
     });
     Ok(response::json(&nodes.iter().map(render_node).collect::<Value>()))
 }
@@ -156,6 +206,24 @@ fn decode_node(resource: api::Resource) -> Result<Node> {
         ));
     };
     Ok(Node::from_proto(node)?)
+}
+
+fn find_service<'a>(workloads: &'a Workloads, wanted: &str) -> Result<&'a Service> {
+    let services = workloads.services.values();
+    select(
+        "service",
+        wanted,
+        services.map(|service| (service.id.to_string(), name_of(service), service)),
+    )
+}
+
+fn find_task<'a>(workloads: &'a Workloads, wanted: &str) -> Result<&'a Replica> {
+    let replicas = workloads.replicas.iter();
+    select(
+        "task",
+        wanted,
+        replicas.map(|replica| (replica.id.to_string(), task_name(replica), replica)),
+    )
 }
 
 /// Returns the only item with this name or prefix of its id.
@@ -414,5 +482,28 @@ mod tests {
         assert_eq!(get("/services", &json!({"mode": ["global"]})).await, (200, json!([])));
         assert_eq!(get("/services", &json!({"stack": ["shop"]})).await.0, 400);
         assert_eq!(get("/services/shop_db", &json!({})).await.0, 404);
+    }
+
+    #[tokio::test]
+    async fn the_lines_of_a_service_name_their_task() {
+        let workloads = |_: api::WatchWorkloadsRequest| Ok(vec![message(&[replica(1)])]);
+        let api = FakeApi::default()
+            .on("WatchWorkloads", workloads)
+            .on("Logs", |logs: api::LogsRequest| {
+                assert_eq!((logs.namespace.as_str(), logs.replica.as_str()), ("shop", "web"));
+                Ok(vec![api::LogRecord {
+                    node: "alpha".to_string(),
+                    replica_id: "task".to_string(),
+                    line: "ready".into(),
+                    ..api::LogRecord::default()
+                }])
+            });
+        let backend = api.backend(Scope::Namespace(name("shop")));
+        let (_, log) = send(backend, "GET /services/shop_web/logs?stdout=1&details=1", "").await;
+        let node = NodeId(3);
+        let service = ServiceId(7);
+        let expected =
+            format!("node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id=task ready\n");
+        assert!(log.as_str().unwrap().ends_with(&expected), "{log}");
     }
 }

@@ -1,9 +1,12 @@
-//! A container's log.
+//! The logs of a container, a task or a service.
+
+use std::ops::RangeInclusive;
 
 use axum::response::Response;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, future};
+use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::{LogRecord, LogsRequest};
 
 use super::session::Format;
@@ -12,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::hijack::Output;
 use crate::request::Request;
 use crate::response;
+use crate::scoped::{self, LogSource};
 
 /// The most records that are sent in one write.
 const BATCH: usize = 16;
@@ -22,41 +26,70 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 const STDERR: u32 = 2;
 
 pub(super) async fn logs(request: Request) -> Result<Response> {
-    let query = &request.query;
-    if !query.flag("stdout") && !query.flag("stderr") {
-        return Err(Error::invalid(
-            "you must choose at least one stream: set stdout or stderr",
-        ));
-    }
-    let since_ns = nanoseconds(query.get("since"))?;
-    let until_ns = nanoseconds(query.get("until"))?;
-    let range = LogsRequest {
-        follow: query.flag("follow"),
-        // As in Docker, anything but a number means `all`.
-        tail: query.get("tail").and_then(|tail| tail.parse().ok()).unwrap_or(-1),
-        since_ms: since_ns / NANOS_PER_MILLI,
-        until_ms: until_ns.div_ceil(NANOS_PER_MILLI),
-        ..LogsRequest::default()
-    };
+    let selection = LogSelection::parse(&request)?;
     let target = Target::find(&request).await?;
-    let format = Format {
-        is_raw: target.has_terminal(),
-        stdout: query.flag("stdout"),
-        stderr: query.flag("stderr"),
-    };
-    let has_times = query.flag("timestamps");
-    // The details are the attributes of a log driver, of which there are none, and a space.
-    let details = if query.flag("details") { " " } else { "" };
-    let encode = move |record: LogRecord| match has_times {
-        true => piece(&record, format!("{:.9} {details}", timestamp(record.at_ns))),
-        false => piece(&record, details.to_string()),
-    };
-    let period = since_ns..=if until_ns == 0 { u64::MAX } else { until_ns };
-    let records = open(&request, &target, range).await?;
-    let records = records.try_filter(move |record| future::ready(record.warning || period.contains(&record.at_ns)));
-    let pieces = records.map_ok(encode).map(move |piece| format.encode(piece));
-    let chunks = pieces.ready_chunks(BATCH).map(|batch| Ok(Bytes::from(batch.concat())));
-    Ok(response::stream(format.content_type(request.version), chunks))
+    let records = open(&request, &target, selection.range.clone()).await?;
+    // The details of a container are the attributes of a log driver, of which there are none.
+    Ok(selection.respond(&request, records, target.has_terminal(), |_| String::new()))
+}
+
+/// The records that a request for logs selects.
+struct LogSelection {
+    /// Lacks the source.
+    range: LogsRequest,
+    /// In nanoseconds, whereas `range` has milliseconds.
+    period: RangeInclusive<u64>,
+}
+
+impl LogSelection {
+    fn parse(request: &Request) -> Result<Self> {
+        let query = &request.query;
+        if !query.flag("stdout") && !query.flag("stderr") {
+            return Err(Error::invalid(
+                "you must choose at least one stream: set stdout or stderr",
+            ));
+        }
+        let since_ns = nanoseconds(query.get("since"))?;
+        let until_ns = nanoseconds(query.get("until"))?;
+        let range = LogsRequest {
+            follow: query.flag("follow"),
+            // As in Docker, anything but a number means `all`.
+            tail: query.get("tail").and_then(|tail| tail.parse().ok()).unwrap_or(-1),
+            since_ms: since_ns / NANOS_PER_MILLI,
+            until_ms: until_ns.div_ceil(NANOS_PER_MILLI),
+            ..LogsRequest::default()
+        };
+        let period = since_ns..=if until_ns == 0 { u64::MAX } else { until_ns };
+        Ok(Self { range, period })
+    }
+
+    /// Returns the response. `details` returns the attributes of a record, as `KEY=VALUE,…`.
+    fn respond(
+        self,
+        request: &Request,
+        records: BoxStream<'static, Result<LogRecord>>,
+        has_terminal: bool,
+        details: impl Fn(&LogRecord) -> String + Send + 'static,
+    ) -> Response {
+        let query = &request.query;
+        let format = Format {
+            is_raw: has_terminal,
+            stdout: query.flag("stdout"),
+            stderr: query.flag("stderr"),
+        };
+        let has_times = query.flag("timestamps");
+        let has_details = query.flag("details");
+        let encode = move |record: LogRecord| {
+            let time = has_times.then(|| format!("{:.9} ", timestamp(record.at_ns)));
+            let details = has_details.then(|| details(&record) + " ");
+            piece(&record, time.into_iter().chain(details).collect())
+        };
+        let period = self.period;
+        let records = records.try_filter(move |record| future::ready(record.warning || period.contains(&record.at_ns)));
+        let pieces = records.map_ok(encode).map(move |piece| format.encode(piece));
+        let chunks = pieces.ready_chunks(BATCH).map(|batch| Ok(Bytes::from(batch.concat())));
+        response::stream(format.content_type(request.version), chunks)
+    }
 }
 
 /// Returns the records of a container that `range` selects.
@@ -102,4 +135,28 @@ fn nanoseconds(text: Option<&str>) -> Result<u64> {
             "invalid time '{text}': expected seconds since the epoch"
         ))),
     }
+}
+
+pub(super) async fn service_logs(request: Request) -> Result<Response> {
+    let source = scoped::service_logs(&request.backend, &request.name).await?;
+    swarm_logs(&request, source).await
+}
+
+pub(super) async fn task_logs(request: Request) -> Result<Response> {
+    let source = scoped::task_logs(&request.backend, &request.name).await?;
+    swarm_logs(&request, source).await
+}
+
+async fn swarm_logs(request: &Request, source: LogSource) -> Result<Response> {
+    let selection = LogSelection::parse(request)?;
+    let range = LogsRequest {
+        namespace: source.namespace.clone(),
+        replica: source.name.clone(),
+        ..selection.range.clone()
+    };
+    let records = ClusterClient::new(request.backend.channel.clone()).logs(range).await?;
+    let records = records.into_inner().map_err(Error::from).boxed();
+    Ok(selection.respond(request, records, source.has_terminal, move |record| {
+        source.details(record)
+    }))
 }

@@ -20,6 +20,10 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         Box::pin(attach::resize(request))
     }),
     Endpoint::both("GET /containers/{id}/logs", |request| Box::pin(logs::logs(request))),
+    Endpoint::namespace("GET /services/{id}/logs", |request| {
+        Box::pin(logs::service_logs(request))
+    }),
+    Endpoint::namespace("GET /tasks/{id}/logs", |request| Box::pin(logs::task_logs(request))),
     Endpoint::both("POST /containers/{id}/exec", |request| Box::pin(exec::create(request))),
     Endpoint::both("POST /exec/{id}/start", |request| Box::pin(exec::start(request))),
     Endpoint::both("POST /exec/{id}/resize", |request| Box::pin(exec::resize(request))),

@@ -37,7 +37,9 @@ impl Workloads {
                 ("die", state.finished_at),
                 ("start", state.started_at),
             ];
-            let past = candidates.into_iter().filter_map(|(action, at)| Some(event(container, action, at?)));
+            let past = candidates
+                .into_iter()
+                .filter_map(|(action, at)| Some(event(container, action, at?)));
             events.extend(past.filter(&filter));
             if events.len() > 2 * HISTORY_MAX {
                 keep_latest(&mut events);
@@ -158,7 +160,11 @@ mod tests {
         let restarted = changed(|replica| replica.observed.started_at = Some(Timestamp(9)).into());
         let past = |since: u64| {
             let events = workloads(&restarted).history(|event| event.at.0 >= since);
-            Vec::from_iter(events.into_iter().map(|event| format!("{} {}", event.action, event.at.0)))
+            Vec::from_iter(
+                events
+                    .into_iter()
+                    .map(|event| format!("{} {}", event.action, event.at.0)),
+            )
         };
         assert_eq!(past(0), ["create 1", "start 9"]);
         assert_eq!(past(2), ["start 9"]);

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use gantry_archive::compression::decompress_any;
 use gantry_archive::limits::Limits;
-use gantry_archive::{ExtractError, ExtractOptions, Extractor, Overwrite, TarError, TarReader};
+use gantry_archive::{ExtractError, ExtractOptions, Extractor, Kind, Overwrite, TarError, TarReader};
 use gantry_shim::users;
 use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, open_in_root};
@@ -68,7 +68,10 @@ pub(super) fn unpack(
         let unmapped = || CopyError::from_errno("set the owner of", &dir.join(member.name()), Errno::EOVERFLOW);
         let owner = view.to_host_ids(uid, gid).ok_or_else(unmapped)?;
         (member.uid, member.gid) = owner;
-        member.xattrs.clear();
+        // Only files and directories can have user attributes. Capabilities that the node's root sets also hold outside a user namespace.
+        let has_attributes = matches!(member.kind, Kind::File | Kind::Directory);
+        let is_kept = |name: &[u8]| has_attributes && (view.ranges.is_none() || name.starts_with(b"user."));
+        member.xattrs.retain(|(name, _)| is_kept(name));
         extractor.extract(&member, &mut tar).map_err(failed)?;
     }
     extractor.finish().map(drop).map_err(failed)

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 
-use gantry_cgroup::{Limits, OomWatch, Stats};
+use gantry_cgroup::{CgroupError, Limit, Limits, OomWatch, Stats};
 use gantry_model::spec::Resources;
 use gantry_shim::wire::Request;
 
@@ -82,12 +82,22 @@ impl Handle {
         Ok(self.group.processes()?)
     }
 
-    /// Updates the container's limits. Limits that `resources` omits are unchanged.
+    /// Updates the container's limits. Limits that `resources` omits are unchanged, apart from the CPU limit, which is removed.
     ///
     /// # Errors
     /// Fails if the kernel rejects a limit. Limits set before it stay in effect.
     pub fn update(&self, resources: &Resources) -> Result<(), HandleError> {
-        Ok(self.group.update(&Limits::of(resources)?)?)
+        self.group.update(&Limits::of(resources)?)?;
+        if resources.cpu_limit.is_some() {
+            return Ok(());
+        }
+        let mut unlimited = Limits::default();
+        unlimited.cpu.quota_us = Some(Limit::Unlimited);
+        match self.group.update(&unlimited) {
+            // Without the controller, there has never been a limit.
+            Err(CgroupError::Missing { .. }) => Ok(()),
+            updated => Ok(updated?),
+        }
     }
 
     /// Attaches to the container's output. Any number of callers may be attached.

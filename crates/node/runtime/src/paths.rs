@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use gantry_cgroup::{Access, DeviceKind, DeviceRule, Layout};
+use gantry_cgroup::{Access, DeviceKind, DeviceRule, Group, Layout};
 use gantry_model::ByteSize;
 use gantry_model::spec::{ContainerSpec, NamespaceMode};
 use gantry_shim::plan::{AttributePlan, DeviceKindPlan, DevicePlan, MountPlan, MountSource};
 use gantry_sys::mount::attribute::{NO_DEV, NO_EXEC, NO_SUID, READ_ONLY, STRICT_ATIME};
 
-use crate::{NamespacePeers, mounts};
+use crate::{LaunchInput, NamespacePeers, mounts};
 
 /// Default size of `/dev/shm`, as in Docker.
 const SHM_SIZE_DEFAULT: ByteSize = ByteSize::mib(64);
@@ -57,7 +57,8 @@ fn file_system(kind: &str, target: &str, options: &[(&str, &str)], attributes: u
 }
 
 /// Returns the default mounts, in order.
-pub(crate) fn mounts(layout: &Layout, container: &ContainerSpec, peers: NamespacePeers) -> Vec<MountPlan> {
+pub(crate) fn mounts(layout: &Layout, input: &LaunchInput<'_>) -> Vec<MountPlan> {
+    let container = input.container;
     let restricted = NO_SUID | NO_EXEC | NO_DEV;
     let unless_privileged = if container.privileged { 0 } else { READ_ONLY };
     let terminals = [("ptmxmode", "0666"), ("mode", "0620"), ("gid", "5")];
@@ -71,10 +72,18 @@ pub(crate) fn mounts(layout: &Layout, container: &ContainerSpec, peers: Namespac
         ),
         file_system("devpts", "/dev/pts", &terminals, NO_SUID | NO_EXEC),
     ];
-    mounts.extend(shared_memory(container, peers, restricted));
+    mounts.extend(shared_memory(container, input.options.peers, restricted));
     mounts.push(file_system("mqueue", "/dev/mqueue", &[], restricted));
     mounts.push(file_system("sysfs", "/sys", &[], restricted | unless_privileged));
-    mounts.extend(cgroup_mounts(layout, unless_privileged == 0));
+    let mut cgroups = cgroup_mounts(layout, unless_privileged == 0);
+    if *container.cgroup == NamespaceMode::Host {
+        // Programs read their limits at the root of each v1 hierarchy, so that is the container's own cgroup here too, as in runc.
+        let group = Group::at(layout, &input.enclosing_cgroup(), &input.id);
+        for (mount, hierarchy) in cgroups.iter_mut().skip(1).zip(layout.v1_mounts().into_keys()) {
+            mount.source = mounts::bind(&hierarchy.join(group.path()), &mount.target, mounts::PRIVATE).source;
+        }
+    }
+    mounts.extend(cgroups);
     mounts
 }
 

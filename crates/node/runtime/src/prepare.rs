@@ -84,6 +84,8 @@ impl RootRecord {
             RootSource::Directory(dir) => (Vec::new(), dir.clone()),
         };
         let bind = |mount: &MountPlan| match &mount.source {
+            // A container has cgroups only while it runs.
+            _ if mount.target.parent() == Some(Path::new("/sys/fs/cgroup")) => None,
             MountSource::Bind {
                 path,
                 subpath,
@@ -136,7 +138,7 @@ pub fn prepare(input: &LaunchInput<'_>, layout: &Layout) -> Result<LaunchPlan, L
     let namespaces = namespaces::plan(input).map_err(LaunchError::Invalid)?;
     let devices = devices::plan(input).map_err(LaunchError::Invalid)?;
     let root = create_bundle(input, &namespaces)?;
-    let defaults = paths::mounts(layout, container, input.options.peers);
+    let defaults = paths::mounts(layout, input);
     let mounts = mounts::merge(defaults, user_mounts(input)?);
     let is_unrestricted = container.privileged || container.system_paths_unconfined;
     let restricted = |list: &[&str]| {
@@ -197,7 +199,7 @@ pub fn prepare_root(input: &LaunchInput<'_>, layout: &Layout) -> Result<(), Laun
     let namespaces = namespaces::plan(input).map_err(LaunchError::Invalid)?;
     let root = create_root(input, &namespaces)?;
     let mounts = mounts::merge(
-        paths::mounts(layout, input.container, input.options.peers),
+        paths::mounts(layout, input),
         user_mounts(input)?,
     );
     let mut record = RootRecord::of(input, &root, &mounts, &[], &namespaces);

@@ -148,7 +148,7 @@ fn changes(before: &Record, after: &Record) -> Vec<(String, Attributes)> {
         emit(if is_paused { "pause" } else { "unpause" }, &[]);
     }
     match is.health {
-        Health::Healthy | Health::Unhealthy if was.health == is.health => {}
+        Health::Healthy | Health::Unhealthy if was.health == is.health || !after.lifecycle.has_process() => {}
         Health::Healthy => emit("health_status: healthy", &[]),
         Health::Unhealthy => emit("health_status: unhealthy", &[]),
         Health::None | Health::Starting => {}

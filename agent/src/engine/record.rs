@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_lifecycle::{ContainerAction, ContainerEvent, ContainerPolicy, Role};
 use gantry_model::container::{Container, NetworkMembership, RunSpec};
+use gantry_model::phase::Health;
 use gantry_model::spec::PortSpec;
 use gantry_model::{ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -70,13 +71,22 @@ impl Record {
 
     /// Returns the lifecycle settings.
     pub(crate) fn policy(&self) -> ContainerPolicy {
-        ContainerPolicy::new(Role::Standalone, &self.spec.container, self.spec.restart.clone())
+        ContainerPolicy {
+            skips_early_checks: self.spec.docker_config.is_some(),
+            ..ContainerPolicy::new(Role::Standalone, &self.spec.container, self.spec.restart.clone())
+        }
     }
 
     /// Passes an event to the container's state machine.
     pub(crate) fn step(&mut self, event: ContainerEvent, now: Timestamp) -> Vec<ContainerAction> {
         let policy = self.policy();
-        self.lifecycle.step(event, &policy, now)
+        let is_checked = self.lifecycle.state.health != Health::None;
+        let actions = self.lifecycle.step(event, &policy, now);
+        // Docker's clients stop to wait for a container's health when it is unhealthy.
+        if is_checked && self.spec.docker_config.is_some() && !self.lifecycle.has_process() {
+            self.lifecycle.state.health = Health::Unhealthy;
+        }
+        actions
     }
 
     /// Returns the container's name for messages, e.g. `container web`.

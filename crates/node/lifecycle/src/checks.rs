@@ -126,6 +126,13 @@ impl Checks {
         }
     }
 
+    /// See [`HealthState::skip_early_checks`].
+    pub(crate) fn skip_early(&mut self) {
+        if let Some(check) = &self.health_check {
+            self.health.skip_early_checks(check, self.started_at);
+        }
+    }
+
     fn passes(&self, kind: CheckKind) -> bool {
         let mut probes = self.probes.iter().filter(|probe| probe.kind == kind);
         probes.all(|probe| probe.has_passed && !probe.is_failing)

@@ -551,6 +551,9 @@ impl ContainerMachine {
         self.started_at = Some(at);
         self.is_exiting = false;
         self.checks = Checks::new(self.health_check.clone(), &policy.probes, at);
+        if policy.skips_early_checks {
+            self.checks.skip_early();
+        }
         let in_hooks = !policy.hooks.post_start.is_empty();
         self.stage = Stage::Running { in_hooks };
         let mut actions = vec![self.operate(Operation::Wait)];

@@ -44,6 +44,11 @@ impl HealthState {
         }
     }
 
+    /// Postpones the first check of a container that has just started until the first regular one.
+    pub fn skip_early_checks(&mut self, check: &HealthCheck, started_at: Timestamp) {
+        self.next_at = started_at.after(first_interval(check));
+    }
+
     /// Returns the user-visible health status.
     #[must_use]
     pub fn status(&self) -> Health {
@@ -195,6 +200,20 @@ mod tests {
         assert_eq!(status, Health::Unhealthy, "the failures at 1200 and 2200 count");
         assert_eq!(run(&check, &[false, false, true, false]).1, Health::Healthy);
         assert_eq!(run(&check, &[false, false, true, false, false]).1, Health::Unhealthy);
+    }
+
+    #[test]
+    fn without_early_checks_the_first_one_waits_for_an_interval() {
+        for (start_period, first) in [(0, 1005), (60_000, 305)] {
+            let check = HealthCheck {
+                start_period: DurationMs(start_period),
+                start_interval: DurationMs(300),
+                ..check()
+            };
+            let mut state = HealthState::new(Some(&check), Timestamp(5));
+            state.skip_early_checks(&check, Timestamp(5));
+            assert_eq!(state.next_at(), Some(Timestamp(first)));
+        }
     }
 
     #[test]

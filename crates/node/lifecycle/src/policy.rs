@@ -73,6 +73,9 @@ pub struct ContainerPolicy {
     /// Whether a dependent container needs only the start of the other one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starts_before_ready: bool,
+    /// Whether the first health check runs only after an interval, without early ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skips_early_checks: bool,
     /// Applied when the container exits on its own.
     pub restart: RestartPolicy,
     /// Time from the beginning of a stop until SIGKILL.
@@ -103,6 +106,7 @@ impl ContainerPolicy {
             reports_details: false,
             keeps_unhealthy: false,
             starts_before_ready: false,
+            skips_early_checks: false,
             restart,
             stop_grace: spec.stop_grace(),
             stop_grace_min: None,

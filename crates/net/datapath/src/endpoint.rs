@@ -16,7 +16,7 @@ use nix::errno::Errno;
 use rtnetlink::packet_route::address::AddressFlags;
 
 use crate::error::errno;
-use crate::links::{Link, Links, REPLICA_LINKS, Veth};
+use crate::links::{Link, Links, REPLICA_LINKS, Veth, mac_of};
 use crate::namespace::Namespace;
 use crate::node::Names;
 use crate::routes::Target;
@@ -104,12 +104,12 @@ pub(crate) async fn attach_namespace(
     if !endpoint.ipv6 {
         sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", endpoint.name), "1")?;
     }
-    configure_inside(&inside.links, &inner, endpoint).await?;
+    let inner = configure_inside(&inside.links, &inner, endpoint).await?;
+    let mac = inner.mac.unwrap_or_else(|| mac_of(address));
     // The route is set last. It takes the address over from its previous owner, whose link may still exist.
     let link = links.existing(endpoint.name).await?;
-    node::ensure_replica(links, &link, address, gateway.address).await?;
+    node::ensure_replica(links, &link, (address, mac), gateway.address).await?;
     if endpoint.ipv6 {
-        let inner = inside.links.existing(veth.inner).await?;
         ipv6::ensure_replica(links, (&inside.links, &inner), &link, (address, gateway)).await?;
     }
     Ok(())
@@ -149,17 +149,23 @@ async fn add_fresh(links: &Links, veth: &Veth<'_>) -> Result<(), NetworkError> {
     }
 }
 
-async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint<'_>) -> Result<(), NetworkError> {
+/// Returns the container end of the veth pair.
+async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint<'_>) -> Result<Link, NetworkError> {
     let address = endpoint.address;
     let gateway = endpoint.gateway;
     let loopback = inside.existing("lo").await?;
     inside.set_up(&loopback).await?;
     let link = inside.existing(REPLICA_LINKS[inner.index]).await?;
     inside.set_up(&link).await?;
-    // Suppress the subnet route, because the link only reaches the gateway.
     let prefix = gateway.subnet.prefix();
-    let flags = AddressFlags::Noprefixroute;
-    inside.ensure_address(&link, address, prefix, flags).await?;
+    // An address outside the pools is a static one.
+    let is_kept = |found: Ipv4Addr, length: u8| {
+        (found, length) == (address, prefix) || (found != address && !endpoint.pools.iter().any(|pool| pool.contains(found)))
+    };
+    if !inside.retain_addresses(&link, &is_kept).await?.contains(&address) {
+        // Suppress the subnet route, because the link only reaches the gateway.
+        inside.add_address(&link, address, prefix, AddressFlags::Noprefixroute).await?;
+    }
     inside.set_neighbor(&link, gateway.address).await?;
     let next_hop = Ipv4Net::new(gateway.address, 32);
     inside.set_route(next_hop, Target::Link(link.index, address)).await?;
@@ -173,7 +179,8 @@ async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint
             inside.set_source_route(address, gateway, *index).await?;
         }
     }
-    inside.set_default_route(gateway.address, inner.index).await
+    inside.set_default_route(gateway.address, inner.index).await?;
+    Ok(link)
 }
 
 /// Makes the namespace at `from` the replica's namespace. Call this before attaching.

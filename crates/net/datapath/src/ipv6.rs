@@ -66,13 +66,14 @@ pub(crate) async fn ensure_replica(
 ) -> Result<(), NetworkError> {
     let gateway = gateway.address;
     enable(&outer.name)?;
-    links.set_mapped_neighbor(outer, address).await?;
+    let mac = inner.mac.unwrap_or_else(|| mac_of(address));
+    links.set_neighbor_at(outer, mapped_ipv6(address).into(), mac).await?;
     let to_replica = route(Ipv4Net::new(address, 32)).output_interface(outer.index);
     links
         .set_ipv6_route(to_replica.pref_source(mapped_ipv6(gateway)).build())
         .await?;
     inside.add_mapped_address(inner, address).await?;
-    inside.set_mapped_neighbor(inner, gateway).await?;
+    inside.set_neighbor_at(inner, mapped_ipv6(gateway).into(), mac_of(gateway)).await?;
     let next_hop = route(Ipv4Net::new(gateway, 32)).output_interface(inner.index);
     inside.set_ipv6_route(next_hop.build()).await?;
     let default_route = RouteMessageBuilder::<Ipv6Addr>::new()
@@ -90,7 +91,7 @@ pub(crate) async fn ensure_peer_routes(
     mtu: Option<u32>,
     present: &[RouteMessage],
 ) -> Result<(), NetworkError> {
-    links.set_mapped_neighbor(link, end.gateway).await?;
+    links.set_neighbor_at(link, mapped_ipv6(end.gateway).into(), mac_of(end.gateway)).await?;
     let marked = RouteMessageBuilder::<Ipv6Addr>::new()
         .protocol(PROTOCOL)
         .table_id(end.table());
@@ -145,13 +146,6 @@ impl Links {
             Err(error) if errno(&error) == Some(Errno::EEXIST) => Ok(()),
             added => added.context(|| format!("add address {address} to {}", link.name)),
         }
-    }
-
-    async fn set_mapped_neighbor(&self, link: &Link, address: Ipv4Addr) -> Result<(), NetworkError> {
-        let mapped = IpAddr::V6(mapped_ipv6(address));
-        let entry = self.handle.neighbours().add(link.index, mapped).replace();
-        let added = entry.link_layer_address(&mac_of(address)).execute().await;
-        added.context(|| format!("add a neighbor entry for {mapped} on {}", link.name))
     }
 
     /// Returns the destination and output link of each of Gantry's /128 routes.

@@ -162,25 +162,44 @@ impl Links {
         prefix: u8,
         flags: AddressFlags,
     ) -> Result<(), NetworkError> {
+        let is_wanted = |found: Ipv4Addr, length: u8| (found, length) == (address, prefix);
+        match self.retain_addresses(link, &is_wanted).await?.is_empty() {
+            true => self.add_address(link, address, prefix, flags).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Removes the IPv4 addresses of a link that `is_kept` rejects, given their prefix lengths, and returns the others.
+    pub(crate) async fn retain_addresses(
+        &self,
+        link: &Link,
+        is_kept: &(dyn Fn(Ipv4Addr, u8) -> bool + Sync),
+    ) -> Result<Vec<Ipv4Addr>, NetworkError> {
         let request = self.handle.address().get().set_link_index_filter(link.index);
         let present: Result<Vec<AddressMessage>, _> = request.execute().try_collect().await;
-        let present = present.context(|| format!("list the addresses of {}", link.name))?;
-        let is_wanted = |message: &AddressMessage| {
-            let wanted = AddressAttribute::Local(IpAddr::V4(address));
-            message.header.prefix_len == prefix && message.attributes.contains(&wanted)
-        };
-        let mut found = false;
-        for message in present {
-            if is_wanted(&message) {
-                found = true;
-            } else if matches!(local_address(&message), Some(IpAddr::V4(_))) {
+        let mut kept = Vec::new();
+        for message in present.context(|| format!("list the addresses of {}", link.name))? {
+            let Some(IpAddr::V4(address)) = local_address(&message) else {
+                continue;
+            };
+            if is_kept(address, message.header.prefix_len) {
+                kept.push(address);
+            } else {
                 let deleted = self.handle.address().del(message).execute().await;
                 deleted.context(|| format!("remove a stale address from {}", link.name))?;
             }
         }
-        if found {
-            return Ok(());
-        }
+        Ok(kept)
+    }
+
+    /// Adds an IPv4 address to a link, unless the link has it.
+    pub(crate) async fn add_address(
+        &self,
+        link: &Link,
+        address: Ipv4Addr,
+        prefix: u8,
+        flags: AddressFlags,
+    ) -> Result<(), NetworkError> {
         let mut request = self
             .handle
             .address()
@@ -214,8 +233,13 @@ impl Links {
 
     /// Adds a static neighbor entry for the link's only neighbor, so that no packet waits for ARP.
     pub(crate) async fn set_neighbor(&self, link: &Link, address: Ipv4Addr) -> Result<(), NetworkError> {
-        let entry = self.handle.neighbours().add(link.index, IpAddr::V4(address)).replace();
-        let added = entry.link_layer_address(&mac_of(address)).execute().await;
+        self.set_neighbor_at(link, IpAddr::V4(address), mac_of(address)).await
+    }
+
+    /// Like `set_neighbor`, for any IP and MAC address.
+    pub(crate) async fn set_neighbor_at(&self, link: &Link, address: IpAddr, mac: [u8; 6]) -> Result<(), NetworkError> {
+        let entry = self.handle.neighbours().add(link.index, address).replace();
+        let added = entry.link_layer_address(&mac).execute().await;
         added.context(|| format!("add a neighbor entry for {address} on {}", link.name))
     }
 

@@ -160,14 +160,14 @@ pub(crate) async fn ensure(links: &Links, names: &Names, plan: &Plan) -> Result<
 pub(crate) async fn ensure_replica(
     links: &Links,
     link: &Link,
-    address: Ipv4Addr,
+    (address, mac): (Ipv4Addr, [u8; 6]),
     gateway: Ipv4Addr,
 ) -> Result<(), NetworkError> {
     links.set_up(link).await?;
     // Needed for ports published on the node's 127.0.0.1. A rule drops packets that replicas send to loopback
     // addresses.
     sysctl::set(&format!("ipv4/conf/{}/route_localnet", link.name), "1")?;
-    links.set_neighbor(link, address).await?;
+    links.set_neighbor_at(link, address.into(), mac).await?;
     links
         .set_route(Ipv4Net::new(address, 32), Target::Link(link.index, gateway))
         .await?;

@@ -70,6 +70,8 @@ pub struct LocalDomain {
     pub suffix: Name,
     /// Whether it has no external access.
     pub is_internal: bool,
+    /// The subnets of its containers' static addresses.
+    pub subnets: Vec<Ipv4Net>,
 }
 
 /// A peer node.

@@ -148,6 +148,18 @@ impl Rules {
             };
             self.ruleset.lb_table.insert(Key::Address(address), Arc::new(entry));
         }
+        // On a local network, a container's connections also come from its static address.
+        for member in &network.attached {
+            if let (Some(local), Some(address)) = (network.local.get(&member.network), member.static_address)
+                && let Some(chain) = self.ruleset.chains.get_mut("post_nat")
+            {
+                let source = member.address;
+                let rules = local.subnets.iter().map(|subnet| {
+                    Rule::Text(format!("ip saddr {source} ct original ip daddr {subnet} ip daddr {} snat to {address}", network.subnet))
+                });
+                Arc::make_mut(chain).rules.extend(rules);
+            }
+        }
     }
 
     /// Maps the service's virtual IP on each network to the replicas on that network, usually all of them. With port mappings,

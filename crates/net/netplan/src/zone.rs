@@ -381,6 +381,7 @@ impl Zone {
             self.add_name(&named, name, &addresses);
         }
         self.add_owner(&named, Some(attached.address), None);
+        self.add_owner(&named, attached.static_address, None);
     }
 
     fn add_service(&mut self, network: &str, service: &FrontendAssignment, attached: &ServiceNetwork) {

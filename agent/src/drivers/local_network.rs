@@ -61,6 +61,10 @@ impl Bridge for LocalBridge {
         Ok(gateway)
     }
 
+    async fn link(&self) -> Option<(String, u32)> {
+        self.network.link().await
+    }
+
     async fn repair_drift(&self) {
         let mut retry = DATAPATH_RETRY;
         let mut full_checks = tokio::time::interval(DATAPATH_CHECK_INTERVAL.to_std());

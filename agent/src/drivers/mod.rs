@@ -510,6 +510,11 @@ pub trait Volumes: Send + Sync + 'static {
     /// Turns a named volume into a deleted copy, and returns the name of that; `None` if the volume does not exist.
     async fn delete(&self, name: String) -> Result<Option<String>, ApiError>;
 
+    /// Removes a volume of scratch data at once. One that a service has used becomes a deleted copy instead.
+    async fn discard(&self, name: String) -> Result<(), ApiError> {
+        self.delete(name).await.map(drop)
+    }
+
     /// Turns the owner's anonymous volumes into deleted copies, and removes the empty ones.
     async fn delete_anonymous(&self, owner: ReplicaId) -> Result<(), ApiError>;
 }
@@ -522,6 +527,11 @@ pub trait Bridge: Send + Sync + 'static {
 
     /// Creates the shared network infrastructure if it is missing, and returns the gateway.
     async fn ready(&self, avoid: Vec<Ipv4Net>) -> Result<gantry_netplan::Gateway, ApiError>;
+
+    /// Returns the name of the link that has the gateway address, and the MTU of the containers, once the network is ready.
+    async fn link(&self) -> Option<(String, u32)> {
+        None
+    }
 
     /// Undoes external changes to the network. Runs until cancelled.
     async fn repair_drift(&self) {

@@ -783,4 +783,8 @@ impl Volumes for LocalVolumes {
     async fn delete(&self, name: String) -> Result<Option<String>, ApiError> {
         self.manage(name, Self::delete_named).await
     }
+
+    async fn discard(&self, name: String) -> Result<(), ApiError> {
+        self.manage(name, Self::discard_named).await
+    }
 }

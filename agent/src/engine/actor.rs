@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use gantry_lifecycle::{ContainerEvent, RecoveredContainer, Stage};
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
-use gantry_model::{ApiError, Cause, DurationMs, Timestamp};
+use gantry_model::{ApiError, Cause, DurationMs, ErrorCode, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -19,11 +19,11 @@ use tokio_util::sync::CancellationToken;
 use super::command::{Command, ContainerUpdate, Reply, Stop};
 use super::context::{ContainerView, EngineContext};
 use super::journal::Attributes;
-use super::launch::Launched;
+use super::launch::{Launched, StartError};
 use super::membership;
 use super::record::{Addresses, Record};
 use crate::container::attach::AttachRequest;
-use crate::drivers::{LaunchFailure, ReadyImage};
+use crate::drivers::ReadyImage;
 use crate::host::blocking;
 use crate::limits::SHUTDOWN_GRACE;
 
@@ -88,7 +88,7 @@ struct SaveState {
 /// The result of a background task.
 enum Outcome {
     Found(RecoveredContainer),
-    Started(Result<Box<Launched>, LaunchFailure>),
+    Started(Result<Box<Launched>, StartError>),
     Event(ContainerEvent),
     Released(Result<(), ApiError>),
     Removed(Result<(), ApiError>, Option<Reply>),
@@ -466,10 +466,14 @@ impl Actor {
         }
     }
 
-    fn on_start_failed(&mut self, failure: LaunchFailure) {
+    fn on_start_failed(&mut self, StartError { failure, lacks_network }: StartError) {
         let exit_code = failure.exit_code;
-        let error =
-            ApiError::invalid(self.record.object(), failure.reason.clone()).caused_by(Cause::StartFailed(exit_code));
+        // Gantry's own clients take this code for a missing container.
+        let code = match lacks_network && self.record.spec.docker_config.is_some() {
+            true => ErrorCode::NotFound,
+            false => ErrorCode::Invalid,
+        };
+        let error = ApiError::new(code, self.record.object(), failure.reason.clone()).caused_by(Cause::StartFailed(exit_code));
         let policy = self.record.policy();
         let now = self.now();
         self.record

@@ -56,6 +56,9 @@ pub(crate) struct ContainerUpdate {
     pub(crate) restart: Option<(RestartPolicy, bool)>,
     /// See [`RunSpec::docker_config`].
     pub(crate) docker_config: Option<String>,
+    pub(crate) removes_cpu_limit: bool,
+    /// The alias of a link to remove. A running container keeps its host entry until it starts again.
+    pub(crate) removed_link: Option<String>,
 }
 
 impl ContainerUpdate {
@@ -68,6 +71,7 @@ impl ContainerUpdate {
         if let Some(resources) = self.resources {
             spec.resources = resources;
         }
+        spec.links.retain(|link| Some(&link.alias) != self.removed_link.as_ref());
         if self.docker_config.is_some() {
             spec.docker_config = self.docker_config;
         }

@@ -4,15 +4,17 @@
 //! Events are not persisted. As in Docker, events from before the agent started are lost.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_env::Env;
+use gantry_model::container::{AnonymousVolume, NetworkMembership};
 use gantry_model::phase::Health;
+use gantry_model::spec::MountKind;
 use gantry_model::{EngineEvent, Subject};
 use tokio::sync::broadcast;
 
 use super::record::Record;
+use crate::drivers::volumes::name_on_node;
 
 /// Number of events retained. Docker retains 256.
 const HISTORY_MAX: usize = 1000;
@@ -27,9 +29,6 @@ pub(crate) struct Journal {
     history: Mutex<VecDeque<Arc<EngineEvent>>>,
     sender: broadcast::Sender<Arc<EngineEvent>>,
 }
-
-/// Addresses by network.
-type Attachments = BTreeMap<String, IpAddr>;
 
 /// Additional attributes of an event.
 pub(crate) type Attributes = BTreeMap<String, String>;
@@ -73,38 +72,59 @@ impl Journal {
         self.emit(Subject::Container, &record.id.to_string(), action, attributes);
     }
 
-    /// Emits the events implied by the difference between two records.
-    pub(super) fn emit_changes(&self, before: &Record, after: &Record) {
-        let [was_on, is_on] = [before, after].map(|record| record.on_networks().collect::<Attachments>());
-        for network in is_on.keys().filter(|network| !was_on.contains_key(*network)) {
-            self.emit_network(after, network, "connect");
-        }
+    /// Emits the event that ends a prune.
+    pub(crate) fn emit_prune(&self, subject: Subject, freed_bytes: u64) {
+        let attributes = Attributes::from([("reclaimed".to_string(), freed_bytes.to_string())]);
+        self.emit(subject, "", "prune", attributes);
+    }
+
+    /// Emits the events implied by the difference between two records. `anonymous` lists the container's anonymous volumes.
+    pub(super) fn emit_changes(&self, before: &Record, after: &Record, anonymous: &dyn Fn() -> Vec<AnonymousVolume>) {
+        let emit_missing = |from: &Record, other: &Record, action: &str| {
+            let is_missing = |joined: &&NetworkMembership| attachments(other).all(|known| known.network != joined.network);
+            for joined in attachments(from).filter(is_missing) {
+                self.emit_network(&joined.network, joined.local_id.clone(), action, Some(after));
+            }
+        };
+        emit_missing(after, before, "connect");
         for (action, extra) in changes(before, after) {
-            match action.as_str() {
-                "start" => self.emit_volumes(after, "mount"),
-                "die" => self.emit_volumes(after, "unmount"),
-                _ => {}
+            if after.spec.docker_config.is_some() && matches!(action.as_str(), "start" | "die") {
+                self.emit_mounts(after, action == "start", &anonymous());
             }
             self.emit_container(after, &action, extra);
         }
-        for network in was_on.keys().filter(|network| !is_on.contains_key(*network)) {
-            self.emit_network(after, network, "disconnect");
-        }
+        emit_missing(before, after, "disconnect");
     }
 
-    /// Emits an event for each named volume of a container, if a Docker client has created it.
-    fn emit_volumes(&self, record: &Record, action: &str) {
-        if record.spec.docker_config.is_some() {
-            for volume in crate::drivers::volumes::mounted(None, &record.spec.container) {
-                let attributes = Attributes::from([("container".to_string(), record.id.to_string())]);
-                self.emit(Subject::Volume, &volume, action, attributes);
+    /// Emits what Docker's clients see when a container starts or exits: events for its volumes, and for the network `host` or `none`.
+    fn emit_mounts(&self, record: &Record, is_starting: bool, anonymous: &[AnonymousVolume]) {
+        let mode = record.spec.network.name();
+        if matches!(mode.as_str(), "host" | "none") {
+            self.emit_network(&mode, None, if is_starting { "connect" } else { "disconnect" }, Some(record));
+        }
+        let mounts = &record.spec.container.mounts;
+        let named = mounts.iter().filter_map(|mount| match &mount.kind {
+            MountKind::Volume { name, node_name, .. } => Some((name_on_node(None, name.as_ref(), node_name.as_deref())?, &mount.target)),
+            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
+        });
+        let anonymous = anonymous.iter().filter_map(|volume| Some((volume.name.clone()?, &volume.target)));
+        for (volume, target) in named.chain(anonymous) {
+            let mut attributes = Attributes::from([("container".to_string(), record.id.to_string())]);
+            if is_starting {
+                let is_writable = !mounts.iter().any(|mount| mount.target == *target && mount.read_only);
+                attributes.insert("destination".into(), target.clone());
+                attributes.insert("read/write".into(), is_writable.to_string());
+                attributes.insert("propagation".into(), String::new());
             }
+            self.emit(Subject::Volume, &volume, if is_starting { "mount" } else { "unmount" }, attributes);
         }
     }
 
-    fn emit_network(&self, record: &Record, name: &str, action: &str) {
-        let attributes = Attributes::from([("container".to_string(), record.id.to_string())]);
-        self.emit(Subject::Network, name, action, attributes);
+    /// Emits a network event. Only a local network has an ID that its name does not determine.
+    pub(super) fn emit_network(&self, name: &str, id: Option<String>, action: &str, container: Option<&Record>) {
+        let id = id.map(|id| ("networkID".to_string(), id));
+        let container = container.map(|record| ("container".to_string(), record.id.to_string()));
+        self.emit(Subject::Network, name, action, id.into_iter().chain(container).collect());
     }
 
     /// Returns the event history, oldest first, and a receiver for future events.
@@ -112,6 +132,12 @@ impl Journal {
         let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         (history.iter().cloned().collect(), self.sender.subscribe())
     }
+}
+
+/// Iterates over the networks on which a container has an address.
+fn attachments(record: &Record) -> impl Iterator<Item = &NetworkMembership> {
+    let all = record.spec.network.memberships().iter();
+    all.filter(|joined| record.addresses.on(joined).is_some())
 }
 
 /// Returns the events between two records in chronological order, with Docker's action names.
@@ -201,8 +227,8 @@ mod tests {
         let detached = record("web");
         let mut joined = record("web");
         joined.addresses.bridge = Some([10, 0, 0, 2].into());
-        journal.emit_changes(&detached, &joined);
-        journal.emit_changes(&joined, &detached);
+        journal.emit_changes(&detached, &joined, &Vec::new);
+        journal.emit_changes(&joined, &detached, &Vec::new);
         let actions = journal.follow().0;
         let actions: Vec<_> = actions
             .iter()

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use gantry_model::ApiError;
+use gantry_model::{ApiError, ErrorCode};
 use gantry_model::container::NetworkMode;
 use gantry_model::spec::{NamespaceMode, PortSpec};
 use gantry_runtime::{HostFile, LaunchOptions, NamespacePeers};
@@ -36,6 +36,21 @@ pub(super) struct Launched {
     pub(super) image: ReadyImage,
 }
 
+/// A start that has failed.
+#[derive(Debug)]
+pub(super) struct StartError {
+    pub(super) failure: LaunchFailure,
+    /// Whether one of the container's networks does not exist.
+    pub(super) lacks_network: bool,
+}
+
+impl From<LaunchFailure> for StartError {
+    fn from(failure: LaunchFailure) -> Self {
+        let lacks_network = false;
+        Self { failure, lacks_network }
+    }
+}
+
 /// The network that was set up for a container.
 struct NetworkSetup {
     network: LaunchNetwork,
@@ -52,7 +67,7 @@ pub(super) async fn launch(
     ready: Option<ReadyImage>,
     clients: Vec<AttachRequest>,
     dir_lock: &Mutex<()>,
-) -> Result<Launched, LaunchFailure> {
+) -> Result<Launched, StartError> {
     let store = context.store.clone();
     let saved = record.clone();
     let save = async move {
@@ -180,7 +195,7 @@ fn report_volumes(context: &EngineContext, record: &Record) {
     });
 }
 
-async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetup, LaunchFailure> {
+async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetup, StartError> {
     let own_name = record.spec.container.hostname.clone();
     let on_no_network = |network, hostname| NetworkSetup {
         network,
@@ -209,7 +224,10 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
                 false => context.claim_ports(record, &own).map_err(engine_failure)?,
             };
             let attachment = networks::attach(context, record, &ports).await;
-            let attachment = attachment.map_err(|error| LaunchFailure::not_run(error.to_string()))?;
+            let attachment = attachment.map_err(|error| StartError {
+                lacks_network: error.code == ErrorCode::NotFound,
+                failure: LaunchFailure::not_run(error.to_string()),
+            })?;
             let path = attachment
                 .as_ref()
                 .map(|attachment| LaunchNetwork::Path(attachment.namespace.clone()));

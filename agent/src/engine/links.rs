@@ -22,7 +22,7 @@ static REWRITING: Mutex<()> = Mutex::new(());
 
 /// Returns whether links need running containers. On other networks, a linked container may come and go.
 fn is_on_bridge(spec: &RunSpec) -> bool {
-    spec.network == NetworkMode::default()
+    matches!(spec.network.memberships(), [only] if only.is_bridge())
 }
 
 fn target(context: &EngineContext, link: &Link) -> Result<Arc<Record>, ApiError> {
@@ -33,23 +33,33 @@ fn target(context: &EngineContext, link: &Link) -> Result<Arc<Record>, ApiError>
 
 /// Checks the links of a new container, and makes them refer to an ID on the bridge network and to a name on others.
 pub(super) fn resolve(context: &EngineContext, spec: &mut RunSpec) -> Result<(), ApiError> {
-    let is_on_bridge = is_on_bridge(spec);
-    for link in &mut spec.links {
-        if spec.network.memberships().is_empty() {
-            let error = ApiError::invalid(
-                format!("link to {}", link.container),
-                "needs a network of the container's own",
-            );
-            return Err(error.hint("remove the link, or use another network"));
+    if let NetworkMode::Own(networks) = &mut spec.network {
+        for joined in networks {
+            use_names(context, &mut joined.links);
         }
-        if is_on_bridge {
-            link.container = target(context, link)?.id.to_string();
-        } else if let Some(target) = target(context, link).ok().filter(|_| link.container.len() >= 12) {
-            // Anything shorter may be the name of a container that does not exist yet.
+    }
+    if let Some(link) = spec.links.first().filter(|_| spec.network.memberships().is_empty()) {
+        let error = ApiError::invalid(format!("link to {}", link.container), "needs a network of the container's own");
+        return Err(error.hint("remove the link, or use another network"));
+    }
+    if !is_on_bridge(spec) {
+        use_names(context, &mut spec.links);
+        return Ok(());
+    }
+    for link in &mut spec.links {
+        link.container = target(context, link)?.id.to_string();
+    }
+    Ok(())
+}
+
+/// Replaces the IDs in links with names.
+pub(crate) fn use_names(context: &EngineContext, links: &mut [Link]) {
+    // Anything shorter may be the name of a container that does not exist yet.
+    for link in links.iter_mut().filter(|link| link.container.len() >= 12) {
+        if let Ok(target) = target(context, link) {
             link.container.clone_from(&target.name);
         }
     }
-    Ok(())
 }
 
 /// Adds the hosts and variables of its links to a container that is about to start on the bridge network.

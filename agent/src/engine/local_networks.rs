@@ -5,11 +5,11 @@
 //! **Invariant:** a local network is neither created nor removed while a container runs on a network with its name, so a name has one
 //! meaning for as long as the container runs.
 
-use gantry_model::container::{BRIDGE, network_id};
-use gantry_model::{ApiError, ErrorCode, Subject};
+use gantry_model::container::{BRIDGE, NetworkMembership};
+use gantry_model::net::Ipv4Net;
+use gantry_model::{ApiError, ErrorCode};
 
 use super::context::EngineContext;
-use super::journal::Attributes;
 use crate::host::blocking;
 use crate::node::report::{LocalNetwork, NodeDynamicInfo};
 
@@ -35,11 +35,12 @@ impl EngineContext {
         outcome?;
         let store = self.store.clone();
         let saved = name.to_string();
+        let id = Some(network.id.clone());
         if let Err(error) = blocking(move || store.save_network(&saved, &network)).await {
             self.forget_network(name)?;
             return Err(error);
         }
-        self.journal.emit(Subject::Network, name, "create", Attributes::new());
+        self.journal.emit_network(name, id, "create", None);
         Ok(())
     }
 
@@ -54,8 +55,32 @@ impl EngineContext {
             self.shared.dynamic_info.send_modify(restore);
             return Err(error);
         }
-        self.journal.emit(Subject::Network, name, "destroy", Attributes::new());
+        self.journal.emit_network(name, Some(network.id), "destroy", None);
         Ok(())
+    }
+
+    /// Records that a container's network is a local one, if it is. From its first start there, only that very network will do.
+    pub(super) fn pin_network(&self, joined: &mut NetworkMembership, is_joining: bool) {
+        if let Some(local) = self.shared.dynamic_info.borrow().local_networks.get(&joined.network) {
+            joined.is_local = true;
+            if is_joining {
+                joined.local_id.get_or_insert_with(|| local.id.clone());
+            }
+        }
+    }
+
+    /// Returns what else has addresses in a subnet. The route to a container would cut the node off from that.
+    pub(crate) fn overlap(&self, subnet: Ipv4Net) -> Option<String> {
+        if let Some(pool) = self.cluster_pools().iter().find(|pool| pool.overlaps(subnet)) {
+            return Some(format!("it overlaps the cluster's address pool {pool}"));
+        }
+        let view = self.shared.cluster_view.load();
+        let is_inside = |address: std::net::IpAddr| matches!(address, std::net::IpAddr::V4(address) if subnet.contains(address));
+        let dynamic_info = self.shared.dynamic_info.borrow();
+        let routed = dynamic_info.routed_networks.iter().find(|routed| routed.overlaps(subnet));
+        let routed = routed.map(|routed| format!("it overlaps {routed}, to which the node already has a route"));
+        let peer = || view.peers.values().find(|peer| is_inside(peer.address));
+        routed.or_else(|| peer().map(|peer| format!("it overlaps the address of node {}", peer.name)))
     }
 
     fn forget_network(&self, name: &str) -> Result<LocalNetwork, ApiError> {
@@ -72,23 +97,6 @@ impl EngineContext {
             false
         });
         outcome
-    }
-}
-
-/// Selects the name that `text` stands for: itself, or the only one whose ID starts with it.
-pub(crate) fn select<'a>(text: &str, names: &[&'a str]) -> Result<Option<&'a str>, ApiError> {
-    if let Some(name) = names.iter().find(|name| **name == text) {
-        return Ok(Some(name));
-    }
-    let mut matching = names
-        .iter()
-        .filter(|name| !text.is_empty() && network_id(name).starts_with(text));
-    match (matching.next(), matching.next()) {
-        (Some(_), Some(_)) => {
-            let reason = "the ID prefix matches multiple networks";
-            Err(ApiError::invalid(format!("network {text}"), reason).hint("use a longer prefix"))
-        }
-        (name, _) => Ok(name.copied()),
     }
 }
 
@@ -116,16 +124,19 @@ fn check_new(dynamic_info: &NodeDynamicInfo, name: &str, network: &LocalNetwork)
     if dynamic_info.local_networks.contains_key(name) || !members(dynamic_info, name).is_empty() {
         return Err(ApiError::new(ErrorCode::AlreadyExists, object, "already exists"));
     }
-    for subnet in &network.static_subnets {
+    for pool in &network.pools {
+        let subnet = pool.subnet;
         if !subnet.is_assignable() {
             let reason = format!("{subnet} is not a unicast network with a prefix length from 8 to 30");
             return Err(ApiError::invalid(object, reason).hint("use a private network, such as 172.28.0.0/24"));
         }
-        let mut taken = dynamic_info
-            .local_networks
-            .values()
-            .flat_map(|other| &other.static_subnets);
-        if let Some(other) = taken.find(|other| other.overlaps(*subnet)) {
+        let mut addresses = [pool.gateway, pool.range.base()].into_iter().chain(pool.excluded.iter().copied());
+        if pool.range.prefix() < subnet.prefix() || !addresses.all(|address| subnet.contains(address)) {
+            let reason = format!("the gateway, the IP range and auxiliary addresses must be in subnet {subnet}");
+            return Err(ApiError::invalid(object, reason));
+        }
+        let taken = dynamic_info.local_networks.values().flat_map(|other| &other.pools);
+        if let Some(other) = taken.map(|other| other.subnet).find(|other| other.overlaps(subnet)) {
             let reason = format!("subnet {subnet} overlaps {other}, which another network uses");
             return Err(ApiError::denied(object, reason).hint("choose an unused subnet"));
         }
@@ -138,12 +149,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_takes_precedence_over_an_id_prefix() {
-        let id = network_id("web");
-        assert_eq!(select(&id, &["db", "web"]), Ok(Some("web")));
-        assert_eq!(select(&id[..12], &["db", "web"]), Ok(Some("web")));
-        assert_eq!(select(&id[..12], &["web", &id[..12]]), Ok(Some(&id[..12])));
-        assert_eq!(select("", &["web"]), Ok(None));
+    fn addresses_are_assigned_from_the_range() {
+        let address = |host| std::net::Ipv4Addr::new(172, 28, 0, host);
+        let pool = crate::node::report::AddressPool {
+            subnet: Ipv4Net::new(address(0), 24),
+            range: Ipv4Net::new(address(252), 30),
+            gateway: address(254),
+            excluded: vec![address(252)],
+        };
+        assert_eq!(pool.assignable().collect::<Vec<_>>(), [address(253)]);
+        assert_eq!([0, 1, 254].map(|host| pool.allows(address(host))), [false, true, false]);
     }
 
     #[test]

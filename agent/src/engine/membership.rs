@@ -7,19 +7,21 @@
 //! network.
 //! **Invariant:** its address is outside the range that the scheduler assigns to replicas.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use gantry_datapath::StaticAddress;
 use gantry_model::assignment::NodeAssignment;
 use gantry_model::container::{AttachedContainer, NetworkMembership};
+use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, Name, ReplicaId};
 use gantry_netplan::dns_servers;
 
 use super::context::EngineContext;
 use super::record::Record;
 use crate::limits::{NETWORK_ACK_POLL_INTERVAL, NETWORK_ACK_TIMEOUT};
-use crate::node::report::{LocalNetwork, NodeDynamicInfo};
+use crate::node::report::{AddressPool, LocalNetwork, NodeDynamicInfo};
 
 /// A container's attachment to cluster networks.
 pub(super) struct Membership {
@@ -42,9 +44,6 @@ pub(super) async fn join(
     let first = networks.first().map_or("", |joined| joined.network.as_str());
     let node = context.shared.cluster_view.load().node.clone();
     let node = node.ok_or_else(|| leader_unreachable(first))?;
-    for joined in networks {
-        check_local_address(context, joined)?;
-    }
     let address = allocate_address(context, record, networks, &node)?;
     for joined in networks {
         if key_of(context, &joined.network) != joined.network {
@@ -85,42 +84,46 @@ fn key_of(context: &EngineContext, network: &str) -> String {
     }
 }
 
-/// Checks a static address on a local network. On a cluster network, the leader does.
-fn check_local_address(context: &EngineContext, joined: &NetworkMembership) -> Result<(), ApiError> {
-    let pools = context.cluster_pools();
-    let dynamic_info = context.shared.dynamic_info.borrow();
-    let (Some(network), Some(address)) = (dynamic_info.local_networks.get(&joined.network), joined.static_address)
-    else {
-        return Ok(());
+/// Returns the pools of a local network that overlap nothing else. The leader checks a static address on a cluster network.
+fn usable_pools(context: &EngineContext, joined: &NetworkMembership) -> Result<Vec<AddressPool>, ApiError> {
+    let pools_of = |dynamic_info: &NodeDynamicInfo| Some(dynamic_info.local_networks.get(&joined.network)?.pools.clone());
+    let Some(mut pools) = pools_of(&context.shared.dynamic_info.borrow()) else {
+        return Ok(Vec::new());
     };
-    if let Some(pool) = pools.iter().find(|pool| pool.contains(address)) {
-        return Err(address_refused(
-            joined,
-            address,
-            &format!("it is in the cluster's address pool {pool}"),
-        ));
-    }
-    // The route to the container would cut the node off from the machine that has the address.
-    if let Some(routed) = dynamic_info
-        .routed_networks
-        .iter()
-        .find(|routed| routed.contains(address))
-    {
-        let reason = format!("it is in {routed}, to which the node already has a route");
-        return Err(address_refused(joined, address, &reason));
-    }
+    // The node translates an address to one target, so the cluster's static addresses are reserved.
     let view = context.shared.cluster_view.load();
-    if let Some(peer) = view.peers.values().find(|peer| peer.address == address) {
-        return Err(address_refused(
-            joined,
-            address,
-            &format!("it belongs to node {}", peer.name),
-        ));
+    for pool in &mut pools {
+        let services = view.services.values().flat_map(|service| service.networks.values());
+        let containers = view.peers.values().flat_map(|peer| &peer.attached);
+        let taken = services.filter_map(|network| network.vip);
+        let taken = taken.chain(containers.filter_map(|container| container.static_address));
+        let subnet = pool.subnet;
+        pool.excluded.extend(taken.filter(|address| subnet.contains(*address)));
     }
-    match network.static_subnets.iter().any(|subnet| subnet.contains(address)) {
-        true => Ok(()),
-        false => Err(address_refused(joined, address, "it is in no subnet of the network")),
+    if let Some(address) = joined.static_address {
+        if let Some(reason) = context.overlap(Ipv4Net::new(address, 32)) {
+            return Err(address_refused(joined, address, &reason));
+        }
+        if !pools.iter().any(|pool| pool.allows(address)) {
+            return Err(address_refused(joined, address, "it is reserved, or in no subnet of the network"));
+        }
     }
+    pools.retain(|pool| context.overlap(pool.subnet).is_none());
+    Ok(pools)
+}
+
+/// Returns the static addresses of a container by network.
+pub(super) fn static_addresses(context: &EngineContext, id: ReplicaId) -> BTreeMap<String, StaticAddress> {
+    let dynamic_info = context.shared.dynamic_info.borrow();
+    let mut addresses = BTreeMap::new();
+    for ((_, network), attached) in dynamic_info.attached.iter().filter(|((other, _), _)| *other == id) {
+        if let Some(address) = attached.static_address {
+            let pool = dynamic_info.local_networks.get(network).and_then(|local| local.pool_of(address));
+            let subnet = pool.map(|pool| (pool.subnet, pool.gateway));
+            addresses.insert(network.clone(), StaticAddress { address, subnet });
+        }
+    }
+    addresses
 }
 
 /// Returns the node's gateway address on cluster networks.
@@ -191,14 +194,15 @@ pub(super) fn renamed(context: &EngineContext, record: &Record) {
 
 /// Registers an existing attachment of a container adopted from the previous agent.
 pub(super) fn adopt(context: &EngineContext, record: &Record, joined: &NetworkMembership, address: Ipv4Addr) {
+    let member = attached(record, joined, address, record.addresses.static_addresses.get(&joined.network).copied());
     let dynamic_info = &context.shared.dynamic_info;
-    dynamic_info.send_modify(|dynamic_info| add_attachment(dynamic_info, record, joined, address));
+    dynamic_info.send_modify(|dynamic_info| add_attachment(dynamic_info, record, joined, member));
 }
 
-fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &NetworkMembership, address: Ipv4Addr) {
+fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &NetworkMembership, member: AttachedContainer) {
     let key = (record.id, joined.network.clone());
-    dynamic_info.attached.insert(key, attached(record, joined, address));
-    for link in &record.spec.links {
+    dynamic_info.attached.insert(key, member);
+    for link in record.spec.links.iter().chain(&joined.links) {
         if let (Ok(alias), Ok(name)) = (Name::long(&link.alias), Name::long(&link.container)) {
             dynamic_info
                 .attached_links
@@ -213,7 +217,7 @@ fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &
     }
 }
 
-fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr) -> AttachedContainer {
+fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr, static_address: Option<Ipv4Addr>) -> AttachedContainer {
     // The ID is the default hostname, which programs advertise to their peers.
     let id = Name::from(record.id);
     // Docker's clients also rely on the short ID, and on a hostname that they have chosen.
@@ -228,7 +232,7 @@ fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr) -> A
         aliases: joined.aliases.iter().cloned().chain([id]).chain(docker_names).collect(),
         network: joined.network.clone(),
         address,
-        static_address: joined.static_address,
+        static_address,
     }
 }
 
@@ -255,44 +259,69 @@ fn allocate_address(
         );
         ApiError::exhausted(object(), reason).hint("run it on the default network, or as a service with `gantry apply`")
     })?;
-    let mut taken = None;
-    let mut conflict = None;
-    context.shared.dynamic_info.send_if_modified(|dynamic_info| {
-        // The leader grants a static address to the node, and does not distinguish its containers.
-        let others = dynamic_info.attached.iter().filter(|((id, _), _)| *id != record.id);
-        conflict = others.map(|(_, other)| other).find_map(|other| {
-            let address = other.static_address?;
-            let joined = networks.iter().find(|joined| joined.static_address == Some(address))?;
-            Some(address_refused(
-                joined,
-                address,
-                &format!("already used by container {}", other.name),
-            ))
-        });
-        if conflict.is_some() {
-            return false;
-        }
+    let static_pools = networks.iter().map(|joined| usable_pools(context, joined));
+    let static_pools: Vec<Vec<AddressPool>> = static_pools.collect::<Result<_, _>>()?;
+    let allocate = |dynamic_info: &mut NodeDynamicInfo| -> Result<Ipv4Addr, ApiError> {
         let own = dynamic_info.attached_mut(record.id).next().map(|own| own.address);
         let is_free = |address: &Ipv4Addr| dynamic_info.attached.values().all(|other| other.address != *address);
         // The last address is the broadcast address.
         let mut addresses = (0..pool.size() - 1).filter_map(|index| pool.address(index));
-        taken = own.or_else(|| addresses.find(is_free));
-        let Some(address) = taken else {
-            return false;
-        };
-        for joined in networks {
-            add_attachment(dynamic_info, record, joined, address);
+        let address = own.or_else(|| addresses.find(is_free)).ok_or_else(|| {
+            let reason = format!("the standalone container address pool {pool} is exhausted");
+            ApiError::exhausted(object(), reason)
+                .hint("stop unused containers, or give the node a larger subnet with `gantry agent --max-replicas 3800`")
+        })?;
+        let mut members = Vec::new();
+        for (joined, pools) in networks.iter().zip(&static_pools) {
+            check_pinned(dynamic_info, joined)?;
+            let static_address = choose_static_address(dynamic_info, record.id, joined, pools)?;
+            members.push((*joined, attached(record, joined, address, static_address)));
         }
-        true
+        for (joined, member) in members {
+            add_attachment(dynamic_info, record, joined, member);
+        }
+        Ok(address)
+    };
+    let mut outcome = Ok(Ipv4Addr::UNSPECIFIED);
+    context.shared.dynamic_info.send_if_modified(|dynamic_info| {
+        outcome = allocate(dynamic_info);
+        outcome.is_ok()
     });
-    if let Some(conflict) = conflict {
-        return Err(conflict);
+    outcome
+}
+
+/// Fails if a container's local network has been removed, whichever network has its name now.
+fn check_pinned(dynamic_info: &NodeDynamicInfo, joined: &NetworkMembership) -> Result<(), ApiError> {
+    let local = dynamic_info.local_networks.get(&joined.network);
+    if !joined.is_local || local.is_some_and(|local| joined.local_id.as_ref().is_none_or(|id| *id == local.id)) {
+        return Ok(());
     }
-    taken.ok_or_else(|| {
-        let reason = format!("the standalone container address pool {pool} is exhausted");
-        ApiError::exhausted(object(), reason)
-            .hint("stop unused containers, or give the node a larger subnet with `gantry agent --max-replicas 3800`")
-    })
+    let error = ApiError::not_found(format!("network {}", joined.network), "not found: it has been removed");
+    Err(error.hint("connect the container to a network again, or recreate the container"))
+}
+
+/// Returns the address that a container has requested, or else the first free one of `pools`, if there are any.
+fn choose_static_address(
+    dynamic_info: &NodeDynamicInfo,
+    id: ReplicaId,
+    joined: &NetworkMembership,
+    pools: &[AddressPool],
+) -> Result<Option<Ipv4Addr>, ApiError> {
+    // The leader grants a static address to the node, and does not distinguish its containers.
+    let others = dynamic_info.attached.iter().filter(|((other, _), _)| *other != id);
+    let taken: BTreeMap<Ipv4Addr, &Name> = others.filter_map(|(_, other)| Some((other.static_address?, &other.name))).collect();
+    if let Some(address) = joined.static_address {
+        return match taken.get(&address) {
+            Some(name) => Err(address_refused(joined, address, &format!("already used by container {name}"))),
+            None => Ok(Some(address)),
+        };
+    }
+    let free = pools.iter().flat_map(AddressPool::assignable).find(|address| !taken.contains_key(address));
+    if free.is_none() && !pools.is_empty() {
+        let error = ApiError::exhausted(format!("network {}", joined.network), "has no free address");
+        return Err(error.hint("stop one of its containers, or create it with a larger --subnet or --ip-range"));
+    }
+    Ok(free)
 }
 
 /// Waits for the leader to acknowledge the network, after which this node knows all services on it.

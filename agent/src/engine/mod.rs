@@ -16,11 +16,11 @@ mod context;
 pub(crate) mod docker_mounts;
 pub(crate) mod journal;
 mod launch;
-mod links;
+pub(crate) mod links;
 pub(crate) mod local_networks;
 mod membership;
 mod names;
-mod networks;
+pub(crate) mod networks;
 mod ports;
 pub(crate) mod record;
 mod relay;
@@ -234,6 +234,11 @@ impl Engine {
     async fn register(&self, spec: RunSpec, image: ReadyImage) -> Result<(ReplicaId, ContainerHandle), ApiError> {
         let mut spec = validate_spec(spec, &image)?;
         links::resolve(&self.context, &mut spec).map_err(invalid_reference)?;
+        if let NetworkMode::Own(networks) = &mut spec.network {
+            for joined in networks {
+                self.context.pin_network(joined, false);
+            }
+        }
         self.resolve_volumes_from(&mut spec).await?;
         let id = self.context.env.replica_id();
         let name = self.context.reserve_name(id, spec.name.as_deref())?;
@@ -421,7 +426,9 @@ impl Engine {
     }
 
     /// Connects a container to a network.
-    pub(crate) async fn connect(&self, text: &str, joined: NetworkMembership) -> Result<Container, ApiError> {
+    pub(crate) async fn connect(&self, text: &str, mut joined: NetworkMembership) -> Result<Container, ApiError> {
+        check_membership(&joined)?;
+        links::use_names(&self.context, &mut joined.links);
         self.change(text, |reply| Command::Connect { joined, reply }).await
     }
 
@@ -590,6 +597,7 @@ fn validate_spec(mut spec: RunSpec, image: &ReadyImage) -> Result<RunSpec, ApiEr
     if let Some(source) = spec.container.mounts.iter().find_map(missing_source) {
         return Err(invalid(&format!("bind source path does not exist: {source}")).hint("create it on the node first"));
     }
+    spec.network.memberships().iter().try_for_each(check_membership)?;
     if let Some((reason, hint)) = conflicting_options(&spec) {
         return Err(invalid(reason).hint(hint));
     }
@@ -624,6 +632,15 @@ fn validate_spec(mut spec: RunSpec, image: &ReadyImage) -> Result<RunSpec, ApiEr
     }
     spec.container.image_digest = Some(image.digest.to_string());
     Ok(spec)
+}
+
+/// Rejects the settings that the default network does not have.
+fn check_membership(joined: &NetworkMembership) -> Result<(), ApiError> {
+    if joined.is_bridge() && (joined.static_address.is_some() || !joined.aliases.is_empty() || !joined.links.is_empty()) {
+        let error = ApiError::invalid("network bridge", "an alias, a link or a static address requires a user-defined network");
+        return Err(error.hint("create a network, and connect the container to that"));
+    }
+    Ok(())
 }
 
 /// Returns the source of a bind mount if it is missing and will not be created.

@@ -8,8 +8,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use gantry_datapath::{LocalPort, mac_of};
+use gantry_datapath::{LocalPort, StaticAddress, mac_of, set_mac_address, set_static_addresses};
 use gantry_model::container::{Interface, NetworkMembership, NetworkMode};
+use gantry_model::net::MacAddress;
 use gantry_model::spec::PortSpec;
 use gantry_model::{ApiError, ReplicaId};
 
@@ -43,13 +44,13 @@ pub(super) async fn attach(
     let is_bridge_first = networks.first().is_some_and(NetworkMembership::is_bridge);
     let mut attachment = None;
     if is_bridge_first {
-        attachment = Some(join_bridge(context, record, None).await?);
+        attachment = Some(join_bridge(context, record, &networks[0], None).await?);
     }
     if !cluster_networks.is_empty() {
         attachment = Some(join_cluster(context, record, &cluster_networks, attachment).await?);
     }
-    if !is_bridge_first && !bridge.is_empty() {
-        attachment = Some(join_bridge(context, record, attachment).await?);
+    if let Some(joined) = bridge.first().filter(|_| !is_bridge_first) {
+        attachment = Some(join_bridge(context, record, joined, attachment).await?);
     }
     if let Some(attachment) = &attachment {
         publish(context, record, &attachment.addresses, ports).await?;
@@ -60,6 +61,7 @@ pub(super) async fn attach(
 async fn join_bridge(
     context: &EngineContext,
     record: &Record,
+    joined: &NetworkMembership,
     attachment: Option<Attachment>,
 ) -> Result<Attachment, ApiError> {
     let avoid = context.cluster_pools();
@@ -67,6 +69,10 @@ async fn join_bridge(
         context.bridge.share(record.id, attachment.namespace.clone()).await?;
     }
     let attached = context.bridge.attach(record.id, avoid.clone()).await?;
+    if let Some(mac) = joined.mac_address {
+        set_mac_address(&attached.namespace, attached.address, mac).await?;
+        context.bridge.attach(record.id, avoid.clone()).await?;
+    }
     let needs_dns = record.spec.container.dns.is_empty() && ResolvConf::of_node().needs_forwarder();
     if needs_dns && let Err(error) = context.bridge.serve_dns(avoid).await {
         tracing::warn!(%error, "failed to start the DNS forwarder for containers");
@@ -88,15 +94,40 @@ async fn join_cluster(
     attachment: Option<Attachment>,
 ) -> Result<Attachment, ApiError> {
     let shared = attachment.as_ref().map(|attachment| attachment.namespace.clone());
+    let current_mac = attachment.as_ref().and_then(|attachment| attachment.addresses.cluster_mac);
+    let mac = networks.iter().find_map(|joined| joined.mac_address);
+    if let Some((current, _)) = current_mac.zip(mac).filter(|(current, wanted)| current != wanted) {
+        let reason = format!("has one interface for all user-defined networks, and that has the MAC address {current}");
+        return Err(ApiError::invalid(record.object(), reason).hint("omit the MAC address"));
+    }
     let joined = membership::join(context, record, networks, shared).await?;
     let mut attachment = attachment.unwrap_or(Attachment {
-        namespace: joined.namespace,
+        namespace: joined.namespace.clone(),
         addresses: Addresses::default(),
         gateway: None,
     });
     attachment.addresses.cluster = Some(joined.address);
     attachment.gateway = Some(joined.gateway);
+    if let Some(mac) = mac {
+        set_mac_address(&joined.namespace, joined.address, mac).await?;
+        context.shared.drivers.network.attach(record.id, joined.address).await?;
+        attachment.addresses.cluster_mac = Some(mac);
+    }
+    update_static_addresses(context, record.id, &mut attachment).await?;
     Ok(attachment)
+}
+
+/// Gives a container's interface the static addresses that it has on its networks now.
+async fn update_static_addresses(context: &EngineContext, id: ReplicaId, attachment: &mut Attachment) -> Result<(), ApiError> {
+    let wanted = membership::static_addresses(context, id);
+    let addresses = &mut attachment.addresses;
+    let had_any = !addresses.static_addresses.is_empty();
+    addresses.static_addresses = wanted.iter().map(|(network, own)| (network.clone(), own.address)).collect();
+    if let Some(address) = addresses.cluster.filter(|_| had_any || !wanted.is_empty()) {
+        let wanted: Vec<StaticAddress> = wanted.into_values().collect();
+        set_static_addresses(&attachment.namespace, address, &wanted).await?;
+    }
+    Ok(())
 }
 
 async fn publish(
@@ -197,6 +228,17 @@ pub(super) async fn release(context: &EngineContext, record: &Record) -> Result<
     Ok(())
 }
 
+/// Returns the later settings for a network, and the earlier ones where it has none.
+pub(crate) fn merge(earlier: NetworkMembership, later: NetworkMembership) -> NetworkMembership {
+    NetworkMembership {
+        aliases: if later.aliases.is_empty() { earlier.aliases } else { later.aliases },
+        links: if later.links.is_empty() { earlier.links } else { later.links },
+        static_address: later.static_address.or(earlier.static_address),
+        mac_address: later.mac_address.or(earlier.mac_address),
+        ..later
+    }
+}
+
 /// Connects a running container to another network and returns its new addresses.
 pub(super) async fn connect(
     context: &EngineContext,
@@ -224,15 +266,14 @@ async fn try_connect(
         unpublish(context, record.id).await?;
     }
     let after = match joined.is_bridge() {
-        true => join_bridge(context, record, Some(before.clone())).await?,
+        true => join_bridge(context, record, joined, Some(before.clone())).await?,
         false => join_cluster(context, record, &[joined], Some(before.clone())).await?,
     };
     if moves_ports {
         publish(context, record, &after.addresses, &record.ports).await?;
     }
-    let addresses = after.addresses;
     update_resolv_conf(context, record, &before, &after).await;
-    Ok(addresses)
+    Ok(after.addresses)
 }
 
 /// Disconnects a running container from one of its networks.
@@ -253,27 +294,27 @@ pub(super) async fn disconnect(
             unpublish(context, record.id).await?;
         }
         after.addresses.cluster = None;
+        after.addresses.cluster_mac = None;
     }
+    update_static_addresses(context, record.id, &mut after).await?;
     let mut remaining = record.spec.network.memberships().to_vec();
     remaining.retain(|other| other.network != joined.network);
     if are_internal(context, remaining.iter()) {
         unpublish(context, record.id).await?;
     }
     after.gateway = gateway(context, &after.addresses).await;
-    let addresses = after.addresses;
     update_resolv_conf(context, record, &before, &after).await;
-    Ok(addresses)
+    Ok(after.addresses)
 }
 
 /// Returns the current attachment of a running container.
 async fn current_attachment(context: &EngineContext, record: &Record) -> Result<Attachment, ApiError> {
     let exited = || ApiError::conflict(record.object(), "exited during the operation");
     let pid = record.lifecycle.state.pid.ok_or_else(exited)?;
-    let addresses = record.addresses;
     Ok(Attachment {
         namespace: namespace_of(pid),
-        addresses,
-        gateway: gateway(context, &addresses).await,
+        addresses: record.addresses.clone(),
+        gateway: gateway(context, &record.addresses).await,
     })
 }
 
@@ -288,23 +329,29 @@ async fn gateway(context: &EngineContext, addresses: &Addresses) -> Option<Ipv4A
 /// Returns the container's interface on each network on which it has an address.
 pub(super) async fn interfaces(context: &EngineContext, record: &Record) -> BTreeMap<String, Interface> {
     let mut interfaces = BTreeMap::new();
+    let static_addresses = membership::static_addresses(context, record.id);
     for joined in record.spec.network.memberships() {
-        let Some(address) = record.addresses.on(joined) else {
+        let (address, mac) = match joined.is_bridge() {
+            true => (record.addresses.bridge, joined.mac_address),
+            false => (record.addresses.cluster, record.addresses.cluster_mac),
+        };
+        let Some(address) = address else {
             continue;
         };
         let subnet = if joined.is_bridge() {
             let ready = || context.bridge.ready(context.cluster_pools());
             let gateway = context.bridge_gateway.get_or_try_init(ready).await.ok();
-            gateway.map(|gateway| (gateway.address, gateway.subnet))
+            gateway.map(|gateway| (gateway.subnet, gateway.address))
         } else {
             let subnet = context.shared.cluster_view.load().node.as_ref().map(|node| node.subnet);
-            membership::gateway(context).zip(subnet)
+            let own = static_addresses.get(&joined.network).and_then(|own| own.subnet);
+            own.or(subnet.zip(membership::gateway(context)))
         };
-        if let Some((gateway, subnet)) = subnet {
+        if let Some((subnet, gateway)) = subnet {
             let interface = Interface {
-                gateway,
+                gateway: (!are_internal(context, std::iter::once(joined))).then_some(gateway),
                 prefix_length: subnet.prefix(),
-                mac_address: mac_of(address).map(|byte| format!("{byte:02x}")).join(":"),
+                mac_address: mac.unwrap_or(MacAddress(mac_of(address))).to_string(),
             };
             interfaces.insert(joined.network.clone(), interface);
         }

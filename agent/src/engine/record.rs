@@ -1,9 +1,11 @@
 //! The persisted form of a standalone container, stored in `containers/ID/record.json`.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_lifecycle::{ContainerAction, ContainerEvent, ContainerPolicy, Role};
 use gantry_model::container::{Container, NetworkMembership, RunSpec};
+use gantry_model::net::MacAddress;
 use gantry_model::phase::Health;
 use gantry_model::spec::PortSpec;
 use gantry_model::{ReplicaId, Timestamp};
@@ -63,10 +65,7 @@ impl Record {
     /// Returns the networks on which the container has an address, in join order.
     pub(crate) fn on_networks(&self) -> impl Iterator<Item = (String, IpAddr)> {
         let joined = self.spec.network.memberships().iter();
-        joined.filter_map(|joined| {
-            let own = self.addresses.on(joined)?;
-            Some((joined.network.clone(), joined.static_address.unwrap_or(own).into()))
-        })
+        joined.filter_map(|joined| Some((joined.network.clone(), self.addresses.on(joined)?.into())))
     }
 
     /// Returns the lifecycle settings.
@@ -96,7 +95,7 @@ impl Record {
 }
 
 /// The addresses of a running container.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Addresses {
     /// The address on the node's bridge network.
@@ -105,6 +104,12 @@ pub(crate) struct Addresses {
     /// The address on all cluster networks that it has joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<Ipv4Addr>,
+    /// The MAC address that was chosen for the interface on those networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster_mac: Option<MacAddress>,
+    /// The static addresses by network, whether requested or assigned.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) static_addresses: BTreeMap<String, Ipv4Addr>,
 }
 
 impl Addresses {
@@ -112,7 +117,7 @@ impl Addresses {
     pub(crate) fn on(&self, joined: &NetworkMembership) -> Option<Ipv4Addr> {
         match joined.is_bridge() {
             true => self.bridge,
-            false => self.cluster,
+            false => self.static_addresses.get(&joined.network).copied().or(self.cluster),
         }
     }
 

@@ -611,7 +611,7 @@ async fn limits_and_policy_can_be_updated_while_running() {
     let changes = ContainerUpdate {
         resources: Some(pids.clone()),
         restart: Some((policy.clone(), true)),
-        docker_config: None,
+        ..ContainerUpdate::default()
     };
     let updated = agent.engine.update("web", changes).await.expect("updated");
     assert_eq!((&updated.spec.resources, &updated.spec.restart), (&pids, &policy));
@@ -644,4 +644,11 @@ async fn limits_and_policy_can_be_updated_while_running() {
         .expect_err("the swap limit is too low");
     assert!(refused.hint.contains("--memory-swap"), "{refused}");
     assert_eq!(agent.container("web").spec.resources, both);
+    let unlimited = ContainerUpdate {
+        removes_cpu_limit: true,
+        ..ContainerUpdate::default()
+    };
+    agent.engine.update("web", unlimited).await.expect("updated");
+    let expected = Resources { cpu_limit: None, ..both };
+    assert_eq!(agent.machine.state().limits.get(&id), Some(&expected));
 }

@@ -19,19 +19,57 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LocalNetwork {
+    /// 64 random hexadecimal digits.
+    pub id: String,
     /// Creation time.
     pub created_at: Timestamp,
     /// Whether it has no external connectivity.
     pub internal: bool,
     /// Labels.
     pub labels: BTreeMap<String, String>,
-    /// The subnets from which containers may request static addresses.
-    pub static_subnets: Vec<Ipv4Net>,
+    /// The subnets from which containers get static addresses.
+    pub pools: Vec<AddressPool>,
     /// The settings that a Docker client has requested, which it expects to read back.
     pub docker: serde_json::Value,
 }
 
+/// A subnet of a local network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddressPool {
+    /// The addresses that containers may request.
+    pub subnet: Ipv4Net,
+    /// The part from which the others get an address.
+    pub range: Ipv4Net,
+    /// The address at which containers reach the node.
+    pub gateway: Ipv4Addr,
+    /// Addresses that no container gets.
+    pub excluded: Vec<Ipv4Addr>,
+}
+
+impl AddressPool {
+    /// Returns whether a container may have this address.
+    #[must_use]
+    pub fn allows(&self, address: Ipv4Addr) -> bool {
+        let broadcast = self.subnet.base() | !self.subnet.netmask();
+        let is_special = [self.subnet.base(), self.gateway, broadcast].contains(&address);
+        self.subnet.contains(address) && !is_special && !self.excluded.contains(&address)
+    }
+
+    /// Iterates over the addresses for containers that request none.
+    pub fn assignable(&self) -> impl Iterator<Item = Ipv4Addr> {
+        let addresses = (0..self.range.size()).filter_map(|index| self.range.address(index));
+        addresses.filter(|address| self.allows(*address))
+    }
+}
+
 impl LocalNetwork {
+    /// Returns the pool of a static address.
+    #[must_use]
+    pub fn pool_of(&self, address: Ipv4Addr) -> Option<&AddressPool> {
+        self.pools.iter().find(|pool| pool.subnet.contains(address))
+    }
+
     /// Returns the name of a local network in the data path. The name of a cluster network never starts with `_`.
     #[must_use]
     pub fn key(name: &str) -> String {
@@ -97,6 +135,7 @@ impl NodeDynamicInfo {
                 let domain = LocalDomain {
                     suffix: name.parse().unwrap_or_else(|_| Name::from(*id)),
                     is_internal: local.internal,
+                    subnets: local.pools.iter().map(|pool| pool.subnet).collect(),
                 };
                 network.local.entry(attached.network.clone()).or_insert(domain);
             } else {

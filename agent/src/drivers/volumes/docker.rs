@@ -1,9 +1,10 @@
-//! Names anonymous volumes as Docker does.
+//! Names and removes anonymous volumes as Docker does.
 
 use gantry_env::{Env, System};
+use gantry_lifecycle::Failure;
 use gantry_model::{ApiError, ReplicaId};
 
-use super::LocalVolumes;
+use super::{LocalVolumes, USED, io_failure};
 
 impl LocalVolumes {
     /// Gives a container's anonymous volume a name of 64 hexadecimal digits, by which scripts recognize it, and returns that.
@@ -13,5 +14,14 @@ impl LocalVolumes {
             own.share_as(owner, &target, Some(name.to_string()))
         })
         .await
+    }
+
+    pub(super) fn discard_named(&self, name: &str) -> Result<(), Failure> {
+        let dir = self.dir_of(name)?;
+        if dir.join(USED).exists() || dir.is_symlink() {
+            return self.delete_named(name).map(drop);
+        }
+        let _removal = self.gate.begin(name);
+        gantry_sys::tree::remove_if_exists(&dir).map_err(|error| io_failure("remove", &dir, &error))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_lifecycle::{Attempt, ContainerAction, ContainerEvent, Operation};
-use gantry_model::ApiError;
+use gantry_model::{ApiError, Subject};
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
 use gantry_model::spec::{RestartCondition, SwapLimit};
 use gantry_rpc::task::JoinSetExt;
@@ -40,7 +40,8 @@ impl Actor {
             is_releasing: self.task == Some(Task::Releasing),
             has_failed_removal: false,
         });
-        self.context.journal.emit_changes(&before.record, &self.record);
+        let anonymous = || self.context.shared.drivers.volumes.anonymous(self.record.id);
+        self.context.journal.emit_changes(&before.record, &self.record, &anonymous);
         self.save();
     }
 
@@ -92,6 +93,11 @@ impl Actor {
     }
 
     fn launch(&mut self) {
+        if let NetworkMode::Own(networks) = &mut self.record.spec.network {
+            for joined in networks {
+                self.context.pin_network(joined, true);
+            }
+        }
         let context = Arc::clone(&self.context);
         let record = self.record.clone();
         let image = self.image.take();
@@ -202,20 +208,16 @@ impl Actor {
         });
     }
 
-    pub(super) fn on_connect(&mut self, joined: NetworkMembership, reply: Reply) {
+    pub(super) fn on_connect(&mut self, mut joined: NetworkMembership, reply: Reply) {
         let mut networks = match self.networks() {
             Ok(networks) => networks,
             Err(error) => return respond(reply, Err(error)),
         };
+        self.context.pin_network(&mut joined, !self.is_at_rest());
         match networks.iter_mut().find(|known| known.network == joined.network) {
             None => networks.push(joined.clone()),
             // As in Docker, the settings that are given replace the old ones.
-            Some(known) if self.is_at_rest() => {
-                known.static_address = joined.static_address.or(known.static_address);
-                if !joined.aliases.is_empty() {
-                    known.aliases.clone_from(&joined.aliases);
-                }
-            }
+            Some(known) if self.is_at_rest() => *known = networks::merge(known.clone(), joined.clone()),
             Some(_) => {
                 let reason = format!(
                     "is already connected to network {}: its endpoint already exists",
@@ -223,6 +225,11 @@ impl Actor {
                 );
                 return respond(reply, Err(self.conflict(&reason, "")));
             }
+        }
+        let mut spec = self.record.spec.clone();
+        spec.network = NetworkMode::Own(networks.clone());
+        if let Err(violations) = spec.validate() {
+            return respond(reply, Err(violations.into_error(self.record.object())));
         }
         self.change_networks(networks, NetworkChange::Join(joined), reply);
     }
@@ -232,6 +239,10 @@ impl Actor {
             Ok(networks) => networks,
             Err(error) => return respond(reply, Err(error)),
         };
+        // Docker requires this before a container without networks is connected to one.
+        if network == "none" && networks.is_empty() {
+            return respond(reply, Ok(()));
+        }
         let Some(index) = networks.iter().position(|known| known.network == network) else {
             let reason = format!("is not connected to network {network}");
             let error = ApiError::not_found(self.record.object(), reason);
@@ -247,7 +258,7 @@ impl Actor {
         match (&self.record.spec.network, is_steady) {
             (NetworkMode::Host | NetworkMode::Container(_), _) => {
                 let reason = "shares the network of the host or another container, so its networks cannot be changed";
-                Err(self.conflict(reason, "recreate it with a different --network"))
+                Err(ApiError::invalid(self.record.object(), reason).hint("recreate it with a different --network"))
             }
             (NetworkMode::Own(networks), true) => Ok(networks.clone()),
             (NetworkMode::Own(_), false) => Err(self.conflict("is being started or stopped", "try again in a moment")),
@@ -289,6 +300,9 @@ impl Actor {
     pub(super) fn on_update(&mut self, mut changes: ContainerUpdate, reply: Reply) {
         let current = &self.record.spec.resources;
         changes.resources = changes.resources.map(|changes| current.clone().merge(changes));
+        if changes.removes_cpu_limit {
+            changes.resources.get_or_insert_with(|| current.clone()).cpu_limit = None;
+        }
         if let Err(error) = self.check_update(&changes) {
             return respond(reply, Err(error));
         }
@@ -320,6 +334,9 @@ impl Actor {
     fn check_update(&self, changes: &ContainerUpdate) -> Result<(), ApiError> {
         let mut spec = self.record.spec.clone();
         changes.clone().apply(&mut spec);
+        if let Some(alias) = changes.removed_link.as_ref().filter(|_| spec.links == self.record.spec.links) {
+            return Err(ApiError::not_found(self.record.object(), format!("has no link {alias}")));
+        }
         if spec.auto_remove && spec.restart.condition != RestartCondition::None {
             return Err(self.conflict("automatic removal conflicts with a restart policy", ""));
         }
@@ -384,9 +401,13 @@ async fn remove(
     if volumes {
         let shared = driver.shared(id).into_iter();
         for volume in shared.filter(|volume| !context.is_mounted(volume, id)) {
-            driver.delete(volume).await?;
+            // The anonymous volumes of a container that removes itself are scratch space.
+            match record.spec.auto_remove {
+                true => driver.discard(volume.clone()).await?,
+                false => drop(driver.delete(volume.clone()).await?),
+            }
+            context.journal.emit(Subject::Volume, &volume, "destroy", Attributes::new());
         }
-        // The anonymous volumes of a container that removes itself are scratch space.
         if !record.spec.auto_remove {
             driver.delete_anonymous(id).await?;
         }

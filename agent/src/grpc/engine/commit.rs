@@ -100,17 +100,18 @@ impl Commit {
             epoch: None,
         };
         let layer = store.commit_layer(&lease, &layer)?;
-        self.configure(&mut config)?;
+        let is_empty = layer.entries == 0;
+        self.configure(&mut config, is_empty)?;
         let draft = ImageDraft {
             config,
-            top: Some(layer.chain),
+            top: if is_empty { layer.parent } else { Some(layer.chain) },
             references: self.reference.iter().cloned().collect(),
             ..ImageDraft::default()
         };
         Ok(store.write_image(&lease, &draft)?)
     }
 
-    fn configure(&self, config: &mut ConfigDocument) -> Result<(), ApiError> {
+    fn configure(&self, config: &mut ConfigDocument, empty_layer: bool) -> Result<(), ApiError> {
         let created = jiff::Timestamp::from_millisecond(i64::try_from(self.now.0).unwrap_or(0)).unwrap_or_default();
         config.created = Some(created.to_string());
         if !self.request.author.is_empty() {
@@ -121,7 +122,7 @@ impl Commit {
             created_by: self.container.command.join(" "),
             author: self.request.author.clone(),
             comment: self.request.message.clone(),
-            empty_layer: false,
+            empty_layer,
         });
         changes::container(&mut config.config, &self.container.spec.container);
         let spec = &self.container.spec;

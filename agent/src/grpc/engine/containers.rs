@@ -1,11 +1,14 @@
 //! RPC handlers to create, start, stop, list and remove containers.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use gantry_docker::filter::ContainerFilters;
 use gantry_image_store::Selector;
 use gantry_lifecycle::StopOptions;
-use gantry_model::container::{Container, NetworkMembership, RunSpec};
-use gantry_model::spec::{Resources, RestartPolicy};
-use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Name, NameError, signal};
+use gantry_model::container::{Container, ContainerPaths, NetworkMembership, NetworkMode, RunSpec};
+use gantry_model::spec::{NamespaceMode, Resources, RestartPolicy};
+use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Subject, signal};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until as WireUntil;
 use gantry_proto::api::{
@@ -23,6 +26,7 @@ use super::super::{NodeService, ResponseStream};
 use super::{ensure_image, replicas};
 use crate::engine::WaitCondition;
 use crate::engine::command::{ContainerUpdate, Stop};
+use crate::engine::links;
 use crate::host::blocking;
 
 /// Decodes the spec of a request.
@@ -34,6 +38,9 @@ pub(super) fn spec(spec: Option<api::RunSpec>) -> Result<RunSpec, ApiError> {
 pub(super) async fn create(service: &NodeService, request: CreateContainerRequest) -> Result<Container, ApiError> {
     let mut spec = ensure_image::pin_image_id(service, spec(request.spec)?);
     super::networks::resolve(service, &mut spec).await;
+    if spec.shares_cgroup_v1_namespace && !service.standalone.launcher().1.is_v2() {
+        spec.container.cgroup = NamespaceMode::Host.into();
+    }
     let is_local = ensure_image::is_local(service, &spec);
     let image = ensure_image::image(service, &spec, &request.registry_auth, None).await?;
     let mut container = if request.start {
@@ -112,6 +119,13 @@ pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<Contain
     let mut container = service.inspect(name)?;
     describe(service, &mut container).await;
     add_image_settings(service, &mut container).await;
+    if container.service.is_none() {
+        links::use_names(service.engine.context(), &mut container.spec.links);
+        container.paths = paths(service, &container).await;
+        if container.state.pid.is_some() {
+            container.exec_instances = service.execs.unfinished(container.id);
+        }
+    }
     if container.service.is_some() && container.state.pid.is_some() {
         let containers = service.containers.clone();
         let id = container.id;
@@ -138,6 +152,35 @@ async fn describe(service: &NodeService, container: &mut Container) {
     container.volume_paths = paths.collect();
     container.anonymous_volumes = service.shared.drivers.volumes.anonymous(container.id);
     container.interfaces = service.engine.interfaces(container.id).await;
+}
+
+async fn paths(service: &NodeService, container: &Container) -> ContainerPaths {
+    let bundle = service.standalone.bundle(container.id);
+    let images = service.images.clone();
+    let digest = container.image_digest.parse().ok();
+    let pid = container.state.pid;
+    let has_network = !matches!(container.spec.network, NetworkMode::Container(_));
+    blocking(move || {
+        let text = |path: &Path| path.display().to_string();
+        // The runtime numbers the files in the order in which the engine passes them.
+        let file = |index: &str| Some(bundle.join("files").join(index)).filter(|path| path.exists());
+        let [hostname, hosts, resolv_conf] = ["0", "1", "2"].map(|index| file(index).as_deref().map(text).unwrap_or_default());
+        let of_process = |name: &str| pid.map(|pid| format!("/proc/{pid}/{name}")).unwrap_or_default();
+        let store = images.store();
+        let layers = digest.and_then(|digest| store.chain_dirs(store.top_layer(digest).ok()??).ok());
+        let layers: Vec<String> = layers.iter().flatten().map(|layer| text(layer)).collect();
+        ContainerPaths {
+            hostname,
+            hosts,
+            resolv_conf,
+            network_namespace: if has_network { of_process("ns/net") } else { String::new() },
+            root: of_process("root"),
+            lower_dirs: layers.join(":"),
+            upper_dir: text(&bundle.join("upper")),
+            work_dir: text(&bundle.join("work")),
+        }
+    })
+    .await
 }
 
 async fn add_image_settings(service: &NodeService, container: &mut Container) {
@@ -193,15 +236,7 @@ pub(super) fn wait(
 }
 
 pub(super) async fn connect(service: &NodeService, request: ConnectNetworkRequest) -> Result<Container, ApiError> {
-    let aliases = request.aliases.iter().map(|alias| {
-        let invalid = |error: NameError| ApiError::invalid(format!("alias {alias}"), error.to_string());
-        alias.parse::<Name>().map_err(invalid)
-    });
-    let joined = NetworkMembership {
-        aliases: aliases.collect::<Result<_, _>>()?,
-        static_address: Option::<std::net::Ipv4Addr>::from_proto(request.static_address)?,
-        network: request.network,
-    };
+    let joined = NetworkMembership::from_proto(request.membership)?;
     service.engine.connect(&request.container, joined).await
 }
 
@@ -222,6 +257,8 @@ pub(super) async fn update(service: &NodeService, request: &UpdateContainerReque
         resources,
         restart: restart.map(|policy| (policy, request.unless_stopped)),
         docker_config: request.docker_config.clone(),
+        removes_cpu_limit: request.removes_cpu_limit,
+        removed_link: request.removed_link.clone(),
     };
     service.engine.update(&request.container, changes).await
 }
@@ -237,8 +274,17 @@ pub(super) async fn list(
             container.anonymous_volumes = service.shared.drivers.volumes.anonymous(container.id);
         }
     }
+    // Only on the network `bridge` does a link name its target by ID.
+    let mut link_names: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for container in &containers {
+        for link in &container.spec.links {
+            let name = format!("{}/{}", container.name, link.alias);
+            link_names.entry(link.container.clone()).or_default().push(name);
+        }
+    }
     let mut containers = filters.select(containers, request.all);
     for container in &mut containers {
+        container.link_names = link_names.remove(&container.id.to_string()).unwrap_or_default();
         describe(service, container).await;
     }
     if request.sizes {
@@ -260,6 +306,7 @@ pub(super) async fn prune(
     let before = super::files::written_bytes(service).await;
     let removed = service.engine.prune(&filters).await?;
     let freed = removed.iter().filter_map(|id| before.get(id)).sum();
+    service.engine.context().journal.emit_prune(Subject::Container, freed);
     Ok(PruneContainersReply {
         removed: removed.iter().map(ToString::to_string).collect(),
         freed_bytes: freed,

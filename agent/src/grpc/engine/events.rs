@@ -1,7 +1,7 @@
 //! Container, image and volume events of this node.
 
 use gantry_docker::filter::EventFilters;
-use gantry_model::{ApiError, EngineEvent, Subject, Timestamp};
+use gantry_model::{ApiError, Digest, EngineEvent, Subject, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{EngineEvents, ImageInfo, WatchEventsRequest};
 use gantry_rpc::status::from_error;
@@ -70,8 +70,9 @@ fn batch<'a>(events: impl Iterator<Item = &'a EngineEvent>) -> EngineEvents {
 pub(crate) fn emit_image_events(service: &NodeService, action: &str, images: &[ImageInfo]) {
     for image in images {
         let name = image.references.first().unwrap_or(&image.digest);
-        let attributes = [("digest", &image.digest), ("imageID", &image.config_digest)];
-        let attributes = attributes.map(|(key, value)| (key.to_string(), value.clone())).into();
+        let mut attributes = labels(service, image.digest.parse().ok());
+        attributes.insert("digest".into(), image.digest.clone());
+        attributes.insert("imageID".into(), image.config_digest.clone());
         service
             .engine
             .context()
@@ -93,11 +94,16 @@ pub(crate) fn emit_removal_events(
             let is_named = |info: &&gantry_image_store::ImageInfo| {
                 info.digest.to_string() == *image || info.references.iter().any(|name| name.to_string() == *image)
             };
-            let id = before
-                .iter()
-                .find(is_named)
-                .map(|info| ("imageID".to_string(), info.config_digest.to_string()));
-            journal.emit(Subject::Image, image, action, Attributes::from_iter(id));
+            let info = before.iter().find(is_named);
+            let mut attributes = labels(service, info.map(|info| info.digest));
+            attributes.extend(info.map(|info| ("imageID".to_string(), info.config_digest.to_string())));
+            journal.emit(Subject::Image, image, action, attributes);
         }
     }
+}
+
+/// Returns the labels of an image that the node still has.
+fn labels(service: &NodeService, digest: Option<Digest>) -> Attributes {
+    let config = digest.and_then(|digest| service.images.store().config(digest).ok());
+    config.map(|config| config.labels).unwrap_or_default()
 }

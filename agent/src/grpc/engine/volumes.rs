@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use gantry_docker::filter::has_label;
+use gantry_docker::filter::{LABEL_ANONYMOUS, has_label};
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::container::{LABEL_SEEDED, Volume};
 use gantry_model::spec::{MountKind, VolumeDevice, is_anonymous_volume};
@@ -129,7 +129,7 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
 }
 
 /// Creates the volumes of a new container and names the anonymous ones, which Docker's clients expect before its first start. Compose
-/// passes them on to the container's successor by name. Those of a container that removes itself stay scratch space.
+/// passes them on to the container's successor by name.
 pub(super) async fn create_for(
     service: &NodeService,
     record: &Record,
@@ -153,14 +153,9 @@ pub(super) async fn create_for(
             None => anonymous.push(&mount.target),
         }
     }
-    if !record.spec.auto_remove {
-        for target in anonymous {
-            emit(
-                service,
-                &service.volumes.name_anonymous(record.id, target.clone()).await?,
-                "create",
-            );
-        }
+    for target in anonymous {
+        let name = service.volumes.name_anonymous(record.id, target.clone()).await?;
+        emit(service, &name, "create");
     }
     Ok(())
 }
@@ -276,14 +271,23 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
     let wanted = filter(&request.filters)?;
     let mut reply = PruneVolumesReply::default();
     let view = service.shared.cluster_view.load_full();
-    let volumes = all(service, true).await?.into_iter();
-    for volume in volumes.filter(|volume| CopyKind::of(&volume.name) == CopyKind::Current) {
+    let volumes = all(service, request.now).await?.into_iter();
+    for mut volume in volumes.filter(|volume| CopyKind::of(&volume.name) == CopyKind::Current) {
         // A claim keeps its volume without any pod, and its reclaim policy decides what happens afterwards.
         if claim_of(&volume.name).is_some() {
             continue;
         }
+        // Removing a mounted file system frees nothing, and loses its options.
+        if request.is_conservative && (volume.is_of_service || volume.device.is_some()) {
+            continue;
+        }
+        if volume.anonymous {
+            volume.labels.insert(LABEL_ANONYMOUS.to_string(), String::new());
+        }
         let is_moving = service.shared.volume_gate.check_unreserved(&volume.name).is_err();
-        if !is_moving && volume.users.is_empty() && (request.all || volume.anonymous) && wanted(&volume) {
+        let is_selected = (request.all || volume.labels.contains_key(LABEL_ANONYMOUS)) && wanted(&volume);
+        // A container may have been created since the volumes were listed.
+        if !is_moving && is_selected && volume.users.is_empty() && check_unused(service, &volume.name).is_ok() {
             if view
                 .node
                 .as_ref()
@@ -300,6 +304,7 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
             reply.removed.push(volume.name);
         }
     }
+    service.engine.context().journal.emit_prune(Subject::Volume, reply.freed_bytes);
     Ok(reply)
 }
 
@@ -311,7 +316,7 @@ fn filter(texts: &[String]) -> Result<impl Fn(&Volume) -> bool, ApiError> {
     for text in texts {
         match text.split_once('=') {
             Some(("name", name)) => names.push(name.to_string()),
-            Some(("label", label)) => labels.push(label.to_string()),
+            Some((key @ ("label" | "label!"), label)) => labels.push((label.to_string(), key == "label")),
             Some(("dangling", "true" | "1")) => dangling = Some(true),
             Some(("dangling", "false" | "0")) => dangling = Some(false),
             _ => {
@@ -322,7 +327,7 @@ fn filter(texts: &[String]) -> Result<impl Fn(&Volume) -> bool, ApiError> {
     }
     Ok(move |volume: &Volume| {
         (names.is_empty() || names.iter().any(|name| volume.name.contains(name.as_str())))
-            && labels.iter().all(|label| has_label(&volume.labels, label))
+            && labels.iter().all(|(label, is_wanted)| has_label(&volume.labels, label) == *is_wanted)
             && dangling.is_none_or(|dangling| dangling == volume.users.is_empty())
     })
 }

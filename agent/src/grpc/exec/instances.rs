@@ -118,6 +118,13 @@ impl Instances {
         self.with(container, id, |instance| instance.status.clone())
     }
 
+    /// Returns the IDs of a container's instances that have not exited.
+    pub(crate) fn unfinished(&self, container: ReplicaId) -> Vec<String> {
+        let all = self.lock();
+        let is_unfinished = |instance: &&Instance| instance.container == container && instance.status.exit_code.is_none();
+        all.values().filter(is_unfinished).map(|instance| instance.status.id.clone()).collect()
+    }
+
     /// Resizes the terminal of an instance, now or when it starts.
     pub(super) fn resize(&self, container: &str, id: &str, size: Option<TerminalSize>) -> Result<(), ApiError> {
         self.with(container, id, |instance| {

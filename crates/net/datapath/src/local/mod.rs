@@ -161,6 +161,12 @@ impl LocalNetwork {
         Ok(self.link_settings(avoid).await?.gateway)
     }
 
+    /// Returns the name of the link that has the gateway address, and the MTU of the containers. `None` before first use.
+    pub async fn link(&self) -> Option<(String, u32)> {
+        let link_settings = (*self.link_settings.read().await)?;
+        Some((self.names.link.clone(), link_settings.mtu))
+    }
+
     async fn link_settings(&self, avoid: &[Ipv4Net]) -> Result<LinkSettings, NetworkError> {
         if let Some(link_settings) = *self.link_settings.read().await {
             return Ok(link_settings);

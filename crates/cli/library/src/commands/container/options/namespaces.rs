@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use clap::Args;
 use gantry_docker::options::set_namespaces;
 use gantry_model::container::{BRIDGE, NetworkMembership, NetworkMode};
+use gantry_model::net::MacAddress;
 use gantry_model::spec::{ContainerSpec, UserNamespace};
 use gantry_model::{ApiError, Name};
 
@@ -24,6 +25,9 @@ pub struct NamespaceOptions {
     /// Static IPv4 address in the subnet of the first user-defined network
     #[arg(long, value_name = "ADDRESS")]
     ip: Option<Ipv4Addr>,
+    /// MAC address of the container on its first network, such as 02:42:ac:11:00:0a
+    #[arg(long, value_name = "ADDRESS")]
+    mac_address: Option<MacAddress>,
     /// PID namespace to use: private, host or container:NAME
     #[arg(long, value_name = "MODE")]
     pid: Option<String>,
@@ -48,6 +52,15 @@ impl NamespaceOptions {
         set_namespaces(container, modes.map(Option::as_deref))?;
         container.userns = self.userns.as_deref().map_or(Ok(UserNamespace::Default), userns)?;
         let mut network = network(&self.network)?;
+        if let Some(address) = self.mac_address {
+            let first = match &mut network {
+                NetworkMode::Own(joined) => joined.first_mut(),
+                NetworkMode::Host | NetworkMode::Container(_) => None,
+            };
+            let reason = "requires a network of the container's own";
+            let first = first.ok_or_else(|| invalid("--mac-address", &address.to_string(), reason, "use another --network"))?;
+            first.mac_address = Some(address);
+        }
         let (option, value) = match (self.network_alias.first(), self.ip) {
             (Some(alias), _) => ("--network-alias", alias.to_string()),
             (None, Some(address)) => ("--ip", address.to_string()),

@@ -10,7 +10,6 @@ impl UnsupportedSet for RunFlags {
     const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[
         ("ip6", "addresses are assigned by the node", ADDRESS_HINT),
         ("link-local-ip", "addresses are assigned by the node", ADDRESS_HINT),
-        ("mac-address", "addresses are assigned by the node", ADDRESS_HINT),
         (
             "volume-driver",
             "volumes are directories on the node",

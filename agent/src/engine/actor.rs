@@ -473,7 +473,8 @@ impl Actor {
             true => ErrorCode::NotFound,
             false => ErrorCode::Invalid,
         };
-        let error = ApiError::new(code, self.record.object(), failure.reason.clone()).caused_by(Cause::StartFailed(exit_code));
+        let error =
+            ApiError::new(code, self.record.object(), failure.reason.clone()).caused_by(Cause::StartFailed(exit_code));
         let policy = self.record.policy();
         let now = self.now();
         self.record

@@ -71,7 +71,8 @@ impl ContainerUpdate {
         if let Some(resources) = self.resources {
             spec.resources = resources;
         }
-        spec.links.retain(|link| Some(&link.alias) != self.removed_link.as_ref());
+        spec.links
+            .retain(|link| Some(&link.alias) != self.removed_link.as_ref());
         if self.docker_config.is_some() {
             spec.docker_config = self.docker_config;
         }

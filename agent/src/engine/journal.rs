@@ -81,7 +81,8 @@ impl Journal {
     /// Emits the events implied by the difference between two records. `anonymous` lists the container's anonymous volumes.
     pub(super) fn emit_changes(&self, before: &Record, after: &Record, anonymous: &dyn Fn() -> Vec<AnonymousVolume>) {
         let emit_missing = |from: &Record, other: &Record, action: &str| {
-            let is_missing = |joined: &&NetworkMembership| attachments(other).all(|known| known.network != joined.network);
+            let is_missing =
+                |joined: &&NetworkMembership| attachments(other).all(|known| known.network != joined.network);
             for joined in attachments(from).filter(is_missing) {
                 self.emit_network(&joined.network, joined.local_id.clone(), action, Some(after));
             }
@@ -100,14 +101,23 @@ impl Journal {
     fn emit_mounts(&self, record: &Record, is_starting: bool, anonymous: &[AnonymousVolume]) {
         let mode = record.spec.network.name();
         if matches!(mode.as_str(), "host" | "none") {
-            self.emit_network(&mode, None, if is_starting { "connect" } else { "disconnect" }, Some(record));
+            self.emit_network(
+                &mode,
+                None,
+                if is_starting { "connect" } else { "disconnect" },
+                Some(record),
+            );
         }
         let mounts = &record.spec.container.mounts;
         let named = mounts.iter().filter_map(|mount| match &mount.kind {
-            MountKind::Volume { name, node_name, .. } => Some((name_on_node(None, name.as_ref(), node_name.as_deref())?, &mount.target)),
+            MountKind::Volume { name, node_name, .. } => {
+                Some((name_on_node(None, name.as_ref(), node_name.as_deref())?, &mount.target))
+            }
             MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
         });
-        let anonymous = anonymous.iter().filter_map(|volume| Some((volume.name.clone()?, &volume.target)));
+        let anonymous = anonymous
+            .iter()
+            .filter_map(|volume| Some((volume.name.clone()?, &volume.target)));
         for (volume, target) in named.chain(anonymous) {
             let mut attributes = Attributes::from([("container".to_string(), record.id.to_string())]);
             if is_starting {
@@ -116,7 +126,12 @@ impl Journal {
                 attributes.insert("read/write".into(), is_writable.to_string());
                 attributes.insert("propagation".into(), String::new());
             }
-            self.emit(Subject::Volume, &volume, if is_starting { "mount" } else { "unmount" }, attributes);
+            self.emit(
+                Subject::Volume,
+                &volume,
+                if is_starting { "mount" } else { "unmount" },
+                attributes,
+            );
         }
     }
 
@@ -124,7 +139,12 @@ impl Journal {
     pub(super) fn emit_network(&self, name: &str, id: Option<String>, action: &str, container: Option<&Record>) {
         let id = id.map(|id| ("networkID".to_string(), id));
         let container = container.map(|record| ("container".to_string(), record.id.to_string()));
-        self.emit(Subject::Network, name, action, id.into_iter().chain(container).collect());
+        self.emit(
+            Subject::Network,
+            name,
+            action,
+            id.into_iter().chain(container).collect(),
+        );
     }
 
     /// Returns the event history, oldest first, and a receiver for future events.

@@ -5,9 +5,9 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use gantry_model::{ApiError, ErrorCode};
 use gantry_model::container::NetworkMode;
 use gantry_model::spec::{NamespaceMode, PortSpec};
+use gantry_model::{ApiError, ErrorCode};
 use gantry_runtime::{HostFile, LaunchOptions, NamespacePeers};
 use gantry_sys::path::Resolve;
 use tokio::sync::Mutex;

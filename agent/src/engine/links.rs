@@ -39,7 +39,10 @@ pub(super) fn resolve(context: &EngineContext, spec: &mut RunSpec) -> Result<(),
         }
     }
     if let Some(link) = spec.links.first().filter(|_| spec.network.memberships().is_empty()) {
-        let error = ApiError::invalid(format!("link to {}", link.container), "needs a network of the container's own");
+        let error = ApiError::invalid(
+            format!("link to {}", link.container),
+            "needs a network of the container's own",
+        );
         return Err(error.hint("remove the link, or use another network"));
     }
     if !is_on_bridge(spec) {

@@ -75,9 +75,13 @@ impl EngineContext {
             return Some(format!("it overlaps the cluster's address pool {pool}"));
         }
         let view = self.shared.cluster_view.load();
-        let is_inside = |address: std::net::IpAddr| matches!(address, std::net::IpAddr::V4(address) if subnet.contains(address));
+        let is_inside =
+            |address: std::net::IpAddr| matches!(address, std::net::IpAddr::V4(address) if subnet.contains(address));
         let dynamic_info = self.shared.dynamic_info.borrow();
-        let routed = dynamic_info.routed_networks.iter().find(|routed| routed.overlaps(subnet));
+        let routed = dynamic_info
+            .routed_networks
+            .iter()
+            .find(|routed| routed.overlaps(subnet));
         let routed = routed.map(|routed| format!("it overlaps {routed}, to which the node already has a route"));
         let peer = || view.peers.values().find(|peer| is_inside(peer.address));
         routed.or_else(|| peer().map(|peer| format!("it overlaps the address of node {}", peer.name)))
@@ -130,7 +134,9 @@ fn check_new(dynamic_info: &NodeDynamicInfo, name: &str, network: &LocalNetwork)
             let reason = format!("{subnet} is not a unicast network with a prefix length from 8 to 30");
             return Err(ApiError::invalid(object, reason).hint("use a private network, such as 172.28.0.0/24"));
         }
-        let mut addresses = [pool.gateway, pool.range.base()].into_iter().chain(pool.excluded.iter().copied());
+        let mut addresses = [pool.gateway, pool.range.base()]
+            .into_iter()
+            .chain(pool.excluded.iter().copied());
         if pool.range.prefix() < subnet.prefix() || !addresses.all(|address| subnet.contains(address)) {
             let reason = format!("the gateway, the IP range and auxiliary addresses must be in subnet {subnet}");
             return Err(ApiError::invalid(object, reason));

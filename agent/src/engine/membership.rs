@@ -86,7 +86,8 @@ fn key_of(context: &EngineContext, network: &str) -> String {
 
 /// Returns the pools of a local network that overlap nothing else. The leader checks a static address on a cluster network.
 fn usable_pools(context: &EngineContext, joined: &NetworkMembership) -> Result<Vec<AddressPool>, ApiError> {
-    let pools_of = |dynamic_info: &NodeDynamicInfo| Some(dynamic_info.local_networks.get(&joined.network)?.pools.clone());
+    let pools_of =
+        |dynamic_info: &NodeDynamicInfo| Some(dynamic_info.local_networks.get(&joined.network)?.pools.clone());
     let Some(mut pools) = pools_of(&context.shared.dynamic_info.borrow()) else {
         return Ok(Vec::new());
     };
@@ -105,7 +106,11 @@ fn usable_pools(context: &EngineContext, joined: &NetworkMembership) -> Result<V
             return Err(address_refused(joined, address, &reason));
         }
         if !pools.iter().any(|pool| pool.allows(address)) {
-            return Err(address_refused(joined, address, "it is reserved, or in no subnet of the network"));
+            return Err(address_refused(
+                joined,
+                address,
+                "it is reserved, or in no subnet of the network",
+            ));
         }
     }
     pools.retain(|pool| context.overlap(pool.subnet).is_none());
@@ -118,7 +123,10 @@ pub(super) fn static_addresses(context: &EngineContext, id: ReplicaId) -> BTreeM
     let mut addresses = BTreeMap::new();
     for ((_, network), attached) in dynamic_info.attached.iter().filter(|((other, _), _)| *other == id) {
         if let Some(address) = attached.static_address {
-            let pool = dynamic_info.local_networks.get(network).and_then(|local| local.pool_of(address));
+            let pool = dynamic_info
+                .local_networks
+                .get(network)
+                .and_then(|local| local.pool_of(address));
             let subnet = pool.map(|pool| (pool.subnet, pool.gateway));
             addresses.insert(network.clone(), StaticAddress { address, subnet });
         }
@@ -194,12 +202,22 @@ pub(super) fn renamed(context: &EngineContext, record: &Record) {
 
 /// Registers an existing attachment of a container adopted from the previous agent.
 pub(super) fn adopt(context: &EngineContext, record: &Record, joined: &NetworkMembership, address: Ipv4Addr) {
-    let member = attached(record, joined, address, record.addresses.static_addresses.get(&joined.network).copied());
+    let member = attached(
+        record,
+        joined,
+        address,
+        record.addresses.static_addresses.get(&joined.network).copied(),
+    );
     let dynamic_info = &context.shared.dynamic_info;
     dynamic_info.send_modify(|dynamic_info| add_attachment(dynamic_info, record, joined, member));
 }
 
-fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &NetworkMembership, member: AttachedContainer) {
+fn add_attachment(
+    dynamic_info: &mut NodeDynamicInfo,
+    record: &Record,
+    joined: &NetworkMembership,
+    member: AttachedContainer,
+) {
     let key = (record.id, joined.network.clone());
     dynamic_info.attached.insert(key, member);
     for link in record.spec.links.iter().chain(&joined.links) {
@@ -217,7 +235,12 @@ fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &
     }
 }
 
-fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr, static_address: Option<Ipv4Addr>) -> AttachedContainer {
+fn attached(
+    record: &Record,
+    joined: &NetworkMembership,
+    address: Ipv4Addr,
+    static_address: Option<Ipv4Addr>,
+) -> AttachedContainer {
     // The ID is the default hostname, which programs advertise to their peers.
     let id = Name::from(record.id);
     // Docker's clients also rely on the short ID, and on a hostname that they have chosen.
@@ -268,8 +291,9 @@ fn allocate_address(
         let mut addresses = (0..pool.size() - 1).filter_map(|index| pool.address(index));
         let address = own.or_else(|| addresses.find(is_free)).ok_or_else(|| {
             let reason = format!("the standalone container address pool {pool} is exhausted");
-            ApiError::exhausted(object(), reason)
-                .hint("stop unused containers, or give the node a larger subnet with `gantry agent --max-replicas 3800`")
+            ApiError::exhausted(object(), reason).hint(
+                "stop unused containers, or give the node a larger subnet with `gantry agent --max-replicas 3800`",
+            )
         })?;
         let mut members = Vec::new();
         for (joined, pools) in networks.iter().zip(&static_pools) {
@@ -309,14 +333,23 @@ fn choose_static_address(
 ) -> Result<Option<Ipv4Addr>, ApiError> {
     // The leader grants a static address to the node, and does not distinguish its containers.
     let others = dynamic_info.attached.iter().filter(|((other, _), _)| *other != id);
-    let taken: BTreeMap<Ipv4Addr, &Name> = others.filter_map(|(_, other)| Some((other.static_address?, &other.name))).collect();
+    let taken: BTreeMap<Ipv4Addr, &Name> = others
+        .filter_map(|(_, other)| Some((other.static_address?, &other.name)))
+        .collect();
     if let Some(address) = joined.static_address {
         return match taken.get(&address) {
-            Some(name) => Err(address_refused(joined, address, &format!("already used by container {name}"))),
+            Some(name) => Err(address_refused(
+                joined,
+                address,
+                &format!("already used by container {name}"),
+            )),
             None => Ok(Some(address)),
         };
     }
-    let free = pools.iter().flat_map(AddressPool::assignable).find(|address| !taken.contains_key(address));
+    let free = pools
+        .iter()
+        .flat_map(AddressPool::assignable)
+        .find(|address| !taken.contains_key(address));
     if free.is_none() && !pools.is_empty() {
         let error = ApiError::exhausted(format!("network {}", joined.network), "has no free address");
         return Err(error.hint("stop one of its containers, or create it with a larger --subnet or --ip-range"));

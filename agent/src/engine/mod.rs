@@ -636,8 +636,12 @@ fn validate_spec(mut spec: RunSpec, image: &ReadyImage) -> Result<RunSpec, ApiEr
 
 /// Rejects the settings that the default network does not have.
 fn check_membership(joined: &NetworkMembership) -> Result<(), ApiError> {
-    if joined.is_bridge() && (joined.static_address.is_some() || !joined.aliases.is_empty() || !joined.links.is_empty()) {
-        let error = ApiError::invalid("network bridge", "an alias, a link or a static address requires a user-defined network");
+    if joined.is_bridge() && (joined.static_address.is_some() || !joined.aliases.is_empty() || !joined.links.is_empty())
+    {
+        let error = ApiError::invalid(
+            "network bridge",
+            "an alias, a link or a static address requires a user-defined network",
+        );
         return Err(error.hint("create a network, and connect the container to that"));
     }
     Ok(())

@@ -94,7 +94,9 @@ async fn join_cluster(
     attachment: Option<Attachment>,
 ) -> Result<Attachment, ApiError> {
     let shared = attachment.as_ref().map(|attachment| attachment.namespace.clone());
-    let current_mac = attachment.as_ref().and_then(|attachment| attachment.addresses.cluster_mac);
+    let current_mac = attachment
+        .as_ref()
+        .and_then(|attachment| attachment.addresses.cluster_mac);
     let mac = networks.iter().find_map(|joined| joined.mac_address);
     if let Some((current, _)) = current_mac.zip(mac).filter(|(current, wanted)| current != wanted) {
         let reason = format!("has one interface for all user-defined networks, and that has the MAC address {current}");
@@ -118,11 +120,18 @@ async fn join_cluster(
 }
 
 /// Gives a container's interface the static addresses that it has on its networks now.
-async fn update_static_addresses(context: &EngineContext, id: ReplicaId, attachment: &mut Attachment) -> Result<(), ApiError> {
+async fn update_static_addresses(
+    context: &EngineContext,
+    id: ReplicaId,
+    attachment: &mut Attachment,
+) -> Result<(), ApiError> {
     let wanted = membership::static_addresses(context, id);
     let addresses = &mut attachment.addresses;
     let had_any = !addresses.static_addresses.is_empty();
-    addresses.static_addresses = wanted.iter().map(|(network, own)| (network.clone(), own.address)).collect();
+    addresses.static_addresses = wanted
+        .iter()
+        .map(|(network, own)| (network.clone(), own.address))
+        .collect();
     if let Some(address) = addresses.cluster.filter(|_| had_any || !wanted.is_empty()) {
         let wanted: Vec<StaticAddress> = wanted.into_values().collect();
         set_static_addresses(&attachment.namespace, address, &wanted).await?;
@@ -231,8 +240,16 @@ pub(super) async fn release(context: &EngineContext, record: &Record) -> Result<
 /// Returns the later settings for a network, and the earlier ones where it has none.
 pub(crate) fn merge(earlier: NetworkMembership, later: NetworkMembership) -> NetworkMembership {
     NetworkMembership {
-        aliases: if later.aliases.is_empty() { earlier.aliases } else { later.aliases },
-        links: if later.links.is_empty() { earlier.links } else { later.links },
+        aliases: if later.aliases.is_empty() {
+            earlier.aliases
+        } else {
+            later.aliases
+        },
+        links: if later.links.is_empty() {
+            earlier.links
+        } else {
+            later.links
+        },
         static_address: later.static_address.or(earlier.static_address),
         mac_address: later.mac_address.or(earlier.mac_address),
         ..later

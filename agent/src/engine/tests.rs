@@ -649,6 +649,9 @@ async fn limits_and_policy_can_be_updated_while_running() {
         ..ContainerUpdate::default()
     };
     agent.engine.update("web", unlimited).await.expect("updated");
-    let expected = Resources { cpu_limit: None, ..both };
+    let expected = Resources {
+        cpu_limit: None,
+        ..both
+    };
     assert_eq!(agent.machine.state().limits.get(&id), Some(&expected));
 }

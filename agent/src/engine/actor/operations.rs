@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_lifecycle::{Attempt, ContainerAction, ContainerEvent, Operation};
-use gantry_model::{ApiError, Subject};
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
 use gantry_model::spec::{RestartCondition, SwapLimit};
+use gantry_model::{ApiError, Subject};
 use gantry_rpc::task::JoinSetExt;
 use nix::libc;
 
@@ -41,7 +41,9 @@ impl Actor {
             has_failed_removal: false,
         });
         let anonymous = || self.context.shared.drivers.volumes.anonymous(self.record.id);
-        self.context.journal.emit_changes(&before.record, &self.record, &anonymous);
+        self.context
+            .journal
+            .emit_changes(&before.record, &self.record, &anonymous);
         self.save();
     }
 
@@ -334,8 +336,15 @@ impl Actor {
     fn check_update(&self, changes: &ContainerUpdate) -> Result<(), ApiError> {
         let mut spec = self.record.spec.clone();
         changes.clone().apply(&mut spec);
-        if let Some(alias) = changes.removed_link.as_ref().filter(|_| spec.links == self.record.spec.links) {
-            return Err(ApiError::not_found(self.record.object(), format!("has no link {alias}")));
+        if let Some(alias) = changes
+            .removed_link
+            .as_ref()
+            .filter(|_| spec.links == self.record.spec.links)
+        {
+            return Err(ApiError::not_found(
+                self.record.object(),
+                format!("has no link {alias}"),
+            ));
         }
         if spec.auto_remove && spec.restart.condition != RestartCondition::None {
             return Err(self.conflict("automatic removal conflicts with a restart policy", ""));
@@ -406,7 +415,9 @@ async fn remove(
                 true => driver.discard(volume.clone()).await?,
                 false => drop(driver.delete(volume.clone()).await?),
             }
-            context.journal.emit(Subject::Volume, &volume, "destroy", Attributes::new());
+            context
+                .journal
+                .emit(Subject::Volume, &volume, "destroy", Attributes::new());
         }
         if !record.spec.auto_remove {
             driver.delete_anonymous(id).await?;

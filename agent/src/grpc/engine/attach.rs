@@ -64,6 +64,19 @@ struct AttachTarget {
     handover: Option<Arc<Handover>>,
 }
 
+impl AttachTarget {
+    /// Returns a standalone container that has exited `exits` times before the run to attach to.
+    fn standalone(service: &NodeService, entry: &ContainerHandle, exits: u64, owns_stdin: bool) -> Self {
+        Self {
+            id: entry.record().id,
+            runtime: service.standalone.clone(),
+            view: Some((entry.view.clone(), exits)),
+            owns_stdin,
+            handover: None,
+        }
+    }
+}
+
 /// A container and its streams, or `None` if its failure to start has been reported.
 type Attached = Option<(AttachTarget, AttachedStreams)>;
 
@@ -177,13 +190,7 @@ async fn await_start(
     let exits = entry.attach(client).await?;
     service.emit(id, "attach", &[]);
     send_container(sender, service.engine.to_container(&entry)).await;
-    let session = AttachTarget {
-        id,
-        runtime: service.standalone.clone(),
-        owns_stdin: entry.record().spec.stdin_once,
-        view: Some((entry.view, exits)),
-        handover: None,
-    };
+    let session = AttachTarget::standalone(service, &entry, exits, entry.record().spec.stdin_once);
     // The call that starts the container reports a failure. A shutdown ends the actor, which drops the client.
     tokio::select! {
         started = starting => Ok(started.ok().and_then(Result::ok).map(|streams| (session, streams))),
@@ -207,13 +214,7 @@ async fn attach_standalone(
         return Err(error.hint("start it with `gantry start --attach`"));
     }
     send_container(sender, service.engine.to_container(&entry)).await;
-    let session = AttachTarget {
-        id,
-        runtime: service.standalone.clone(),
-        view: Some((entry.view.clone(), record.lifecycle.exits)),
-        owns_stdin: false,
-        handover: None,
-    };
+    let session = AttachTarget::standalone(service, &entry, record.lifecycle.exits, false);
     let container = &record.spec.container;
     let stdin = start.stdin && (container.stdin_open || container.tty);
     let streams = session.runtime.attach(id, stdin).await?;
@@ -247,13 +248,7 @@ async fn start_standalone(
     entry: ContainerHandle,
     sender: &Sender,
 ) -> Result<Attached, ApiError> {
-    let session = AttachTarget {
-        id,
-        runtime: service.standalone.clone(),
-        view: Some((entry.view.clone(), entry.record().lifecycle.exits)),
-        owns_stdin: start.stdin,
-        handover: None,
-    };
+    let session = AttachTarget::standalone(service, &entry, entry.record().lifecycle.exits, start.stdin);
     send_container(sender, service.engine.to_container(&entry)).await;
     let (request, opened) = attach_request(start);
     let engine = service.engine.clone();

@@ -164,7 +164,8 @@ async fn paths(service: &NodeService, container: &Container) -> ContainerPaths {
         let text = |path: &Path| path.display().to_string();
         // The runtime numbers the files in the order in which the engine passes them.
         let file = |index: &str| Some(bundle.join("files").join(index)).filter(|path| path.exists());
-        let [hostname, hosts, resolv_conf] = ["0", "1", "2"].map(|index| file(index).as_deref().map(text).unwrap_or_default());
+        let [hostname, hosts, resolv_conf] =
+            ["0", "1", "2"].map(|index| file(index).as_deref().map(text).unwrap_or_default());
         let of_process = |name: &str| pid.map(|pid| format!("/proc/{pid}/{name}")).unwrap_or_default();
         let store = images.store();
         let layers = digest.and_then(|digest| store.chain_dirs(store.top_layer(digest).ok()??).ok());
@@ -173,7 +174,11 @@ async fn paths(service: &NodeService, container: &Container) -> ContainerPaths {
             hostname,
             hosts,
             resolv_conf,
-            network_namespace: if has_network { of_process("ns/net") } else { String::new() },
+            network_namespace: if has_network {
+                of_process("ns/net")
+            } else {
+                String::new()
+            },
             root: of_process("root"),
             lower_dirs: layers.join(":"),
             upper_dir: text(&bundle.join("upper")),

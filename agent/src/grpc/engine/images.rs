@@ -328,7 +328,11 @@ pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) ->
     if !request.dry_run {
         service.images.refresh();
         events::emit_removal_events(service, &before, &untagged, &deleted);
-        service.engine.context().journal.emit_prune(gantry_model::Subject::Image, removed.freed.0);
+        service
+            .engine
+            .context()
+            .journal
+            .emit_prune(gantry_model::Subject::Image, removed.freed.0);
     }
     Ok(PruneImagesReply {
         untagged,

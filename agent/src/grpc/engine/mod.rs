@@ -240,7 +240,10 @@ impl Engine for NodeService {
         respond(networks::remove(self, &authorized(request)?.network).await)
     }
 
-    async fn prune_networks(&self, request: Request<api::PruneNetworksRequest>) -> Result<Response<api::PruneNetworksReply>, Status> {
+    async fn prune_networks(
+        &self,
+        request: Request<api::PruneNetworksRequest>,
+    ) -> Result<Response<api::PruneNetworksReply>, Status> {
         respond(networks::prune(self, &authorized(request)?.filters).await)
     }
 

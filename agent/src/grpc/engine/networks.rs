@@ -135,7 +135,9 @@ async fn with_status(service: &NodeService, mut network: EngineNetwork) -> Resul
         network.subnet = subnet.to_string();
         network.gateway = gateway.to_string();
     }
-    if network.name == BRIDGE && let Some((link, mtu)) = context.bridge.link().await {
+    if network.name == BRIDGE
+        && let Some((link, mtu)) = context.bridge.link().await
+    {
         network.docker = bridge_settings(&link, mtu).to_proto();
     }
     for record in service.engine.records() {
@@ -195,7 +197,10 @@ pub(super) async fn create(service: &NodeService, request: EngineNetwork) -> Res
     let pools = pools.map_err(|reason| ApiError::invalid(object, reason))?;
     let warn = |pool: &AddressPool| {
         let reason = context.overlap(pool.subnet)?;
-        Some(format!("containers get addresses of the node's subnet instead of {}: {reason}", pool.subnet))
+        Some(format!(
+            "containers get addresses of the node's subnet instead of {}: {reason}",
+            pool.subnet
+        ))
     };
     let warnings = pools.iter().filter_map(warn).collect();
     let network = LocalNetwork {
@@ -216,11 +221,18 @@ fn parse_pool(pool: &NetworkPool) -> Result<AddressPool, String> {
         let invalid = |_| format!("invalid subnet '{text}': expected a CIDR such as 172.28.0.0/24");
         text.parse::<Ipv4Net>().map_err(invalid)
     };
-    let address = |text: &String| text.parse::<Ipv4Addr>().map_err(|_| format!("invalid IPv4 address '{text}'"));
+    let address = |text: &String| {
+        text.parse::<Ipv4Addr>()
+            .map_err(|_| format!("invalid IPv4 address '{text}'"))
+    };
     let subnet = network(&pool.subnet)?;
     Ok(AddressPool {
         subnet,
-        range: if pool.range.is_empty() { subnet } else { network(&pool.range)? },
+        range: if pool.range.is_empty() {
+            subnet
+        } else {
+            network(&pool.range)?
+        },
         gateway: match pool.gateway.is_empty() {
             true => subnet.address(1).unwrap_or(subnet.base()),
             false => address(&pool.gateway)?,

@@ -304,7 +304,11 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
             reply.removed.push(volume.name);
         }
     }
-    service.engine.context().journal.emit_prune(Subject::Volume, reply.freed_bytes);
+    service
+        .engine
+        .context()
+        .journal
+        .emit_prune(Subject::Volume, reply.freed_bytes);
     Ok(reply)
 }
 
@@ -327,7 +331,9 @@ fn filter(texts: &[String]) -> Result<impl Fn(&Volume) -> bool, ApiError> {
     }
     Ok(move |volume: &Volume| {
         (names.is_empty() || names.iter().any(|name| volume.name.contains(name.as_str())))
-            && labels.iter().all(|(label, is_wanted)| has_label(&volume.labels, label) == *is_wanted)
+            && labels
+                .iter()
+                .all(|(label, is_wanted)| has_label(&volume.labels, label) == *is_wanted)
             && dangling.is_none_or(|dangling| dangling == volume.users.is_empty())
     })
 }

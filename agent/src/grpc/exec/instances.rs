@@ -121,8 +121,12 @@ impl Instances {
     /// Returns the IDs of a container's instances that have not exited.
     pub(crate) fn unfinished(&self, container: ReplicaId) -> Vec<String> {
         let all = self.lock();
-        let is_unfinished = |instance: &&Instance| instance.container == container && instance.status.exit_code.is_none();
-        all.values().filter(is_unfinished).map(|instance| instance.status.id.clone()).collect()
+        let is_unfinished =
+            |instance: &&Instance| instance.container == container && instance.status.exit_code.is_none();
+        all.values()
+            .filter(is_unfinished)
+            .map(|instance| instance.status.id.clone())
+            .collect()
     }
 
     /// Resizes the terminal of an instance, now or when it starts.

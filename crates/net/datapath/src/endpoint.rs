@@ -160,11 +160,14 @@ async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint
     let prefix = gateway.subnet.prefix();
     // An address outside the pools is a static one.
     let is_kept = |found: Ipv4Addr, length: u8| {
-        (found, length) == (address, prefix) || (found != address && !endpoint.pools.iter().any(|pool| pool.contains(found)))
+        (found, length) == (address, prefix)
+            || (found != address && !endpoint.pools.iter().any(|pool| pool.contains(found)))
     };
     if !inside.retain_addresses(&link, &is_kept).await?.contains(&address) {
         // Suppress the subnet route, because the link only reaches the gateway.
-        inside.add_address(&link, address, prefix, AddressFlags::Noprefixroute).await?;
+        inside
+            .add_address(&link, address, prefix, AddressFlags::Noprefixroute)
+            .await?;
     }
     inside.set_neighbor(&link, gateway.address).await?;
     let next_hop = Ipv4Net::new(gateway.address, 32);

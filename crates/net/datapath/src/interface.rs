@@ -46,7 +46,12 @@ impl Interface {
                 && let Some((address, gateway)) = inside.address_and_gateway(&link).await?
                 && address == wanted
             {
-                return Ok(Self { position, link, address, gateway });
+                return Ok(Self {
+                    position,
+                    link,
+                    address,
+                    gateway,
+                });
             }
         }
         let name = format!("with address {wanted}");
@@ -62,7 +67,10 @@ impl Interface {
         let mut leaving = String::new();
         for StaticAddress { address, subnet } in addresses {
             if let Some((subnet, gateway)) = subnet {
-                let _ = writeln!(arriving, "iif {link} ip daddr {own} ip saddr {subnet} dnat to {address}");
+                let _ = writeln!(
+                    arriving,
+                    "iif {link} ip daddr {own} ip saddr {subnet} dnat to {address}"
+                );
                 let _ = writeln!(gateways, "ip daddr {gateway} dnat to {}", self.gateway);
             }
             let _ = writeln!(leaving, "oif {link} ip saddr {address} snat to {own}");
@@ -97,15 +105,26 @@ pub async fn set_mac_address(path: &Path, address: Ipv4Addr, mac: MacAddress) ->
 ///
 /// # Errors
 /// Fails if no interface has the address, or the kernel rejects a change.
-pub async fn set_static_addresses(path: &Path, address: Ipv4Addr, addresses: &[StaticAddress]) -> Result<(), NetworkError> {
+pub async fn set_static_addresses(
+    path: &Path,
+    address: Ipv4Addr,
+    addresses: &[StaticAddress],
+) -> Result<(), NetworkError> {
     let inside = namespace::open_or_create(path).await?.links;
     let interface = Interface::with_address(&inside, address).await?;
-    let Interface { position, link, gateway, .. } = &interface;
+    let Interface {
+        position,
+        link,
+        gateway,
+        ..
+    } = &interface;
     let is_kept = |found: Ipv4Addr, _| found == address || addresses.iter().any(|other| other.address == found);
     inside.retain_addresses(link, &is_kept).await?;
     for other in addresses {
         let prefix = other.subnet.map_or(32, |(subnet, _)| subnet.prefix());
-        inside.add_address(link, other.address, prefix, AddressFlags::Noprefixroute).await?;
+        inside
+            .add_address(link, other.address, prefix, AddressFlags::Noprefixroute)
+            .await?;
         // The default route may use another link.
         inside.set_source_route(other.address, *gateway, *position).await?;
         if let Some((subnet, _)) = other.subnet {

@@ -73,7 +73,9 @@ pub(crate) async fn ensure_replica(
         .set_ipv6_route(to_replica.pref_source(mapped_ipv6(gateway)).build())
         .await?;
     inside.add_mapped_address(inner, address).await?;
-    inside.set_neighbor_at(inner, mapped_ipv6(gateway).into(), mac_of(gateway)).await?;
+    inside
+        .set_neighbor_at(inner, mapped_ipv6(gateway).into(), mac_of(gateway))
+        .await?;
     let next_hop = route(Ipv4Net::new(gateway, 32)).output_interface(inner.index);
     inside.set_ipv6_route(next_hop.build()).await?;
     let default_route = RouteMessageBuilder::<Ipv6Addr>::new()
@@ -91,7 +93,9 @@ pub(crate) async fn ensure_peer_routes(
     mtu: Option<u32>,
     present: &[RouteMessage],
 ) -> Result<(), NetworkError> {
-    links.set_neighbor_at(link, mapped_ipv6(end.gateway).into(), mac_of(end.gateway)).await?;
+    links
+        .set_neighbor_at(link, mapped_ipv6(end.gateway).into(), mac_of(end.gateway))
+        .await?;
     let marked = RouteMessageBuilder::<Ipv6Addr>::new()
         .protocol(PROTOCOL)
         .table_id(end.table());

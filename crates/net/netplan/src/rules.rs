@@ -155,7 +155,10 @@ impl Rules {
             {
                 let source = member.address;
                 let rules = local.subnets.iter().map(|subnet| {
-                    Rule::Text(format!("ip saddr {source} ct original ip daddr {subnet} ip daddr {} snat to {address}", network.subnet))
+                    Rule::Text(format!(
+                        "ip saddr {source} ct original ip daddr {subnet} ip daddr {} snat to {address}",
+                        network.subnet
+                    ))
                 });
                 Arc::make_mut(chain).rules.extend(rules);
             }

@@ -198,10 +198,7 @@ pub fn prepare_root(input: &LaunchInput<'_>, layout: &Layout) -> Result<(), Laun
     validate(input)?;
     let namespaces = namespaces::plan(input).map_err(LaunchError::Invalid)?;
     let root = create_root(input, &namespaces)?;
-    let mounts = mounts::merge(
-        paths::mounts(layout, input),
-        user_mounts(input)?,
-    );
+    let mounts = mounts::merge(paths::mounts(layout, input), user_mounts(input)?);
     let mut record = RootRecord::of(input, &root, &mounts, &[], &namespaces);
     let copies_up = |mount: &&MountPlan| matches!(mount.source, MountSource::Bind { copy_up: true, .. });
     record.unpopulated = mounts

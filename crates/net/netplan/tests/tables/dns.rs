@@ -248,7 +248,11 @@ fn local_networks_are_isolated_and_their_containers_share_aliases() {
     let address = |host| Ipv4Addr::new(10, 128, 1, host);
     for (key, host, is_internal) in [("_a", 240, false), ("_a", 241, false), ("_b", 242, true)] {
         let suffix = name("shop_default");
-        let domain = gantry_netplan::LocalDomain { suffix, is_internal, subnets: Vec::new() };
+        let domain = gantry_netplan::LocalDomain {
+            suffix,
+            is_internal,
+            subnets: Vec::new(),
+        };
         network.local.insert(key.to_string(), domain);
         let container = AttachedContainer {
             static_address: None,

@@ -58,7 +58,8 @@ impl NamespaceOptions {
                 NetworkMode::Host | NetworkMode::Container(_) => None,
             };
             let reason = "requires a network of the container's own";
-            let first = first.ok_or_else(|| invalid("--mac-address", &address.to_string(), reason, "use another --network"))?;
+            let first =
+                first.ok_or_else(|| invalid("--mac-address", &address.to_string(), reason, "use another --network"))?;
             first.mac_address = Some(address);
         }
         let (option, value) = match (self.network_alias.first(), self.ip) {

@@ -180,7 +180,10 @@ fn has_successor(state: &State, replica: &Replica) -> bool {
     if has_no_frontend && frontends.is_empty() {
         return false;
     }
-    let has_endpoint = |frontend| targets(state, frontend).iter().any(|target| target.is_served);
+    let has_endpoint = |frontend| {
+        let mut all = targets(state, frontend).into_iter();
+        all.any(|target| target.is_served && target.replica.is_none_or(|other| other.id != replica.id))
+    };
     state.replicas_of(replica.service).any(Replica::is_endpoint) || frontends.into_iter().any(has_endpoint)
 }
 

@@ -1,7 +1,8 @@
 //! Computes the assignment of a frontend, and whether every node needs it.
 //!
-//! **Invariant:** once its stop is requested, a replica is an endpoint of no frontend. An acknowledged state revision therefore covers
-//! every frontend of a draining replica, including one that it has just left because its labels or the selector changed.
+//! **Invariant:** once its stop is requested, a replica is an endpoint only of the frontends that include unready replicas. An acknowledged
+//! state revision therefore covers every other frontend of a draining replica, including one that it has just left because its labels or
+//! the selector changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -10,7 +11,7 @@ use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost, Replic
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::placeholder::Placeholders;
-use gantry_model::spec::{EndpointMode, PortSpec, ServiceSpec};
+use gantry_model::spec::{PortSpec, ServiceSpec};
 use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Frontend, State};
 
@@ -21,16 +22,10 @@ use super::{addresses, ingress, network_policy, node_access};
 pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPolicy>) -> FrontendAssignment {
     let owner = frontend.owner();
     let mut served = targets(state, frontend);
-    // Peers must find a member that is stopping, but no node may send it new connections.
-    let has_only_names = frontend.includes_unready
-        && frontend.endpoint_mode == EndpointMode::Dnsrr
-        && frontend.published.is_empty()
-        && !ingress::has_rules(state, frontend);
-    let is_endpoint = |target: &Target<'_>| target.is_served || (has_only_names && target.is_published);
     // Only a service makes its other replicas known, because they are members of its networks.
-    let known = served.iter().filter(|target| is_endpoint(target) || owner.is_some());
+    let known = served.iter().filter(|target| target.is_served || owner.is_some());
     let replicas: Vec<&Replica> = known.filter_map(|target| target.replica).collect();
-    served.retain(is_endpoint);
+    served.retain(|target| target.is_served);
     let endpoints = served.iter().map(|target| Endpoint {
         earlier_ports: owner
             .zip(target.replica)

@@ -21,9 +21,6 @@ pub struct Target<'a> {
     pub replica: Option<&'a Replica>,
     /// Whether it receives traffic. Nothing on a node without a lease does.
     pub is_served: bool,
-    /// Whether clients that choose among the addresses themselves get it. A frontend that includes unready replicas also publishes those
-    /// that are stopping.
-    pub is_published: bool,
     origin: Origin<'a>,
 }
 
@@ -46,15 +43,15 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
             }
             Origin::Owner | Origin::Selected(_) | Origin::Listed(_) => replica.address?,
         };
-        // The client that lists a replica decides whether it is ready.
-        let ignores_readiness = frontend.includes_unready || matches!(origin, Origin::Listed(_));
-        let is_served = (replica.is_endpoint() || (ignores_readiness && replica.is_active())) && state.is_ready(node);
-        let is_kept = frontend.includes_unready && !matches!(origin, Origin::Listed(_)) && state.is_ready(node);
+        let is_wanted = match origin {
+            // The client that lists a replica decides whether it is ready.
+            Origin::Listed(_) => replica.is_active(),
+            Origin::Owner | Origin::Selected(_) => frontend.includes_unready || replica.is_endpoint(),
+        };
         Some(Target {
             address,
             replica: Some(replica),
-            is_served,
-            is_published: is_served || is_kept,
+            is_served: is_wanted && state.is_ready(node),
             origin,
         })
     };
@@ -89,7 +86,6 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
                 address: endpoint.address,
                 replica: None,
                 is_served: true,
-                is_published: true,
                 origin: Origin::Listed(endpoint),
             }),
         }));
@@ -108,7 +104,6 @@ fn fall_back_to_unhealthy(state: &State, targets: &mut [Target<'_>]) {
             let is_reachable = !replica.held && replica.node.is_some_and(|node| state.is_ready(node));
             is_reachable && gantry_reconcile::is_kept_unhealthy(state, replica)
         });
-        target.is_published |= target.is_served;
     }
 }
 

@@ -125,8 +125,8 @@ fn a_named_port_is_resolved_in_each_revision() {
 }
 
 #[test]
-fn a_stopping_replica_keeps_its_name_in_a_frontend_for_unready_ones_but_not_its_virtual_ip() {
-    for (mode, expected) in [("dnsrr", 1), ("vip", 0)] {
+fn a_stopping_replica_stays_an_endpoint_of_a_frontend_for_unready_ones() {
+    for mode in ["dnsrr", "vip"] {
         let mut cluster = Cluster::with_db();
         let spec = json!({"selector": {"app": "db"}, "includes_unready": true, "endpoint_mode": mode});
         let id = cluster.store(&frontend("shop/peers", spec), false);
@@ -137,7 +137,7 @@ fn a_stopping_replica_keeps_its_name_in_a_frontend_for_unready_ones_but_not_its_
         };
         cluster.commit(&Transaction::new(Timestamp(1), vec![drain]));
         let assigned = cluster.assigned(id.expect("an editor may use the pod network"));
-        assert_eq!(assigned.endpoints.len(), expected, "{mode}");
+        assert_eq!(assigned.endpoints.len(), 1, "{mode}");
     }
 }
 

@@ -39,7 +39,7 @@ pub struct FrontendSpec {
     /// The ports to publish on every node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<PortSpec>,
-    /// Whether replicas are endpoints as soon as they are placed, ready or not.
+    /// Whether replicas are endpoints from their placement until they have exited, ready or not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub includes_unready: bool,
     /// If set, the name on the pod network is an alias (CNAME) of this one.

@@ -156,7 +156,7 @@ impl<'a> Backends<'a> {
             for (field, wanted) in [("addresses", true), ("notReadyAddresses", false)] {
                 let listed = replicas
                     .iter()
-                    .filter(|(replica, target)| target.is_published == wanted && (wanted || replica.is_active()));
+                    .filter(|(replica, target)| target.is_served == wanted && (wanted || replica.is_active()));
                 let addresses = listed.map(|(replica, target)| {
                     let mut value = self.describe(replica, target);
                     value.set("ip", target.address.to_string());
@@ -187,7 +187,7 @@ impl<'a> Backends<'a> {
             value.set("addresses", vec![target.address.to_string()]);
             let node = replica.node.and_then(|id| self.state.node(id));
             value.set_or_omit("zone", node.and_then(|node| node.labels.get(LABEL_ZONE)).cloned());
-            value.set("conditions.ready", target.is_published);
+            value.set("conditions.ready", target.is_served);
             value.set("conditions.serving", replica.observed.ready);
             value.set("conditions.terminating", replica.desired != Desired::Run);
             value

@@ -141,6 +141,8 @@ fn publishing_unready_addresses_forces_ready_also_while_the_pod_terminates() {
         json!({"ready": true, "serving": false, "terminating": true})
     );
     assert_eq!(cluster.get("Endpoints/web")["subsets"][0].items("addresses").len(), 1);
+    assert_eq!(cluster.target_ports("web", 80), [80]);
+    cluster.delay_stops(false);
     assert_eq!(cluster.target_ports("web", 80), [0_u16; 0]);
 }
 

@@ -18,6 +18,7 @@ use crate::limits::{
     DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL, INGRESS_RESTART,
     INGRESS_RESUME_DELAY, INGRESS_STABLE_PERIOD, REKEY_CHECK,
 };
+use crate::network::health_checks::HealthChecks;
 use crate::network::host_ports::HostPorts;
 use crate::node::context::Shared;
 
@@ -60,6 +61,7 @@ pub(crate) struct Datapath {
     repair_after: Timestamp,
     host_ports: HostPorts,
     check_host_at: Timestamp,
+    health_checks: HealthChecks,
 }
 
 enum Wake {
@@ -102,6 +104,7 @@ impl Datapath {
             repair_after: now,
             host_ports: HostPorts::default(),
             check_host_at: now.after(HOST_PORTS_POLL_INTERVAL),
+            health_checks: HealthChecks::default(),
         }
     }
 
@@ -193,6 +196,9 @@ impl Datapath {
             Some(plan) if drift == Drift::default() => network.apply(plan).await,
             Some(plan) => network.repair(plan, drift).await,
         };
+        if let Some(network) = &desired.network {
+            self.health_checks.update(network, done.is_ok());
+        }
         let now = self.shared.clock.now();
         match done {
             Ok(()) => {

@@ -4,5 +4,6 @@ pub(crate) mod applier;
 pub(crate) mod builder;
 pub(crate) mod dialer;
 pub(crate) mod floating;
+mod health_checks;
 pub(crate) mod host_ports;
 pub(crate) mod probes;

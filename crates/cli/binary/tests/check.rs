@@ -256,8 +256,8 @@ fn kubernetes_errors_are_located_in_their_document() {
 fn kubernetes_directory_with_a_list_is_valid_despite_warnings() {
     let list = r#"{"apiVersion": "v1", "kind": "List", "items": [
 {"apiVersion": "example.com/v1", "kind": "Price", "metadata": {"name": "tea"}},
-{"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}],
-  "type": "LoadBalancer", "healthCheckNodePort": 31000, "externalTrafficPolicy": "Local"}}]}"#;
+{"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "web"}, "spec": {"defaultBackend": {
+  "resource": {"kind": "Bucket", "name": "files"}}}}]}"#;
     let dir = tempfile::tempdir().expect("temporary directory");
     let pod = format!("{POD}      image: web:v2\n");
     for (name, text) in [("list.json", list), ("pod.yml", &pod), ("README.md", "{")] {
@@ -267,9 +267,9 @@ fn kubernetes_directory_with_a_list_is_valid_despite_warnings() {
     let warnings = stderr(&output);
     assert_eq!(stdout(&output), "the manifests are valid: 3 objects\n", "{warnings}");
     for expected in [
-        "list.json:4:27",
+        "list.json:4:3",
         "pod.yml:9:7",
-        "spec.healthCheckNodePort is stored, but",
+        "spec.defaultBackend.resource is stored, but",
         "Price tea: not checked",
     ] {
         assert!(warnings.contains(expected), "{warnings}");

@@ -78,6 +78,22 @@ fn follow_a_leader(cluster: &Kubernetes) {
     }
 }
 
+/// Only the node of the client pod reports an endpoint of a load balancer that selects it.
+fn check_health_of_nodes(cluster: &Kubernetes) {
+    let service = "apiVersion: v1\nkind: Service\nmetadata: {name: local}\n\
+        spec: {type: LoadBalancer, externalTrafficPolicy: Local, healthCheckNodePort: 30099, selector: {app: client}, ports: [{port: 8099}]}";
+    let _ = cluster.apply(service).ok();
+    let node = cluster.kubectl(&["get", "pod", "client", "-ojsonpath={.spec.nodeName}"]).ok();
+    for host in cluster.agents() {
+        let url = format!("http://{}:30099/healthz", Lab::address(&host));
+        let expected = if host == node { "}200" } else { "}503" };
+        until(&url, || {
+            let page = cluster.run("curl", &["-sm2", "-w%{http_code}", &url], "");
+            page.out.ends_with(expected).then_some(()).ok_or(page.out)
+        });
+    }
+}
+
 #[test]
 fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     let Some(cluster) = start() else { return };
@@ -108,6 +124,7 @@ fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     assert!(record.contains(server.trim()), "{answer}");
 
     follow_a_leader(&cluster);
+    check_health_of_nodes(&cluster);
 
     let web = "podSelector: {matchLabels: {app: web}}";
     let client = "podSelector: {matchLabels: {app: client}}";

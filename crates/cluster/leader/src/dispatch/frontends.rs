@@ -183,6 +183,7 @@ pub fn is_routed_everywhere(state: &State, frontend: Frontend<'_>) -> bool {
         |service: &Service| may_be_policed(service) && state.frontends_selecting(service.id).into_iter().any(publishes);
     frontend.is_gateway
         || publishes(frontend)
+        || frontend.traffic.health_check_port.is_some()
         || ingress::has_rules(state, frontend)
         || frontend.owner().is_some_and(is_policed_everywhere)
 }

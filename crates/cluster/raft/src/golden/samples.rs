@@ -225,6 +225,7 @@ fn resources() -> Vec<Resource> {
             }],
             traffic: gantry_model::resource::TrafficPolicy {
                 affinity_timeout: Some(gantry_model::DurationMs::secs(60)),
+                health_check_port: Some(31_999),
                 ..Default::default()
             }
             .into(),

@@ -273,6 +273,9 @@ impl<'a> AddressAllocator<'a> {
         let floating_address = floating::floating_address(self.state, claimant, &spec.traffic)
             .unwrap_or_else(|_| existing.and_then(|stored| stored.floating_address));
         let mut published = self.ports(&object, claimant.id, &spec.published)?;
+        if let Some(port) = spec.traffic.health_check_port {
+            self.claim_port(&object, claimant.id, (Protocol::Tcp, port, None))?;
+        }
         if let Some(address) = floating_address {
             published.extend(spec.ports.iter().map(|mapping| PortSpec {
                 host_ip: Some(address.into()),

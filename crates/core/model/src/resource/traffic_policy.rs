@@ -19,6 +19,9 @@ pub struct TrafficPolicy {
     pub is_internal_local: bool,
     /// Whether published ports lead to endpoints on the node that a connection enters, if it has any.
     pub is_external_local: bool,
+    /// The TCP port at which every node reports over HTTP whether it has an endpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_check_port: Option<u16>,
     /// Addresses that are routed to the nodes. The ports of the frontend that are published answer there too.
     pub external_addresses: BTreeSet<Ipv4Addr>,
     /// Whether the frontend gets an address of the floating pool as soon as one is free. All ports of its virtual IPs answer there.

@@ -10,7 +10,7 @@ use crate::DurationMs;
 use crate::limits::{ITEMS_MAX, PORTS_PER_SERVICE_MAX, RULES_MAX};
 use crate::net::METADATA_ADDRESSES;
 use crate::resource::{FrontendSpec, TrafficPolicy};
-use crate::spec::{EndpointMode, HostPattern, PortMapping, PortMode};
+use crate::spec::{EndpointMode, HostPattern, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode};
 
 /// Maximum timeout of session affinity, as in Kubernetes.
 const AFFINITY_TIMEOUT_MAX: DurationMs = DurationMs::secs(86_400);
@@ -75,6 +75,11 @@ pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
 fn check_traffic(at: Field<'_>, traffic: &TrafficPolicy, ports: usize) {
     at.key("affinity_timeout")
         .within(traffic.affinity_timeout, DurationMs::secs(1)..=AFFINITY_TIMEOUT_MAX);
+    let automatic = PORT_AUTO_MIN..=PORT_AUTO_MAX;
+    if traffic.health_check_port.is_some_and(|port| !automatic.contains(&port)) {
+        at.key("health_check_port")
+            .reject(format_args!("must be from {PORT_AUTO_MIN} to {PORT_AUTO_MAX}"));
+    }
     let addresses = Vec::from_iter(traffic.external_addresses.iter().copied());
     // Each address has every port.
     let addresses_max = RULES_MAX.min(PORTS_PER_SERVICE_MAX / ports.max(1));

@@ -146,6 +146,9 @@ fn external_access(spec: &Field<'_>) {
         is_unused,
         "needs the type LoadBalancer and the externalTrafficPolicy Local",
     );
+    let allocated = spec.old.and_then(|old| old["healthCheckNodePort"].as_i64());
+    let is_changed = allocated.is_some_and(|port| health_check.as_i64().is_some_and(|new| new != port));
+    health_check.forbidden_if(is_changed && !is_unused, "field is immutable");
 }
 
 fn ingress(ingress: &Field<'_>) {

@@ -21,6 +21,8 @@ use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write
 /// The annotations with which users of MetalLB request an address, since `spec.loadBalancerIP` is deprecated.
 const ANNOTATIONS_ADDRESS: [&str; 2] = ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs"];
 
+const HEALTH_CHECK_PORT: &str = "healthCheckNodePort";
+
 pub(crate) struct Services;
 
 impl Handler for Services {
@@ -175,35 +177,37 @@ fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, spec: &mut Value) -> R
         .items("ports")
         .iter()
         .flat_map(|port| [&port["nodePort"], &port["port"]]);
-    let mut used: BTreeSet<u16> = numbers.filter_map(number).collect();
+    let mut used: BTreeSet<u16> = numbers.chain([&spec[HEALTH_CHECK_PORT]]).filter_map(number).collect();
+    // Checks a requested port, or chooses one if it is needed.
+    let mut allocate = |requested: &Value, protocol: Protocol, is_needed: bool| match requested.as_i64() {
+        Some(0) | None if !is_needed => Ok(None),
+        Some(0) | None => {
+            // From a random start, so that concurrent writes rarely conflict and a later request for a low port succeeds.
+            let start = PORT_AUTO_MIN + (write.env.uid().0 % u64::from(PORT_AUTO_MAX - PORT_AUTO_MIN)) as u16;
+            let mut candidates = (start..=PORT_AUTO_MAX).chain(PORT_AUTO_MIN..start);
+            let free = candidates.find(|candidate| is_free(protocol, *candidate) && used.insert(*candidate));
+            free.map(Some).ok_or_else(|| "all node ports are allocated".to_string())
+        }
+        Some(_) => match number(requested).filter(|port| (PORT_AUTO_MIN..=PORT_AUTO_MAX).contains(port)) {
+            Some(port) if is_free(protocol, port) => Ok(None),
+            Some(_) => Err("provided port is already allocated".to_string()),
+            None => Err(format!(
+                "provided port is not in the valid range. The range of valid ports is {PORT_AUTO_MIN}-{PORT_AUTO_MAX}"
+            )),
+        },
+    };
     for (index, port) in spec.items_mut("ports").iter_mut().enumerate() {
         let protocol = protocol_of(port).unwrap_or(Protocol::Tcp);
-        let reason = match number(&port["nodePort"]) {
-            Some(requested) if !(PORT_AUTO_MIN..=PORT_AUTO_MAX).contains(&requested) => {
-                format!(
-                    "provided port is not in the valid range. The range of valid ports is {PORT_AUTO_MIN}-{PORT_AUTO_MAX}"
-                )
-            }
-            Some(requested) if !is_free(protocol, requested) => "provided port is already allocated".to_string(),
-            None if is_automatic => {
-                // From a random start, so that concurrent writes rarely conflict and a later request for a low port succeeds.
-                let start = PORT_AUTO_MIN + (write.env.uid().0 % u64::from(PORT_AUTO_MAX - PORT_AUTO_MIN)) as u16;
-                let mut candidates = (start..=PORT_AUTO_MAX).chain(PORT_AUTO_MIN..start);
-                if let Some(free) =
-                    candidates.find(|candidate| is_free(protocol, *candidate) && used.insert(*candidate))
-                {
-                    port.set("nodePort", free);
-                    continue;
-                }
-                "all node ports are allocated".to_string()
-            }
-            Some(_) | None => continue,
-        };
-        return Err(FieldError::invalid(
-            format!("spec.ports[{index}].nodePort"),
-            &port["nodePort"],
-            reason,
-        ));
+        let invalid = |why: String| FieldError::invalid(format!("spec.ports[{index}].nodePort"), &port["nodePort"], why);
+        if let Some(chosen) = allocate(&port["nodePort"], protocol, is_automatic).map_err(invalid)? {
+            port.set("nodePort", chosen);
+        }
+    }
+    let is_checked = spec["type"] == "LoadBalancer" && spec["externalTrafficPolicy"] == "Local";
+    let requested = &spec[HEALTH_CHECK_PORT];
+    let invalid = |why: String| FieldError::invalid(format!("spec.{HEALTH_CHECK_PORT}"), requested, why);
+    if let Some(chosen) = allocate(requested, Protocol::Tcp, is_checked).map_err(invalid)? {
+        spec.set(HEALTH_CHECK_PORT, chosen);
     }
     Ok(())
 }

@@ -29,6 +29,7 @@ pub(super) fn policy(service: &Value) -> Result<TrafficPolicy, FieldError> {
         affinity_timeout: timeout_s.map(DurationMs::secs),
         is_internal_local: spec["internalTrafficPolicy"] == "Local",
         is_external_local: spec["externalTrafficPolicy"] == "Local",
+        health_check_port: number(&spec["healthCheckNodePort"]),
         has_other_proxy: labels.get(LABEL_PROXY_NAME).or(labels.get(LABEL_HEADLESS)).is_some(),
         ..TrafficPolicy::default()
     };

@@ -89,3 +89,20 @@ fn load_balancers_share_a_port_at_floating_addresses_until_the_pool_is_exhausted
         );
     }
 }
+
+#[test]
+fn a_load_balancer_for_local_endpoints_holds_a_health_check_port() {
+    let mut cluster = Cluster::new();
+    let object = "Service/web";
+    let local = "spec: {type: LoadBalancer, externalTrafficPolicy: Local, ports: [{port: 8080}]}";
+    cluster.apply(object, local);
+    let port = cluster.get(object).integer("spec.healthCheckNodePort").expect("a port");
+    assert!((30_000..=32_767).contains(&port), "{port}");
+    let moved = format!("spec: {{healthCheckNodePort: {}}}", port ^ 1);
+    assert_refused(cluster.try_apply(object, &moved), 422, "immutable");
+    let rival = format!("spec: {{type: NodePort, ports: [{{port: 80, nodePort: {port}}}]}}");
+    assert_refused(cluster.try_apply("Service/rival", &rival), 422, "already allocated");
+    cluster.apply(object, "spec: {externalTrafficPolicy: Cluster}");
+    assert!(!cluster.get(object).has("spec.healthCheckNodePort"));
+    cluster.apply("Service/rival", &rival);
+}

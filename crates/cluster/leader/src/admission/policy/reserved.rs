@@ -247,6 +247,7 @@ impl<'a> Finder<'a> {
             affinity_timeout: _,
             is_internal_local: _,
             is_external_local: _,
+            health_check_port: _,
             restricted_ports: _,
             allowed_clients: _,
             has_other_proxy: _,

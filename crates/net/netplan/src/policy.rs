@@ -5,8 +5,9 @@
 //!
 //! **Invariant:** a node has the chains of a policy only if it runs a selected replica, or publishes a port that leads to one.
 //!
-//! **Invariant:** other nodes are clients like any other, except for the [`NodeAccess`] of the service. The node's own processes are
-//! never restricted, because their packets are not forwarded.
+//! **Invariant:** other nodes are clients like any other, except for the [`NodeAccess`] of the service. A replica's own node is never
+//! restricted. Since every node may connect to a published target, it applies the policy to its own processes, unless they use the
+//! published port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -131,6 +132,9 @@ impl<'a> Policies<'a> {
             .collect();
         if access.is_routed {
             rules.push(format!("{DIRECT} ip saddr @{INGRESS_NODES} accept"));
+        }
+        if access.is_routed && is_published && self.network.host.runs_ingress {
+            rules.push("fib saddr type local accept".to_string());
         }
         let required = match policy.required_ingress.as_slice() {
             [] => BTreeSet::from([String::new()]),

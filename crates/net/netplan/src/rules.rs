@@ -633,6 +633,9 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
                     "ip saddr {gateway} icmp type destination-unreachable icmp code port-unreachable @th,192,32 {:#x} @th,240,16 53 drop",
                     u32::from(gateway)
                 ),
+                // Other nodes trust this one to have applied their policies to the connections to a published target.
+                format!("ct state new {published} accept"),
+                format!("ct state new ip daddr != {subnet} ip daddr vmap @{POLICED}"),
             ],
         ),
         chain(

@@ -18,13 +18,14 @@ fn address_of(replica: &Replica) -> SocketAddr {
 }
 
 #[test]
-fn a_policy_exempts_only_the_own_node_and_the_nodes_that_forward_to_the_pod() {
+fn a_policy_exempts_only_the_own_node_and_the_ingress_nodes() {
     let mut lab = Lab::start(3);
     let server = lab.nodes[0].replica(11);
     let client = lab.nodes[1].replica(21);
     let ingress_node = lab.nodes[2].id;
     let peer = lab.nodes[0].network.peers.get_mut(&ingress_node);
     peer.expect("the peer exists").runs_ingress = true;
+    lab.nodes[2].network.host.runs_ingress = true;
     let mut db = service(1, "db", &[&server]);
     db.policies = vec![ReplicaPolicy {
         ingress: vec![Vec::new()],
@@ -33,7 +34,8 @@ fn a_policy_exempts_only_the_own_node_and_the_nodes_that_forward_to_the_pod() {
     let to = address_of(&server);
     for (is_routed, published, expected) in [
         (false, None, [true, false, false]),
-        (false, Some("80"), [true, true, true]),
+        (false, Some("80"), [true, false, false]),
+        (true, Some("80"), [true, false, true]),
         (true, Some("81"), [true, false, true]),
     ] {
         db.node_access = NodeAccess::default();

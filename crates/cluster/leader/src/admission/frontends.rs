@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use gantry_model::resource::{FrontendSpec, Kind, ListedEndpoint, Resource, ResourceKey, RouteSpec, Spec};
-use gantry_model::spec::{IngressRule, Protocol};
+use gantry_model::resource::{FrontendSpec, Kind, Resource, ResourceKey, RouteSpec, Spec};
+use gantry_model::spec::{EndpointMode, IngressRule, Protocol};
 use gantry_model::system_ports::{self, SERVER_USE};
 use gantry_model::{ApiError, Name, ReplicaId, pools};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, check_conflicts};
@@ -20,7 +20,7 @@ pub(crate) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
     let mut spec = resource.spec.clone();
     if let Spec::Frontend(frontend) = &mut spec {
         check_addresses(state, requested, frontend)?;
-        bind_endpoints(state, requested, &mut frontend.endpoints)?;
+        bind_endpoints(state, requested, frontend)?;
         frontend.status = AddressAllocator::of(state).frontend(requested, frontend)?;
     } else if let Spec::Route(route) = &mut spec {
         RouteAllocator::of(state).claim_route(requested)?;
@@ -86,14 +86,16 @@ fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -
 
 /// Records which replica has each listed address. An address that was listed before stays with its replica unless one of the namespace
 /// has it now, so a later write, even by an admin, does not hand it to another namespace's.
-fn bind_endpoints(state: &State, frontend: Claimant<'_>, endpoints: &mut [ListedEndpoint]) -> Result<(), ApiError> {
+fn bind_endpoints(state: &State, frontend: Claimant<'_>, spec: &mut FrontendSpec) -> Result<(), ApiError> {
     let listed = state.frontend(frontend.id).into_iter().flat_map(|stored| stored.listed);
     let stored: BTreeMap<Ipv4Addr, Option<ReplicaId>> =
         listed.map(|endpoint| (endpoint.address, endpoint.replica)).collect();
-    for endpoint in endpoints {
+    // A translated connection is not translated again, but a name can resolve to a virtual IP.
+    let is_translated = spec.endpoint_mode == EndpointMode::Vip || !spec.published.is_empty();
+    for endpoint in &mut spec.endpoints {
         let address = endpoint.address;
         let earlier = stored.get(&address).copied();
-        if earlier.is_none() && state.claimants_of_vip(address.into()).next().is_some() {
+        if is_translated && earlier.is_none() && state.claimants_of_vip(address.into()).next().is_some() {
             let reason = format!("endpoint {address} is a virtual IP");
             return Err(ApiError::invalid(frontend.object(), reason).hint("list the addresses behind it"));
         }

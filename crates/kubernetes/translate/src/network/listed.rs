@@ -10,6 +10,7 @@ use std::net::Ipv4Addr;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::Name;
 use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::net::METADATA_ADDRESSES;
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, ListedEndpoint, Spec};
 use gantry_model::spec::EndpointMode;
 use gantry_state::{Key, State};
@@ -63,7 +64,7 @@ pub(super) fn fill(write: &mut Write<'_>, service: &ObjectKey, frontend: &mut Fr
             write.depend_on(slice.source);
         }
     }
-    frontend.endpoints = endpoints(write.state(), service, frontend);
+    frontend.endpoints = usable_endpoints(write, service, frontend);
 }
 
 /// Updates the frontend of a Service after one of its Endpoints or EndpointSlices was written or deleted.
@@ -73,13 +74,10 @@ pub(super) fn follow(write: &mut Write<'_>, service: &ObjectKey) -> Result<(), S
     }
     let part = frontend_of(service);
     write.depend_on(Key::Resource(part.resource_key()));
-    let Some(stored) = listing_frontend(write.state(), service) else {
+    let Some(mut frontend) = listing_frontend(write.state(), service).cloned() else {
         return Ok(());
     };
-    let frontend = FrontendSpec {
-        endpoints: endpoints(write.state(), service, stored),
-        ..stored.clone()
-    };
+    frontend.endpoints = usable_endpoints(write, service, &frontend);
     part.sync(write, Some(Spec::Frontend(Box::new(frontend))))
 }
 
@@ -89,8 +87,7 @@ pub(super) fn check_unused(write: &mut Write<'_>, service: &ObjectKey) -> Result
     if Name::new(&service.name).is_err() || listing_frontend(write.state(), service).is_some() {
         return Ok(());
     }
-    let frontend = FrontendSpec {
-        endpoints: endpoints(write.state(), service, &FrontendSpec::default()),
+    let mut frontend = FrontendSpec {
         networks: vec![FrontendNetwork {
             name: POD_NETWORK.to_string(),
             aliases: Vec::new(),
@@ -99,6 +96,7 @@ pub(super) fn check_unused(write: &mut Write<'_>, service: &ObjectKey) -> Result
         endpoint_mode: EndpointMode::Dnsrr,
         ..FrontendSpec::default()
     };
+    frontend.endpoints = usable_endpoints(write, service, &frontend);
     if frontend.endpoints.is_empty() {
         return Ok(());
     }
@@ -128,6 +126,29 @@ fn written_slices(state: &State, service: &ObjectKey) -> Vec<Entry> {
         })
     });
     entries
+}
+
+/// Returns the [`endpoints`] that connections can reach, and warns of the others. Admission rejects those that Kubernetes rejects too.
+fn usable_endpoints(write: &mut Write<'_>, service: &ObjectKey, frontend: &FrontendSpec) -> Vec<ListedEndpoint> {
+    let mut listed = endpoints(write.state(), service, frontend);
+    let has_vip = frontend.endpoint_mode == EndpointMode::Vip;
+    listed.retain(|endpoint| {
+        let address = endpoint.address;
+        let kind = if address.is_link_local() || address.octets()[..3] == [224, 0, 0] {
+            return true;
+        } else if address.is_multicast() || address.is_broadcast() {
+            "a multicast or broadcast address"
+        } else if METADATA_ADDRESSES.contains(&address.into()) {
+            "the address of a cloud metadata service"
+        } else if has_vip && write.state().claimants_of_vip(address.into()).next().is_some() {
+            "a virtual IP, which a cluster IP cannot lead to"
+        } else {
+            return true;
+        };
+        write.warn(format!("the endpoint {address} gets no traffic: it is {kind}"));
+        false
+    });
+    listed
 }
 
 /// Returns the ready IPv4 addresses that clients have written for a Service with this frontend.

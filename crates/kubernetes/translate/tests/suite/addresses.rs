@@ -106,3 +106,17 @@ fn a_load_balancer_for_local_endpoints_holds_a_health_check_port() {
     assert!(!cluster.get(object).has("spec.healthCheckNodePort"));
     cluster.apply("Service/rival", &rival);
 }
+
+#[test]
+fn an_endpoint_that_no_connection_can_reach_is_stored_with_a_warning() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Service/web", "spec: {ports: [{port: 80}]}");
+    cluster.apply("Service/alias", "spec: {selector: null, ports: [{port: 80}]}");
+    let cluster_ip = cluster.get("Service/web").text("spec.clusterIP").to_string();
+    for address in [cluster_ip.as_str(), "239.1.1.1", "168.63.129.16"] {
+        let subsets = format!("subsets: [{{addresses: [{{ip: {address}}}], ports: [{{port: 80}}]}}]");
+        cluster.apply("Endpoints/alias", &subsets);
+        cluster.assert_warned(&format!("{address} gets no traffic"));
+        assert_eq!(cluster.target_ports("alias", 80), [0_u16; 0]);
+    }
+}

@@ -24,7 +24,7 @@ use gantry_state::{Key, Object, Op, State, Transaction};
 use self::checks::{Check, GARBAGE_COLLECTOR, NAMESPACE_CONTROLLER, Verdict};
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
 use crate::{
-    DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, operations, provided, storage,
+    DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, network, operations, provided, storage,
     workloads,
 };
 
@@ -197,6 +197,10 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
             let contents = kinds.flat_map(|kind| state.resources_in(kind, name.as_str()));
             Some(contents.map(key).chain(pods.iter().cloned()).collect())
         }
+        (network::CIDR_FINALIZER, Spec::Generic(generic)) => {
+            let is_cidr = |resource: &&ResourceType| resource.kind == "ServiceCIDR";
+            document::built_in_type(&generic.generic_type).filter(is_cidr).map(|_| Vec::new())
+        }
         (storage::FINALIZER, _) => (!storage::is_in_use(state, deleted)).then(Vec::new),
         (storage::VOLUME_FINALIZER, _) => {
             let volume = document::value_of(ResourceType::named("PersistentVolume"), deleted);
@@ -249,6 +253,9 @@ fn remove_leftovers(state: &State, batch: &mut Batch<'_>, deleted: &Resource, fi
 
 /// Removes a finalizer, and with the last one the resource.
 fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Option<()> {
+    if finalizer == network::CIDR_FINALIZER {
+        network::remove_pools(write, deleted)?;
+    }
     let mut released = write.state().resource(&deleted.key())?.clone();
     released.metadata.finalizers.retain(|held| held != finalizer);
     let admitted = resources::update(write.state(), write.env, &released, 0).ok()?;

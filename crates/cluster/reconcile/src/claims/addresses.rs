@@ -15,8 +15,8 @@ use gantry_model::spec::{
 use gantry_model::{ApiError, Cause, Name, ServiceId, SmallMap, pools};
 use gantry_state::{Claimant, Frontend, State};
 
-use super::floating;
 use super::reserved::ReservedPorts;
+use super::{floating, withheld};
 
 type PortKey = (Protocol, u16, Option<IpAddr>);
 
@@ -352,7 +352,10 @@ impl<'a> AddressAllocator<'a> {
 
     /// Returns the ranges to allocate VIPs from, in order: those in the block at the start of each pool, and all.
     fn find_vip_ranges(&self) -> [Vec<Ipv4Net>; 2] {
-        let all = pools::allocatable(&self.pools, self.state.routed_networks(), 32);
+        let mut all = pools::allocatable(&self.pools, self.state.routed_networks(), 32);
+        for retired in withheld::retired_pools(self.state) {
+            all.retain(|range| !range.overlaps(retired));
+        }
         let in_block = |range: &Ipv4Net| {
             let mut blocks = self.pools.iter().copied().map(pools::virtual_ip_block);
             let block = blocks.find(|block| block.overlaps(*range))?;
@@ -391,7 +394,11 @@ impl<'a> AddressAllocator<'a> {
             if self.is_in_pool(address) && !is_held {
                 let [_, allocatable] = self.vip_ranges.get_or_init(|| self.find_vip_ranges());
                 if pools::containing(allocatable, address).is_none() {
-                    return refused(address.into(), "a node routes it to another network".to_string());
+                    let reason = "a node routes it to another network, or its ServiceCIDR is being deleted";
+                    return refused(address.into(), reason.to_string());
+                }
+                if withheld::is_reserved(self.state, address) {
+                    return refused(address.into(), "an IPAddress reserves it".to_string());
                 }
             }
             // Traffic for that node, or another host on its subnet, would reach the service instead.
@@ -443,6 +450,7 @@ impl<'a> AddressAllocator<'a> {
             !is_network_address
                 && !self.vips.contains(vip)
                 && self.state.claimants_of_vip((*vip).into()).next().is_none()
+                && !withheld::is_reserved(self.state, *vip)
         };
         let vip = self
             .vip_ranges

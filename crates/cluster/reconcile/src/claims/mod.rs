@@ -6,6 +6,7 @@ mod floating;
 mod ingress;
 mod reserved;
 mod routes;
+mod withheld;
 
 use gantry_model::{ApiError, Cause, ErrorCode};
 use gantry_state::{Claim, Claimant, Precondition, State};

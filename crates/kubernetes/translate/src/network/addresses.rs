@@ -1,101 +1,23 @@
-//! ServiceCIDRs and IPAddresses, which show the cluster's service pools and the addresses that Services have in them.
+//! IPAddresses, which show the addresses that Services have in the service pools, or reserve others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::pools;
 use gantry_model::resource::Kind;
-use gantry_state::{Change, Claimant, Key, State, Table};
+use gantry_state::{Change, Claimant, State, Table};
 use serde_json::{Value, json};
 
+use super::entry;
 use super::service_view::{self, Origin};
-use super::{entry, view_metadata};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
 
-/// The handler of ServiceCIDRs. Clients can write only their metadata.
-pub(crate) struct ServiceCidrs;
-
-/// The handler of IPAddresses. Clients can store those outside the service pools.
+/// The handler of IPAddresses.
 pub(crate) struct IpAddresses;
 
-/// Returns the range of each ServiceCIDR by name.
-fn ranges(state: &State) -> BTreeMap<String, String> {
-    let mut ranges = BTreeMap::new();
-    for pool in state.cluster().iter().flat_map(|cluster| &cluster.config.service_pools) {
-        let range = pool.to_string();
-        let name = match ranges.is_empty() {
-            true => "kubernetes".to_string(),
-            false => format!("pool-{}", range.replace(['.', '/'], "-")),
-        };
-        ranges.insert(name, range);
-    }
-    ranges
-}
-
-fn cluster_scoped(resource: &ResourceType, names: impl IntoIterator<Item = String>) -> Vec<Entry> {
+pub(super) fn cluster_scoped(resource: &ResourceType, names: impl IntoIterator<Item = String>) -> Vec<Entry> {
     let keys = names.into_iter().map(|name| ObjectKey::new("", name));
     keys.map(|key| entry(resource, key)).collect()
-}
-
-fn refuse_pool_change(resource: &ResourceType, object: &Value) -> Status {
-    let reason = "ServiceCIDRs show the service pools: change those with `gantry cluster update`";
-    Status::forbidden(resource, object.text("metadata.name"), reason)
-}
-
-impl Handler for ServiceCidrs {
-    fn sources(&self) -> &'static [Source] {
-        &[Source::Resources(Kind::Generic), Source::Table(Table::Cluster)]
-    }
-
-    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        ranges(state)
-            .contains_key(&key.name)
-            .then(|| entry(resource, key.clone()))
-    }
-
-    fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
-        cluster_scoped(resource, ranges(state).into_keys())
-    }
-
-    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let range = ranges(state).remove(&entry.key.name)?;
-        let metadata = json!({"name": entry.key.name, "uid": uid::of_view(0, &range)});
-        let mut view = Object::constant(state, resource, metadata);
-        let ready = json!({
-            "type": "Ready", "status": "True", "reason": "", "message": "Services get addresses from this range",
-            "lastTransitionTime": view.value.at("metadata.creationTimestamp"),
-        });
-        view.value.set("spec.cidrs", vec![range]);
-        view.value.set("status.conditions", vec![ready]);
-        view.version = state.modified(&Key::Cluster);
-        Some(view_metadata::add_to(state, resource, view))
-    }
-
-    fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
-        if change.key != Key::Cluster {
-            return document::entry_of(resource, &change.key).into_iter().collect();
-        }
-        let mut all = ranges(before);
-        all.extend(ranges(after));
-        cluster_scoped(resource, all.into_keys())
-    }
-
-    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
-        let Put { resource, old, new, .. } = put;
-        if old.is_none() {
-            return Err(refuse_pool_change(resource, new));
-        }
-        let mut object = new.clone();
-        for field in ["spec", "status"] {
-            object.remove_at(field);
-        }
-        view_metadata::store(write, resource, object)
-    }
-
-    fn delete(&self, _: &mut Write<'_>, resource: &ResourceType, old: &Value, _: &DeleteOptions) -> Result<(), Status> {
-        Err(refuse_pool_change(resource, old))
-    }
 }
 
 fn service_key(claimant: Claimant<'_>) -> ObjectKey {
@@ -117,10 +39,6 @@ fn addresses_of(state: &State, service: &ObjectKey) -> BTreeSet<String> {
     };
     let addresses = frontend.networks.values().filter_map(|network| network.vip);
     addresses.map(|address| address.to_string()).collect()
-}
-
-fn refuse_pool_address(resource: &ResourceType, name: &str) -> Status {
-    Status::forbidden(resource, name, "only Services can have addresses in a service pool")
 }
 
 impl Handler for IpAddresses {
@@ -179,12 +97,18 @@ impl Handler for IpAddresses {
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
-        let Put { resource, new, .. } = put;
+        let Put { resource, old, new, .. } = put;
         let name = new.text("metadata.name");
-        if let (Some(cluster), Ok(address)) = (write.state().cluster(), name.parse())
-            && pools::containing(&cluster.config.service_pools, address).is_some()
+        if holder(write.state(), name).is_some() {
+            write.warn("the IPAddress is unchanged: it follows its Service");
+            return Ok(());
+        }
+        // A Compose service or a gateway can have an address without being shown as its holder.
+        if old.is_none()
+            && let Ok(address) = name.parse::<IpAddr>()
+            && write.state().claimants_of_vip(address).next().is_some()
         {
-            return Err(refuse_pool_address(resource, name));
+            return Err(Status::already_exists(resource, name));
         }
         document::put(write, resource, new)
     }
@@ -198,7 +122,10 @@ impl Handler for IpAddresses {
     ) -> Result<(), Status> {
         let name = old.text("metadata.name");
         match holder(write.state(), name) {
-            Some(_) => Err(refuse_pool_address(resource, name)),
+            Some(_) => {
+                write.warn("the IPAddress returns at once, because a Service has that address");
+                Ok(())
+            }
             None => document::delete(write, resource, old, options),
         }
     }

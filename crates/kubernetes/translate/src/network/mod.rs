@@ -13,6 +13,7 @@ mod listed;
 mod part;
 mod policy;
 mod service;
+mod service_cidrs;
 mod service_view;
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,8 @@ use serde_json::{Value, json};
 use crate::document::{self, entry};
 use crate::pod::network::{number, protocol_of};
 
-pub(crate) use addresses::{IpAddresses, ServiceCidrs};
+pub(crate) use addresses::IpAddresses;
+pub(crate) use service_cidrs::{CIDR_FINALIZER, ServiceCidrs, remove_pools};
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
 pub use external::external_endpoint;

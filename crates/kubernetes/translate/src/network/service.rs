@@ -315,6 +315,7 @@ fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String
     if state
         .claimants_of_vip(address.into())
         .any(|holder| Some(holder.id.0) != own)
+        || (own.is_none() && document::read(state, "IPAddress", "", text).is_some())
     {
         return Err("provided IP is already allocated".to_string());
     }

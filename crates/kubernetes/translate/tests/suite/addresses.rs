@@ -1,15 +1,13 @@
 //! ServiceCIDRs and IPAddresses.
 
 use gantry_kube_objects::Json;
-use gantry_kube_translate::DeleteOptions;
 
-use crate::cluster::{Cluster, assert_refused};
+use crate::cluster::{Cluster, assert_refused, condition};
 
 const PARENT: &str = "spec: {parentRef: {group: example.test, resource: routers, name: edge}}";
 
-/// Differs: Kubernetes adds a range for each new ServiceCIDR.
 #[test]
-fn only_the_metadata_of_a_service_cidr_is_writable() {
+fn the_metadata_of_the_default_service_cidr_is_writable() {
     let mut cluster = Cluster::new();
     let object = "ServiceCIDR/kubernetes";
     let before = cluster.get(object);
@@ -19,8 +17,33 @@ fn only_the_metadata_of_a_service_cidr_is_writable() {
     for path in ["metadata.uid", "spec", "status"] {
         assert_eq!(after.at(path), before.at(path), "{path}");
     }
-    let added = cluster.try_apply("ServiceCIDR/more", "spec: {cidrs: [10.200.0.0/24]}");
-    assert_refused(added, 403, "gantry cluster update");
+}
+
+#[test]
+fn a_service_cidr_is_a_pool_until_its_last_address_is_free_or_in_another() {
+    let pools = |cluster: &Cluster| {
+        let all = &cluster.state().cluster().expect("it is initialized").config.service_pools;
+        gantry_model::pools::list(&all[1..])
+    };
+    let at = |address: &str| format!("spec: {{clusterIP: {address}, ports: [{{port: 80}}]}}");
+    let mut cluster = Cluster::new();
+    cluster.apply("ServiceCIDR/wide", "spec: {cidrs: [172.30.0.0/16]}");
+    cluster.apply("ServiceCIDR/part", "spec: {cidrs: [172.30.1.0/24]}");
+    assert_eq!(cluster.names("ServiceCIDR"), ["kubernetes", "part", "wide"]);
+    cluster.apply("Service/a", &at("172.30.0.7"));
+    cluster.apply("Service/b", &at("172.30.1.7"));
+    cluster.delete("ServiceCIDR/wide");
+    assert_eq!(condition(&cluster.get("ServiceCIDR/wide"), "Ready"), "False Terminating");
+    assert_refused(cluster.try_apply("Service/c", &at("172.30.0.8")), 422, "being deleted");
+    assert_eq!(pools(&cluster), "172.30.0.0/16");
+    cluster.delete("Service/a");
+    assert_eq!(cluster.names("ServiceCIDR"), ["kubernetes", "part"]);
+    assert_eq!(pools(&cluster), "172.30.1.0/24");
+    cluster.delete("Service/b");
+    cluster.delete("ServiceCIDR/part");
+    assert_eq!(pools(&cluster), "");
+    let of_nodes = cluster.try_apply("ServiceCIDR/nodes", "spec: {cidrs: [192.0.2.0/24]}");
+    assert_refused(of_nodes, 422, "overlaps");
 }
 
 #[test]
@@ -32,16 +55,17 @@ fn ip_addresses_are_those_of_services_and_the_stored_ones() {
     let object = format!("IPAddress/{address}");
     assert_eq!(cluster.names("IPAddress"), [address.as_str(), "fe80::1"]);
     assert_eq!(cluster.get(&object).text("spec.parentRef.name"), "web");
-    assert_refused(
-        cluster.try_delete(&object, DeleteOptions::default()),
-        403,
-        "service pool",
-    );
+    cluster.delete(&object);
+    assert!(cluster.find(&object).is_some());
 
     cluster.delete("Service/web");
     cluster.delete("IPAddress/fe80::1");
     assert_eq!(cluster.names("IPAddress"), [""; 0]);
-    assert_refused(cluster.try_apply(&object, PARENT), 403, "service pool");
+    cluster.apply(&object, PARENT);
+    let requested = format!("spec: {{clusterIP: {address}, ports: [{{port: 80}}]}}");
+    assert_refused(cluster.try_apply("Service/web", &requested), 422, "already allocated");
+    cluster.apply("Service/web", "spec: {ports: [{port: 80}]}");
+    assert_ne!(cluster.get("Service/web").text("spec.clusterIP"), address);
 }
 
 #[test]

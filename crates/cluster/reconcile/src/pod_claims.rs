@@ -62,9 +62,13 @@ pub(crate) fn deletion_gate(state: &State, key: &ResourceKey) -> Option<Explanat
 fn static_gate(claim: &StaticClaim, name: &str) -> Option<Explanation> {
     let (reason, hint) = match &claim.volume {
         _ if claim.source.is_some() => return None,
+        Some(volume) if claim.hint.is_empty() => (
+            format!("persistentvolumeclaim {name:?} has lost the persistentvolume {volume:?}"),
+            "create that volume again, or let its claimRef name the claim",
+        ),
         Some(volume) => (
-            format!("persistentvolume {volume:?} of claim {name:?} is gone, or cannot be mounted"),
-            "Gantry mounts hostPath, local and nfs volumes",
+            format!("persistentvolume {volume:?} of claim {name:?} cannot be mounted"),
+            claim.hint.as_str(),
         ),
         None if claim.awaits_consumer => (
             format!("no node that fits the pod has an available persistent volume to bind to claim {name:?}"),

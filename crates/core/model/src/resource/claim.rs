@@ -34,7 +34,7 @@ pub struct StaticClaim {
     pub nodes: Vec<ConstraintSet>,
     /// Whether it is bound only once a node has been selected for its first pod.
     pub awaits_consumer: bool,
-    /// What an unbound claim waits for, and the remedy.
+    /// What an unbound claim waits for, or why its volume cannot be mounted, and the remedy.
     pub hint: String,
 }
 

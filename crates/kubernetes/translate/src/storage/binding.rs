@@ -14,7 +14,7 @@ use super::{
     PROVISIONED_BY, PROVISIONER, class_name, class_of, mounts, pending, policies, reclaim, records, set_settings,
 };
 use crate::input::amount;
-use crate::{ObjectKey, Write, document};
+use crate::{DeleteOptions, ObjectKey, Write, document};
 
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
 pub(super) const VOLUME: &str = "PersistentVolume";
@@ -82,7 +82,7 @@ fn suits(volume: &Value, claim: &Value) -> bool {
         && !volume.has("metadata.deletionTimestamp")
         && !policies::has_settings(claim)
         && volume.text(ATTRIBUTES_CLASS) == claim.text(ATTRIBUTES_CLASS)
-        && volume.text("spec.volumeMode") != "Block"
+        && (volume.text("spec.volumeMode") == "Block") == (claim.text("spec.volumeMode") == "Block")
         && capacity(volume) >= amount("storage", claim.at("spec.resources.requests.storage"))
         && claim
             .strings("spec.accessModes")
@@ -109,6 +109,7 @@ pub(crate) fn is_static(state: &State, volumes: &[Value], claim: &Value) -> bool
     let class = class_of(state, claim);
     class.text("provisioner") != PROVISIONER
         || !pending::can_provision(&class, claim)
+        || pending::provisioning_error(&class, claim).is_some()
         || (pending::selected_node(claim).is_none() && candidates(volumes, claim).next().is_some())
 }
 
@@ -192,28 +193,54 @@ pub(crate) fn sync_volume(write: &mut Write<'_>, name: &str) -> Result<(), Statu
     let Some(mut volume) = document::read(write.state(), VOLUME, "", name) else {
         return Ok(());
     };
-    let phase = match claim_of(write.state(), &volume) {
-        Some(claim) if is_bound(&volume, &claim) => "Bound",
-        None if !volume.text("spec.claimRef.uid").is_empty() => match volume.text(reclaim::VOLUME_POLICY) {
-            reclaim::RETAIN => "Released",
-            // Its provisioner deletes it.
-            reclaim::DELETE if volume.at("metadata.annotations").get(PROVISIONED_BY).is_some() => "Released",
-            _ => "Failed",
+    let (phase, reclaim) = match claim_of(write.state(), &volume) {
+        Some(claim) if is_bound(&volume, &claim) => ("Bound", Reclaim::Keep),
+        None if !volume.text("spec.claimRef.uid").is_empty() => match reclaim_of(&volume) {
+            Reclaim::Fail(why) => ("Failed", Reclaim::Fail(why)),
+            other @ (Reclaim::Keep | Reclaim::Delete) => ("Released", other),
         },
-        Some(_) | None => "Available",
+        Some(_) | None => ("Available", Reclaim::Keep),
     };
-    if phase == shown_phase(&volume) {
+    let is_deleted = reclaim == Reclaim::Delete && !volume.has("metadata.deletionTimestamp");
+    if phase == shown_phase(&volume) && !is_deleted {
         return Ok(());
     }
     set_phase(write, &mut volume, phase);
-    if phase == "Failed" {
-        let message = "Gantry never deletes the data of a submitted volume: remove it yourself, then delete the volume or its claimRef";
-        volume.set("status.message", message);
+    if let Reclaim::Fail(why) = reclaim {
+        volume.set("status.message", format!("{why}; remove the data yourself, then delete the volume or its claimRef"));
     }
     let reference = volume.at("spec.claimRef");
     write.depend_on(Key::Resource(claim_key(
         reference.text("namespace"),
         reference.text("name"),
     )));
-    document::put(write, ResourceType::named(VOLUME), &volume)
+    let resource = ResourceType::named(VOLUME);
+    document::put(write, resource, &volume)?;
+    match is_deleted {
+        true => document::delete(write, resource, &volume, &DeleteOptions::default()),
+        false => Ok(()),
+    }
+}
+
+/// What happens to a submitted volume whose claim is gone.
+#[derive(PartialEq, Eq)]
+enum Reclaim {
+    Keep,
+    /// The object is deleted. Kubernetes also removes the path where its controller manager runs, which need not be a node.
+    Delete,
+    Fail(String),
+}
+
+/// Follows the volume plugins of Kubernetes, except that nothing is recycled.
+fn reclaim_of(volume: &Value) -> Reclaim {
+    let provisioner = volume.at("metadata.annotations")[PROVISIONED_BY].text("");
+    let is_external = !provisioner.is_empty() && !provisioner.starts_with("kubernetes.io/");
+    match (volume.text(reclaim::VOLUME_POLICY), volume.at("spec.hostPath.path").as_str()) {
+        (reclaim::RETAIN, _) => Reclaim::Keep,
+        (reclaim::DELETE, _) if is_external => Reclaim::Keep,
+        (reclaim::DELETE, Some(path)) if path.split_once("/tmp/").is_some_and(|(_, rest)| !rest.is_empty()) => Reclaim::Delete,
+        (reclaim::DELETE, Some(path)) => Reclaim::Fail(format!("host_path deleter only supports /tmp/.+, not {path}")),
+        (reclaim::DELETE, None) => Reclaim::Fail("no deletable volume plugin matched".to_string()),
+        _ => Reclaim::Fail("Gantry recycles no volume".to_string()),
+    }
 }

@@ -2,10 +2,9 @@
 
 use gantry_auth::Principal;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::claim_volumes::{claim_of, released_key, volume_of};
+use gantry_model::claim_volumes::{claim_of, volume_of};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{FIELD_SETTINGS, Kind, StaticClaim};
-use gantry_model::volume_copy::NAME_BYTES_MAX;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
@@ -151,13 +150,6 @@ fn choose_volume(
     }
     let volumes = binding::submitted_volumes(write.state());
     if !binding::is_static(write.state(), &volumes, claim) {
-        let released = released_key(&volume_of(&key.namespace, &key.name), claim.text("metadata.uid"));
-        if known.is_null() && released.len() > NAME_BYTES_MAX {
-            let length_max = (key.name.len() + NAME_BYTES_MAX).saturating_sub(released.len());
-            let why = format!("must be no more than {length_max} characters, because it names a directory of a node");
-            let error = FieldError::invalid("metadata.name", claim.at("metadata.name"), why);
-            return Err(Status::invalid(resource, &key.name, &[error]));
-        }
         set_settings(write.state(), claim, None);
         return Ok(false);
     }
@@ -204,7 +196,13 @@ fn settings_error(path: &str) -> FieldError {
 
 /// Warns of a claim that neither a volume nor a provisioner is there for.
 fn warn_if_stuck(write: &mut Write<'_>, volumes: &[Value], claim: &Value) {
-    let (reason, message) = pending::explain(write.state(), claim);
+    let (mut reason, mut message) = pending::explain(write.state(), claim);
+    if reason == pending::Reason::WaitForFirstConsumer
+        && let Some(error) = pending::provisioning_error(&class_of(write.state(), claim), claim)
+    {
+        reason = pending::Reason::ProvisioningFailed;
+        message = error;
+    }
     let is_stuck = matches!(
         reason,
         pending::Reason::FailedBinding | pending::Reason::ProvisioningFailed

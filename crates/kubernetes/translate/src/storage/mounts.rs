@@ -47,6 +47,23 @@ fn constraint_set(term: &Value) -> Option<ConstraintSet> {
     Some(ConstraintSet { constraints })
 }
 
+/// Returns why no pod can mount a volume, if so.
+pub(super) fn obstacle(volume: &Value) -> Option<String> {
+    const SUPPORTED: &str = "Gantry mounts hostPath, local and nfs volumes";
+    if let Some(driver) = volume.at("spec.csi.driver").as_str() {
+        Some(format!(
+            "driver name {driver} not found in the list of registered CSI drivers: {SUPPORTED}"
+        ))
+    } else if !SOURCES.iter().any(|source| volume.has(source)) {
+        Some(SUPPORTED.to_string())
+    } else if volume.text("spec.volumeMode") == "Block" {
+        Some("it has the volumeMode Block: use Filesystem".to_string())
+    } else {
+        let why = "Gantry cannot match the values in spec.nodeAffinity";
+        nodes(volume).is_none().then(|| why.to_string())
+    }
+}
+
 /// Returns the settings of a claim in `namespace` that is bound to a volume.
 pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
     let bind = |path: &str, path_type: Option<HostPathType>| MountKind::Bind {
@@ -67,9 +84,11 @@ pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
         volume.has("spec.nfs").then(|| share(namespace, volume))
     };
     let nodes = nodes(volume);
+    let obstacle = obstacle(volume);
     StaticClaim {
         volume: Some(volume.text("metadata.name").to_string()),
-        source: source.filter(|_| nodes.is_some()),
+        source: source.filter(|_| obstacle.is_none()),
+        hint: obstacle.unwrap_or_default(),
         is_read_only: volume.is_true("spec.nfs.readOnly"),
         applies_fs_group: volume.has("spec.local"),
         nodes: nodes.unwrap_or_default(),

@@ -2,8 +2,11 @@
 
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
+use gantry_model::Uid;
+use gantry_model::claim_volumes::{released_key, volume_of};
 use gantry_model::limits::truncate;
 use gantry_model::resource::StaticClaim;
+use gantry_model::volume_copy::NAME_BYTES_MAX;
 use gantry_state::State;
 use serde_json::{Value, json};
 
@@ -53,6 +56,25 @@ pub(super) fn can_provision(class: &Value, claim: &Value) -> bool {
     }
 }
 
+/// Returns why the built-in provisioner, if it is that of the class, fails for a claim.
+pub(super) fn provisioning_error(class: &Value, claim: &Value) -> Option<String> {
+    let key = ObjectKey::of(claim);
+    let length = released_key(&volume_of(&key.namespace, &key.name), &uid::format(Uid(0))).len();
+    let why = if class.text("provisioner") != PROVISIONER {
+        return None;
+    } else if claim.text("spec.volumeMode") == "Block" {
+        "does not support block volume provisioning: use the volumeMode Filesystem".to_string()
+    } else if claim.has("spec.dataSource") || claim.has("spec.dataSourceRef") {
+        "does not support data sources: remove that of the claim, or run a volume populator for it".to_string()
+    } else if length > NAME_BYTES_MAX {
+        let length_max = (key.name.len() + NAME_BYTES_MAX).saturating_sub(length);
+        format!("names a directory after the claim: use a name of no more than {length_max} characters")
+    } else {
+        return None;
+    };
+    Some(format!("{PROVISIONER} {why}"))
+}
+
 /// Returns why a claim has no submitted volume yet, and the remedy.
 pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
     const SUBMIT: &str =
@@ -60,6 +82,7 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
     let class = class_of(state, claim);
     let provisioner = class.text("provisioner");
     let volume = claim.text("spec.volumeName");
+    let error = provisioning_error(&class, claim);
     let remedy = match provisioner == PROVISIONER && !class.items("mountOptions").is_empty() {
         true => format!("{SUBMIT}; or remove the mountOptions of the class, which {PROVISIONER} does not support"),
         false => SUBMIT.to_string(),
@@ -90,7 +113,7 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
                 ),
             },
         ),
-        _ if can_provision(&class, claim) => (
+        _ if can_provision(&class, claim) && error.is_none() => (
             Reason::ExternalProvisioning,
             format!(
                 "waiting for the provisioner {provisioner:?} to create a volume: check that it runs; for node-local volumes, create the class again with the provisioner {PROVISIONER}"
@@ -98,7 +121,7 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
         ),
         _ => (
             Reason::ProvisioningFailed,
-            format!("its class provisions no volume for it: {remedy}"),
+            error.unwrap_or_else(|| format!("its class provisions no volume for it: {remedy}")),
         ),
     }
 }
@@ -133,7 +156,7 @@ pub(crate) fn event_of(write: &Write<'_>, old: &Value) -> Option<Value> {
     const SOURCE: &str = "persistentvolume-controller";
     let key = ObjectKey::of(old);
     let claim = document::read(write.state(), "PersistentVolumeClaim", &key.namespace, &key.name)?;
-    let message = static_of(&claim)?.hint;
+    let message = static_of(&claim).filter(|settings| settings.volume.is_none())?.hint;
     if message.is_empty() || static_of(old).is_some_and(|known| known.hint == message) {
         return None;
     }

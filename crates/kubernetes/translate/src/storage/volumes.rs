@@ -216,14 +216,14 @@ fn put_submitted(
     }
     if old.is_none_or(|old| old.at("spec") != stored.at("spec")) {
         let host_access = Attributes::new(verb::USE, gantry_auth::resource::HOST_ACCESS, Scope::Cluster);
-        if !mounts::SOURCES.iter().any(|source| new.has(source)) {
-            write.warn("no pod can mount this volume: Gantry mounts hostPath, local and nfs volumes");
-        } else if !Authorizer::new(write.state().rbac()).allows(write.principal, &host_access) {
+        let is_mountable = mounts::SOURCES.iter().any(|source| new.has(source));
+        if is_mountable && !Authorizer::new(write.state().rbac()).allows(write.principal, &host_access) {
             return Err(forbidden(
                 "pods of any Pod Security level can mount it, so it needs the permission 'use hostaccess'",
             ));
-        } else if mounts::nodes(new).is_none() {
-            write.warn("no pod can mount this volume: Gantry cannot match the values in spec.nodeAffinity");
+        }
+        if let Some(obstacle) = mounts::obstacle(new) {
+            write.warn(format!("no pod can mount this volume: {obstacle}"));
         }
     }
     document::put(write, resource, &stored)

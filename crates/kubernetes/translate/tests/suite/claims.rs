@@ -307,15 +307,28 @@ fn a_claim_that_cannot_be_provided_is_refused() {
         "LimitRange/sizes",
         "spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 2Gi}}]}",
     );
-    for (yaml, code, text) in [
-        ("spec: {volumeMode: Block}", 422, "spec.volumeMode"),
-        ("spec: {resources: {requests: {storage: 3Gi}}}", 403, "maximum storage"),
+    let large = "spec: {resources: {requests: {storage: 3Gi}}}";
+    assert_refused(cluster.try_apply(CLAIM, large), 403, "maximum storage");
+}
+
+#[test]
+fn a_claim_that_cannot_be_provisioned_is_pending_with_the_reason() {
+    let clone = "spec: {dataSource: {kind: PersistentVolumeClaim, name: other}}";
+    for (name, yaml, reason) in [
+        ("data".to_string(), "spec: {volumeMode: Block}", "block volume"),
+        ("data".to_string(), clone, "data sources"),
+        ("a".repeat(198), "{}", "no more than 197 characters"),
     ] {
-        assert_refused(cluster.try_apply(CLAIM, yaml), code, text);
+        let mut cluster = Cluster::new();
+        cluster.apply(&format!("PersistentVolumeClaim/{name}"), yaml);
+        cluster.assert_warned(reason);
+        cluster.apply("Pod/a", &MOUNT.replace("claimName: data", &format!("claimName: {name}")));
+        assert_pending(&cluster, "a", reason);
+        assert_eq!(phases(&cluster, "PersistentVolumeClaim"), ["Pending"]);
+        let events = cluster.list("Event");
+        let failure = events.iter().find(|event| event["reason"] == "ProvisioningFailed");
+        assert!(failure.is_some_and(|event| event.text("message").contains(reason)), "{events:?}");
     }
-    let named = |length: usize| format!("PersistentVolumeClaim/{}", "a".repeat(length));
-    assert_refused(cluster.try_apply(&named(198), "{}"), 422, "no more than 197 characters");
-    cluster.apply(&named(197), "{}");
 }
 
 fn workload(fields: &str) -> String {

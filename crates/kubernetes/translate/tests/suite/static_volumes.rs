@@ -385,6 +385,10 @@ fn statuses_can_be_written_and_a_deleted_volume_goes_after_its_claim() {
         "kubernetes.io/pv-protection"
     );
     cluster.apply(CLAIM, CLASSLESS);
+    cluster.apply("Pod/a", MOUNT);
+    let waiting = cluster.get("Pod/a")["status"].to_string();
+    assert!(waiting.contains("disks.example.com not found"), "{waiting}");
+    cluster.delete("Pod/a");
     let condition = "status: {conditions: [{type: Checked, status: 'True'}]}";
     cluster.try_patch(CLAIM, "status", condition).unwrap();
     cluster
@@ -419,4 +423,20 @@ fn the_objects_of_csi_drivers_are_stored_with_a_warning() {
         .try_patch("VolumeAttachment/a", "status", "status: {attached: true}")
         .unwrap();
     assert!(cluster.get("VolumeAttachment/a").is_true("status.attached"));
+}
+
+#[test]
+fn a_volume_without_a_provisioner_is_deleted_only_below_tmp() {
+    for (path, policy, phase) in [
+        ("/tmp/a", "Delete", ""),
+        ("/srv", "Delete", "Failed"),
+        ("/tmp/a", "Recycle", "Failed"),
+    ] {
+        let mut cluster = Cluster::new();
+        let fields = format!("hostPath: {{path: {path}}}, persistentVolumeReclaimPolicy: {policy}");
+        cluster.apply(VOLUME, &volume("1Gi", &fields));
+        cluster.apply(CLAIM, CLASSLESS);
+        cluster.delete(CLAIM);
+        assert_eq!(phases(&cluster), ["", phase], "{path}, {policy}");
+    }
 }

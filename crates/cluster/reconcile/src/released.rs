@@ -32,7 +32,11 @@ pub(crate) fn records(state: &State, volume: &str) -> Vec<VolumeRecord> {
     let records = state
         .volumes(&prefix)
         .filter(|record| record.lost.is_none() && has_name(record));
-    records.cloned().collect()
+    // It has been bound to a claim of another name.
+    let leaving = state.renamable_volumes().filter(|record| {
+        record.renamed_from.as_deref() == Some(volume) && record.lost.is_none() && !record.key.starts_with(&prefix)
+    });
+    records.chain(leaving).cloned().collect()
 }
 
 /// Removes the nodes on which the name of one of the volumes is taken. `None` stands for all nodes.

@@ -286,6 +286,7 @@ fn a_new_claim_shares_the_only_node_with_a_retained_volume_that_can_be_bound_aga
     let _ = cluster
         .apply(&format!("---\n{}", claim.replace("VOLUME", &volume)))
         .ok();
+    kubectl(&cluster, &format!(r#"patch pv {volume} -p {{"spec":{{"claimRef":null}}}}"#));
     assert_eq!(start(), "log\nold\n");
     let events = cluster.gantry(&["events"]).ok();
     assert!(!events.contains("lost its data"), "{events}");

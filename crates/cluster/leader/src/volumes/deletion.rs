@@ -94,7 +94,8 @@ pub(super) fn has_namesake(node: &Node, record: &VolumeRecord) -> bool {
 }
 
 /// Returns whether a pod mounts a released volume. It outlives its claim if a user removes the claim's finalizer.
-pub(super) fn is_name_mounted(state: &State, record: &VolumeRecord) -> bool {
+#[must_use]
+pub fn is_name_mounted(state: &State, record: &VolumeRecord) -> bool {
     let mut running = state
         .replicas_on(record.node)
         .filter(|replica| replica.holds_resources());

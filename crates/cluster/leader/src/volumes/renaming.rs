@@ -1,5 +1,5 @@
 //! Renames the retained volume of a deleted Kubernetes claim to its key, so that a new claim of the same name can use its node. Binding
-//! the volume to a claim again reverses that.
+//! the volume again renames it after its new claim.
 //!
 //! **Invariant:** the record has the new name before the node is called, and keeps the old one until the node has reported the rename.
 //! Out of scope: calling the nodes (`control-plane`).

@@ -40,7 +40,10 @@ pub(super) fn manage(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -
 
 /// Fills the batch with the bindings and phases of submitted volumes and their claims.
 pub(super) fn bind(state: &State, batch: &mut Batch<'_>) {
-    let volumes = storage::submitted_volumes(state);
+    for record in storage::reassigned(state) {
+        batch.add(|write| storage::take_from_claim(write, record));
+    }
+    let volumes = storage::offered_volumes(state);
     let mut claims = document::read_all(state, CLAIM, None);
     claims.retain(|claim| storage::static_of(claim).is_some() || storage::is_static(state, &volumes, claim));
     for claim in &claims {

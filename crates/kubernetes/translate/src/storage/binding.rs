@@ -1,4 +1,4 @@
-//! Binds claims to submitted PersistentVolumes, as the PersistentVolume controller of Kubernetes does.
+//! Binds claims to submitted PersistentVolumes and to released provisioned ones, as the PersistentVolume controller of Kubernetes does.
 //!
 //! **Invariant:** both objects of a binding are written in one transaction, a claim that has a provisioned volume is never bound to
 //! another, and nothing here deletes data.
@@ -11,26 +11,31 @@ use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
 use super::{
-    PROVISIONED_BY, PROVISIONER, class_name, class_of, mounts, pending, policies, reclaim, records, set_settings,
+    CLAIM, PROVISIONED_BY, PROVISIONER, VOLUME, VOLUME_FINALIZER, class_name, class_of, mounts, pending, policies, provisioned, static_of, reclaim, records, set_settings,
 };
 use crate::input::amount;
 use crate::{DeleteOptions, ObjectKey, Write, document};
-
-pub(super) const CLAIM: &str = "PersistentVolumeClaim";
-pub(super) const VOLUME: &str = "PersistentVolume";
-
-/// Keeps a deleted volume while it is bound.
-pub(crate) const VOLUME_FINALIZER: &str = "kubernetes.io/pv-protection";
 
 const ATTRIBUTES_CLASS: &str = "spec.volumeAttributesClassName";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 
-/// Returns the submitted volumes, the smallest first.
-pub(crate) fn submitted_volumes(state: &State) -> Vec<Value> {
+/// Returns the submitted volumes and the available provisioned ones, the smallest first.
+pub(crate) fn offered_volumes(state: &State) -> Vec<Value> {
     let mut volumes = document::read_all(state, VOLUME, None);
+    volumes.extend(provisioned::available(state).map(|(_, volume)| volume));
     volumes.sort_by_cached_key(capacity);
     volumes
+}
+
+/// Returns one of the [`offered_volumes`].
+pub(super) fn offered_volume(state: &State, name: &str) -> Option<Value> {
+    let mut available = provisioned::available(state).map(|(_, volume)| volume);
+    document::read(state, VOLUME, "", name).or_else(|| available.find(|volume| volume.text("metadata.name") == name))
+}
+
+fn is_provisioned(volume: &Value) -> bool {
+    volume.text("spec.csi.driver") == provisioned::DRIVER
 }
 
 fn capacity(volume: &Value) -> Option<u64> {
@@ -80,7 +85,7 @@ fn suits(volume: &Value, claim: &Value) -> bool {
     is_offered
         && (wanted.is_empty() || wanted == volume.text("metadata.name"))
         && !volume.has("metadata.deletionTimestamp")
-        && !policies::has_settings(claim)
+        && (is_provisioned(volume) || !policies::has_settings(claim))
         && volume.text(ATTRIBUTES_CLASS) == claim.text(ATTRIBUTES_CLASS)
         && (volume.text("spec.volumeMode") == "Block") == (claim.text("spec.volumeMode") == "Block")
         && capacity(volume) >= amount("storage", claim.at("spec.resources.requests.storage"))
@@ -120,14 +125,18 @@ pub(crate) fn sync_claim(write: &mut Write<'_>, volumes: &[Value], key: &ObjectK
         return Ok(());
     };
     let mut claim = old.clone();
-    let current = |name: &str| document::read(&state, VOLUME, "", name);
-    let bound = current(old.text("spec.volumeName")).filter(|volume| is_bound(volume, &old));
+    let bound = static_of(&old).and_then(|known| document::read(&state, VOLUME, "", &known.volume?));
+    let bound = bound.filter(|volume| is_bound(volume, &old));
     let is_delayed = bound.is_none() && pending::is_delayed(&class_of(&state, &old), &old);
     let offered = candidates(volumes, &old).filter(|volume| !is_delayed || volume.has("spec.claimRef"));
-    let mut offered = offered.filter_map(|volume| current(volume.text("metadata.name")));
+    let mut offered = offered.filter_map(|volume| offered_volume(&state, volume.text("metadata.name")));
     if !is_static(&state, volumes, &old) {
         set_settings(&state, &mut claim, None);
     } else if let Some(volume) = bound {
+        // A claim that had lost its volume has no source.
+        if old.text("status.phase") == "Lost" {
+            set_settings(&state, &mut claim, Some(mounts::settings(&key.namespace, &volume)));
+        }
         show_bound(&mut claim, &volume);
     } else if let Some(volume) = offered.find(|volume| suits(volume, &old) && !old.has("metadata.deletionTimestamp")) {
         bind(write, &mut claim, volume)?;
@@ -144,6 +153,13 @@ pub(crate) fn sync_claim(write: &mut Write<'_>, volumes: &[Value], key: &ObjectK
 
 /// Stores a volume as bound to a claim, and updates the claim for the caller to store.
 pub(super) fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) -> Result<(), Status> {
+    if is_provisioned(&volume) {
+        let record = provisioned::record_named(write.state(), volume.text("metadata.name")).cloned();
+        let record = record.ok_or_else(|| Status::internal("the volume has no record"))?;
+        reclaim::bind(write, claim, &record)?;
+        set_settings(write.state(), claim, None);
+        return Ok(());
+    }
     for (object, field) in [(&mut *claim, "spec.volumeName"), (&mut volume, "spec.claimRef")] {
         if !object.has(field) {
             object.at_mut("metadata.annotations")[BOUND_BY_CONTROLLER] = "yes".into();

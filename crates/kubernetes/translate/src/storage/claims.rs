@@ -1,6 +1,5 @@
 //! PersistentVolumeClaims: documents whose status shows their volume.
 
-use gantry_auth::Principal;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::claim_volumes::{claim_of, volume_of};
 use gantry_model::object::VolumeRecord;
@@ -8,9 +7,9 @@ use gantry_model::resource::{FIELD_SETTINGS, Kind, StaticClaim};
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use super::volumes::record_named;
+use super::provisioned::record_named;
 use super::{
-    binding, class_name, class_of, default_class_name, entry, is_in_use, pending, policies, reclaim, records,
+    PROVISIONER, binding, class_name, class_of, default_class_name, entry, is_in_use, pending, policies, reclaim, records,
     set_settings, stateful_sets, static_of,
 };
 use crate::input::Input;
@@ -138,22 +137,26 @@ fn choose_volume(
 ) -> Result<bool, Status> {
     let key = ObjectKey::of(claim);
     let name = claim.text("spec.volumeName").to_string();
-    let is_provisioned = records(write.state(), &volume_of(&key.namespace, &key.name))
-        .next()
-        .is_some();
-    if !known.has("spec.volumeName")
-        && (name.is_empty() || is_provisioned || record_named(write.state(), &name).is_some())
-    {
-        authorize_binding(write, resource, &key, &name)?;
+    let state = write.state().clone();
+    let volume = volume_of(&key.namespace, &key.name);
+    let own: Vec<&VolumeRecord> = records(&state, &volume).collect();
+    // The name of a provisioned volume follows from its record.
+    if !known.has("spec.volumeName") && !own.is_empty() && !name.is_empty() {
+        if own.iter().all(|record| reclaim::volume_name(&state, record) != name) {
+            let error = FieldError::forbidden("spec.volumeName", "the data of a claim of this name has another volume");
+            return Err(Status::invalid(resource, &key.name, &[error]));
+        }
         claim.remove_at("spec.volumeName");
-        reclaim::bind(write, resource, claim, &name)?;
+        if known.is_null() {
+            claim.set(reclaim::VOLUME_ID, name);
+        }
     }
-    let volumes = binding::submitted_volumes(write.state());
+    let volumes = binding::offered_volumes(write.state());
     if !binding::is_static(write.state(), &volumes, claim) {
         set_settings(write.state(), claim, None);
         return Ok(false);
     }
-    if policies::has_settings(claim) && !policies::has_settings(known) {
+    if has_idle_settings(write.state(), claim) && !policies::has_settings(known) {
         return Err(Status::invalid(
             resource,
             &key.name,
@@ -174,19 +177,13 @@ fn choose_volume(
     Ok(true)
 }
 
-/// In Kubernetes, a released volume is bound again only after an update of its `claimRef`. Its namespace may have another tenant by now.
-fn authorize_binding(write: &Write<'_>, resource: &ResourceType, key: &ObjectKey, volume: &str) -> Result<(), Status> {
-    let is_released = !volume.is_empty() && record_named(write.state(), volume).is_some_and(VolumeRecord::is_released);
-    // The collector creates the claims of templates, which were authorized with their StatefulSet.
-    let is_of_template = *write.principal == Principal::task(stateful_sets::CLAIM_CREATOR);
-    if !is_released || is_of_template || write.allows("update", ("", "persistentvolumes"), "", volume) {
-        return Ok(());
-    }
-    let user = &write.principal.name;
-    let why = format!(
-        "User {user:?} cannot update persistentvolumes, and therefore cannot bind the released volume {volume}"
-    );
-    Err(Status::forbidden(resource, &key.name, why))
+/// Returns whether a claim that waits for a volume has settings, and can get only a submitted one.
+fn has_idle_settings(state: &State, claim: &Value) -> bool {
+    let is_provisioned = || match claim.text("spec.volumeName") {
+        "" => class_of(state, claim).text("provisioner") == PROVISIONER,
+        name => record_named(state, name).is_some(),
+    };
+    policies::has_settings(claim) && !is_provisioned()
 }
 
 fn settings_error(path: &str) -> FieldError {
@@ -231,11 +228,10 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Resul
             let error = FieldError::invalid(path, template.at("metadata.name"), why);
             return Err(Status::invalid(input.resource, input.name, &[error]));
         }
-        authorize_binding(write, input.resource, &key, template.text("spec.volumeName"))?;
-        let volumes = binding::submitted_volumes(write.state());
+        let volumes = binding::offered_volumes(write.state());
         let is_static = binding::is_static(write.state(), &volumes, template);
         if is_static && !stateful_sets::has_claims(write.state(), &key, template) {
-            if policies::has_settings(template) {
+            if has_idle_settings(write.state(), template) {
                 let error = settings_error(&format!("spec.volumeClaimTemplates[{index}].metadata.annotations"));
                 return Err(Status::invalid(input.resource, input.name, &[error]));
             }

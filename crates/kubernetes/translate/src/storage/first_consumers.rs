@@ -12,8 +12,7 @@ use gantry_scheduler::satisfies_any;
 use gantry_state::State;
 use serde_json::Value;
 
-use super::binding::{self, CLAIM, VOLUME};
-use super::{class_of, mounts, pending, policies, static_of};
+use super::{CLAIM, binding, class_of, mounts, pending, policies, static_of};
 use crate::{ObjectKey, Write, document};
 
 /// A claim that waits for its first pod.
@@ -81,11 +80,11 @@ pub(crate) fn offers(state: &State, volumes: &[Value], keys: &[ResourceKey]) -> 
 pub(crate) fn bind_on_node(write: &mut Write<'_>, keys: &[ResourceKey], node: NodeId) -> Option<()> {
     let state = write.state().clone();
     let node = state.node(node)?;
-    let claims = read(&state, &binding::submitted_volumes(&state), keys)?;
+    let claims = read(&state, &binding::offered_volumes(&state), keys)?;
     for (waiting, volume) in claims.iter().zip(choose(&claims, node)?) {
         let mut claim = waiting.claim.clone();
         match volume {
-            Some(name) => binding::bind(write, &mut claim, document::read(&state, VOLUME, "", name)?).ok()?,
+            Some(name) => binding::bind(write, &mut claim, binding::offered_volume(&state, name)?).ok()?,
             None => claim.at_mut("metadata.annotations")[pending::SELECTED_NODE] = node.name.as_str().into(),
         }
         document::put(write, ResourceType::named(CLAIM), &claim).ok()?;

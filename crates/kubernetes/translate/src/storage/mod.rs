@@ -1,6 +1,6 @@
 //! Claims, their volumes and the built-in class. See `docs/kubernetes/storage.md`.
 //!
-//! **Invariant:** a new claim gets the data of an earlier one only if it names its volume. Out of scope: placement, which follows the native volume.
+//! **Invariant:** a new claim gets the data of an earlier one only after a client has changed the `claimRef` of its volume. Out of scope: placement, which follows the native volume.
 
 mod binding;
 mod claims;
@@ -8,6 +8,7 @@ mod first_consumers;
 mod mounts;
 mod pending;
 mod policies;
+mod provisioned;
 mod reclaim;
 mod settings;
 pub(crate) mod stateful_sets;
@@ -26,15 +27,22 @@ use crate::built_in::WithBuiltIns;
 use crate::document::entry;
 use crate::{Object, document, uid};
 
-pub(crate) use binding::{VOLUME_FINALIZER, has_claim, is_static, submitted_volumes, sync_claim, sync_volume};
+pub(crate) use binding::{has_claim, is_static, offered_volumes, sync_claim, sync_volume};
 pub(crate) use claims::{Claims, FINALIZER, check_templates};
 pub(crate) use first_consumers::{bind_on_node, offers};
 pub(crate) use mounts::{has_outdated_shares, mark_file_shares, update_shares};
 pub(crate) use pending::event_of;
 pub(crate) use policies::{authorize, configure};
+pub(crate) use provisioned::{reassigned, take_from_claim};
 pub(crate) use reclaim::{DELETE, release_volumes, warn_of_namespace};
 pub(crate) use stateful_sets::apply_retention_policy;
 pub(crate) use volumes::Volumes;
+
+const CLAIM: &str = "PersistentVolumeClaim";
+const VOLUME: &str = "PersistentVolume";
+
+/// Keeps a deleted volume while it is bound.
+pub(crate) const VOLUME_FINALIZER: &str = "kubernetes.io/pv-protection";
 
 /// The name of the built-in class.
 const CLASS: &str = "standard";

@@ -1,19 +1,21 @@
 //! Which PersistentVolume a claim has, and what happens to it when the claim is gone.
 //!
 //! A PersistentVolume is a view, so what Kubernetes stores in it is in the status of the claim's document, which no client sees.
-//! Only its metadata is in the volume's record, since that must outlast the claim.
+//! Only what clients write to it is in the volume's record, since that must outlast the claim.
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::volumes::deletion;
-use gantry_model::claim_volumes::{claim_of, released_key, volume_of, volume_of_resource};
+use gantry_model::claim_volumes::{claim_of, original_name, released_key, volume_of, volume_of_resource};
 use gantry_model::object::VolumeRecord;
-use gantry_model::resource::Resource;
-use gantry_model::{Bytes64, plural};
+use gantry_model::resource::{Resource, format_amount};
+use gantry_model::{Bytes64, Name, QualifiedName, plural};
 use gantry_state::{Key, Object as Record, Op, State};
 use serde_json::{Value, json};
 
 use super::policies::size_of_claim;
-use super::{class_of, records};
+use super::{CLASS, class_of, records};
+use crate::input::amount;
 use crate::{ObjectKey, Write, document, uid};
 
 pub(crate) const DELETE: &str = "Delete";
@@ -25,14 +27,21 @@ pub(super) const VOLUME_POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 /// The reclaim policy of the claim's volume.
 pub(super) const POLICY: &str = "status.reclaimPolicy";
 
-/// The fields of the spec that a volume has from its claim.
-pub(super) const CLAIM_FIELDS: [&str; 2] = ["accessModes", "storageClassName"];
+/// The fields of the spec that clients can change. The [`written_metadata`] has them under `spec`, as null if they were removed.
+pub(super) const MUTABLE_FIELDS: [&str; 6] = [
+    "accessModes",
+    "capacity",
+    "claimRef",
+    "mountOptions",
+    "storageClassName",
+    "volumeAttributesClassName",
+];
 
-/// The field of the [`written_metadata`] in which a released volume keeps them.
-pub(super) const FORMER_CLAIM: &str = "formerClaim";
+/// The start of the name of a provisioned volume.
+const NAME_PREFIX: &str = "pvc-";
 
-/// The id of the volume in its released key, if it was provisioned for an earlier claim. Otherwise that is the claim's uid.
-const VOLUME_ID: &str = "status.volumeId";
+/// The name of the volume, if it was provisioned for another claim. It is then the id in its released key, instead of the claim's uid.
+pub(super) const VOLUME_ID: &str = "status.volumeId";
 
 /// Returns the reclaim policy of a stored claim. Its class may have been created after it.
 pub(super) fn policy(state: &State, claim: &Value) -> &'static str {
@@ -58,15 +67,76 @@ pub(super) fn claim_of_record(state: &State, record: &VolumeRecord) -> Option<Va
 /// Returns the name of the PersistentVolume of a record, which stays the same when its claim is deleted.
 pub(super) fn volume_name(state: &State, record: &VolumeRecord) -> String {
     let key = claim_of_record(state, record).map(|claim| key_after_release(&claim, record));
-    format!("pvc-{}", uid::of_view(0, key.as_ref().unwrap_or(&record.key)))
+    name_of_key(key.as_ref().unwrap_or(&record.key))
+}
+
+fn name_of_key(key: &str) -> String {
+    let id = key.strip_prefix(&released_key(original_name(key), ""));
+    match id.filter(|id| id.starts_with(NAME_PREFIX)) {
+        Some(name) => name.to_string(),
+        None => format!("{NAME_PREFIX}{}", uid::of_view(0, key)),
+    }
 }
 
 /// Returns the metadata that clients have written to the PersistentVolume of a record. Recovered data gets a new PersistentVolume, and
 /// so has none.
 pub(super) fn written_metadata(state: &State, record: &VolumeRecord) -> Value {
+    metadata_of(record, &volume_name(state, record))
+}
+
+fn metadata_of(record: &VolumeRecord, name: &str) -> Value {
     let stored = serde_json::from_slice::<Value>(&record.document.0).ok();
-    let own = stored.filter(|metadata| metadata.text("name") == volume_name(state, record));
-    own.unwrap_or_else(|| json!({}))
+    let own = stored.filter(|metadata| metadata.text("name") == name);
+    own.unwrap_or_else(|| json!({"name": name}))
+}
+
+/// Stores a record with the [`written_metadata`] of its PersistentVolume.
+pub(super) fn store(write: &mut Write<'_>, record: &VolumeRecord, metadata: &Value) -> Result<(), Status> {
+    let updated = VolumeRecord {
+        document: Bytes64(metadata.to_string().into_bytes()),
+        ..record.clone()
+    };
+    write.depend_on(Key::Volume(record.key.clone()));
+    write.add_ops(vec![Op::put(Record::Volume(Box::new(updated)))])
+}
+
+/// Returns the reclaim policy and the [`MUTABLE_FIELDS`] of a record's PersistentVolume, given its metadata and the claim that it is bound to.
+pub(super) fn spec_of(state: &State, record: &VolumeRecord, metadata: &Value, claim: Option<&Value>) -> Value {
+    let (namespace, name) = claim_of(&record.name).unwrap_or_default();
+    // An adopted volume has had no claim.
+    let size = record.requested_size.or_else(|| state.volume_size(record));
+    let mut spec = json!({
+        "capacity": {"storage": format_amount("storage", size.map_or(1, |size| size.0.max(1)))},
+        "accessModes": ["ReadWriteOnce"],
+        "claimRef": {"kind": "PersistentVolumeClaim", "namespace": namespace, "name": name, "apiVersion": "v1"},
+        "persistentVolumeReclaimPolicy": RETAIN,
+        "storageClassName": CLASS,
+    });
+    if record.is_released() {
+        spec.set("claimRef.uid", uid::of_view(0, &record.key));
+    }
+    if let Some(claim) = claim {
+        spec.set("claimRef.uid", claim.text("metadata.uid"));
+        for field in ["accessModes", "storageClassName"] {
+            spec.set_or_omit(field, claim.at("spec").at(field).clone());
+        }
+    }
+    for (field, value) in metadata.at("spec").as_object().into_iter().flatten() {
+        spec.set_or_omit(field, value.clone());
+    }
+    if let Some(claim) = claim {
+        spec.set("persistentVolumeReclaimPolicy", policy(state, claim));
+        if amount("storage", metadata.at("spec.capacity.storage")) < Some(size_of_claim(claim).0) {
+            spec.set("capacity.storage", claim.text("spec.resources.requests.storage"));
+        }
+    }
+    spec
+}
+
+/// Returns whether the `claimRef` in the spec of a volume has the namespace and the name of a claim.
+pub(super) fn names_claim(spec: &Value, claim: &Value) -> bool {
+    let is_same = |field: &str| spec.at("claimRef").text(field) == claim.at("metadata").text(field);
+    is_same("namespace") && is_same("name")
 }
 
 fn key_after_release(claim: &Value, record: &VolumeRecord) -> String {
@@ -86,84 +156,55 @@ pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Resu
         return Ok(());
     };
     let claim = document::value_of(ResourceType::named("PersistentVolumeClaim"), removed);
-    let now = write.env.now();
-    let is_deleted = policy(&state, &claim) == DELETE;
     for record in records(&state, &volume) {
-        let key = key_after_release(&claim, record);
-        write.add(deletion::release(
-            &state,
-            now,
-            record,
-            key.clone(),
-            size_of_claim(&claim),
-            is_deleted,
-        ))?;
-        keep_claim_spec(write, &key, &claim)?;
+        release(write, record, &claim)?;
     }
     Ok(())
 }
 
-/// Stores what a released volume still shows of its claim.
-fn keep_claim_spec(write: &mut Write<'_>, key: &str, claim: &Value) -> Result<(), Status> {
-    let Some(mut record) = write.state().volume(key).cloned() else {
-        return Ok(());
-    };
-    let mut metadata = written_metadata(write.state(), &record);
-    metadata.set("name", volume_name(write.state(), &record));
-    for field in CLAIM_FIELDS {
-        metadata.at_mut(FORMER_CLAIM)[field] = claim.at("spec").at(field).clone();
+/// Takes a volume from its claim. The policy `Delete` applies unless the volume is meant for another claim, and waits for its finalizers.
+pub(super) fn release(write: &mut Write<'_>, record: &VolumeRecord, claim: &Value) -> Result<(), Status> {
+    let state = write.state().clone();
+    let now = write.env.now();
+    let key = key_after_release(claim, record);
+    let mut metadata = metadata_of(record, &name_of_key(&key));
+    let spec = spec_of(&state, record, &metadata, Some(claim));
+    let is_reclaimed = policy(&state, claim) == DELETE && names_claim(&spec, claim);
+    let is_deleted = is_reclaimed && !metadata.has("finalizers");
+    if is_reclaimed && !is_deleted {
+        metadata.set_default("deletionTimestamp", format_time(now.0));
     }
-    record.document = Bytes64(metadata.to_string().into_bytes());
-    write.add_ops(vec![Op::put(Record::Volume(Box::new(record)))])
+    metadata.set("spec", spec);
+    metadata.set_default("spec.storageClassName", Value::Null);
+    write.add(deletion::release(&state, now, record, key.clone(), size_of_claim(claim), is_deleted))?;
+    match write.state().volume(&key).cloned() {
+        Some(released) => store(write, &released, &metadata),
+        None => Ok(()),
+    }
 }
 
-/// Binds a claim that is about to be stored to the PersistentVolume `name`, unless that is its volume already.
-pub(super) fn bind(
-    write: &mut Write<'_>,
-    resource: &ResourceType,
-    claim: &mut Value,
-    name: &str,
-) -> Result<(), Status> {
-    let state = write.state().clone();
+/// Gives a released volume to a claim that is about to be stored. Its node then renames the directory after that claim.
+pub(super) fn bind(write: &mut Write<'_>, claim: &mut Value, record: &VolumeRecord) -> Result<(), Status> {
     let key = ObjectKey::of(claim);
     let volume = volume_of(&key.namespace, &key.name);
-    let prefix = released_key(&volume, "");
-    let is_named = |record: &VolumeRecord| volume_name(&state, record) == name;
-    if name.is_empty() || records(&state, &volume).any(is_named) {
-        return Ok(());
-    }
-    let is_unbound = records(&state, &volume).next().is_none();
-    let is_available = |record: &VolumeRecord| {
-        let is_moving = state
-            .move_of(&record.key)
-            .is_some_and(|volume_move| !volume_move.phase.has_outcome());
-        record.deleted_at.is_none() && record.lost.is_none() && !is_moving
-    };
-    let found = state.volumes(&prefix).find(|record| is_named(record));
-    let Some(record) = found.filter(|record| is_unbound && is_available(record)) else {
-        let why = "a provisioned volume is bound only if it is retained from an earlier claim of the same name";
-        let error = FieldError::forbidden("spec.volumeName", why);
-        return Err(Status::invalid(resource, &key.name, &[error]));
-    };
-    if record.renamed_from.is_some() {
-        let message = format!("the node of the volume {name} is renaming it: try again");
-        return Err(Status::new(409, "Conflict", message).about(resource, &key.name));
-    }
-    claim.set(VOLUME_ID, &record.key[prefix.len()..]);
-    claim.set(POLICY, RETAIN);
-    let mut metadata = written_metadata(&state, record);
-    metadata.remove_at("deletionTimestamp");
+    let namespace = Name::new(key.namespace.as_str()).map_err(Status::internal)?;
+    let mut metadata = written_metadata(write.state(), record);
+    claim.set(VOLUME_ID, metadata.text("name"));
+    claim.set(POLICY, metadata.at(VOLUME_POLICY).as_str().unwrap_or(RETAIN));
+    claim.remove_at("spec.volumeName");
+    metadata.remove_at("spec.claimRef");
+    metadata.remove_at(VOLUME_POLICY);
     let bound = VolumeRecord {
         key: volume.clone(),
-        document: Bytes64(metadata.to_string().into_bytes()),
+        user: QualifiedName {
+            name: namespace.clone(),
+            namespace,
+        },
         ..record.renamed(&volume)
     };
-    write.depend_on(Key::Volume(volume.clone()));
     write.depend_on(Key::Volume(record.key.clone()));
-    write.add_ops(vec![
-        Op::Delete(Key::Volume(record.key.clone())),
-        Op::put(Record::Volume(Box::new(bound))),
-    ])
+    write.add_ops(vec![Op::Delete(Key::Volume(record.key.clone()))])?;
+    store(write, &bound, &metadata)
 }
 
 /// Reports what happens to the data of a stored claim that is being deleted.

@@ -1,28 +1,17 @@
 //! PersistentVolumes: views of the native volumes of claims. Submitted ones are documents.
 
 use gantry_auth::{Attributes, Authorizer, Scope, verb};
-use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_leader::admission::resources;
-use gantry_model::Bytes64;
-use gantry_model::claim_volumes::{claim_of, original_name, volume_of_resource};
+use gantry_model::claim_volumes::volume_of_resource;
 use gantry_model::object::VolumeRecord;
-use gantry_model::resource::{Kind, format_amount};
-use gantry_state::{Change, Key, Object as Record, Op, State, Table};
-use serde_json::{Value, json};
+use gantry_model::resource::Kind;
+use gantry_state::{Change, Key, State, Table};
+use serde_json::Value;
 
-use super::reclaim::{self, DELETE, RETAIN, VOLUME_POLICY as POLICY, volume_name, written_metadata};
-use super::{CLASS, PROVISIONED_BY, PROVISIONER, binding, mounts, records};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
-
-/// Unlike that of a provisioner, the name of a driver must be a DNS name.
-const DRIVER: &str = "local.gantry.io";
-
-/// The annotation with the name that `gantry volume` has for the data. Unlike the handle, that can change.
-const NATIVE_NAME: &str = "gantry.io/volume";
-
-/// The fields of the metadata that the record of a provisioned volume stores.
-const WRITTEN_METADATA: [&str; 4] = ["name", "labels", "annotations", "deletionTimestamp"];
+use super::provisioned::{self, is_listed, record_named};
+use super::reclaim::volume_name;
+use super::{VOLUME_FINALIZER, binding, mounts, records};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 pub(crate) struct Volumes;
 
@@ -48,7 +37,7 @@ impl Handler for Volumes {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         match &entry.source {
-            Key::Volume(key) => view(state, resource, state.volume(key)?)
+            Key::Volume(key) => provisioned::view(state, state.volume(key)?)
                 .filter(|object| object.value.text("metadata.name") == entry.key.name),
             _ => {
                 let mut object = document::render(state, resource, entry)?;
@@ -79,41 +68,16 @@ impl Handler for Volumes {
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let Put { resource, old, new, .. } = put;
         let name = new.text("metadata.name");
-        let record = record_named(write.state(), name).filter(|record| is_listed(write.state(), record));
-        let Some((record, old)) = record.cloned().zip(old) else {
+        let is_stored = document::stored(write.state(), resource, &ObjectKey::of(new)).is_some();
+        if is_stored || new.text("spec.csi.driver") != provisioned::DRIVER {
             return put_submitted(write, resource, old, new);
-        };
-        let policy = new.text(POLICY);
-        if fixed_fields(old) != fixed_fields(new) || ![DELETE, RETAIN].contains(&policy) {
-            let why = "only the labels, annotations and reclaim policy (Delete or Retain) of a provisioned volume can be changed";
+        }
+        let record = record_named(write.state(), name).filter(|_| new.text("spec.csi.volumeHandle") == name);
+        let Some(record) = record.cloned() else {
+            let why = "a volume of this driver must have the name and the volumeHandle of a deleted one whose data is retained";
             return Err(Status::forbidden(resource, name, why));
-        }
-        if old.at("spec.claimRef") != new.at("spec.claimRef") {
-            let claim = old.text("spec.claimRef.name");
-            write.warn(format!(
-                "spec.claimRef is unchanged: to bind a released volume, name it in spec.volumeName of a claim {claim:?}"
-            ));
-        }
-        if old.at("metadata.labels") != new.at("metadata.labels")
-            || old.at("metadata.annotations") != new.at("metadata.annotations")
-        {
-            store_metadata(write, &record, new)?;
-        }
-        match reclaim::claim_of_record(write.state(), &record) {
-            _ if policy == old.text(POLICY) => Ok(()),
-            Some(mut claim) => {
-                claim.set(reclaim::POLICY, policy);
-                document::put(write, ResourceType::named("PersistentVolumeClaim"), &claim)
-            }
-            None if policy == DELETE => delete_data(write, resource, name, &record),
-            None => {
-                let why = format!(
-                    "it is being deleted: `gantry volume undelete {}` recovers it afterwards",
-                    original_name(&record.name)
-                );
-                Err(Status::forbidden(resource, name, why))
-            }
-        }
+        };
+        provisioned::put(write, &record, old, new)
     }
 
     fn delete(
@@ -134,61 +98,8 @@ impl Handler for Volumes {
             }
             return document::delete(write, resource, old, options);
         };
-        if old.has("spec.claimRef.uid") {
-            write.warn(format!(
-                "it remains until its claim {:?} is deleted",
-                old.text("spec.claimRef.name")
-            ));
-        } else if old.text(POLICY) == DELETE || record.lost.is_some() {
-            return delete_data(write, resource, &key.name, &record);
-        } else {
-            write.warn(retained_data(write.state(), &record));
-        }
-        let mut deleted = old.clone();
-        deleted.set_default("metadata.deletionTimestamp", format_time(write.env.now().0));
-        store_metadata(write, &record, &deleted)
+        provisioned::delete(write, &record, old)
     }
-}
-
-/// Explains how to delete the data of a deleted volume. A later claim may take over its name.
-fn retained_data(state: &State, record: &VolumeRecord) -> String {
-    let name = &record.name;
-    let node = state.node_name(record.node);
-    let later = match record.key == *name {
-        true => String::new(),
-        false => format!(
-            " until its claim is created again: it is then renamed to {}",
-            record.key
-        ),
-    };
-    format!("the data is retained; `gantry volume rm {name} --node {node}` deletes it{later}")
-}
-
-/// Stores the metadata of a provisioned volume in its record.
-fn store_metadata(write: &mut Write<'_>, record: &VolumeRecord, volume: &Value) -> Result<(), Status> {
-    let mut metadata = written_metadata(write.state(), record);
-    for field in WRITTEN_METADATA {
-        metadata.set_or_omit(field, volume.at("metadata").at(field).clone());
-    }
-    let updated = VolumeRecord {
-        document: Bytes64(metadata.to_string().into_bytes()),
-        ..record.clone()
-    };
-    write.depend_on(Key::Volume(record.key.clone()));
-    write.add_ops(vec![Op::put(Record::Volume(Box::new(updated)))])
-}
-
-/// Deletes the data of the provisioned volume `name`.
-fn delete_data(
-    write: &mut Write<'_>,
-    resource: &ResourceType,
-    name: &str,
-    record: &VolumeRecord,
-) -> Result<(), Status> {
-    let native = record.to_resource().ok_or_else(|| Status::not_found(resource, name))?;
-    let admitted = resources::delete(write.state(), write.env, &native.key(), 0);
-    let admitted = admitted.map_err(|error| status_of(resource, name, &error))?;
-    write.add(admitted.transaction)
 }
 
 fn put_submitted(
@@ -204,15 +115,13 @@ fn put_submitted(
     }
     if let Some(old) = old.filter(|old| binding::has_claim(write.state(), old)) {
         let is_same = |path: &str| old.at(path) == new.at(path);
-        if new.has("spec.claimRef") && !(is_same("spec.claimRef.namespace") && is_same("spec.claimRef.name")) {
-            return Err(forbidden(
-                "it is bound: delete its claim before you change spec.claimRef",
-            ));
-        }
         if !is_same("spec.mountOptions") || !is_same("spec.nodeAffinity") {
             write.warn("changed mountOptions and nodeAffinity apply to the next claim of the volume");
         }
-        stored.set("spec.claimRef", old.at("spec.claimRef").clone());
+        // The controller of Kubernetes binds it to the same claim again.
+        if !new.has("spec.claimRef") || (is_same("spec.claimRef.namespace") && is_same("spec.claimRef.name")) {
+            stored.set("spec.claimRef", old.at("spec.claimRef").clone());
+        }
     }
     if old.is_none_or(|old| old.at("spec") != stored.at("spec")) {
         let host_access = Attributes::new(verb::USE, gantry_auth::resource::HOST_ACCESS, Scope::Cluster);
@@ -232,101 +141,14 @@ fn put_submitted(
 /// Adds or removes the finalizer that keeps a bound volume.
 fn set_protection(volume: &mut Value, is_protected: bool) {
     let mut finalizers = volume.strings("metadata.finalizers");
-    finalizers.retain(|finalizer| finalizer != binding::VOLUME_FINALIZER);
-    finalizers.extend(is_protected.then(|| binding::VOLUME_FINALIZER.to_string()));
+    finalizers.retain(|finalizer| finalizer != VOLUME_FINALIZER);
+    finalizers.extend(is_protected.then(|| VOLUME_FINALIZER.to_string()));
     volume.set_or_omit("metadata.finalizers", finalizers);
-}
-
-/// Returns what a client cannot change in a provisioned volume.
-fn fixed_fields(volume: &Value) -> [Value; 2] {
-    let mut volume = volume.clone();
-    volume.remove_at(POLICY);
-    volume.remove_at("spec.claimRef");
-    ["spec", "metadata.finalizers"].map(|path| volume.at(path).clone())
-}
-
-pub(super) fn record_named<'a>(state: &'a State, name: &str) -> Option<&'a VolumeRecord> {
-    let mut all = state.volumes("");
-    all.find(|record| claim_of(&record.name).is_some() && volume_name(state, record) == name)
-}
-
-/// Returns whether a record has a PersistentVolume. A deleted one remains while it is bound.
-fn is_listed(state: &State, record: &VolumeRecord) -> bool {
-    let is_deleted = || written_metadata(state, record).has("deletionTimestamp");
-    claim_of(&record.name).is_some() && (!is_deleted() || reclaim::claim_of_record(state, record).is_some())
 }
 
 fn entry(state: &State, record: &VolumeRecord) -> Option<Entry> {
     is_listed(state, record).then(|| Entry {
         key: ObjectKey::new("", volume_name(state, record)),
         source: Key::Volume(record.key.clone()),
-    })
-}
-
-fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option<Object> {
-    let (namespace, name) = claim_of(&record.name).filter(|_| is_listed(state, record))?;
-    let own_name = volume_name(state, record);
-    let claim = reclaim::claim_of_record(state, record);
-    let policy = match &claim {
-        Some(claim) => reclaim::policy(state, claim),
-        None if record.deleted_at.is_some() => DELETE,
-        None => RETAIN,
-    };
-    let mut metadata = written_metadata(state, record);
-    let former_claim = metadata.remove_at(reclaim::FORMER_CLAIM);
-    metadata.set("name", own_name.as_str());
-    metadata.set("uid", uid::of_view(0, &own_name));
-    metadata.at_mut("annotations")[PROVISIONED_BY] = PROVISIONER.into();
-    metadata.at_mut("annotations")[NATIVE_NAME] = record.name.as_str().into();
-    let mut value = Object::constant(state, resource, metadata).value;
-    if let Some(at) = record.created_at {
-        value.set("metadata.creationTimestamp", format_time(at.0));
-    }
-    // An adopted volume has had no claim.
-    let size = record.requested_size.or_else(|| state.volume_size(record));
-    let spec = json!({
-        "csi": {"driver": DRIVER, "volumeHandle": own_name},
-        "capacity": {"storage": format_amount("storage", size.map_or(1, |size| size.0.max(1)))},
-        "accessModes": ["ReadWriteOnce"],
-        "claimRef": {"kind": "PersistentVolumeClaim", "namespace": namespace, "name": name, "apiVersion": "v1"},
-        "persistentVolumeReclaimPolicy": policy,
-        "storageClassName": CLASS,
-        "volumeMode": "Filesystem",
-    });
-    value.set("spec", spec);
-    if let Some(node) = state.node(record.node) {
-        let host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [node.name]});
-        value.set(
-            "spec.nodeAffinity.required.nodeSelectorTerms",
-            json!([{"matchExpressions": [host]}]),
-        );
-    }
-    let claims = ResourceType::named("PersistentVolumeClaim");
-    let key = ObjectKey::new(namespace, name);
-    if let Some(claim) = &claim {
-        value.set("spec.claimRef.uid", claim.text("metadata.uid"));
-        value.set("spec.capacity.storage", claim.text("spec.resources.requests.storage"));
-    }
-    if let Some(requested) = claim.as_ref().map(|claim| claim.at("spec")).or(former_claim.as_ref()) {
-        for field in reclaim::CLAIM_FIELDS {
-            value.at_mut("spec").set_or_omit(field, requested.at(field).clone());
-        }
-    }
-    let status = match &record.lost {
-        Some(why) => json!({"phase": "Failed", "message": why}),
-        None if claim.is_some() => json!({"phase": "Bound"}),
-        None if record.is_released() => json!({"phase": "Released"}),
-        None => json!({"phase": "Available"}),
-    };
-    value.set("status", status);
-    if let Some(at) = record.deleted_at {
-        value.set("metadata.deletionTimestamp", format_time(at.0));
-    }
-    let written = state.modified(&Key::Volume(record.key.clone()));
-    let version = written.max(state.modified(&Key::Resource(document::key_of(claims, &key))));
-    Some(Object {
-        value,
-        version,
-        written,
     })
 }

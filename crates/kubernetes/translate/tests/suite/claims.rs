@@ -134,7 +134,7 @@ fn the_data_of_a_claim_whose_finalizer_is_removed_stays_until_its_pod_has_exited
 }
 
 #[test]
-fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
+fn a_retained_volume_is_bound_only_once_its_reference_is_changed() {
     let mut cluster = Cluster::new();
     cluster.apply(
         "StorageClass/kept",
@@ -163,6 +163,8 @@ fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
     cluster.disconnect("n1");
     let name = volume.trim_start_matches("PersistentVolume/");
     cluster.apply(CLAIM, &format!("spec: {{volumeName: {name}}}"));
+    assert_eq!(cluster.get(CLAIM).text("status.phase"), "Pending");
+    cluster.apply(&volume, "spec: {claimRef: {uid: null}}");
     cluster.apply("Pod/a", MOUNT);
     assert_pending(&cluster, "a", "to rename the retained volume");
     cluster.reconnect("n1");
@@ -194,6 +196,7 @@ fn a_retained_volume_keeps_its_age_and_its_data_outlives_it() {
         cluster.get(&volume).text("metadata.creationTimestamp"),
         "2026-11-23T15:01:30Z"
     );
+    let spec = cluster.get(&volume)["spec"].take();
     cluster.delete(&volume);
     cluster.assert_warned("gantry volume rm default_PVC.data");
     assert_eq!(cluster.find(&volume), None);
@@ -202,8 +205,54 @@ fn a_retained_volume_keeps_its_age_and_its_data_outlives_it() {
     assert_eq!(deletions, [None]);
 
     let name = volume.trim_start_matches("PersistentVolume/");
+    cluster.apply(&volume, &format!("spec: {spec}"));
+    cluster.apply(&volume, "spec: {claimRef: null}");
     cluster.apply(CLAIM, &format!("spec: {{volumeName: {name}}}"));
     assert_eq!(cluster.get(&volume).text("status.phase"), "Bound");
+}
+
+#[test]
+fn an_available_volume_goes_to_a_claim_of_another_name_whose_pod_fits_its_node() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply(CLAIM, "spec: {resources: {requests: {storage: 2Gi}}}");
+    cluster.apply("Pod/a", MOUNT);
+    let node = node_of(&cluster, "a");
+    let volume = volume_of(&cluster, "data");
+    cluster.apply(&volume, "spec: {persistentVolumeReclaimPolicy: Retain}");
+    cluster.delete("Pod/a");
+    cluster.delete(CLAIM);
+    cluster.apply(&volume, "spec: {claimRef: null, persistentVolumeReclaimPolicy: Delete}");
+    assert_eq!(phases(&cluster, "PersistentVolume"), ["Available"]);
+    cluster.apply("StatefulSet/db", &SET.replace("replicas: 2", "replicas: 1"));
+    assert_eq!((node_of(&cluster, "db-0"), volume_of(&cluster, "data-db-0")), (node, volume.clone()));
+    assert_eq!(cluster.get(&volume).text("spec.capacity.storage"), "2Gi");
+    let names = Vec::from_iter(cluster.state().volumes("").map(|record| record.name_on_node()));
+    assert_eq!(names, ["default_STS.data-db.1"]);
+}
+
+#[test]
+fn a_bound_volume_goes_to_the_claim_that_it_names_when_its_pod_has_exited() {
+    let mut cluster = Cluster::new();
+    cluster.apply(CLAIM, "{}");
+    cluster.apply("Pod/a", MOUNT);
+    let volume = volume_of(&cluster, "data");
+    let name = volume.trim_start_matches("PersistentVolume/");
+    let renamed = "PersistentVolumeClaim/renamed";
+    cluster.apply(renamed, &format!("spec: {{volumeName: {name}}}"));
+    let uid = cluster.get(renamed).text("metadata.uid").to_string();
+    cluster.apply(&volume, &format!("spec: {{claimRef: {{name: renamed, uid: '{uid}'}}}}"));
+    assert_eq!(phases(&cluster, "PersistentVolumeClaim"), ["Bound", "Pending"]);
+    cluster.delete("Pod/a");
+    assert_eq!(phases(&cluster, "PersistentVolumeClaim"), ["Lost", "Bound"]);
+    cluster.delete(CLAIM);
+    assert_eq!(volume_of(&cluster, "renamed"), volume);
+
+    cluster.apply(&volume, "metadata: {finalizers: [example.com/keep]}");
+    cluster.delete(renamed);
+    assert!(cluster.get(&volume).has("metadata.deletionTimestamp"));
+    assert!(cluster.state().volumes("").all(|record| record.deleted_at.is_none()));
+    cluster.apply(&volume, "metadata: {finalizers: null}");
+    assert_eq!(cluster.state().volumes("").count(), 0);
 }
 
 #[test]

@@ -46,13 +46,11 @@ fn only_a_user_who_may_update_volumes_binds_a_released_one() {
     cluster.delete(CLAIM);
 
     cluster.principal = editor();
-    let claim = format!("spec: {{volumeName: {volume}}}");
     let set = set.replace(r#""accessModes""#, &format!(r#""volumeName":"{volume}","accessModes""#));
-    for (object, yaml) in [(CLAIM, &claim), ("StatefulSet/db", &set)] {
-        assert_refused(cluster.try_apply(object, yaml), 403, "cannot update persistentvolumes");
-    }
-    cluster.principal = Principal::admin("test");
     cluster.apply("StatefulSet/db", &set);
+    assert_eq!(cluster.get(CLAIM).text("status.phase"), "Pending");
+    cluster.principal = Principal::admin("test");
+    cluster.apply(&format!("PersistentVolume/{volume}"), "spec: {claimRef: null}");
     assert_eq!(cluster.get(CLAIM).text("spec.volumeName"), volume);
     assert_eq!(cluster.named_pods(), "db-0 v1 Ready");
 }

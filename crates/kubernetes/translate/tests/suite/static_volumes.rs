@@ -348,11 +348,9 @@ fn a_volume_is_released_after_its_pod_has_exited_and_serves_no_new_claim_until_i
     assert!(
         matches!(mount(&cluster), MountKind::Volume { device: Some(device), .. } if device.options == "addr=files,hard")
     );
-    assert_refused(
-        cluster.try_apply(VOLUME, "spec: {claimRef: {name: other}}"),
-        403,
-        "it is bound",
-    );
+    cluster.apply(VOLUME, "spec: {claimRef: {name: other, uid: null}}");
+    assert_eq!(phases(&cluster), ["Lost", "Available"]);
+    cluster.apply(VOLUME, "spec: {claimRef: {name: data}}");
     cluster.delete(CLAIM);
     assert_eq!(phases(&cluster), ["Bound", "Bound"]);
     cluster.delete("Pod/a");

@@ -170,15 +170,17 @@ impl<'a> PlanBuilder<'a> {
             .filter(|_| self.gates_all || revision == self.service.revision)
     }
 
-    /// Like [`Self::gate_of`], including what blocks only this slot.
-    pub(crate) fn gate_of_slot(&mut self, slot: Slot, revision: u32) -> Option<Arc<Explanation>> {
+    /// Like [`Self::gate_of`], including what blocks only this replica of a slot.
+    pub(crate) fn gate_of_slot(&mut self, replica: ReplicaId, slot: Slot, revision: u32) -> Option<Arc<Explanation>> {
         if let Some(gate) = self.gate_of(revision) {
             return Some(gate);
         }
         if let Some(gate) = predecessor::finalizer_gate(self.spec_of(revision), self.slot(slot)) {
             return Some(Arc::new(gate));
         }
-        let gate = pod_claims::slot_gate(self.view.state, (self.service, self.spec_of(revision)), slot)?;
+        let spec = self.spec_of(revision);
+        let gate = pod_claims::slot_gate(self.view.state, (self.service, spec), slot)
+            .or_else(|| pod_claims::ephemeral_gate(self.view.state, spec, replica, slot))?;
         self.requeue_at(self.view.now.after(CLAIM_RECHECK_INTERVAL));
         Some(Arc::new(gate))
     }
@@ -229,7 +231,7 @@ impl<'a> PlanBuilder<'a> {
                 at: self.view.now,
                 ..Observed::default()
             },
-            explanation: scheduling_gates::explain(spec, &[]).or_else(|| self.gate_of_slot(slot, revision)),
+            explanation: scheduling_gates::explain(spec, &[]).or_else(|| self.gate_of_slot(id, slot, revision)),
             created_at,
             assigned_at: Default::default(),
             desired_since: Default::default(),
@@ -501,7 +503,7 @@ impl<'a> PlanBuilder<'a> {
             return;
         }
         let spec = self.spec_of(replica.revision);
-        let of_claims = pod_claims::preconditions(self.view.state, spec, replica.slot);
+        let of_claims = pod_claims::preconditions(self.view.state, spec, replica);
         for condition in of_claims
             .into_iter()
             .chain(copies::preconditions(self.view.state, replica))
@@ -539,7 +541,7 @@ impl<'a> PlanBuilder<'a> {
         let slot = replica.slot;
         let predecessor = self.has_data(replica).then(|| self.last_user(slot)).flatten();
         let (mut volumes_on, mut volumes) = volumes::demand(self.view.state, (self.service, spec), slot, predecessor);
-        pod_claims::restrict(self.view.state, spec, slot, &mut volumes);
+        pod_claims::restrict(self.view.state, spec, replica, &mut volumes);
         // No record locates a submitted volume.
         if let Some(previous) = predecessor.filter(|previous| !previous.extra.submitted_volumes.is_empty()) {
             volumes.is_successor = volumes.nodes.as_deref() == Some(previous.node.as_slice());

@@ -20,7 +20,9 @@ pub fn select_nodes(state: &State, now: Timestamp, offers: &VolumeOffers<'_>) ->
     let mut decided = Vec::new();
     let mut undecided = Vec::new();
     let mut awaiting = Vec::new();
-    let has_claims = |service: &&Service| service.spec.claimed_volumes(Slot::Index(1)).next().is_some();
+    let has_claims = |service: &&Service| {
+        service.spec.claimed_volumes(Slot::Index(1)).next().is_some() || service.spec.has_ephemeral_volumes()
+    };
     for service in state.services().filter(has_claims) {
         let pending = state.replicas_of(service.id);
         for replica in pending.filter(|replica| replica.is_active() && replica.node.is_none()) {
@@ -55,7 +57,7 @@ fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Re
     }
     let slot = replica.slot;
     let mut claims = Vec::new();
-    for volume in spec.claimed_volumes(slot) {
+    for volume in spec.replica_volumes(replica.id, slot) {
         let key = resource_of(&volume).filter(|key| pod_claims::deletion_gate(state, key).is_none())?;
         match state.static_claim(&volume) {
             Some(claim) if claim.awaits_consumer => claims.push(key),
@@ -66,7 +68,7 @@ fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Re
     claims.sort();
     claims.dedup();
     let (volumes_on, mut demand) = volumes::demand(state, (service, spec), slot, None);
-    pod_claims::restrict(state, spec, slot, &mut demand);
+    pod_claims::restrict(state, spec, replica, &mut demand);
     let request = Request {
         replica: replica.id,
         service: service.id,

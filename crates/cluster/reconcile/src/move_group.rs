@@ -108,6 +108,9 @@ impl MoveGroup {
             }
         }
         for member in group.keys.clone().iter().filter_map(|key| state.volume(key)) {
+            if state.claim_owner(&member.key).is_some() {
+                return Err(format!("{} ends with its pod", member.kind.describe(&member.name)));
+            }
             group.add(member)?;
         }
         group.check_users(state).map(|()| group)

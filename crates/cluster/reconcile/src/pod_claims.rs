@@ -4,9 +4,10 @@
 //! of the same name. It gets a submitted PersistentVolume only while its claim is bound to that, and an exclusive claim only while no
 //! other pod may run with it.
 
+use gantry_model::ReplicaId;
 use gantry_model::claim_volumes::{claim_of, resource_of};
 use gantry_model::explain::{Explanation, WaitReason};
-use gantry_model::object::{Node, Service, Slot, VolumeRecord};
+use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::resource::{ClaimSettings, ResourceKey, StaticClaim};
 use gantry_model::spec::ServiceSpec;
 use gantry_scheduler::{VolumeDemand, satisfies_any};
@@ -41,6 +42,37 @@ pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot
         |volume: &VolumeClaim| rename_gate(state, volume).or_else(|| earlier_volume_gate(state, pod, slot, volume));
     let gate = spec.claimed_volumes(slot).find_map(of_claim);
     gate.or_else(|| volumes_of(state, pod, slot).iter().find_map(of_provisioned))
+}
+
+/// Explains why a replica cannot use the claims of its ephemeral volumes yet.
+pub(crate) fn ephemeral_gate(state: &State, spec: &ServiceSpec, replica: ReplicaId, slot: Slot) -> Option<Explanation> {
+    spec.ephemeral_claims(replica, slot).into_iter().find_map(|claim| {
+        let volume = claim.volume;
+        let key = resource_of(&volume);
+        let name: &str = key.as_ref().map_or(claim.name, |key| key.name.as_str());
+        let wait = |summary: String, hint: &str| Some(Explanation::new(WaitReason::Claim, summary, hint));
+        let Some(key) = key.as_ref().filter(|key| state.resource(key).is_some()) else {
+            return wait(
+                format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}"),
+                "if this lasts, an event of the pod names the quota or limit that refuses it",
+            );
+        };
+        if state.claim_owner(&volume) != Some(replica) {
+            return wait(
+                format!("persistentvolumeclaim {name:?} was not created for this pod"),
+                "that of an earlier pod is deleted when the pod has exited; delete any other, or rename the volume",
+            );
+        }
+        let earlier = released::records(state, &volume);
+        let is_renamed = state
+            .volume(&volume)
+            .is_some_and(|record| record.renamed_from.is_some());
+        if is_renamed || earlier.iter().any(|record| state.is_ready(record.node)) {
+            let summary = format!("waiting for a node to remove or rename an earlier volume for claim {name:?}");
+            return wait(summary, "");
+        }
+        deletion_gate(state, key).or_else(|| static_gate(state.static_claim(&volume)?, name))
+    })
 }
 
 /// A pod waits for a claim that is missing or being deleted.
@@ -111,9 +143,19 @@ fn exclusive_gate(state: &State, service: &Service, volume: &str, name: &str) ->
     ))
 }
 
-/// Adds what the settings of a slot's claims require to the demand of its node-local data.
-pub(crate) fn restrict(state: &State, spec: &ServiceSpec, slot: Slot, demand: &mut VolumeDemand) {
-    for volume in spec.claimed_volumes(slot) {
+/// Adds what a replica's claims require to the demand of its slot's node-local data.
+pub(crate) fn restrict(state: &State, spec: &ServiceSpec, replica: &Replica, demand: &mut VolumeDemand) {
+    for claim in spec.ephemeral_claims(replica.id, replica.slot) {
+        let home = state.volume_node(&claim.volume);
+        let occupied = released::occupied_nodes(state, &claim.volume);
+        if home.is_some() || !occupied.is_empty() {
+            let all = || state.nodes().map(|node| node.id).collect();
+            let nodes = demand.nodes.get_or_insert_with(all);
+            nodes.retain(|id| home.map_or_else(|| !occupied.contains(id), |home| home == *id));
+            demand.description = format!("ephemeral volume {}", claim.name);
+        }
+    }
+    for volume in spec.replica_volumes(replica.id, replica.slot) {
         let Some((settings, key)) = state.claim_settings(&volume).zip(resource_of(&volume)) else {
             continue;
         };
@@ -135,14 +177,15 @@ pub(crate) fn restrict(state: &State, spec: &ServiceSpec, slot: Slot, demand: &m
     }
 }
 
-/// Returns the conditions under which no claim of the slot changes between the decision to place a pod and its commit.
-pub(crate) fn preconditions(state: &State, spec: &ServiceSpec, slot: Slot) -> Vec<Precondition> {
+/// Returns the conditions under which no claim of a pod changes between the decision to place it and its commit.
+pub(crate) fn preconditions(state: &State, spec: &ServiceSpec, replica: &Replica) -> Vec<Precondition> {
     let unchanged = |claim: ResourceKey| {
         let key = Key::Resource(claim);
         let modified = state.get(&key)?.modified;
         Some(Precondition::Unchanged { key, modified })
     };
-    let claims = spec.claimed_volumes(slot).filter_map(|volume| resource_of(&volume));
+    let volumes = spec.replica_volumes(replica.id, replica.slot);
+    let claims = volumes.filter_map(|volume| resource_of(&volume));
     claims.filter_map(unchanged).collect()
 }
 

@@ -101,7 +101,9 @@ fn ports(claimant: Claimant<'_>) -> impl Iterator<Item = (Protocol, u16, Service
     // The ingress nodes listen on the target ports of a gateway.
     let gateway = claimant.frontend().filter(|frontend| frontend.is_gateway);
     let targets = gateway.into_iter().flat_map(|frontend| frontend.vip_ports);
-    let health_check = claimant.frontend().and_then(|frontend| frontend.traffic.health_check_port);
+    let health_check = claimant
+        .frontend()
+        .and_then(|frontend| frontend.traffic.health_check_port);
     published
         .filter_map(move |port| Some((port.protocol, port.published?, claimant.id, port.host_ip)))
         .chain(targets.map(move |mapping| (mapping.protocol, mapping.target, claimant.id, None)))

@@ -1,9 +1,10 @@
 //! The PersistentVolumeClaims that have settings, and the replicas that mount claims. A claim is identified by the name of its volume.
 
-use gantry_model::Name;
+use gantry_model::claim_volumes::EphemeralClaim;
 use gantry_model::object::{Replica, Slot};
 use gantry_model::resource::{ClaimSettings, StaticClaim};
-use gantry_model::spec::{ServiceSpec, SubmittedVolume};
+use gantry_model::spec::{MountKind, ServiceSpec, SubmittedVolume};
+use gantry_model::{Name, ReplicaId};
 
 use crate::State;
 
@@ -26,30 +27,66 @@ impl State {
         if self.indexes.claim_settings.is_empty() {
             return Vec::new();
         }
-        let submitted = |replaces: String| {
-            let claim = self.static_claim(&replaces)?;
-            Some(SubmittedVolume {
-                source: claim.source.clone()?,
-                is_read_only: claim.is_read_only,
-                has_node_affinity: !claim.nodes.is_empty(),
-                applies_fs_group: claim.applies_fs_group,
-                replaces,
-            })
-        };
-        let mut volumes: Vec<SubmittedVolume> = spec.claimed_volumes(slot).filter_map(submitted).collect();
+        let claimed = spec.claimed_volumes(slot);
+        let mut volumes: Vec<SubmittedVolume> = claimed.filter_map(|volume| self.submitted_volume(volume)).collect();
         volumes.sort_by(|volume, other| volume.replaces.cmp(&other.replaces));
         volumes.dedup();
         volumes
     }
 
-    /// The submitted volumes that a replica gets if it is placed now.
+    fn submitted_volume(&self, replaces: String) -> Option<SubmittedVolume> {
+        let claim = self.static_claim(&replaces)?;
+        Some(SubmittedVolume {
+            source: claim.source.clone()?,
+            is_read_only: claim.is_read_only,
+            has_node_affinity: !claim.nodes.is_empty(),
+            applies_fs_group: claim.applies_fs_group,
+            replaces,
+        })
+    }
+
+    /// The replica that a claim was created for, if it is that of an ephemeral volume. The replica may be gone.
+    #[must_use]
+    pub fn claim_owner(&self, volume: &str) -> Option<ReplicaId> {
+        self.claim_settings(volume)?.replica
+    }
+
+    /// What a replica mounts for an ephemeral volume. No successor needs to find a submitted one.
+    fn ephemeral_source(&self, claim: EphemeralClaim<'_>) -> SubmittedVolume {
+        let replaces = claim.placeholder.to_string();
+        if let Some(submitted) = self.submitted_volume(claim.volume.clone()) {
+            return SubmittedVolume {
+                replaces,
+                has_node_affinity: matches!(submitted.source, MountKind::Bind { .. }),
+                ..submitted
+            };
+        }
+        SubmittedVolume {
+            replaces,
+            source: MountKind::Volume {
+                name: None,
+                node_name: Some(claim.volume),
+                no_copy: true,
+                subpath: None,
+                device: None,
+            },
+            is_read_only: false,
+            has_node_affinity: false,
+            applies_fs_group: false,
+        }
+    }
+
+    /// The submitted and ephemeral volumes that a replica gets if it is placed now.
     pub(crate) fn volumes_to_assign(&self, replica: &Replica) -> Vec<SubmittedVolume> {
         if self.indexes.claim_settings.is_empty() {
             return Vec::new();
         }
         let revision = self.revision_of(replica.service, replica.revision);
         revision.map_or_else(Vec::new, |revision| {
-            self.submitted_volumes(&revision.spec, replica.slot)
+            let mut volumes = self.submitted_volumes(&revision.spec, replica.slot);
+            let own = revision.spec.ephemeral_claims(replica.id, replica.slot);
+            volumes.extend(own.into_iter().map(|claim| self.ephemeral_source(claim)));
+            volumes
         })
     }
 
@@ -58,7 +95,12 @@ impl State {
     pub fn claim_holder<'a>(&'a self, namespace: &'a Name, volume: &str) -> Option<&'a Replica> {
         let mounts = |replica: &&Replica| {
             let revision = self.revision_of(replica.service, replica.revision);
-            revision.is_some_and(|revision| revision.spec.claimed_volumes(replica.slot).any(|name| name == volume))
+            revision.is_some_and(|revision| {
+                revision
+                    .spec
+                    .replica_volumes(replica.id, replica.slot)
+                    .any(|name| name == volume)
+            })
         };
         let replicas = self
             .services_in(namespace)

@@ -126,7 +126,10 @@ impl Indexes {
                 if let Some(entry) = generated_names::entry(revision) {
                     set(&mut self.name_stems, entry, is_present);
                 }
-                if revision.spec.has_local_data() || revision.spec.has_writable_copies() {
+                if revision.spec.has_local_data()
+                    || revision.spec.has_writable_copies()
+                    || revision.spec.has_ephemeral_volumes()
+                {
                     let entry = (revision.service, revision.number);
                     set(&mut self.revisions_with_data, entry, is_present);
                 }

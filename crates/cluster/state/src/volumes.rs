@@ -117,7 +117,7 @@ impl State {
         records.filter(|record| record.directory.is_some() && record.lost.is_none())
     }
 
-    /// The data that removing the node would abandon. Excludes caches.
+    /// The data that removing the node would abandon. Excludes caches and ephemeral volumes.
     pub fn volumes_pinned_to(&self, node: NodeId) -> impl Iterator<Item = &VolumeRecord> {
         let is_needed = move |record: &&VolumeRecord| {
             let users = self.users_of(record);
@@ -126,7 +126,10 @@ impl State {
         };
         let here = move |record: &&VolumeRecord| record.node == node && record.lost.is_none();
         let kept = self.volumes("").filter(|record| record.deleted_at.is_none());
-        kept.filter(here).filter(is_needed)
+        let lasting = kept
+            .filter(here)
+            .filter(move |record| self.claim_owner(&record.key).is_none());
+        lasting.filter(is_needed)
     }
 
     /// The data that a replica with `spec` uses in a slot of the service, each key once.
@@ -193,7 +196,7 @@ impl State {
         };
         let spec = revision
             .map(|revision| &*revision.spec)
-            .filter(|spec| spec.has_local_data());
+            .filter(|spec| spec.has_local_data() || !replica.extra.submitted_volumes.is_empty());
         spec.and_then(claims).unwrap_or_default()
     }
 

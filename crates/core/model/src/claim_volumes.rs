@@ -4,6 +4,7 @@
 //! The record of a deleted claim's volume gets a [`released_key`], so that a later claim of that name does not find it.
 //! A retained volume is renamed to that key when such a claim exists.
 
+use crate::ReplicaId;
 use crate::resource::{ClaimSettings, GenericType, Kind, Resource, ResourceKey, Spec};
 use crate::slot::Slot;
 use crate::spec::{ServiceSpec, VOLUME_SLOT};
@@ -12,6 +13,32 @@ const PLURAL: &str = "persistentvolumeclaims";
 
 /// Separates the name of a volume from the id in a [`released_key`].
 const RELEASED: &str = "@released-";
+
+/// Precedes the name of the pod's volume in that of an [`ephemeral_volume`].
+const EPHEMERAL: &str = "EPH.";
+
+/// The claim that one replica has for an ephemeral volume.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EphemeralClaim<'a> {
+    /// The name of the volume in the pod.
+    pub name: &'a str,
+    /// The [`ephemeral_volume`] that the spec mounts.
+    pub placeholder: &'a str,
+    /// The volume of the claim `POD-NAME`.
+    pub volume: String,
+}
+
+/// Returns what a spec mounts for an ephemeral volume. No such volume exists: each replica gets that of its own claim when it is placed.
+#[must_use]
+pub fn ephemeral_volume(namespace: &str, name: &str) -> String {
+    format!("{namespace}_{EPHEMERAL}{name}")
+}
+
+/// The inverse of [`ephemeral_volume`].
+fn ephemeral_of(volume: &str) -> Option<(&str, &str)> {
+    let (namespace, key) = volume.rsplit_once('_')?;
+    Some((namespace, key.strip_prefix(EPHEMERAL)?))
+}
 
 /// Returns the volume of a claim. That of `BASE-ORDINAL` is the one that a slot gets from [`slot_volumes`].
 #[must_use]
@@ -75,6 +102,49 @@ impl ServiceSpec {
         let mounts = containers.flat_map(|container| &container.mounts);
         let volumes = mounts.filter_map(move |mount| Some(self.slot_volume(mount.kind.node_name()?, slot)));
         volumes.filter(|volume| claim_of(volume).is_some())
+    }
+
+    /// Like [`Self::claimed_volumes`], including those of a replica's [`Self::ephemeral_claims`].
+    pub fn replica_volumes(&self, replica: ReplicaId, slot: Slot) -> impl Iterator<Item = String> {
+        let own = self.ephemeral_claims(replica, slot).into_iter();
+        self.claimed_volumes(slot).chain(own.map(|claim| claim.volume))
+    }
+
+    /// Returns whether the name in one of its mounts is an [`ephemeral_volume`].
+    #[must_use]
+    pub fn is_ephemeral_volume(&self, volume: &str) -> bool {
+        self.behavior.claimed_volumes && ephemeral_of(volume).is_some()
+    }
+
+    /// Returns whether a container mounts an [`ephemeral_volume`].
+    #[must_use]
+    pub fn has_ephemeral_volumes(&self) -> bool {
+        self.placeholders().next().is_some()
+    }
+
+    /// Returns the claims that a replica has for its ephemeral volumes, each once.
+    #[must_use]
+    pub fn ephemeral_claims(&self, replica: ReplicaId, slot: Slot) -> Vec<EphemeralClaim<'_>> {
+        let claims = self.placeholders().filter_map(|placeholder| {
+            let (namespace, name) = ephemeral_of(placeholder)?;
+            let pod = self.template.identity.name(replica, slot);
+            let pod = pod.unwrap_or_else(|| replica.to_string());
+            Some(EphemeralClaim {
+                name,
+                placeholder,
+                volume: volume_of(namespace, &format!("{pod}-{name}")),
+            })
+        });
+        let mut claims: Vec<EphemeralClaim<'_>> = claims.collect();
+        claims.sort_unstable();
+        claims.dedup();
+        claims
+    }
+
+    fn placeholders(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.containers().flat_map(|container| &container.mounts);
+        let names = mounts.filter_map(|mount| mount.kind.node_name());
+        names.filter(|name| self.is_ephemeral_volume(name))
     }
 }
 

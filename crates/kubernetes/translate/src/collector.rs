@@ -10,6 +10,7 @@
 pub mod aggregated;
 pub mod checks;
 mod claims;
+mod ephemeral;
 mod token_secrets;
 
 use gantry_auth::Principal;
@@ -24,8 +25,8 @@ use gantry_state::{Key, Object, Op, State, Transaction};
 use self::checks::{Check, GARBAGE_COLLECTOR, NAMESPACE_CONTROLLER, Verdict};
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
 use crate::{
-    DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, network, operations, provided, storage,
-    workloads,
+    DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, network, operations, provided,
+    storage, workloads,
 };
 
 /// The transaction of one pass.
@@ -142,6 +143,7 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
         batch.add(|write| token_secrets::refresh(write, stored));
     }
     claims::manage(state, &mut batch, ask);
+    ephemeral::manage(state, &mut batch, ask);
     claims::bind(state, &mut batch);
     batch.write.finish().0
 }
@@ -199,7 +201,9 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
         }
         (network::CIDR_FINALIZER, Spec::Generic(generic)) => {
             let is_cidr = |resource: &&ResourceType| resource.kind == "ServiceCIDR";
-            document::built_in_type(&generic.generic_type).filter(is_cidr).map(|_| Vec::new())
+            document::built_in_type(&generic.generic_type)
+                .filter(is_cidr)
+                .map(|_| Vec::new())
         }
         (storage::FINALIZER, _) => (!storage::is_in_use(state, deleted)).then(Vec::new),
         (storage::VOLUME_FINALIZER, _) => {

@@ -83,7 +83,9 @@ fn check_health_of_nodes(cluster: &Kubernetes) {
     let service = "apiVersion: v1\nkind: Service\nmetadata: {name: local}\n\
         spec: {type: LoadBalancer, externalTrafficPolicy: Local, healthCheckNodePort: 30099, selector: {app: client}, ports: [{port: 8099}]}";
     let _ = cluster.apply(service).ok();
-    let node = cluster.kubectl(&["get", "pod", "client", "-ojsonpath={.spec.nodeName}"]).ok();
+    let node = cluster
+        .kubectl(&["get", "pod", "client", "-ojsonpath={.spec.nodeName}"])
+        .ok();
     for host in cluster.agents() {
         let url = format!("http://{}:30099/healthz", Lab::address(&host));
         let expected = if host == node { "}200" } else { "}503" };

@@ -159,17 +159,23 @@ fn a_pod_writes_to_submitted_volumes(cluster: &Kubernetes) {
     let volumes = SUBMITTED
         .replace("DIRECTORY", &directory.to_string_lossy())
         .replace("NODE", &node_of(cluster, "reader"));
-    let mounts = "/data}, {name: shared, mountPath: /shared, subPath: part}]
+    let mounts = "/data}, {name: shared, mountPath: /shared, subPath: part}, {name: own, mountPath: /own}]
       securityContext: {fsGroup: 2000}
-      volumes: [{name: shared, persistentVolumeClaim: {claimName: shared}}]";
+      volumes:
+        - {name: shared, persistentVolumeClaim: {claimName: shared}}
+        - {name: own, ephemeral: {volumeClaimTemplate: {spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}}}";
     let set = STATEFUL
         .replace("replicas: 2", "replicas: 1\n  ordinals: {start: 3}")
         .replace("{accessModes", "{storageClassName: disks, accessModes")
         .replace("/data}]", mounts);
     let _ = cluster.apply(&format!("{volumes}{set}")).ok();
     cluster.until_rolled_out("statefulset/db");
-    let script = "cp /data/log /shared/copy && stat -c %g /data /shared";
-    assert_eq!(shell(cluster, "db-3", script), "2000\n0\n");
+    let script = "cp /data/log /shared/copy && stat -c %g /data /shared /own";
+    assert_eq!(shell(cluster, "db-3", script), "2000\n0\n2000\n");
+    assert_eq!(
+        kubectl(cluster, "get pvc db-3-own -o jsonpath={.status.phase}"),
+        "Bound"
+    );
     for file in ["disk/log", "shared/part/copy"] {
         let content = std::fs::read_to_string(directory.join(file));
         assert_eq!(content.expect("the pod has written the file"), "db-3\n");
@@ -286,7 +292,10 @@ fn a_new_claim_shares_the_only_node_with_a_retained_volume_that_can_be_bound_aga
     let _ = cluster
         .apply(&format!("---\n{}", claim.replace("VOLUME", &volume)))
         .ok();
-    kubectl(&cluster, &format!(r#"patch pv {volume} -p {{"spec":{{"claimRef":null}}}}"#));
+    kubectl(
+        &cluster,
+        &format!(r#"patch pv {volume} -p {{"spec":{{"claimRef":null}}}}"#),
+    );
     assert_eq!(start(), "log\nold\n");
     let events = cluster.gantry(&["events"]).ok();
     assert!(!events.contains("lost its data"), "{events}");

@@ -420,7 +420,7 @@ pub fn left_by_drain<'a>(
     };
     let targets: Vec<&Node> = state.nodes().filter(is_target).collect();
     let explain = |(key, users): (String, BTreeSet<String>)| {
-        let record = state.volume(&key)?;
+        let record = state.volume(&key).filter(|_| state.claim_owner(&key).is_none())?;
         let copies = targets
             .iter()
             .filter(|node| node.facts.volumes.contains_key(&record.name));

@@ -74,7 +74,9 @@ pub(super) fn second_writer_warning(service: &Service, replicas: u32) -> Option<
     let mut writable = mounts.filter(|mount| !mount.read_only && mount.kind.is_node_local_volume());
     let volume = writable.find_map(|mount| match &mount.kind {
         MountKind::Volume { name, node_name, .. } => {
-            let is_per_slot = node_name.as_ref().is_some_and(|name| name.contains(VOLUME_SLOT));
+            let is_per_slot = node_name
+                .as_ref()
+                .is_some_and(|name| name.contains(VOLUME_SLOT) || spec.is_ephemeral_volume(name));
             let is_share = node_name.as_ref().is_some_and(|name| spec.is_file_share(name));
             name.as_ref().filter(|_| !is_per_slot && !is_share)
         }

@@ -295,6 +295,8 @@ impl Work {
     fn note_users(&mut self, state: &State, volume: &str) {
         self.dirty
             .extend(deletion::users(state, volume).iter().map(|service| service.id));
+        let owner = state.claim_owner(volume).and_then(|id| state.replica(id));
+        self.dirty.extend(owner.map(|replica| replica.service));
     }
 
     /// Data that moves or is released affects the replicas that wait for it and those that must follow it.

@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ReplicaId;
 use crate::spec::{ConstraintSet, MountKind};
 
 /// The [settings](super::FIELD_SETTINGS) of a claim. Most claims have none.
@@ -16,6 +17,8 @@ pub struct ClaimSettings {
     pub topologies: Vec<ConstraintSet>,
     /// Present if it gets a submitted volume instead of a provisioned one.
     pub submitted: Option<StaticClaim>,
+    /// The replica that owns it, and for whose ephemeral volume it was created.
+    pub replica: Option<ReplicaId>,
 }
 
 /// The state of a claim for a volume that an administrator or an external provisioner submits.

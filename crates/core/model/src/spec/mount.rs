@@ -78,7 +78,7 @@ pub enum MountKind {
     },
 }
 
-/// A submitted PersistentVolume, which a replica mounts in place of the volume of its claim.
+/// A submitted PersistentVolume, which a replica mounts in place of the volume of its claim, or the volume of an ephemeral claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubmittedVolume {

@@ -97,6 +97,8 @@ pub(super) fn extract(
     document: &mut Value,
     existing: Option<&Resource>,
 ) -> Result<ObjectMeta, Status> {
+    // The collector deletes the claim of an ephemeral volume with its pod.
+    let is_ephemeral = resource.built_in_kind() == "PersistentVolumeClaim" && document.has("settings.replica");
     let metadata = document.at_mut("metadata");
     let invalid = |field: &str, error: &dyn std::fmt::Display| {
         let cause = FieldError::invalid(format!("metadata.{field}"), metadata.at(field), error);
@@ -123,7 +125,7 @@ pub(super) fn extract(
                 let kind = owner.text("kind");
                 let name = owner.text("name");
                 let is_grant = matches!(super::kind_of(resource), Kind::Role | Kind::RoleBinding);
-                if is_grant || !super::is_aggregated(write.state(), owner) {
+                if is_grant || !(is_ephemeral || super::is_aggregated(write.state(), owner)) {
                     write.warn(format!(
                         "metadata.ownerReferences: this object is not deleted with {kind} {name:?}, which cannot own it in Gantry"
                     ));

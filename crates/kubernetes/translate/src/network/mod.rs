@@ -30,7 +30,6 @@ use crate::document::{self, entry};
 use crate::pod::network::{number, protocol_of};
 
 pub(crate) use addresses::IpAddresses;
-pub(crate) use service_cidrs::{CIDR_FINALIZER, ServiceCidrs, remove_pools};
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
 pub use external::external_endpoint;
@@ -38,6 +37,7 @@ pub(crate) use ingress::{Ingresses, follow_class, secrets as annotated_secrets};
 pub(crate) use ingress_class::INGRESS_CLASSES;
 pub(crate) use policy::NetworkPolicies;
 pub(crate) use service::Services;
+pub(crate) use service_cidrs::{CIDR_FINALIZER, ServiceCidrs, remove_pools};
 
 /// Maximum number of node addresses in a status. Every node accepts the connections.
 const ADDRESSES_MAX: usize = 16;

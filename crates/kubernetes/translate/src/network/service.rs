@@ -198,7 +198,8 @@ fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, spec: &mut Value) -> R
     };
     for (index, port) in spec.items_mut("ports").iter_mut().enumerate() {
         let protocol = protocol_of(port).unwrap_or(Protocol::Tcp);
-        let invalid = |why: String| FieldError::invalid(format!("spec.ports[{index}].nodePort"), &port["nodePort"], why);
+        let invalid =
+            |why: String| FieldError::invalid(format!("spec.ports[{index}].nodePort"), &port["nodePort"], why);
         if let Some(chosen) = allocate(&port["nodePort"], protocol, is_automatic).map_err(invalid)? {
             port.set("nodePort", chosen);
         }

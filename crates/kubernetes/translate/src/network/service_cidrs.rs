@@ -147,7 +147,8 @@ impl Handler for ServiceCidrs {
         if stored.is_some_and(|stored| stored.value.has("spec")) {
             return document::delete(write, resource, old, options);
         }
-        let reason = "it shows a pool of the cluster's settings: remove that with `gantry cluster update --remove-pool`";
+        let reason =
+            "it shows a pool of the cluster's settings: remove that with `gantry cluster update --remove-pool`";
         Err(Status::forbidden(resource, &key.name, reason))
     }
 }
@@ -172,7 +173,9 @@ fn add_pools(write: &mut Write<'_>, resource: &ResourceType, cidr: &Value) -> Re
         ..PoolChanges::default()
     };
     if cluster.config.service_pools.len() + changes.add_service_pools.len() > POOLS_MAX {
-        return Err(invalid(&format!("the cluster would have more than {POOLS_MAX} service pools")));
+        return Err(invalid(&format!(
+            "the cluster would have more than {POOLS_MAX} service pools"
+        )));
     }
     let applied = changes.apply(&mut cluster.config, state, &[]);
     applied.map_err(|error| status_of(resource, name, &error))?;

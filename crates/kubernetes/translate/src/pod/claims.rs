@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::Json;
 use gantry_model::Name;
-use gantry_model::claim_volumes::{slot_volumes, volume_of};
+use gantry_model::claim_volumes::{ephemeral_volume, slot_volumes, volume_of};
 use gantry_model::spec::MountKind;
 
 use super::Input;
@@ -18,6 +18,11 @@ pub(super) fn of_template(input: &Input<'_>, volume: &Name) -> Option<MountKind>
     templates.find(|template| template.text("metadata.name") == volume.as_str())?;
     let base = format!("{volume}-{}", input.name);
     Some(named(volume, slot_volumes(input.namespace.as_str(), &base)))
+}
+
+/// Returns the placeholder for the claim that each pod gets for its volume `volume`.
+pub(super) fn of_ephemeral(input: &Input<'_>, volume: &Name) -> MountKind {
+    named(volume, ephemeral_volume(input.namespace.as_str(), volume.as_str()))
 }
 
 fn named(volume: &Name, node_name: String) -> MountKind {

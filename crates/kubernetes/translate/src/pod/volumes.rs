@@ -79,7 +79,11 @@ impl Translation<'_> {
         let used: BTreeSet<&str> = mounts.map(|mount| mount.text("name")).collect();
         for (index, volume) in pod.items("volumes").iter().enumerate() {
             let name = volume.text("name");
-            if used.contains(name) || !(volume.has("persistentVolumeClaim") || volume.has("image")) {
+            if used.contains(name)
+                || !["persistentVolumeClaim", "ephemeral", "image"]
+                    .iter()
+                    .any(|kind| volume.has(kind))
+            {
                 continue;
             }
             let mount = unused_mount(name);
@@ -115,7 +119,8 @@ impl Translation<'_> {
 
     fn source(&mut self, path: &str, name: Name, kind: &str, source: &Value) -> Option<Source> {
         Some(match kind {
-            "emptyDir" | "ephemeral" => {
+            "ephemeral" => Source::Volume(claims::of_ephemeral(self.input, &name)),
+            "emptyDir" => {
                 self.empty_dir(path, &name, source);
                 let is_projected = false;
                 Source::Shared { name, is_projected }

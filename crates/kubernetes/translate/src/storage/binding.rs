@@ -11,7 +11,8 @@ use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
 use super::{
-    CLAIM, PROVISIONED_BY, PROVISIONER, VOLUME, VOLUME_FINALIZER, class_name, class_of, mounts, pending, policies, provisioned, static_of, reclaim, records, set_settings,
+    CLAIM, PROVISIONED_BY, PROVISIONER, VOLUME, VOLUME_FINALIZER, class_name, class_of, mounts, pending, policies,
+    provisioned, reclaim, records, set_settings, static_of,
 };
 use crate::input::amount;
 use crate::{DeleteOptions, ObjectKey, Write, document};
@@ -223,7 +224,10 @@ pub(crate) fn sync_volume(write: &mut Write<'_>, name: &str) -> Result<(), Statu
     }
     set_phase(write, &mut volume, phase);
     if let Reclaim::Fail(why) = reclaim {
-        volume.set("status.message", format!("{why}; remove the data yourself, then delete the volume or its claimRef"));
+        volume.set(
+            "status.message",
+            format!("{why}; remove the data yourself, then delete the volume or its claimRef"),
+        );
     }
     let reference = volume.at("spec.claimRef");
     write.depend_on(Key::Resource(claim_key(
@@ -251,10 +255,15 @@ enum Reclaim {
 fn reclaim_of(volume: &Value) -> Reclaim {
     let provisioner = volume.at("metadata.annotations")[PROVISIONED_BY].text("");
     let is_external = !provisioner.is_empty() && !provisioner.starts_with("kubernetes.io/");
-    match (volume.text(reclaim::VOLUME_POLICY), volume.at("spec.hostPath.path").as_str()) {
+    match (
+        volume.text(reclaim::VOLUME_POLICY),
+        volume.at("spec.hostPath.path").as_str(),
+    ) {
         (reclaim::RETAIN, _) => Reclaim::Keep,
         (reclaim::DELETE, _) if is_external => Reclaim::Keep,
-        (reclaim::DELETE, Some(path)) if path.split_once("/tmp/").is_some_and(|(_, rest)| !rest.is_empty()) => Reclaim::Delete,
+        (reclaim::DELETE, Some(path)) if path.split_once("/tmp/").is_some_and(|(_, rest)| !rest.is_empty()) => {
+            Reclaim::Delete
+        }
         (reclaim::DELETE, Some(path)) => Reclaim::Fail(format!("host_path deleter only supports /tmp/.+, not {path}")),
         (reclaim::DELETE, None) => Reclaim::Fail("no deletable volume plugin matched".to_string()),
         _ => Reclaim::Fail("Gantry recycles no volume".to_string()),

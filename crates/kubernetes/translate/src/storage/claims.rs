@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::provisioned::record_named;
 use super::{
-    PROVISIONER, binding, class_name, class_of, default_class_name, entry, is_in_use, pending, policies, reclaim, records,
-    set_settings, stateful_sets, static_of,
+    PROVISIONER, binding, class_name, class_of, default_class_name, entry, is_in_use, pending, policies, reclaim,
+    records, set_settings, stateful_sets, static_of,
 };
 use crate::input::Input;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, policy};
@@ -214,10 +214,20 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Resul
     let key = ObjectKey::new(input.namespace.as_str(), input.name);
     for (index, volume) in input.template.items("spec.volumes").iter().enumerate() {
         let template = volume.at("ephemeral.volumeClaimTemplate");
-        if !template.is_null() && binding::is_static(write.state(), &[], template) {
+        let path = format!("{}.volumes[{index}].ephemeral.volumeClaimTemplate", input.path);
+        if policies::has_settings(template) {
+            let why = "gantry.io/ settings do not apply to an ephemeral volume";
+            let error = FieldError::forbidden(format!("{path}.metadata.annotations"), why);
+            return Err(Status::invalid(input.resource, input.name, &[error]));
+        }
+        if !template.is_null()
+            && policies::initial_settings(write.state(), template)
+                .entries()
+                .next()
+                .is_some()
+        {
             write.warn(format!(
-                "{}.volumes[{index}].ephemeral: the pod gets a directory on its node, and no volume of the requested class",
-                input.path
+                "{path}: the gantry.io/ parameters of its class do not apply to an ephemeral volume"
             ));
         }
     }

@@ -16,6 +16,7 @@ mod volumes;
 
 use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::ReplicaId;
 use gantry_model::claim_volumes::volume_of_resource;
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{ClaimSettings, FIELD_SETTINGS, Resource, StaticClaim};
@@ -32,7 +33,7 @@ pub(crate) use claims::{Claims, FINALIZER, check_templates};
 pub(crate) use first_consumers::{bind_on_node, offers};
 pub(crate) use mounts::{has_outdated_shares, mark_file_shares, update_shares};
 pub(crate) use pending::event_of;
-pub(crate) use policies::{authorize, configure};
+pub(crate) use policies::{authorize, configure, has_settings};
 pub(crate) use provisioned::{reassigned, take_from_claim};
 pub(crate) use reclaim::{DELETE, release_volumes, warn_of_namespace};
 pub(crate) use stateful_sets::apply_retention_policy;
@@ -108,6 +109,18 @@ pub(crate) fn static_of(claim: &Value) -> Option<StaticClaim> {
     serde_json::from_value(claim.at(FIELD_SETTINGS).get("submitted")?.clone()).ok()
 }
 
+/// The field of the settings with the replica that a claim was created for.
+pub(crate) const REPLICA: &str = "settings.replica";
+
+/// Returns the replica that a claim was created for, unless a client has removed the owner reference to its pod.
+pub(crate) fn replica_of(claim: &Value) -> Option<ReplicaId> {
+    let mut owners = claim.items("metadata.ownerReferences").iter();
+    let is_owned = owners.any(|owner| owner["kind"] == "Pod" && owner.is_true("controller"));
+    serde_json::from_value(claim.at(REPLICA).clone())
+        .ok()
+        .filter(|_| is_owned)
+}
+
 /// Sets the settings of a claim that is about to be stored.
 fn set_settings(state: &State, claim: &mut Value, submitted: Option<StaticClaim>) {
     let topologies = submitted.is_none().then(|| mounts::topologies(&class_of(state, claim)));
@@ -116,6 +129,7 @@ fn set_settings(state: &State, claim: &mut Value, submitted: Option<StaticClaim>
         .iter()
         .any(|mode| mode == "ReadWriteOncePod");
     let settings = Some(ClaimSettings {
+        replica: replica_of(claim),
         is_exclusive,
         topologies: topologies.flatten().unwrap_or_default(),
         submitted,
@@ -129,6 +143,13 @@ pub(crate) fn is_in_use(state: &State, claim: &Resource) -> bool {
     let Some(volume) = volume_of_resource(&claim.key()) else {
         return false;
     };
+    // The successor of a pod on an unreachable node may need the name. The data stays until that node has stopped the pod.
+    if let Some(owner) = state.claim_owner(&volume).and_then(|id| state.replica(id))
+        && !owner.is_active()
+        && owner.node.is_some_and(|node| !state.is_ready(node))
+    {
+        return false;
+    }
     if let Some(namespace) = &claim.metadata.namespace
         && state.static_claim(&volume).is_some()
         && state.claim_holder(namespace, &volume).is_some()

@@ -90,7 +90,9 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
     match class_name(claim) {
         _ if !volume.is_empty() => (
             Reason::FailedBinding,
-            format!("volume {volume:?} does not exist, differs in class, size or access modes, or has the claimRef of another claim"),
+            format!(
+                "volume {volume:?} does not exist, differs in class, size or access modes, or has the claimRef of another claim"
+            ),
         ),
         Some("") => (
             Reason::FailedBinding,

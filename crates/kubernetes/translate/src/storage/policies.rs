@@ -25,7 +25,7 @@ use crate::{ObjectKey, Write, appearance, data, document, status_of};
 const ANNOTATIONS: &str = "metadata.annotations";
 
 /// Returns the settings of a claim that is about to be created: its own, and those of its class.
-fn initial_settings(state: &State, claim: &Value) -> Settings {
+pub(super) fn initial_settings(state: &State, claim: &Value) -> Settings {
     let class = super::class_of(state, claim);
     Settings::at(claim, ANNOTATIONS).or(Settings::at(&class, "parameters"))
 }
@@ -38,7 +38,7 @@ pub(super) fn inherit(state: &State, claim: &mut Value) {
 }
 
 /// Returns whether a claim has settings, which only a provisioned volume can have.
-pub(super) fn has_settings(claim: &Value) -> bool {
+pub(crate) fn has_settings(claim: &Value) -> bool {
     Settings::at(claim, ANNOTATIONS).entries().next().is_some()
 }
 

@@ -99,18 +99,27 @@ pub(super) fn available(state: &State) -> impl Iterator<Item = (&VolumeRecord, V
             && !deletion::is_name_mounted(state, record)
     };
     // A volume without a document still refers to its former claim.
-    let released = state.volumes("").filter(|record| !record.document.0.is_empty() && record.is_released());
+    let released = state
+        .volumes("")
+        .filter(|record| !record.document.0.is_empty() && record.is_released());
     let views = released.filter_map(move |record| Some((record, view(state, record)?.value)));
     views.filter(move |(record, volume)| volume.text("status.phase") == "Available" && is_settled(record))
 }
 
 /// Stores what a client has changed. Without `old`, the volume had been deleted, and is created again for its retained data.
-pub(super) fn put(write: &mut Write<'_>, record: &VolumeRecord, old: Option<&Value>, new: &Value) -> Result<(), Status> {
+pub(super) fn put(
+    write: &mut Write<'_>,
+    record: &VolumeRecord,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<(), Status> {
     let name = new.text("metadata.name");
     let forbidden = |why: &str| Status::forbidden(ResourceType::named(VOLUME), name, why);
     let is_changed = |path: &str| old.is_none_or(|old| old.at(path) != new.at(path));
     if ![DELETE, RETAIN].contains(&new.text(POLICY)) {
-        return Err(forbidden("Gantry recycles no volume: use the reclaim policy Delete or Retain"));
+        return Err(forbidden(
+            "Gantry recycles no volume: use the reclaim policy Delete or Retain",
+        ));
     }
     if record.deleted_at.is_some() && (is_changed(POLICY) || is_changed("spec.claimRef")) {
         let volume = original_name(&record.name);
@@ -145,7 +154,11 @@ pub(super) fn put(write: &mut Write<'_>, record: &VolumeRecord, old: Option<&Val
         }
         reclaim::store(write, &record, &metadata)?;
         let is_due = old.is_some() && (is_changed(POLICY) || is_changed("metadata.finalizers"));
-        return if is_due { apply_policy(write, &record.key) } else { Ok(()) };
+        return if is_due {
+            apply_policy(write, &record.key)
+        } else {
+            Ok(())
+        };
     };
     if !new.has("spec.claimRef") || reclaim::names_claim(new.at("spec"), &claim) {
         metadata.remove_at("spec.claimRef");
@@ -223,7 +236,9 @@ fn retained_data(state: &State, record: &VolumeRecord) -> String {
 
 /// Iterates over the bound volumes whose `claimRef` a client has pointed to another claim.
 pub(crate) fn reassigned(state: &State) -> impl Iterator<Item = &VolumeRecord> {
-    let written = state.volumes("").filter(|record| !record.document.0.is_empty() && !record.is_released());
+    let written = state
+        .volumes("")
+        .filter(|record| !record.document.0.is_empty() && !record.is_released());
     written.filter(move |record| written_metadata(state, record).has("spec.claimRef"))
 }
 

@@ -176,7 +176,14 @@ pub(super) fn release(write: &mut Write<'_>, record: &VolumeRecord, claim: &Valu
     }
     metadata.set("spec", spec);
     metadata.set_default("spec.storageClassName", Value::Null);
-    write.add(deletion::release(&state, now, record, key.clone(), size_of_claim(claim), is_deleted))?;
+    write.add(deletion::release(
+        &state,
+        now,
+        record,
+        key.clone(),
+        size_of_claim(claim),
+        is_deleted,
+    ))?;
     match write.state().volume(&key).cloned() {
         Some(released) => store(write, &released, &metadata),
         None => Ok(()),

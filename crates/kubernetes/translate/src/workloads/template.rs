@@ -78,7 +78,7 @@ pub(super) fn of_spec(spec: &ServiceSpec) -> Option<Value> {
 }
 
 /// Like [`of_spec`], with the changes of mutating webhooks: the template that the pods have.
-pub(super) fn of_pods(spec: &ServiceSpec) -> Option<Value> {
+pub(crate) fn of_pods(spec: &ServiceSpec) -> Option<Value> {
     let mut template: Value = serde_json::from_str(&spec.source).ok()?;
     template.remove_at(MUTATED).or(Some(template)).filter(Value::is_object)
 }

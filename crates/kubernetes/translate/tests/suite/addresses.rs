@@ -22,7 +22,12 @@ fn the_metadata_of_the_default_service_cidr_is_writable() {
 #[test]
 fn a_service_cidr_is_a_pool_until_its_last_address_is_free_or_in_another() {
     let pools = |cluster: &Cluster| {
-        let all = &cluster.state().cluster().expect("it is initialized").config.service_pools;
+        let all = &cluster
+            .state()
+            .cluster()
+            .expect("it is initialized")
+            .config
+            .service_pools;
         gantry_model::pools::list(&all[1..])
     };
     let at = |address: &str| format!("spec: {{clusterIP: {address}, ports: [{{port: 80}}]}}");
@@ -33,7 +38,10 @@ fn a_service_cidr_is_a_pool_until_its_last_address_is_free_or_in_another() {
     cluster.apply("Service/a", &at("172.30.0.7"));
     cluster.apply("Service/b", &at("172.30.1.7"));
     cluster.delete("ServiceCIDR/wide");
-    assert_eq!(condition(&cluster.get("ServiceCIDR/wide"), "Ready"), "False Terminating");
+    assert_eq!(
+        condition(&cluster.get("ServiceCIDR/wide"), "Ready"),
+        "False Terminating"
+    );
     assert_refused(cluster.try_apply("Service/c", &at("172.30.0.8")), 422, "being deleted");
     assert_eq!(pools(&cluster), "172.30.0.0/16");
     cluster.delete("Service/a");

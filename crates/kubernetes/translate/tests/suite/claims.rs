@@ -224,7 +224,10 @@ fn an_available_volume_goes_to_a_claim_of_another_name_whose_pod_fits_its_node()
     cluster.apply(&volume, "spec: {claimRef: null, persistentVolumeReclaimPolicy: Delete}");
     assert_eq!(phases(&cluster, "PersistentVolume"), ["Available"]);
     cluster.apply("StatefulSet/db", &SET.replace("replicas: 2", "replicas: 1"));
-    assert_eq!((node_of(&cluster, "db-0"), volume_of(&cluster, "data-db-0")), (node, volume.clone()));
+    assert_eq!(
+        (node_of(&cluster, "db-0"), volume_of(&cluster, "data-db-0")),
+        (node, volume.clone())
+    );
     assert_eq!(cluster.get(&volume).text("spec.capacity.storage"), "2Gi");
     let names = Vec::from_iter(cluster.state().volumes("").map(|record| record.name_on_node()));
     assert_eq!(names, ["default_STS.data-db.1"]);
@@ -371,12 +374,18 @@ fn a_claim_that_cannot_be_provisioned_is_pending_with_the_reason() {
         let mut cluster = Cluster::new();
         cluster.apply(&format!("PersistentVolumeClaim/{name}"), yaml);
         cluster.assert_warned(reason);
-        cluster.apply("Pod/a", &MOUNT.replace("claimName: data", &format!("claimName: {name}")));
+        cluster.apply(
+            "Pod/a",
+            &MOUNT.replace("claimName: data", &format!("claimName: {name}")),
+        );
         assert_pending(&cluster, "a", reason);
         assert_eq!(phases(&cluster, "PersistentVolumeClaim"), ["Pending"]);
         let events = cluster.list("Event");
         let failure = events.iter().find(|event| event["reason"] == "ProvisioningFailed");
-        assert!(failure.is_some_and(|event| event.text("message").contains(reason)), "{events:?}");
+        assert!(
+            failure.is_some_and(|event| event.text("message").contains(reason)),
+            "{events:?}"
+        );
     }
 }
 

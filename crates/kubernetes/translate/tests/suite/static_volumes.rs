@@ -190,17 +190,86 @@ fn a_volume_is_provisioned_within_the_topologies_of_its_class_and_not_with_mount
     }
 }
 
+/// Gives the pod an ephemeral volume instead of the claim.
+fn ephemeral(yaml: &str, class: &str) -> String {
+    let spec = format!(
+        "{{storageClassName: {class}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}"
+    );
+    let source = format!("ephemeral: {{volumeClaimTemplate: {{spec: {spec}}}}}");
+    yaml.replace("persistentVolumeClaim: {claimName: data}", &source)
+}
+
 #[test]
-fn an_ephemeral_volume_that_is_not_just_a_directory_is_reported() {
-    let pod = |fields: &str| {
-        let spec = format!("{{{fields}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}");
-        let source = format!("ephemeral: {{volumeClaimTemplate: {{spec: {spec}}}}}");
-        MOUNT.replace("persistentVolumeClaim: {claimName: data}", &source)
-    };
+fn each_pod_owns_the_claim_of_its_ephemeral_volume() {
+    for kind in ["Deployment", "StatefulSet"] {
+        let mut cluster = Cluster::with_nodes(2);
+        let object = format!("{kind}/web");
+        cluster.apply(&object, &ephemeral(&workload("replicas: 1"), "standard"));
+        let mut volumes = Vec::new();
+        for _ in 0..2 {
+            assert_eq!(cluster.pods(), "1 v1 Ready", "{kind}");
+            let pod = cluster.list("Pod").remove(0);
+            let name = pod.text("metadata.name");
+            assert_eq!(cluster.names("PersistentVolumeClaim"), [format!("{name}-data")]);
+            let claim = cluster.list("PersistentVolumeClaim").remove(0);
+            assert_eq!(claim["metadata"]["ownerReferences"][0]["uid"], pod["metadata"]["uid"]);
+            assert_eq!(cluster.names("PersistentVolume"), [claim.text("spec.volumeName")]);
+            volumes.push(claim.text("spec.volumeName").to_string());
+            let state = cluster.state();
+            assert!(state.nodes().all(|node| state.volumes_pinned_to(node.id).count() == 0));
+            cluster.delete(&format!("Pod/{name}"));
+        }
+        assert_ne!(volumes[0], volumes[1]);
+        cluster.delete(&object);
+        assert_eq!(cluster.names("PersistentVolumeClaim"), [""; 0]);
+        assert_eq!(cluster.state().volumes("").count(), 0);
+    }
+}
+
+#[test]
+fn a_pod_leaves_a_drained_node_without_its_ephemeral_volume() {
+    for kind in ["Deployment", "StatefulSet"] {
+        let mut cluster = Cluster::with_nodes(2);
+        cluster.apply(&format!("{kind}/web"), &ephemeral(&workload("replicas: 1"), "standard"));
+        let node = |cluster: &Cluster| cluster.list("Pod")[0].text("spec.nodeName").to_string();
+        let first = node(&cluster);
+        let volumes = cluster.names("PersistentVolume");
+        cluster.drain(&first);
+        assert_eq!(cluster.pods(), "1 v1 Ready", "{kind}");
+        assert_ne!(node(&cluster), first);
+        assert_eq!(cluster.state().volumes("").count(), 1, "{kind}");
+        assert_ne!(cluster.names("PersistentVolume"), volumes);
+    }
+}
+
+#[test]
+fn an_ephemeral_volume_waits_for_the_quota_and_gets_a_submitted_volume() {
+    let mut cluster = Cluster::with_nodes(3);
+    cluster.apply(VOLUME, &volume("1Gi", LOCAL));
+    cluster.apply("ResourceQuota/disk", "spec: {hard: {requests.storage: 1Mi}}");
+    cluster.apply("Pod/a", &ephemeral(MOUNT, "''"));
+    let events = cluster.list("Event");
+    let refusal = events.iter().find(|event| event["reason"] == "FailedBinding");
+    assert!(
+        refusal.is_some_and(|event| event.text("message").contains("quota")),
+        "{events:?}"
+    );
+    cluster.delete("ResourceQuota/disk");
+    assert_eq!(cluster.get("Pod/a").text("spec.nodeName"), "n2");
+    assert!(matches!(mount(&cluster), MountKind::Bind { source, .. } if source == "/srv"));
+    cluster.delete("Pod/a");
+    assert_eq!(cluster.get(VOLUME).text("status.phase"), "Released");
+}
+
+#[test]
+fn a_pod_does_not_take_a_claim_that_has_the_name_of_its_ephemeral_one() {
     let mut cluster = Cluster::new();
-    assert_refused(cluster.try_apply("Pod/a", &pod("volumeMode: Block")), 422, "volumeMode");
-    cluster.apply("Pod/a", &pod("storageClassName: fast"));
-    cluster.assert_warned("no volume of the requested class");
+    cluster.apply("PersistentVolumeClaim/a-data", "{}");
+    cluster.apply("Pod/a", &ephemeral(MOUNT, "standard"));
+    let waiting = cluster.get("Pod/a")["status"].to_string();
+    assert!(waiting.contains("was not created for this pod"), "{waiting}");
+    cluster.delete("Pod/a");
+    assert_eq!(cluster.names("PersistentVolumeClaim"), ["a-data"]);
 }
 
 #[test]

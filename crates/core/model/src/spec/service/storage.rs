@@ -31,7 +31,12 @@ impl ServiceSpec {
         let mounts = self.containers().flat_map(|container| &container.mounts);
         let of_images = self.placement.image_volumes.then_some((LocalKind::Anonymous, None));
         mounts
-            .filter(|mount| !mount.kind.node_name().is_some_and(|name| self.is_file_share(name)))
+            .filter(|mount| {
+                !mount
+                    .kind
+                    .node_name()
+                    .is_some_and(|name| self.is_file_share(name) || self.is_ephemeral_volume(name))
+            })
             .filter_map(|mount| Some((mount.local_kind()?, Some(mount))))
             .chain(of_images)
             .filter(|(kind, _)| *kind != LocalKind::Anonymous || self.keeps_anonymous_volumes())

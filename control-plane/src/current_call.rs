@@ -75,8 +75,9 @@ pub struct Call {
 
 impl Call {
     /// Runs a handler as this call.
-    pub async fn scope<F: Future>(self: Arc<Self>, handler: F) -> F::Output {
-        CURRENT.scope(self, handler).await
+    // An `async fn` would hold the handler twice.
+    pub fn scope<F: Future>(self: Arc<Self>, handler: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, handler)
     }
 
     /// Returns the call of the current task. There is none in a spawned task, or while a response stream is polled.

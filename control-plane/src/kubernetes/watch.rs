@@ -11,11 +11,12 @@ use std::time::Duration;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream;
+use futures::{StreamExt, stream};
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_kube_translate::{Object, ObjectKey, leases, operations, version};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::limiter::Reservation;
+use gantry_rpc::wake_gate::{WakeGate, when_woken};
 use gantry_state::State;
 use serde_json::{Value, json};
 use tokio::time::{Interval, Sleep};
@@ -35,6 +36,9 @@ const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Duration of a watch without `timeoutSeconds`. kube-apiserver takes between half of this and all of it.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
+
+/// What [`write_event`] adds to the type and the object.
+const EVENT_FRAME_BYTES: usize = "{\"type\":\"\",\"object\":}\n".len();
 
 struct Watch {
     context: Arc<Context>,
@@ -112,11 +116,14 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         _hub: hub,
         bookmarks: ticks(BOOKMARK_INTERVAL),
         timeout: Box::pin(tokio::time::sleep(timeout.unwrap_or(TIMEOUT_DEFAULT))),
-        denied,
+        denied: Box::pin(when_woken(denied)),
     });
     let call = request.call.clone();
-    Ok(response::stream(stream::unfold(Some(watch), move |watch| {
-        call.clone().scope(step(watch))
+    let mut parts = Box::pin(stream::unfold(Some(watch), move |watch| call.clone().scope(step(watch))));
+    // The connection asks again after it has sent a part.
+    let gate = WakeGate::default();
+    Ok(response::stream(stream::poll_fn(move |context| {
+        gate.poll(context, |context| parts.poll_next_unpin(context))
     })))
 }
 
@@ -154,6 +161,7 @@ async fn step(watch: Option<Box<Watch>>) -> Option<(Bytes, Option<Box<Watch>>)> 
 
 impl Watch {
     /// Writes some events, or waits until there may be some. Returns whether the watch continues.
+    // The rare steps are boxed, because this future is created and moved for each event.
     async fn advance(&mut self, buffer: &mut Vec<u8>) -> Result<bool, Status> {
         tokio::select! {
             biased;
@@ -161,11 +169,11 @@ impl Watch {
             () = ready(()), if self.initial.is_some() => {
                 // The limiter may pause the response here, and does not count the buffer yet.
                 tokio::task::yield_now().await;
-                self.write_initial(buffer).await?;
+                Box::pin(self.write_initial(buffer)).await?;
             }
             () = ready(()), if !self.pending.is_empty() => self.write_pending(buffer),
             () = &mut self.timeout => return Ok(false),
-            _ = self.bookmarks.tick() => return self.bookmark(buffer).await,
+            _ = self.bookmarks.tick() => return Box::pin(self.bookmark(buffer)).await,
             changed = self.log.changed() => match changed {
                 Ok(()) => {
                     self.fetch().await?;
@@ -198,7 +206,7 @@ impl Watch {
         let selection = &self.selection;
         if selection.served.may_convert() {
             events.retain(|event| selection.includes(&event.key));
-            events = history::convert(&self.context, &selection.served, events).await?;
+            events = Box::pin(history::convert(&self.context, &selection.served, events)).await?;
         }
         self.pending.extend(events);
         self.fetched = reached;
@@ -273,7 +281,10 @@ impl Watch {
             (Some(before), None) => ("DELETED", before),
         };
         match self.format {
-            Format::Object => write_event(buffer, kind, |buffer| buffer.extend_from_slice(&object.json)),
+            Format::Object => {
+                buffer.reserve(EVENT_FRAME_BYTES + kind.len() + object.json.len());
+                write_event(buffer, kind, |buffer| buffer.extend_from_slice(&object.json));
+            }
             Format::Metadata | Format::Table(_) => self.write_object(buffer, kind, object.value().clone()),
         }
     }

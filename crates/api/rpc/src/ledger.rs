@@ -364,6 +364,10 @@ impl Share {
     }
 
     fn subtract(&self, bytes: usize) {
+        // Most reservations stay empty, and all cores share the counters.
+        if bytes == 0 {
+            return;
+        }
         for usage in self.usages() {
             usage.bytes.fetch_sub(bytes, Relaxed);
         }

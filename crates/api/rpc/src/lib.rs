@@ -40,6 +40,7 @@ mod tunnel_client;
 pub mod turns;
 pub mod udp_heartbeat;
 mod version;
+pub mod wake_gate;
 
 pub use agent_runtime::AgentRuntime;
 pub use bearer::{Bearer, BearerChannel};

@@ -53,6 +53,7 @@ use crate::liveness::{enable_keepalive, enable_slow_keepalive};
 use crate::paced::PacedStream;
 use crate::reverse_tunnel::ReverseTunnel;
 use crate::tls::{ALPN_AGENT, ALPN_HTTP2, ALPN_TUNNEL};
+use crate::wake_gate::when_woken;
 use crate::{AgentRuntime, Caller, Channels, Credentials, tunnel_client};
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted until others are closed.
@@ -180,9 +181,16 @@ impl Shared {
         work: impl Future<Output = Option<()>> + Send + 'static,
     ) {
         // Boxed, because a wrapper holds its future twice and there is one future per node.
-        let work = evicted.run_until_cancelled_owned(Box::pin(work));
-        self.connections
-            .spawn_on(self.abort.clone().run_until_cancelled_owned(work), runtime);
+        let work = work.boxed();
+        let abort = self.abort.clone();
+        let serving = async move {
+            tokio::select! {
+                biased;
+                _ = when_woken(Box::pin(abort.run_until_cancelled(evicted.cancelled()))) => {}
+                _ = work => {}
+            }
+        };
+        self.connections.spawn_on(serving, runtime);
     }
 }
 
@@ -376,10 +384,15 @@ async fn connection(
     let id = caller.peer.as_ref().map(|peer| peer.id.clone());
     let serving = serve_when_used(stream, (caller, established.clone()), member, shared.clone(), retired).boxed();
     // Closing is decided outside the executor, so that it frees the buffers without waiting for a throttled account's turn.
+    let closing = async {
+        tokio::select! {
+            () = established.abort.cancelled() => tracing::debug!(%remote, "connection closed by the limiter"),
+            () = until_revoked(id, &shared) => tracing::debug!(%remote, "connection of a revoked identity closed"),
+        }
+    };
     tokio::select! {
         () = established.executor.clone().run(serving) => {}
-        () = established.abort.cancelled() => tracing::debug!(%remote, "connection closed by the limiter"),
-        () = until_revoked(id, &shared) => tracing::debug!(%remote, "connection of a revoked identity closed"),
+        () = when_woken(Box::pin(closing)) => {}
     }
     established.release_slot();
     Some(())
@@ -538,7 +551,7 @@ pub(crate) async fn until_retired<C: Future<Output = hyper::Result<()>>>(
 ) {
     let reason = tokio::select! {
         outcome = connection.as_mut() => return log_close(remote, outcome),
-        reason = retired => reason,
+        reason = when_woken(retired) => reason,
     };
     tracing::debug!(%remote, reason, "closing connection");
     graceful_shutdown(connection.as_mut());

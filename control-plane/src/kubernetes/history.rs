@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use gantry_kube_objects::json::append;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::{Entry, ObjectKey, Source, operations, version};
 use gantry_raft::Topic;
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 
 use super::catalog::Served;
 use super::request::Request;
-use super::response::append;
 use crate::context::Context;
 use crate::watch_engine::{self, offload};
 

@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use gantry_kube_objects::json::append;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::limiter::OVERLOADED_CAUSE;
@@ -48,11 +49,6 @@ pub fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Response {
         Body::from_stream(chunks.map(Ok::<_, Infallible>)),
     )
         .into_response()
-}
-
-/// Appends a value as JSON.
-pub fn append(buffer: &mut Vec<u8>, value: &Value) {
-    serde_json::to_writer(buffer, value).expect("a value can be written to memory");
 }
 
 /// Returns the response for an error.

@@ -1,5 +1,7 @@
 //! Parses the method and URL of a request.
 
+use std::borrow::Cow;
+
 use gantry_auth::verb;
 use gantry_kube_objects::{ResourceType, Status};
 use gantry_kube_translate::ObjectKey;
@@ -84,12 +86,12 @@ impl Target {
             Some((own, _)) => (own, method),
             None => (path, method),
         };
-        let segments: Vec<String> = path
+        let segments: Vec<Cow<'_, str>> = path
             .trim_matches('/')
             .split('/')
             .map(decode)
             .collect::<Result<_, _>>()?;
-        let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+        let segments: Vec<&str> = segments.iter().map(AsRef::as_ref).collect();
         // An aggregated server that resolves `..` would serve another path than the one that was authorized.
         if segments
             .iter()
@@ -168,7 +170,7 @@ impl Query {
         let text = text.replace('+', " ");
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((decode(key)?, decode(value)?))
+            Ok((decode(key)?.into_owned(), decode(value)?.into_owned()))
         });
         pairs.collect::<Result<_, Status>>().map(Self)
     }
@@ -215,8 +217,8 @@ impl Query {
     }
 }
 
-fn decode(text: &str) -> Result<String, Status> {
-    let decoded = String::from_utf8(percent_decode_str(text).collect());
+fn decode(text: &str) -> Result<Cow<'_, str>, Status> {
+    let decoded = percent_decode_str(text).decode_utf8();
     decoded.map_err(|_| Status::bad_request("the URL is not valid UTF-8"))
 }
 

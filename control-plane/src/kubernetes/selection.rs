@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use gantry_kube_objects::Status;
+use gantry_kube_objects::json::append;
 use gantry_kube_objects::selector::{FieldSelector, LabelSelector, parse_labels};
 use gantry_kube_translate::{Entry, Object, ObjectKey, operations};
 use gantry_rpc::limiter::Reservation;
@@ -12,7 +13,7 @@ use serde_json::Value;
 use super::catalog::Served;
 use super::format::Format;
 use super::request::{Request, memory_bytes};
-use super::response::{append, cluster_error};
+use super::response::cluster_error;
 use crate::context::Context;
 
 /// Number of objects that are rendered before the task yields. A pod takes about 30 µs.

@@ -12,6 +12,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
+use gantry_kube_objects::json::append;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_kube_translate::{Object, ObjectKey, leases, operations, version};
 use gantry_model::{ApiError, ErrorCode};
@@ -26,7 +27,7 @@ use super::history::{self, Encoded, Event, Mark};
 use super::hub::{Hub, Hubs, Log};
 use super::progress::Progress;
 use super::request::Request;
-use super::response::{self, append, cluster_error, invalid_options};
+use super::response::{self, cluster_error, invalid_options};
 use super::selection::{BATCH_MAX, CHUNK_BYTES, Cursor, Selection};
 use crate::context::{Context, Cost};
 use crate::watch_engine::{ticks, unchanged_until};
@@ -119,7 +120,9 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         denied: Box::pin(when_woken(denied)),
     });
     let call = request.call.clone();
-    let mut parts = Box::pin(stream::unfold(Some(watch), move |watch| call.clone().scope(step(watch))));
+    let mut parts = Box::pin(stream::unfold(Some(watch), move |watch| {
+        call.clone().scope(step(watch))
+    }));
     // The connection asks again after it has sent a part.
     let gate = WakeGate::default();
     Ok(response::stream(stream::poll_fn(move |context| {

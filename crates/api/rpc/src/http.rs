@@ -5,18 +5,22 @@
 
 use axum::Router;
 use axum::routing::get;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Request, StatusCode, Uri};
 
 /// All paths share the console's origin, and some return what users or containers have written.
-const SECURITY_HEADERS: [(&str, &str); 6] = [
-    ("x-content-type-options", "nosniff"),
-    ("content-security-policy", "default-src 'none'; frame-ancestors 'none'"),
-    ("referrer-policy", "same-origin"),
-    ("cross-origin-opener-policy", "same-origin"),
-    ("cross-origin-resource-policy", "same-origin"),
-    ("cache-control", "no-store"),
+static SECURITY_HEADERS: [(HeaderName, HeaderValue); 6] = [
+    header("x-content-type-options", "nosniff"),
+    header("content-security-policy", "default-src 'none'; frame-ancestors 'none'"),
+    header("referrer-policy", "same-origin"),
+    header("cross-origin-opener-policy", "same-origin"),
+    header("cross-origin-resource-policy", "same-origin"),
+    header("cache-control", "no-store"),
 ];
+
+const fn header(name: &'static str, value: &'static str) -> (HeaderName, HeaderValue) {
+    (HeaderName::from_static(name), HeaderValue::from_static(value))
+}
 
 /// The prefix under which an agent's own port serves the paths of the kubelet, for the node proxy of servers.
 pub const KUBELET_PREFIX: &str = "/kubelet";
@@ -28,8 +32,9 @@ pub struct DockerNode(pub String);
 
 /// Adds the headers that keep a browser from running, embedding or storing a response, unless its handler has set them.
 pub fn add_security_headers(headers: &mut HeaderMap) {
-    for (name, value) in SECURITY_HEADERS {
-        headers.entry(name).or_insert(HeaderValue::from_static(value));
+    headers.reserve(SECURITY_HEADERS.len());
+    for (name, value) in &SECURITY_HEADERS {
+        headers.entry(name).or_insert_with(|| value.clone());
     }
 }
 

@@ -17,12 +17,16 @@ use crate::schema::{Kind, Node, Schema, table};
 /// Maximum number of unknown fields that are reported, as in kube-apiserver.
 const UNKNOWN_MAX: usize = 100;
 
+/// Room for a typical path, so that its buffer is allocated once.
+const PATH_BYTES: usize = 128;
+
 /// Normalizes `value` and returns the paths of the unknown fields that it removed.
 ///
 /// # Errors
 /// 400 if a value does not have the type of its field, and 413 if defaults take it beyond [`VALUES_MAX`]. `value` is then incomplete.
 pub fn normalize(schema: Schema<'_>, value: &mut Value) -> Result<Vec<String>, Status> {
     let mut walk = Walk {
+        path: String::with_capacity(PATH_BYTES),
         room: VALUES_MAX.saturating_sub(size(value)),
         ..Walk::default()
     };

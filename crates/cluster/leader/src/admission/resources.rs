@@ -300,18 +300,20 @@ pub fn require_user(state: &State, user: &UserRef) -> Result<Precondition, ApiEr
 }
 
 fn validate(resource: &Resource) -> Result<(), ApiError> {
-    let object = resource.key().to_string();
+    let object = || resource.key().to_string();
     if resource.kind() == Kind::AccessToken {
-        let error = ApiError::invalid(object, "cannot be written directly");
+        let error = ApiError::invalid(object(), "cannot be written directly");
         return Err(error.hint("create a token with `gantry user token`"));
     }
     // An editor could keep any other owner with a finalizer, or orphan its dependents, and so make a grant permanent.
     let may_own_grants = |owner: &OwnerKind| matches!(owner, OwnerKind::Resource(kind) if grants_access(*kind));
     if grants_access(resource.kind()) && !resource.metadata.owners.iter().all(|owner| may_own_grants(&owner.kind)) {
         let reason = "metadata.owners: must be users, access tokens, roles or role bindings for this kind";
-        return Err(ApiError::invalid(object, reason));
+        return Err(ApiError::invalid(object(), reason));
     }
-    resource.validate().map_err(|violations| violations.into_error(object))
+    resource
+        .validate()
+        .map_err(|violations| violations.into_error(object()))
 }
 
 fn find_version<'a>(state: &'a State, key: &ResourceKey, version: u64) -> Result<&'a Resource, ApiError> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 
 use super::set::FieldSet;
 use crate::Json;
@@ -12,6 +12,9 @@ pub(super) const PATH: &str = "metadata.managedFields";
 
 /// Maximum number of entries with the operation `Update`, as in kube-apiserver.
 const UPDATERS_MAX: usize = 10;
+
+/// The number of fields that an entry can have.
+const ENTRY_FIELDS: usize = 7;
 
 /// What identifies an entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +70,7 @@ pub(super) fn write(entries: &Entries, object: &mut Value) {
     let mut sorted: Vec<_> = entries.iter().filter(|(_, entry)| !entry.fields.is_empty()).collect();
     sorted.sort_by_key(|(owner, entry)| (owner.updated_version.is_some(), entry.time_s));
     let encode = |(owner, entry): (&Owner, &Entry)| {
-        let mut encoded = json!({});
+        let mut encoded = Value::Object(Map::with_capacity(ENTRY_FIELDS));
         encoded.set_or_omit("manager", owner.name.as_str());
         encoded.set(
             "operation",

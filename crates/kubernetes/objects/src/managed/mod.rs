@@ -20,7 +20,7 @@ use self::entries::{Entries, Entry, Owner};
 use self::set::FieldSet;
 use self::typed::Changes;
 use crate::normalize::normalize;
-use crate::schema::Schema;
+use crate::schema::{Kind, Schema};
 use crate::{Json, ResourceType, Status};
 
 /// The fields that identify an object or that the server maintains. They have no owner.
@@ -125,13 +125,15 @@ fn release(entries: &mut Entries, changes: &Changes) {
 }
 
 /// Returns what a created object is compared with: the zero value of a built-in type.
-fn zero_value(schema: Schema<'_>) -> Value {
-    let mut zero = json!({"metadata": {}});
-    if schema.0.is_custom || normalize(schema, &mut zero).is_ok() {
-        zero
-    } else {
-        Value::Null
-    }
+fn zero_value(schema: Schema<'_>) -> &'static Value {
+    static EMPTY: LazyLock<Value> = LazyLock::new(|| json!({"metadata": {}}));
+    let Kind::BuiltIn(built_in) = schema.0.kind else {
+        return &EMPTY;
+    };
+    built_in.zero.get_or_init(|| {
+        let mut zero = Value::clone(&EMPTY);
+        normalize(schema, &mut zero).map_or(Value::Null, |_| zero)
+    })
 }
 
 /// Sets the managed fields of `new` for any write other than an apply. `live` is `None` for a creation.
@@ -145,7 +147,7 @@ pub fn update(schema: Schema<'_>, live: Option<&Value>, new: &mut Value, manager
     let stored = || entries::read(live.filter(|_| !is_cleared)?);
     let mut entries = submitted.or_else(stored).unwrap_or_default();
     match live {
-        None => manager.record(&manager.changes(schema, &zero_value(schema), new), &mut entries),
+        None => manager.record(&manager.changes(schema, zero_value(schema), new), &mut entries),
         Some(_) if entries.is_empty() => {}
         Some(live) => manager.record(&manager.changes(schema, live, new), &mut entries),
     }
@@ -169,8 +171,7 @@ pub fn apply(
     let mut entries = live
         .map(|live| entries_before_apply(schema, live, manager))
         .unwrap_or_default();
-    let zero = zero_value(schema);
-    let live = live.unwrap_or(&zero);
+    let live = live.unwrap_or(zero_value(schema));
     let owner = manager.owner(None);
     let previous = entries.remove(&owner).unwrap_or_default();
     let mut fields = typed::fields_of(Some(schema), config);
@@ -238,7 +239,7 @@ fn entries_before_apply(schema: Schema<'_>, live: &Value, manager: &Manager) -> 
             name: "before-first-apply".into(),
             ..manager.clone()
         };
-        unknown.record(&unknown.changes(schema, &zero_value(schema), live), &mut entries);
+        unknown.record(&unknown.changes(schema, zero_value(schema), live), &mut entries);
     }
     entries
 }

@@ -6,6 +6,8 @@
 use std::fmt;
 use std::sync::{LazyLock, OnceLock};
 
+use serde_json::Value;
+
 use super::{Field, Kind, Node};
 
 /// A built-in struct.
@@ -15,6 +17,8 @@ pub(crate) struct Type {
     pub(crate) markers: &'static str,
     rows: &'static str,
     fields: OnceLock<Vec<Field>>,
+    /// The zero value of a kind, with which each creation is compared.
+    pub(crate) zero: OnceLock<Value>,
 }
 
 /// Sorted by name.
@@ -22,12 +26,12 @@ static TYPES: LazyLock<Vec<Type>> = LazyLock::new(|| {
     let parse = |block: &'static str| {
         let (head, rows) = block.split_once('\n').unwrap_or((block, ""));
         let (name, markers) = head.split_once(' ').unwrap_or((head, ""));
-        let fields = OnceLock::new();
         Type {
             name,
             markers,
             rows,
-            fields,
+            fields: OnceLock::new(),
+            zero: OnceLock::new(),
         }
     };
     include_str!("table.txt").split("\n\n").skip(1).map(parse).collect()

@@ -9,7 +9,7 @@ use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource, Spec};
 use gantry_model::{Name, NodeId, ServiceId, Uid};
 use gantry_state::State;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::{Write, uid};
 
@@ -32,7 +32,8 @@ const UNTRACKED: &str = "untrackedOwners";
 /// Returns the metadata of an object. `submitted` is that of its document, or null.
 #[must_use]
 pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
-    let mut metadata = json!({"name": native.name.as_str()});
+    let mut metadata = Value::Object(Map::with_capacity(NATIVE_FIELDS.len()));
+    metadata.set("name", native.name.as_str());
     metadata.set_or_omit("namespace", native.namespace.as_ref().map_or("", Name::as_str));
     metadata.set("uid", uid::format(native.uid));
     metadata.set("creationTimestamp", format_time(native.created_at.0));

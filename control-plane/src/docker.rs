@@ -68,6 +68,7 @@ impl Host {
         let lost = admitted.until_denied().map(|error| from_error(&error)).boxed().shared();
         let name = format!("{} on {node}", admitted.call.credential);
         let api = self.api.clone();
+        let denied = lost.clone().map(drop).boxed();
         let backend = Backend::new(Scope::Node, move |mut request| {
             request.extensions_mut().insert(caller.clone());
             request.headers_mut().insert(NODE_HEADER, header.clone());
@@ -77,7 +78,7 @@ impl Host {
             };
             api.clone().oneshot(request).map(guard).boxed()
         });
-        Ok(backend.with_builds(&name, &self.spool_dir))
+        Ok(backend.with_builds(&name, &self.spool_dir).until(denied))
     }
 }
 

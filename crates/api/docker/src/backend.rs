@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Shared};
 use gantry_model::{Name, ReplicaId};
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_rpc::REPLY_BYTES_MAX;
@@ -36,6 +36,8 @@ pub struct Backend {
     pub(crate) caller: Arc<str>,
     /// Where build contexts are kept in unnamed files. Without it, there are no builds.
     pub(crate) spool_dir: Option<Arc<Path>>,
+    /// Completes when the caller loses access; `None` if it cannot.
+    pub(crate) denied: Option<Shared<BoxFuture<'static, ()>>>,
     /// The replica whose socket this is.
     pub(crate) replica: Option<ReplicaId>,
     /// Unused in the scope of a node.
@@ -57,6 +59,7 @@ impl Backend {
             channel: Channel(Arc::new(call)),
             caller: Arc::default(),
             spool_dir: None,
+            denied: None,
             replica: None,
             recent: Arc::default(),
             budget: Arc::default(),
@@ -81,6 +84,13 @@ impl Backend {
             spool_dir: Some(spool_dir.into()),
             ..self
         }
+    }
+
+    /// Closes the connections of builds when `denied` completes.
+    #[must_use]
+    pub fn until(self, denied: BoxFuture<'static, ()>) -> Self {
+        let denied = Some(denied.shared());
+        Self { denied, ..self }
     }
 
     /// Returns a client of the node's engine.

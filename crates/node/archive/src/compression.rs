@@ -33,8 +33,8 @@ impl Compression {
     }
 }
 
-/// Memory limit for xz decompression, enough for the largest preset.
-const XZ_MEMORY_KIB_MAX: u32 = 1 << 20;
+/// Memory limit for xz decompression, twice what the largest preset needs.
+const XZ_MEMORY_KIB_MAX: u32 = 128 << 10;
 
 /// Returns a reader whose output can be stored as a layer: xz and bzip2, which are not valid layer compressions, are
 /// decompressed.

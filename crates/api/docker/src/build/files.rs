@@ -20,6 +20,9 @@ use gantry_model::build::{ContextEntry, ContextEntryKind};
 use gantry_model::{ApiError, Digest};
 use gantry_rpc::task;
 use sha2::{Digest as _, Sha256};
+use tokio::sync::Semaphore;
+
+use super::memory::{self, BUFFER_BYTES, Reservation};
 
 /// Maximum size of a build context. A compressed archive counts in both forms.
 pub const CONTEXT_BYTES_MAX: u64 = 32 << 30;
@@ -35,6 +38,12 @@ const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
 /// Size of a read or write, and so of a message.
 const CHUNK_BYTES: usize = 1 << 20;
+
+/// Maximum length of a path or the target of a link, as in Linux. Each parent of a path is an entry, so its cost is quadratic.
+const PATH_BYTES_MAX: usize = 4096;
+
+/// The archives that are unpacked at a time. Each takes a thread, and up to 128 MiB if it is compressed.
+static UNPACKING: Semaphore = Semaphore::const_new(4);
 
 /// The locations of a file's content in the spool file, in order.
 pub type Extents = Vec<Range<u64>>;
@@ -57,6 +66,7 @@ pub struct Files {
     pending: Vec<u8>,
     bytes_max: u64,
     listing_bytes: u64,
+    reservation: Reservation,
     /// Paths sort by component, so a directory directly precedes its descendants.
     entries: BTreeMap<PathBuf, ContextEntry>,
     contents: HashMap<String, Extents>,
@@ -69,6 +79,10 @@ pub fn invalid(reason: impl Into<String>) -> ApiError {
 fn too_large(bytes_max: u64) -> ApiError {
     ApiError::exhausted("build context", format!("exceeds the limit of {} MiB", bytes_max >> 20))
         .hint("exclude files with .dockerignore")
+}
+
+fn too_long(path: &str) -> ApiError {
+    invalid(format!("the path '{path:.60}…' is longer than {PATH_BYTES_MAX} bytes"))
 }
 
 fn io_error(error: impl Into<io::Error>) -> ApiError {
@@ -99,6 +113,7 @@ impl Files {
             pending: Vec::new(),
             bytes_max,
             listing_bytes: 0,
+            reservation: memory::reserve(BUFFER_BYTES)?,
             entries: BTreeMap::new(),
             contents: HashMap::new(),
         })
@@ -130,6 +145,7 @@ impl Files {
             let error = ApiError::exhausted("build context", "has too many files");
             return Err(error.hint("exclude files with .dockerignore"));
         }
+        self.reservation.merge(memory::reserve(bytes)?);
         Ok(())
     }
 
@@ -156,6 +172,7 @@ impl Files {
         }
         let entry = match node {
             Node::Directory => entry(&path, mode, ContextEntryKind::Dir),
+            Node::Symlink(target) if target.len() > PATH_BYTES_MAX => return Err(too_long(&target)),
             Node::Symlink(target) => entry(&path, mode, ContextEntryKind::Link { target }),
             Node::File(hasher, extents) => {
                 let digest = Digest::from_bytes(hasher.finalize().into()).to_string();
@@ -204,7 +221,9 @@ impl Files {
         };
         let range = range.ok_or_else(|| invalid("is not a file"))?;
         let dockerfile = dockerfile.to_string();
+        let permit = UNPACKING.acquire().await;
         blocking(move || {
+            let _permit = permit;
             self.entries.clear();
             self.index(range, &dockerfile)?;
             Ok(self)
@@ -370,6 +389,9 @@ impl Files {
 
 /// Returns a relative path without empty components.
 fn normalize(path: &str) -> Result<String, ApiError> {
+    if path.len() > PATH_BYTES_MAX {
+        return Err(too_long(path));
+    }
     let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     if names.contains(&"..") {
         return Err(invalid(format!("'{path}' is outside the context")));
@@ -473,6 +495,9 @@ mod tests {
     #[tokio::test]
     async fn escaping_paths_and_compression_bombs_are_rejected() {
         let error = unpacked(&archive(&[("a/../../b", b"")], &[])).await.unwrap_err();
+        assert_eq!(error.code, ErrorCode::Invalid, "{error}");
+        let mut files = Files::create(&std::env::temp_dir(), CONTEXT_BYTES_MAX).unwrap();
+        let error = files.insert(&"a/".repeat(20_000), 0o755, 0, Node::Directory).unwrap_err();
         assert_eq!(error.code, ErrorCode::Invalid, "{error}");
         let bomb = gzip(&archive(&[("zeros", &vec![0; 2 << 20])], &[]));
         let error = unpacked(&bomb).await.unwrap_err();

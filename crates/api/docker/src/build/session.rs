@@ -34,14 +34,29 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The open sessions by caller and ID, so that a build cannot use the session of another caller.
 static SESSIONS: LazyLock<watch::Sender<BTreeMap<(String, String), Session>>> = LazyLock::new(watch::Sender::default);
 
+/// Withdraws a session when its connection closes or is dropped.
+struct Offer((String, String));
+
+impl Drop for Offer {
+    fn drop(&mut self) {
+        SESSIONS.send_modify(|sessions| drop(sessions.remove(&self.0)));
+    }
+}
+
 /// Offers a connection to the builds of a caller until it closes. `key` is the caller and the session's ID.
+///
+/// A connection with the key of an open session is closed, because it would receive the output of that session's builds.
 pub async fn offer(key: (String, String), connection: Connection) {
     let Ok((session, closed)) = handshake(connection).await else {
         return;
     };
-    SESSIONS.send_modify(|sessions| drop(sessions.insert(key.clone(), session)));
-    closed.await;
-    SESSIONS.send_modify(|sessions| drop(sessions.remove(&key)));
+    let is_new = SESSIONS.send_if_modified(|sessions| {
+        !sessions.contains_key(&key) && sessions.insert(key.clone(), session).is_none()
+    });
+    if is_new {
+        let _offer = Offer(key);
+        closed.await;
+    }
 }
 
 /// Returns a session, and the future that drives its connection. A build that uses the session reports its failure.
@@ -200,4 +215,24 @@ fn encode(metadata: Vec<(&'static str, Vec<String>)>) -> Option<HeaderMap> {
         }
     }
     Some(headers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_session_belongs_to_its_first_connection_and_ends_with_it() {
+        let key = || ("alice".to_string(), "1".to_string());
+        let (_first, connection) = tokio::io::duplex(4096);
+        let offered = tokio::spawn(offer(key(), Box::new(connection)));
+        find("alice", "1").await.unwrap();
+        assert!(find("bob", "1").now_or_never().is_none());
+        let (_second, connection) = tokio::io::duplex(4096);
+        offer(key(), Box::new(connection)).await;
+        assert!(SESSIONS.borrow().contains_key(&key()));
+        offered.abort();
+        offered.await.unwrap_err();
+        assert!(!SESSIONS.borrow().contains_key(&key()));
+    }
 }

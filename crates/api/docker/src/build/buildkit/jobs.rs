@@ -10,6 +10,7 @@ use bollard_buildkit_proto::moby::buildkit::v1::{SolveRequest, SolveResponse, St
 use bollard_buildkit_proto::pb;
 use gantry_model::ApiError;
 use gantry_model::build::{BuildOutputKind, BuildResult};
+use gantry_model::limits::truncate;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{mpsc, watch};
@@ -19,10 +20,15 @@ use super::options::{Options, unsupported};
 use super::progress::Progress;
 use super::solve::Solver;
 use crate::backend::Backend;
+use crate::build::memory::{self, Reservation};
 use crate::build::session;
 
 /// Maximum number of builds that a connection remembers.
 const JOBS_MAX: usize = 1024;
+
+/// Maximum length of a build's ID, and of the error with which a client fails it. Both are kept after the call.
+const ID_BYTES_MAX: usize = 128;
+const ERROR_BYTES_MAX: usize = 2 << 10;
 
 /// Progress messages that wait for the client.
 const UPDATES_MAX: usize = 64;
@@ -33,7 +39,7 @@ const RESULT_SCHEME: &str = "gantry-build://";
 /// What the calls of a build share.
 #[derive(Default)]
 struct State {
-    frontend: Option<frontend::SolveRequest>,
+    frontend: Option<(frontend::SolveRequest, Reservation)>,
     /// Whether another build uses the result as a context.
     is_linked: bool,
     /// The argument of `LLBBridge.Return`.
@@ -49,12 +55,13 @@ struct State {
 
 type Job = watch::Sender<State>;
 
-/// Finishes a job when `Control.Solve` returns or is cancelled.
-struct Finish(Job);
+/// Finishes a job when `Control.Solve` returns or is cancelled, and releases the memory of its frontend.
+struct Finish(Job, Option<Reservation>);
 
 impl Drop for Finish {
     fn drop(&mut self) {
         self.0.send_modify(|state| state.is_finished = true);
+        drop(self.1.take());
     }
 }
 
@@ -73,6 +80,9 @@ impl Jobs {
     }
 
     fn job(&self, id: &str) -> Result<Job, Status> {
+        if id.len() > ID_BYTES_MAX {
+            return Err(Status::invalid_argument(format!("the ID of a build exceeds {ID_BYTES_MAX} bytes")));
+        }
         let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         if jobs.len() >= JOBS_MAX && !jobs.contains_key(id) {
             jobs.retain(|_, job| !job.borrow().is_finished);
@@ -106,7 +116,8 @@ impl Jobs {
                 "solver for LLB not found: Gantry builds only Dockerfiles",
             ));
         }
-        self.job(id)?.send_modify(|state| state.frontend = Some(request));
+        let reservation = memory::reserve_for(&request).map_err(exhausted)?;
+        self.job(id)?.send_modify(|state| state.frontend = Some((request, reservation)));
         let reference = frontend::Ref {
             id: id.to_string(),
             def: Some(definition(id)),
@@ -130,7 +141,7 @@ impl Jobs {
     pub fn release(&self, id: &str, request: frontend::ReturnRequest) -> Result<(), Status> {
         let outcome = request
             .error
-            .map_or(Ok(()), |error| Err(Status::new(error.code.into(), error.message)));
+            .map_or(Ok(()), |error| Err(Status::new(error.code.into(), truncate(&error.message, ERROR_BYTES_MAX))));
         self.job(id)?.send_modify(|state| state.returned = Some(outcome));
         Ok(())
     }
@@ -140,7 +151,7 @@ impl Jobs {
         let mut sender = None;
         job.send_modify(|state| sender = state.sender.take());
         let sender = sender.ok_or_else(|| Status::already_exists("a build with this ID has already started"))?;
-        let _finish = Finish(job.clone());
+        let mut finish = Finish(job.clone(), None);
         if request.definition.is_some() {
             return Err(Status::unimplemented(
                 "LLB is not supported: Gantry builds only Dockerfiles",
@@ -152,9 +163,10 @@ impl Jobs {
             let mut frontend = None;
             job.send_modify(|state| frontend = state.frontend.take());
             // Without a frontend, the client has only asked for the capabilities.
-            let Some(frontend) = frontend else {
+            let Some((frontend, reservation)) = frontend else {
                 return Ok(SolveResponse::default());
             };
+            finish.1 = Some(reservation);
             request.frontend = frontend.frontend;
             request.frontend_attrs = frontend.frontend_opt;
             request.frontend_inputs = frontend.frontend_inputs;
@@ -228,6 +240,11 @@ impl Jobs {
     }
 }
 
+/// Converts the failure to reserve memory.
+pub fn exhausted(error: ApiError) -> Status {
+    Status::resource_exhausted(error.to_string())
+}
+
 async fn until(job: &Job, condition: fn(&State) -> bool) {
     let mut changes = job.subscribe();
     // `job` is a sender, so the channel stays open.
@@ -287,4 +304,27 @@ fn response(result: BuildResult, output: BuildOutputKind) -> SolveResponse {
     ]);
     exporter_response.retain(|_, value| !value.is_empty());
     SolveResponse { exporter_response }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+    use crate::backend::Scope;
+    use crate::testing::FakeApi;
+
+    #[test]
+    fn what_a_connection_remembers_is_bounded() {
+        let jobs = Jobs::new(FakeApi::default().backend(Scope::Node));
+        assert_eq!(jobs.evaluate(&"x".repeat(129)).unwrap_err().code(), Code::InvalidArgument);
+        let request = frontend::SolveRequest {
+            frontend: "x".repeat(1 << 20),
+            ..frontend::SolveRequest::default()
+        };
+        let refusal = (0..100).find_map(|id| jobs.define(&id.to_string(), request.clone()).err());
+        assert_eq!(refusal.map(|status| status.code()), Some(Code::ResourceExhausted));
+        drop(jobs);
+        assert!(memory::reserve_for(&request).is_ok());
+    }
 }

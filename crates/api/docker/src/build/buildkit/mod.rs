@@ -32,9 +32,10 @@ use tonic::body::Body;
 use tonic::server::ServerStreamingService;
 use tonic_prost::ProstCodec;
 
-use self::jobs::Jobs;
+use self::jobs::{Jobs, exhausted};
 use self::options::HOST_GATEWAY;
 use super::call::no_size_limits;
+use super::memory::{self, BUFFER_BYTES};
 use crate::backend::Backend;
 use crate::error::Error;
 use crate::hijack::Connection;
@@ -118,9 +119,21 @@ where
     I: Message + Default + 'static,
     O: Message + 'static,
 {
-    let method = Method::<I, O>(Some(Box::new(handler)));
+    let buffer = match memory::reserve(BUFFER_BYTES) {
+        Ok(buffer) => buffer,
+        Err(error) => return future::ready(exhausted(error).into_http()).boxed(),
+    };
+    let counted = move |input: I| {
+        drop(buffer);
+        match memory::reserve_for(&input) {
+            Ok(decoded) => handler(input).inspect(move |_| drop(decoded)).boxed(),
+            Err(error) => future::err(exhausted(error)).boxed(),
+        }
+    };
+    let method = Method::<I, O>(Some(Box::new(counted)));
     Box::pin(async move {
-        let mut server = tonic::server::Grpc::new(ProstCodec::<O, I>::default());
+        let server = tonic::server::Grpc::new(ProstCodec::<O, I>::default());
+        let mut server = server.max_decoding_message_size(BUFFER_BYTES);
         let responding: BoxFuture<'_, _> = Box::pin(server.server_streaming(method, request));
         responding.await
     })

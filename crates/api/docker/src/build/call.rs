@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bollard_buildkit_proto::moby::sshforward::v1::BytesMessage;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::stream::{self, BoxStream, StreamExt};
 use gantry_dockerfile::{GitSource, IgnoreRules, redact_credentials};
 use gantry_model::ApiError;
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::files::{CONTEXT_BYTES_MAX, Files, invalid};
+use super::files::{CONTEXT_BYTES_MAX, Files, invalid, split};
 use super::session::Session;
 use super::transfer::{self, Selection};
 use crate::backend::Backend;
@@ -30,6 +30,10 @@ const QUEUE_CAPACITY: usize = 4;
 
 /// Maximum size of a transfer that contains only a Dockerfile and ignore files.
 const DEFINITION_BYTES_MAX: u64 = 8 << 20;
+
+/// The instruction that downloads a file, and the name that it gives the file.
+const ADD_DOWNLOAD: &str = "ADD $URL /download";
+const DOWNLOAD: &str = "download";
 
 /// The source of a build context.
 pub enum Context {
@@ -298,37 +302,57 @@ pub async fn fetch(backend: &Backend, url: &str, build: &BuildRequest, dockerfil
     let instruction = match (is_git, keeps.and_then(Option::as_deref)) {
         (true, Some("1" | "true")) => "ADD --keep-git-dir=true $URL /",
         (true, _) => "ADD $URL /",
-        (false, _) if url.starts_with("http://") || url.starts_with("https://") => "ADD $URL /download",
+        (false, _) if url.starts_with("http://") || url.starts_with("https://") => ADD_DOWNLOAD,
         (false, _) => {
             let error = ApiError::invalid(object, "is not supported");
             return Err(error.hint("use a directory, an HTTP URL, a Git URL or docker-image://NAME"));
         }
     };
     let mut request = BuildRequest {
-        dockerfile: format!("FROM scratch\nARG URL\n{instruction}\n"),
         tags: build.tags.clone(),
-        output: BuildOutputKind::Tar,
         ..BuildRequest::default()
     };
-    request.spec.args.insert("URL".to_string(), Some(url.to_string()));
     request.spec.host_network = build.spec.allows_host_network();
-    let failed = |error: ApiError| ApiError::new(error.code, object.clone(), error.reason).hint(error.hint);
+    let added = add(backend, request, instruction, url).await;
+    let files = added.map_err(|error| ApiError::new(error.code, object, error.reason).hint(error.hint))?;
+    if is_git {
+        Ok(files)
+    } else {
+        files.unpack(Some(DOWNLOAD), dockerfile).await
+    }
+}
+
+/// Downloads a file from any address that the node reaches, and returns its content.
+pub async fn download(backend: &Backend, url: &str) -> Result<BoxStream<'static, Result<Bytes, ApiError>>, ApiError> {
+    let mut request = BuildRequest::default();
+    request.spec.host_network = true;
+    let added = add(backend, request, ADD_DOWNLOAD, url).await;
+    let failed = |error: ApiError| ApiError::new(error.code, redact_credentials(url), error.reason).hint(error.hint);
+    let files = Arc::new(added.map_err(failed)?);
+    let extents = files.find(DOWNLOAD).ok_or_else(|| ApiError::invalid(redact_credentials(url), "is not a file"))?;
+    let chunks = split(extents);
+    let chunks = stream::iter(chunks).then(move |chunk| {
+        let files = Arc::clone(&files);
+        async move { files.read(chunk).await.map(Bytes::from) }
+    });
+    Ok(chunks.boxed())
+}
+
+/// Returns the files that an `ADD` instruction of `$URL` creates.
+async fn add(backend: &Backend, mut request: BuildRequest, instruction: &str, url: &str) -> Result<Files, ApiError> {
+    request.dockerfile = format!("FROM scratch\nARG URL\n{instruction}\n");
+    request.output = BuildOutputKind::Tar;
+    request.spec.args.insert("URL".to_string(), Some(url.to_string()));
     let mut files = spool(backend, CONTEXT_BYTES_MAX)?;
-    let mut download = Build::start(backend, &request, BTreeMap::new(), None).await?;
+    let mut build = Build::start(backend, &request, BTreeMap::new(), None).await?;
     loop {
-        match download.next().await.map_err(failed)? {
+        match build.next().await? {
             Update::Event(_) => {}
             Update::Data(data) => {
                 files.append(&data).await?;
             }
-            Update::Finished(_) => break,
+            Update::Finished(_) => return files.unpack(None, "").await,
         }
-    }
-    let files = files.unpack(None, dockerfile).await?;
-    if is_git {
-        Ok(files)
-    } else {
-        files.unpack(Some("download"), dockerfile).await
     }
 }
 

@@ -310,15 +310,9 @@ impl Files {
         self.entries.values().cloned().collect()
     }
 
-    /// Returns the locations of the content with this digest, each small enough for a message and not empty.
+    /// Returns the locations of the content with this digest, [split] into chunks.
     pub fn chunks(&self, digest: &str) -> Option<Extents> {
-        let mut chunks = Vec::new();
-        for extent in self.contents.get(digest)? {
-            for start in extent.clone().step_by(CHUNK_BYTES) {
-                chunks.push(start..extent.end.min(start + CHUNK_BYTES as u64));
-            }
-        }
-        Some(chunks)
+        self.contents.get(digest).map(|extents| split(extents))
     }
 
     pub async fn read(&self, range: Range<u64>) -> Result<Vec<u8>, ApiError> {
@@ -385,6 +379,17 @@ impl Files {
             ContextEntryKind::Dir | ContextEntryKind::Link { .. } => None,
         }
     }
+}
+
+/// Splits locations so that each is small enough for a message, and not empty.
+pub fn split(extents: &[Range<u64>]) -> Extents {
+    let mut chunks = Vec::new();
+    for extent in extents {
+        for start in extent.clone().step_by(CHUNK_BYTES) {
+            chunks.push(start..extent.end.min(start + CHUNK_BYTES as u64));
+        }
+    }
+    chunks
 }
 
 /// Returns a relative path without empty components.

@@ -11,6 +11,7 @@ mod transfer;
 use axum::response::Response;
 use futures::future::{self, BoxFuture, FutureExt};
 
+pub(crate) use self::call::download;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Result};
 use crate::hijack::{Connection, RAW_STREAM, hijack};

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
+use bytes::Bytes;
+use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
+use gantry_dockerfile::redact_credentials;
 use gantry_model::ImageReference;
 use gantry_proto::api::import_image_chunk::Chunk;
 use gantry_proto::api::import_image_start::Format;
@@ -18,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::names::{all, details, familiar, is_repository, with_tag};
 use crate::error::{Error, Result};
 use crate::request::Request;
-use crate::response;
+use crate::{build, response};
 
 /// The settings that a commit may change, apart from those that its instructions do.
 #[derive(Default, Deserialize)]
@@ -89,10 +92,13 @@ fn new_reference(request: &Request) -> Result<String> {
         .unwrap_or_default())
 }
 
-/// Passes the body to the engine, which rejects an archive that is cut short.
-async fn upload(request: &mut Request, start: ImportImageStart) -> Result<Vec<ImageInfo>> {
+/// Passes an archive to the engine, which rejects one that is cut short.
+async fn upload(
+    request: &Request,
+    start: ImportImageStart,
+    mut body: BoxStream<'static, Result<Bytes>>,
+) -> Result<Vec<ImageInfo>> {
     let (sender, receiver) = tokio::sync::mpsc::channel(2);
-    let mut body = request.upload();
     let feeding = async move {
         let mut next = Some(Chunk::Start(start));
         while next.is_some() {
@@ -109,21 +115,27 @@ async fn upload(request: &mut Request, start: ImportImageStart) -> Result<Vec<Im
 }
 
 pub(super) async fn import(mut request: Request) -> Result<Response> {
-    if request.query.get("fromSrc") != Some("-") {
-        return Err(Error::invalid(
-            "expected fromImage, or fromSrc=- with the archive in the body; the node downloads no URL",
-        ));
-    }
+    let source = match request.query.get("fromSrc") {
+        None => return Err(Error::invalid("expected the parameter fromImage or fromSrc")),
+        Some(source) if source == "-" || source.contains("://") => source.to_string(),
+        Some(source) => format!("http://{source}"),
+    };
+    let message = format!("Imported from {}", redact_credentials(&source));
     let platform = request.query.get("platform").unwrap_or_default().to_string();
     let reference = new_reference(&request)?;
     let start = ImportImageStart {
         format: Format::Rootfs.into(),
         untagged: true,
         changes: changes(&request),
-        message: request.query.get("message").unwrap_or("Imported from -").to_string(),
+        message: request.query.get("message").map_or(message, str::to_string),
         ..ImportImageStart::default()
     };
-    let images = upload(&mut request, start).await?;
+    let body = match source.split_once("://") {
+        None => request.upload().boxed(),
+        Some(("http" | "https", _)) => build::download(&request.backend, &source).await?.map_err(Error::from).boxed(),
+        Some((scheme, _)) => return Err(Error::invalid(format!("invalid scheme '{scheme}': expected http or https"))),
+    };
+    let images = upload(&request, start, body).await?;
     let Some(image) = images.first() else {
         return Err(Error::invalid("the archive has no files"));
     };
@@ -148,7 +160,8 @@ pub(super) async fn load(mut request: Request) -> Result<Response> {
         format: Format::Archive.into(),
         ..ImportImageStart::default()
     };
-    let images = match upload(&mut request, start).await {
+    let body = request.upload().boxed();
+    let images = match upload(&request, start, body).await {
         // Clients expect the error for an invalid archive in the stream.
         Err(error) if error.status == StatusCode::BAD_REQUEST => {
             return Ok(response::json_lines(stream::iter([Err(error)])));

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use axum::response::Response;
 use futures::TryStreamExt;
+use gantry_dockerfile::ast::Kind;
 use gantry_model::build::{BuildEvent, BuildRequest, MAIN_CONTEXT};
 use gantry_model::spec::{BuildSpec, Ulimit};
 use gantry_model::{ApiError, ByteSize, ImageReference, go_duration};
 use gantry_proto::Convert;
-use gantry_proto::api::PruneImagesRequest;
+use gantry_proto::api::{ImageRequest, PruneImagesRequest};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -68,6 +69,8 @@ pub async fn build(mut request: Request) -> Result<Response> {
         is_quiet: request.query.flag("q"),
         is_buildkit: request.query.get("version") == Some("2"),
         ignored: IGNORED.into_iter().filter(is_set).collect(),
+        uses_cache: !options.spec.no_cache,
+        settings: settings(&options.dockerfile),
         ..Printer::default()
     };
     Ok(response::json_lines(response::produce(move |sender| {
@@ -80,6 +83,9 @@ async fn load(request: &mut Request) -> Result<(BuildRequest, BTreeMap<String, C
     let mut options = options(&request.query)?;
     let credentials = registry_auth::from_config_header(request.header("x-registry-config"));
     options.registry_auth = Convert::from_proto(credentials)?;
+    if request.query.get("version") != Some("2") {
+        restrict_cache(request, &mut options.spec).await;
+    }
     let name = request.query.get("dockerfile").unwrap_or("Dockerfile").to_string();
     let mut files = if let Some(url) = request.query.get("remote") {
         call::fetch(&request.backend, url, &options, &name).await?
@@ -108,6 +114,32 @@ async fn load(request: &mut Request) -> Result<(BuildRequest, BTreeMap<String, C
         options,
         BTreeMap::from([(MAIN_CONTEXT.to_string(), Context::Files(files))]),
     ))
+}
+
+/// For the classic builder, the sources of the cache are images on the node, and a build that names only missing ones has no cache.
+async fn restrict_cache(request: &Request, spec: &mut BuildSpec) {
+    let sources = std::mem::take(&mut spec.cache_from);
+    for image in &sources {
+        let found = request.engine().inspect_image(ImageRequest { image: image.clone() }).await;
+        spec.cache_from.extend(found.is_ok().then(|| image.clone()));
+    }
+    spec.no_cache |= spec.cache_from.is_empty() && !sources.is_empty();
+}
+
+/// Returns the instructions that only change the configuration, by the line of the last instruction before them that does more.
+fn settings(dockerfile: &str) -> HashMap<u32, Vec<String>> {
+    let mut settings: HashMap<u32, Vec<String>> = HashMap::new();
+    for stage in gantry_dockerfile::parse(dockerfile).map(|parsed| parsed.stages).unwrap_or_default() {
+        let mut line = stage.from.span.line;
+        for instruction in stage.instructions {
+            if matches!(instruction.kind, Kind::Add(_) | Kind::Copy(_) | Kind::Run(_) | Kind::Workdir(_)) {
+                line = instruction.span.line;
+            } else {
+                settings.entry(line).or_default().push(instruction.text);
+            }
+        }
+    }
+    settings
 }
 
 /// Clients apply `.dockerignore` to all files but itself and the Dockerfile.
@@ -188,8 +220,11 @@ struct Printer {
     /// Whether the client expects the image's ID in BuildKit's form.
     is_buildkit: bool,
     ignored: Vec<&'static str>,
-    /// The instructions of the steps that have one.
-    instructions: HashMap<u32, String>,
+    uses_cache: bool,
+    /// The instructions of the steps that have one, and their lines.
+    instructions: HashMap<u32, (String, u32)>,
+    /// See [`settings`]. The builder has no steps for them, but Docker lists them.
+    settings: HashMap<u32, Vec<String>>,
     started: usize,
     /// The start of a character that the output of a step has not completed yet.
     partial: HashMap<(u32, u8), Vec<u8>>,
@@ -251,13 +286,13 @@ impl Printer {
             BuildEvent::Step {
                 id,
                 title,
-                line: Some(_),
+                line: Some(line),
             } => {
                 let position = title.strip_prefix('[').and_then(|title| title.split_once("] "));
                 let instruction = position.map_or(title.as_str(), |(_, instruction)| instruction);
-                self.instructions.insert(id, instruction.to_string());
+                self.instructions.insert(id, (instruction.to_string(), line));
             }
-            BuildEvent::Started { id, .. } if let Some(instruction) = self.instructions.get(&id) => {
+            BuildEvent::Started { id, .. } if let Some((instruction, _)) = self.instructions.get(&id) => {
                 self.started += 1;
                 // Base images are loaded before the other steps are known, so there is no total.
                 return format!("Step {} : {instruction}\n", self.started);
@@ -275,13 +310,14 @@ impl Printer {
                     text
                 };
             }
-            BuildEvent::Done { id, cached: true, .. }
-                if self
-                    .instructions
-                    .get(&id)
-                    .is_some_and(|text| !text.starts_with("FROM ")) =>
-            {
-                return " ---> Using cache\n".to_string();
+            BuildEvent::Done { id, cached, .. } if let Some((instruction, line)) = self.instructions.get(&id) => {
+                let outcome = if cached && self.uses_cache { " ---> Using cache\n" } else { "" };
+                let mut text = if instruction.starts_with("FROM ") { String::new() } else { outcome.to_string() };
+                for setting in self.settings.remove(line).unwrap_or_default() {
+                    self.started += 1;
+                    text += &format!("Step {} : {setting}\n{outcome}", self.started);
+                }
+                return text;
             }
             BuildEvent::Failed {
                 id,
@@ -291,7 +327,7 @@ impl Printer {
                 let command = self
                     .instructions
                     .get(&id)
-                    .map_or("", |text| text.trim_start_matches("RUN "));
+                    .map_or("", |(text, _)| text.trim_start_matches("RUN "));
                 let shell = if command.starts_with(['[', '-']) {
                     ""
                 } else {

@@ -14,6 +14,7 @@ mod actor;
 pub(crate) mod command;
 mod context;
 pub(crate) mod docker_mounts;
+pub(crate) mod guest;
 pub(crate) mod journal;
 mod launch;
 pub(crate) mod links;

@@ -2,13 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use gantry_build::{BaseImageRequest, BaseImages, CacheRequest, NetworkAttachment, Networks};
-use gantry_datapath::LocalAttachment;
-use gantry_env::{FreshIds, System};
 use gantry_model::build::RegistryAuth;
-use gantry_model::{ApiError, Digest, ReplicaId};
+use gantry_model::{ApiError, Digest};
 use gantry_proto::Convert;
 use gantry_proto::api::{ImportImageReply, PullImageRequest, TransferProgress};
 use gantry_registry_client::Keychain;
@@ -19,7 +16,7 @@ use super::super::parse_reference;
 use super::super::registry::Registries;
 use crate::drivers::images::{Lookup, NodeImages};
 use crate::engine::Engine;
-use crate::host::resolv_conf::ResolvConf;
+use crate::engine::guest::Guest;
 
 /// Resolves base images from the local store, other nodes, or their registry.
 pub(super) struct BaseImageProvider {
@@ -158,35 +155,21 @@ impl LocalNetworks {
 
 /// A network namespace that is released on drop.
 struct Namespace {
-    id: ReplicaId,
-    attachment: LocalAttachment,
+    guest: Guest,
     engine: Engine,
     runtime: Handle,
 }
 
 impl std::fmt::Debug for Namespace {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "Namespace({})", self.attachment.address)
+        write!(formatter, "Namespace({})", self.guest.namespace.display())
     }
 }
 
 impl Networks for LocalNetworks {
-    fn attach(&self, _id: &str) -> Result<Box<dyn NetworkAttachment>, ApiError> {
-        let id = System.replica_id();
-        let context = Arc::clone(self.engine.context());
-        let attachment = self.runtime.block_on(async {
-            let avoid = context.cluster_pools();
-            let attached = context.bridge.attach(id, avoid.clone()).await?;
-            if ResolvConf::of_node().needs_forwarder()
-                && let Err(error) = context.bridge.serve_dns(avoid).await
-            {
-                tracing::warn!(%error, "failed to start the DNS forwarder for builds");
-            }
-            Ok::<_, ApiError>(attached)
-        })?;
+    fn attach(&self, network: Option<&str>) -> Result<Box<dyn NetworkAttachment>, ApiError> {
         Ok(Box::new(Namespace {
-            id,
-            attachment,
+            guest: self.runtime.block_on(Guest::attach(&self.engine, network))?,
             engine: self.engine.clone(),
             runtime: self.runtime.clone(),
         }))
@@ -195,28 +178,24 @@ impl Networks for LocalNetworks {
 
 impl NetworkAttachment for Namespace {
     fn network(&self) -> gantry_runtime::Network {
-        gantry_runtime::Network::Path(self.attachment.namespace.clone())
+        gantry_runtime::Network::Path(self.guest.namespace.clone())
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
-        vec![IpAddr::V4(self.attachment.address)]
+        self.guest.addresses()
     }
 
     fn gateway(&self) -> Option<IpAddr> {
-        Some(self.attachment.gateway.into())
+        self.guest.gateway.map(IpAddr::from)
     }
 
     fn resolv_conf(&self) -> Vec<u8> {
-        let file = ResolvConf::of_node().behind_gateway(self.attachment.gateway);
-        file.to_string().into_bytes()
+        self.guest.resolv_conf.clone().into_bytes()
     }
 }
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        let detached = self.runtime.block_on(self.engine.context().bridge.detach(self.id));
-        if let Err(error) = detached {
-            tracing::warn!(%error, "failed to release the network of a build step; it remains until the agent restarts");
-        }
+        self.runtime.block_on(self.guest.release(&self.engine));
     }
 }

@@ -99,10 +99,11 @@ pub struct BaseImageRequest<'a> {
 /// Provides networks for `RUN`.
 pub trait Networks: Send + Sync {
     /// Creates a network namespace with the node's connectivity. It is deleted when the returned handle is dropped.
+    /// `network` is the name or ID of the network that it joins instead of the default one.
     ///
     /// # Errors
     /// Returns an error if the namespace cannot be created.
-    fn attach(&self, id: &str) -> Result<Box<dyn NetworkAttachment>, ApiError>;
+    fn attach(&self, network: Option<&str>) -> Result<Box<dyn NetworkAttachment>, ApiError>;
 
     /// Returns the node's `/etc/resolv.conf`, for `network=host`.
     fn resolv_conf(&self) -> Vec<u8> {

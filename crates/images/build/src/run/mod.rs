@@ -48,7 +48,7 @@ pub(crate) fn run(
     }
     let lower = work.dirs(top, workspace)?;
     let mut prepared = PreparedMounts::new(work, run, workspace)?;
-    let (attached, host_network) = network(work, run.network, step)?;
+    let (attached, host_network) = network(work, run.network)?;
     let container = container(work, run);
     let image = image(run, &prepared);
     let hostname = run.hostname.as_deref().unwrap_or(HOSTNAME);
@@ -100,23 +100,17 @@ pub(crate) fn run(
 fn network(
     work: &BuildJob<'_>,
     wanted: Network,
-    step: u32,
 ) -> Result<(Option<Box<dyn NetworkAttachment>>, gantry_runtime::Network)> {
-    let default = match work.request.spec.network.as_deref() {
-        Some("host") => Network::Host,
-        Some("none") => Network::None,
-        None | Some("default" | "") => Network::Default,
-        Some(other) => {
-            return Err(BuildError::rejected(
-                format!("unknown build network mode {other:?}"),
-                "use default, host or none",
-            ));
-        }
+    let (default, name) = match work.request.spec.network.as_deref() {
+        Some("host") => (Network::Host, None),
+        Some("none") => (Network::None, None),
+        None | Some("default" | "") => (Network::Default, None),
+        name => (Network::Default, name),
     };
     let wanted = if wanted == Network::Default { default } else { wanted };
     Ok(match wanted {
         Network::Default => (
-            Some(work.builder.config.networks.attach(&work.container_id(step))?),
+            Some(work.builder.config.networks.attach(name)?),
             gantry_runtime::Network::Empty,
         ),
         Network::None => (None, gantry_runtime::Network::Empty),

@@ -492,7 +492,7 @@ fn list(root: &Path, dir: &Path, found: &mut Vec<String>) {
 struct HostNetwork;
 
 impl Networks for HostNetwork {
-    fn attach(&self, _id: &str) -> Result<Box<dyn NetworkAttachment>, ApiError> {
+    fn attach(&self, _network: Option<&str>) -> Result<Box<dyn NetworkAttachment>, ApiError> {
         Ok(Box::new(Self))
     }
 }

@@ -107,7 +107,7 @@ pub struct BuildArgs {
     /// Ignored; accepted for Docker compatibility
     #[arg(long, hide = true)]
     compress: bool,
-    /// Set the networking mode for RUN instructions: default, host or none
+    /// Set the networking mode for RUN instructions: default, host, none or an attachable network
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
     /// Add a custom host-to-IP mapping for RUN instructions

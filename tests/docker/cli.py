@@ -6,6 +6,8 @@ from engines import HOST
 from lab import until
 
 PROGRAMS = pathlib.Path(__file__).with_name("programs")
+# Repeats a command until it succeeds, and prints a line if it gives up.
+POLL = 'poll() { for _ in $(seq 600); do "$@" && return; sleep 0.05; done; echo "timed out: $*"; return 1; }'
 REGISTRY = """\
 version: 0.1
 storage: {filesystem: {rootdirectory: /srv/registry}}
@@ -20,7 +22,7 @@ def replay(engine, name):
     for step in steps:
         command, *lines = step.splitlines()
         expected = [line for line in lines if line and not line.startswith("# ")]
-        output = engine.client("env", "-C", engine.directory, "timeout", "120", "bash", "-c", f"exec 2>&1\n{command}\ntrue", check=False)
+        output = engine.client("env", "-C", engine.directory, "timeout", "120", "bash", "-c", f"exec 2>&1\n{POLL}\n{command}\ntrue", check=False)
         if output is None or output.splitlines() != expected:
             failures.append(f"$ {command}\nexpected {expected}\nfound    {'a timeout' if output is None else output.splitlines()}")
     assert not failures, "\n".join(["", *failures])

@@ -9,8 +9,9 @@ const SHAPE: ClusterSpec = ClusterSpec {
 };
 
 /// Functions for the requests that the CLI cannot make. `hijack PATH INPUT` keeps its input open, and prints the response until the
-/// daemon closes the connection.
+/// daemon closes the connection. `poll COMMAND…` repeats a command until it succeeds, and prints a line if it gives up.
 const PRELUDE: &str = r#"
+poll() { for _ in $(seq 600); do "$@" && return; sleep 0.05; done; echo "timed out: $*"; return 1; }
 api() {
     method=$1 path=$2
     shift 2
@@ -38,7 +39,7 @@ fn check(transcript: &str) {
     };
     cluster.process("agent", "h2").kill();
     cluster.start_agent_with("h2", &["--docker-socket"]);
-    let _ = docker.shell("until docker version; do sleep 0.05; done").ok();
+    let _ = docker.shell(&format!("{PRELUDE}poll docker version")).ok();
     cluster.import_busybox(&["busybox:v1"]);
     let lines = transcript
         .lines()
@@ -49,6 +50,8 @@ fn check(transcript: &str) {
     for case in cases.split("\n$ ").skip(1) {
         let (command, expected) = case.split_once('\n').unwrap_or((case, ""));
         let output = docker.shell(&format!("{PRELUDE}cd {}; IMAGE=busybox:v1; {command}", dir.display()));
+        // The exit code of `timeout`. The expected output of a command may be empty.
+        assert_ne!(output.code, 124, "timed out: {command}");
         assert_eq!(
             (output.out.trim(), output.err.as_str()),
             (expected.trim(), ""),

@@ -329,7 +329,9 @@ pub async fn download(backend: &Backend, url: &str) -> Result<BoxStream<'static,
     let added = add(backend, request, ADD_DOWNLOAD, url).await;
     let failed = |error: ApiError| ApiError::new(error.code, redact_credentials(url), error.reason).hint(error.hint);
     let files = Arc::new(added.map_err(failed)?);
-    let extents = files.find(DOWNLOAD).ok_or_else(|| ApiError::invalid(redact_credentials(url), "is not a file"))?;
+    let extents = files
+        .find(DOWNLOAD)
+        .ok_or_else(|| ApiError::invalid(redact_credentials(url), "is not a file"))?;
     let chunks = split(extents);
     let chunks = stream::iter(chunks).then(move |chunk| {
         let files = Arc::clone(&files);

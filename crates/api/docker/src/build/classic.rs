@@ -120,7 +120,10 @@ async fn load(request: &mut Request) -> Result<(BuildRequest, BTreeMap<String, C
 async fn restrict_cache(request: &Request, spec: &mut BuildSpec) {
     let sources = std::mem::take(&mut spec.cache_from);
     for image in &sources {
-        let found = request.engine().inspect_image(ImageRequest { image: image.clone() }).await;
+        let found = request
+            .engine()
+            .inspect_image(ImageRequest { image: image.clone() })
+            .await;
         spec.cache_from.extend(found.is_ok().then(|| image.clone()));
     }
     spec.no_cache |= spec.cache_from.is_empty() && !sources.is_empty();
@@ -129,10 +132,16 @@ async fn restrict_cache(request: &Request, spec: &mut BuildSpec) {
 /// Returns the instructions that only change the configuration, by the line of the last instruction before them that does more.
 fn settings(dockerfile: &str) -> HashMap<u32, Vec<String>> {
     let mut settings: HashMap<u32, Vec<String>> = HashMap::new();
-    for stage in gantry_dockerfile::parse(dockerfile).map(|parsed| parsed.stages).unwrap_or_default() {
+    for stage in gantry_dockerfile::parse(dockerfile)
+        .map(|parsed| parsed.stages)
+        .unwrap_or_default()
+    {
         let mut line = stage.from.span.line;
         for instruction in stage.instructions {
-            if matches!(instruction.kind, Kind::Add(_) | Kind::Copy(_) | Kind::Run(_) | Kind::Workdir(_)) {
+            if matches!(
+                instruction.kind,
+                Kind::Add(_) | Kind::Copy(_) | Kind::Run(_) | Kind::Workdir(_)
+            ) {
                 line = instruction.span.line;
             } else {
                 settings.entry(line).or_default().push(instruction.text);
@@ -311,8 +320,16 @@ impl Printer {
                 };
             }
             BuildEvent::Done { id, cached, .. } if let Some((instruction, line)) = self.instructions.get(&id) => {
-                let outcome = if cached && self.uses_cache { " ---> Using cache\n" } else { "" };
-                let mut text = if instruction.starts_with("FROM ") { String::new() } else { outcome.to_string() };
+                let outcome = if cached && self.uses_cache {
+                    " ---> Using cache\n"
+                } else {
+                    ""
+                };
+                let mut text = if instruction.starts_with("FROM ") {
+                    String::new()
+                } else {
+                    outcome.to_string()
+                };
                 for setting in self.settings.remove(line).unwrap_or_default() {
                     self.started += 1;
                     text += &format!("Step {} : {setting}\n{outcome}", self.started);

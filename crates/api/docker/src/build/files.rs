@@ -502,7 +502,9 @@ mod tests {
         let error = unpacked(&archive(&[("a/../../b", b"")], &[])).await.unwrap_err();
         assert_eq!(error.code, ErrorCode::Invalid, "{error}");
         let mut files = Files::create(&std::env::temp_dir(), CONTEXT_BYTES_MAX).unwrap();
-        let error = files.insert(&"a/".repeat(20_000), 0o755, 0, Node::Directory).unwrap_err();
+        let error = files
+            .insert(&"a/".repeat(20_000), 0o755, 0, Node::Directory)
+            .unwrap_err();
         assert_eq!(error.code, ErrorCode::Invalid, "{error}");
         let bomb = gzip(&archive(&[("zeros", &vec![0; 2 << 20])], &[]));
         let error = unpacked(&bomb).await.unwrap_err();

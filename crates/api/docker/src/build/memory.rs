@@ -19,9 +19,14 @@ pub type Reservation = SemaphorePermit<'static>;
 
 /// Reserves memory, or fails if that is not available.
 pub fn reserve(bytes: usize) -> Result<Reservation, ApiError> {
-    let reserved = u32::try_from(bytes).ok().and_then(|bytes| MEMORY.try_acquire_many(bytes).ok());
+    let reserved = u32::try_from(bytes)
+        .ok()
+        .and_then(|bytes| MEMORY.try_acquire_many(bytes).ok());
     reserved.ok_or_else(|| {
-        let reason = format!("the builds of Docker's clients already use {} MiB of memory", TOTAL_BYTES >> 20);
+        let reason = format!(
+            "the builds of Docker's clients already use {} MiB of memory",
+            TOTAL_BYTES >> 20
+        );
         ApiError::exhausted("build", reason).hint("run fewer builds at a time, or exclude files with .dockerignore")
     })
 }

@@ -50,9 +50,8 @@ pub async fn offer(key: (String, String), connection: Connection) {
     let Ok((session, closed)) = handshake(connection).await else {
         return;
     };
-    let is_new = SESSIONS.send_if_modified(|sessions| {
-        !sessions.contains_key(&key) && sessions.insert(key.clone(), session).is_none()
-    });
+    let is_new = SESSIONS
+        .send_if_modified(|sessions| !sessions.contains_key(&key) && sessions.insert(key.clone(), session).is_none());
     if is_new {
         let _offer = Offer(key);
         closed.await;

@@ -132,8 +132,15 @@ pub(super) async fn import(mut request: Request) -> Result<Response> {
     };
     let body = match source.split_once("://") {
         None => request.upload().boxed(),
-        Some(("http" | "https", _)) => build::download(&request.backend, &source).await?.map_err(Error::from).boxed(),
-        Some((scheme, _)) => return Err(Error::invalid(format!("invalid scheme '{scheme}': expected http or https"))),
+        Some(("http" | "https", _)) => build::download(&request.backend, &source)
+            .await?
+            .map_err(Error::from)
+            .boxed(),
+        Some((scheme, _)) => {
+            return Err(Error::invalid(format!(
+                "invalid scheme '{scheme}': expected http or https"
+            )));
+        }
     };
     let images = upload(&request, start, body).await?;
     let Some(image) = images.first() else {

@@ -141,6 +141,10 @@ async fn remote(global: &Global, node: Option<&str>) -> Result<Target, ApiError>
     output::note(&format!(
         "The certificate expires {expiry}; any gantry command renews it in the second half of its lifetime."
     ));
+    output::note(&format!(
+        "A Docker context has one address. If {server} is down, run this command again; with --server NAME:PORT, a DNS name that \
+         lists all servers avoids that."
+    ));
     Ok(Target {
         default_name: format!("gantry-{}", info.node),
         host: format!("tcp://{server}"),
@@ -166,9 +170,14 @@ fn save(store: &Path, name: &str, target: &Target) -> Result<(), ApiError> {
     }
     let links = store.join("tls").join(&id).join("docker");
     link(&links, target.tls_dir.as_deref()).map_err(|error| file_error("be written", &links, &error))?;
+    // Docker reports a lost server in its own words, and its users then look at `docker context ls`.
+    let description = match target.tls_dir {
+        Some(_) => "Gantry; if unreachable, run `gantry docker-context` again",
+        None => "Gantry",
+    };
     let meta = json!({
         "Name": name,
-        "Metadata": {"Description": "Gantry", (MARKER): true},
+        "Metadata": {"Description": description, (MARKER): true},
         "Endpoints": {"docker": {"Host": target.host, "SkipTLSVerify": false}},
     });
     let write = |()| write_atomic(&path, meta.to_string().as_bytes(), WriteOptions::PUBLIC.concurrent());

@@ -81,7 +81,9 @@ impl Jobs {
 
     fn job(&self, id: &str) -> Result<Job, Status> {
         if id.len() > ID_BYTES_MAX {
-            return Err(Status::invalid_argument(format!("the ID of a build exceeds {ID_BYTES_MAX} bytes")));
+            return Err(Status::invalid_argument(format!(
+                "the ID of a build exceeds {ID_BYTES_MAX} bytes"
+            )));
         }
         let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         if jobs.len() >= JOBS_MAX && !jobs.contains_key(id) {
@@ -117,7 +119,8 @@ impl Jobs {
             ));
         }
         let reservation = memory::reserve_for(&request).map_err(exhausted)?;
-        self.job(id)?.send_modify(|state| state.frontend = Some((request, reservation)));
+        self.job(id)?
+            .send_modify(|state| state.frontend = Some((request, reservation)));
         let reference = frontend::Ref {
             id: id.to_string(),
             def: Some(definition(id)),
@@ -139,9 +142,12 @@ impl Jobs {
 
     /// Lets a build start, or fails it with the client's error.
     pub fn release(&self, id: &str, request: frontend::ReturnRequest) -> Result<(), Status> {
-        let outcome = request
-            .error
-            .map_or(Ok(()), |error| Err(Status::new(error.code.into(), truncate(&error.message, ERROR_BYTES_MAX))));
+        let outcome = request.error.map_or(Ok(()), |error| {
+            Err(Status::new(
+                error.code.into(),
+                truncate(&error.message, ERROR_BYTES_MAX),
+            ))
+        });
         self.job(id)?.send_modify(|state| state.returned = Some(outcome));
         Ok(())
     }
@@ -317,7 +323,10 @@ mod tests {
     #[test]
     fn what_a_connection_remembers_is_bounded() {
         let jobs = Jobs::new(FakeApi::default().backend(Scope::Node));
-        assert_eq!(jobs.evaluate(&"x".repeat(129)).unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(
+            jobs.evaluate(&"x".repeat(129)).unwrap_err().code(),
+            Code::InvalidArgument
+        );
         let request = frontend::SolveRequest {
             frontend: "x".repeat(1 << 20),
             ..frontend::SolveRequest::default()

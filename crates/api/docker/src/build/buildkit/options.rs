@@ -220,7 +220,10 @@ impl Options {
         for CacheOptionsEntry { r#type: kind, attrs } in entries {
             match kind.as_str() {
                 // A comma would start another field, such as a type.
-                _ if ["ref", "mode"].iter().any(|key| attrs.get(*key).is_some_and(|value| value.contains(','))) => {
+                _ if ["ref", "mode"]
+                    .iter()
+                    .any(|key| attrs.get(*key).is_some_and(|value| value.contains(','))) =>
+                {
                     self.ignore("a cache option with a comma");
                 }
                 "registry" | "inline" => {

@@ -2,9 +2,9 @@
 //!
 //! Domains are densely numbered; 0 is the whole cluster. Nodes without the attribute form a separate domain.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use gantry_model::object::Node;
 use gantry_model::spec::ConstraintKey;
 
 use crate::NodeIx;
@@ -97,8 +97,8 @@ impl Topology {
         let record = nodes.get(node).and_then(|used| used.node.as_ref());
         let mut domain = ROOT;
         for depth in 0..self.keys.len() {
-            let value = record.and_then(|record| value(record, &self.keys[depth]));
-            domain = self.child(domain, value);
+            let value = record.and_then(|record| attribute(record, &self.keys[depth]));
+            domain = self.child(domain, value.map(Cow::into_owned));
         }
         if self.leaf_of.len() <= node as usize {
             self.leaf_of.resize(nodes.len().max(node as usize + 1), ROOT);
@@ -146,9 +146,4 @@ impl Topology {
         std::iter::successors(Some(domain), |domain| Some(self.domains[*domain as usize].parent))
             .take_while(|domain| *domain != ROOT)
     }
-}
-
-/// Returns an attribute's value in lower case, as domains are case-insensitive.
-pub(crate) fn value(node: &Node, key: &ConstraintKey) -> Option<String> {
-    attribute(node, key).map(|value| value.to_ascii_lowercase())
 }

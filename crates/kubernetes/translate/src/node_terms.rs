@@ -28,16 +28,14 @@ pub(crate) fn attribute(label: &str) -> ConstraintKey {
 
 /// Translates a requirement; `None` if a constraint cannot express it.
 fn constraint(key: ConstraintKey, operator: &str, values: &[String]) -> Option<Constraint> {
-    // A constraint has no empty values. A label with one is a marker, such as the role of a node.
-    let (op, values) = match (operator, values) {
-        ("In", [only]) if only.is_empty() => (ConstraintOp::Exists, &[][..]),
-        ("NotIn", [only]) if only.is_empty() => (ConstraintOp::Missing, &[][..]),
-        ("In", _) => (ConstraintOp::InExactly, values),
-        ("NotIn", _) => (ConstraintOp::NotInExactly, values),
-        ("Exists", _) => (ConstraintOp::Exists, values),
-        ("DoesNotExist", _) => (ConstraintOp::Missing, values),
-        ("Gt", _) => (ConstraintOp::Number(Bound::Above), values),
-        ("Lt", _) => (ConstraintOp::Number(Bound::Below), values),
+    let op = match operator {
+        "In" | "NotIn" if values.is_empty() => return None,
+        "In" => ConstraintOp::InExactly,
+        "NotIn" => ConstraintOp::NotInExactly,
+        "Exists" => ConstraintOp::Exists,
+        "DoesNotExist" => ConstraintOp::Missing,
+        "Gt" => ConstraintOp::Number(Bound::Above),
+        "Lt" => ConstraintOp::Number(Bound::Below),
         _ => return None,
     };
     let value = values.join(",");

@@ -544,7 +544,7 @@ pub enum ConstraintOp {
     In,
     /// `not in (a, b)`
     NotIn,
-    /// `in exactly (a, b)`: like [`Self::In`], but case-sensitive.
+    /// `in exactly (a, b)`: like [`Self::In`], but case-sensitive, and `""` is the empty value.
     InExactly,
     /// `not in exactly (a, b)`: like [`Self::NotIn`], but case-sensitive.
     NotInExactly,
@@ -557,6 +557,9 @@ pub enum ConstraintOp {
     /// `version >= 5.10`, compared component by component; a value without a version never matches.
     Version(Bound),
 }
+
+/// How the list of an exact operator writes the empty value.
+const EMPTY_VALUE: &str = "\"\"";
 
 /// A hard constraint such as `node.labels.disk==ssd`. Unless the operator is exact, values are compared case-insensitively, as in Swarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -579,13 +582,17 @@ impl Constraint {
 impl fmt::Display for Constraint {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { key, value, .. } = self;
+        let exact = || {
+            let values = self.values().map(|item| if item.is_empty() { EMPTY_VALUE } else { item });
+            values.collect::<Vec<_>>().join(", ")
+        };
         match self.op {
             ConstraintOp::Equal => write!(formatter, "{key}=={value}"),
             ConstraintOp::NotEqual => write!(formatter, "{key}!={value}"),
             ConstraintOp::In => write!(formatter, "{key} in ({})", value.replace(',', ", ")),
             ConstraintOp::NotIn => write!(formatter, "{key} not in ({})", value.replace(',', ", ")),
-            ConstraintOp::InExactly => write!(formatter, "{key} in exactly ({})", value.replace(',', ", ")),
-            ConstraintOp::NotInExactly => write!(formatter, "{key} not in exactly ({})", value.replace(',', ", ")),
+            ConstraintOp::InExactly => write!(formatter, "{key} in exactly ({})", exact()),
+            ConstraintOp::NotInExactly => write!(formatter, "{key} not in exactly ({})", exact()),
             ConstraintOp::Exists => write!(formatter, "{key} exists"),
             ConstraintOp::Missing => write!(formatter, "{key} missing"),
             ConstraintOp::Number(bound) => write!(formatter, "{key} {} {value}", bound.as_str()),
@@ -622,7 +629,7 @@ impl FromStr for Constraint {
     type Err = PlacementError;
 
     fn from_str(text: &str) -> Result<Self, PlacementError> {
-        let (key, op, value) = split_constraint(text)?;
+        let (key, op, mut value) = split_constraint(text)?;
         let key: ConstraintKey = key.parse()?;
         let wants_value = !matches!(op, ConstraintOp::Exists | ConstraintOp::Missing);
         let valid = match op {
@@ -638,6 +645,10 @@ impl FromStr for Constraint {
         };
         if (wants_value && value.is_empty()) || !valid {
             return Err(PlacementError::Value(text.to_string()));
+        }
+        if matches!(op, ConstraintOp::InExactly | ConstraintOp::NotInExactly) {
+            let values = value.split(',').map(|item| if item == EMPTY_VALUE { "" } else { item });
+            value = values.collect::<Vec<_>>().join(",");
         }
         Ok(Self { key, op, value })
     }
@@ -700,6 +711,8 @@ mod tests {
             "node.labels.disk not in (hdd)",
             "node.labels.disk in exactly (SSD)",
             "node.labels.disk not in exactly (HDD, tape)",
+            "node.labels.disk in exactly (\"\")",
+            "node.labels.disk not in exactly (\"\", tape)",
             "node.labels.gpu exists",
             "engine.labels.old missing",
             "node.labels.cores >= 8",

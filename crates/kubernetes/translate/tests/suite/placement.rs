@@ -390,3 +390,25 @@ fn the_values_of_node_labels_are_case_sensitive() {
     cluster.apply("Pod/b", "spec: {nodeSelector: {disk: SSD}}");
     assert_eq!(cluster.named_pods(), "a v1 Pending, b v1 Ready");
 }
+
+#[test]
+fn an_empty_value_in_a_node_selector_matches_only_itself() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("Node/n1", "metadata: {labels: {role: db}}");
+    cluster.apply("Pod/a", "spec: {nodeSelector: {role: ''}}");
+    assert_eq!(cluster.pods(), "1 v1 Pending");
+    cluster.apply("Node/n2", "metadata: {labels: {role: ''}}");
+    assert_eq!(nodes(&cluster), ["n2"]);
+}
+
+#[test]
+fn topology_domains_are_case_sensitive() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("Node/n1", "metadata: {labels: {zone: east}}");
+    cluster.apply("Node/n2", "metadata: {labels: {zone: East}}");
+    let term = json!({"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "web"}}});
+    let affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let patch = json!({"spec": {"replicas": 2, "template": {"spec": {"affinity": affinity}}}});
+    cluster.apply("Deployment/web", &patch.to_string());
+    assert_eq!(nodes(&cluster), ["n1", "n2"]);
+}

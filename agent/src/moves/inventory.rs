@@ -237,7 +237,7 @@ fn used_data(shared: &Shared) -> Result<Vec<(LocalKind, String)>, ApiError> {
         let latest = view.replicas.get(&item.id);
         if item.desired == Desired::Run && latest.is_some_and(|latest| latest.desired == Desired::Run) {
             let named = item.spec.local_volumes(&item.namespace);
-            used.extend(named.map(|name| (LocalKind::Named, item.spec.slot_volume(&name, item.slot))));
+            used.extend(named.map(|name| (LocalKind::Named, item.slot.volume_name(&name))));
             used.push((LocalKind::Anonymous, anonymous_prefix(item.service, item.slot)));
         }
     }

@@ -39,7 +39,7 @@ impl TemplateContext<'_> {
                 node_name: Some(name), ..
             } = &mut mount.kind
             {
-                *name = self.item.spec.slot_volume(name, self.item.slot);
+                *name = self.item.slot.volume_name(name);
             }
             match &mut mount.kind {
                 MountKind::Bind { source, .. } => *source = self.expand(source, &location, &mut inserted)?,

@@ -275,14 +275,7 @@ impl<'a> Values<'a> {
             PodField::Constant(text) => Some(text.clone()),
             PodField::Name => identity.name(item.id, item.slot).or_else(|| Some(item.name())),
             PodField::Uid => Some(pod_uid(item.id)),
-            PodField::Index => {
-                let first = || item.slot.index().map(u64::from);
-                let index = identity
-                    .naming
-                    .as_ref()
-                    .map_or_else(first, |naming| naming.index(item.slot));
-                index.map(|index| index.to_string())
-            }
+            PodField::Index => item.slot.index().map(|index| index.to_string()),
             PodField::Label(key) => labels.apply(&item.spec.template.labels).get(key).cloned(),
             PodField::Labels => Some(lines(&labels.apply(&item.spec.template.labels))),
             PodField::Annotation { key, initial } => {

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::limits::REPLICAS_MAX;
-use gantry_model::object::{Replica, Service, Slot, StopCause};
+use gantry_model::object::{Replica, Service, StopCause};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_state::State;
@@ -17,8 +16,10 @@ pub(crate) fn wanted(state: &State, service: &Service) -> DesiredSlots {
         return DesiredSlots::default();
     }
     let mut wanted = match service.spec.mode {
-        Mode::Replicated { replicas } => numbered(replicas),
-        Mode::ReplicatedJob { completions, .. } => numbered(completions),
+        Mode::Replicated { .. } | Mode::ReplicatedJob { .. } => DesiredSlots {
+            slots: service.spec.numbered_slots().collect(),
+            frozen: BTreeSet::new(),
+        },
         Mode::Global | Mode::GlobalJob => global::slots(state, service),
     };
     for slot in &service.metadata.stopped_slots {
@@ -27,14 +28,6 @@ pub(crate) fn wanted(state: &State, service: &Service) -> DesiredSlots {
         }
     }
     wanted
-}
-
-/// Slots 1 to `count`. A stored count above the limit is quarantined, but is still read to explain or delete its service.
-fn numbered(count: u32) -> DesiredSlots {
-    DesiredSlots {
-        slots: (1..=count.min(REPLICAS_MAX)).map(Slot::Index).collect(),
-        frozen: BTreeSet::new(),
-    }
 }
 
 /// Whether the replica was stopped because its slot was removed. If the slot returns, it starts fresh.

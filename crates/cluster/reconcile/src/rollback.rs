@@ -21,7 +21,7 @@ pub fn rollback_warning(state: &State, service: &Service, revision: u32) -> Opti
 }
 
 /// Returns the rolled-back service, to be stored under the preconditions of [`crate::claims::unclaimed`]. As in Swarm
-/// and Kubernetes, a rollback does not change the replica count.
+/// and Kubernetes, a rollback changes neither the replica count nor the slots.
 ///
 /// # Errors
 /// Fails if the revision is invalid or introduces a conflict with node-local volumes, or if another service has since
@@ -31,6 +31,9 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
         mode: keep_scale(to.spec.mode, service.spec.mode),
         ..ServiceSpec::clone(&to.spec)
     };
+    if spec.placement.slot_offset != service.spec.placement.slot_offset {
+        spec.placement.slot_offset = service.spec.placement.slot_offset;
+    }
     keep_certificates(state, service, &mut spec);
     let object = service.object();
     let mut addresses = AddressAllocator::of(state);

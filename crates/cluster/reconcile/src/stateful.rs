@@ -35,27 +35,23 @@ pub(crate) fn may_fill(builder: &PlanBuilder<'_>, slot: Slot, slots: &[Slot]) ->
     lower.all(|other| builder.slot(*other).iter().any(is_available))
 }
 
-/// Whether a replica of a removed slot may stop: no higher slot has a running replica. Evicted replicas on unreachable
+/// Whether a replica of a removed slot may stop: no higher removed slot has a running replica. Evicted replicas on unreachable
 /// nodes are ignored. It may also have to wait until those that are to remain are ready, and an unready one until all lower ones are.
 pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     if !is_ordered(builder.service) {
         return true;
     }
     let spec = &builder.service.spec;
-    let is_unready = |index: u32| {
-        !builder
-            .slot(Slot::Index(index))
-            .iter()
-            .any(|replica| replica.is_endpoint())
-    };
+    let is_unready = |slot: Slot| !builder.slot(slot).iter().any(|replica| replica.is_endpoint());
     let is_lower_unready = |other: &Replica| other.slot < replica.slot && other.is_active() && !other.is_endpoint();
     if spec.behavior.scale_in_waits_for_readiness
-        && ((1..=spec.mode.slots().unwrap_or(0)).any(is_unready)
+        && (spec.numbered_slots().any(is_unready)
             || (!replica.is_endpoint() && builder.replicas().any(is_lower_unready)))
     {
         return false;
     }
-    let mut higher = builder.replicas().rev().take_while(|other| other.slot > replica.slot);
+    let higher = builder.replicas().rev().take_while(|other| other.slot > replica.slot);
+    let mut higher = higher.filter(|other| spec.position_of(other.slot).is_none());
     !higher.any(|other| other.is_active() || is_terminating(builder, other))
 }
 

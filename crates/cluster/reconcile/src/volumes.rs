@@ -621,8 +621,8 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
     let state = group.state;
     let (service, spec) = group.members[0];
     let filled = state.replicas_of(service.id).map(|replica| replica.slot);
-    let mut slots: BTreeSet<Slot> = filled.chain([Slot::Index(1)]).collect();
-    slots.retain(|slot| !is_global(spec) && slot.index().is_some_and(|index| index < replicas(spec)));
+    let mut slots: BTreeSet<Slot> = filled.chain([spec.first_slot()]).collect();
+    slots.retain(|slot| spec.position_of(*slot).is_some_and(|position| position < replicas(spec)));
     slots.into_iter().find_map(|slot| {
         let claims = group.claims(slot);
         // A volume from a lost history gets its record, and can be moved, only once a replica waits for it.

@@ -99,7 +99,7 @@ fn goals_of(
     let follows_template = is_rolling && !is_stuck && builder.service.spec.template.identity.has_stable_names();
     let mut new_left = share.map_or(usize::MAX, |share| share.saturating_sub(count_new(states)));
     let mut goal = |state: &SlotState| {
-        let is_held = is_held(limits, state.slot);
+        let is_held = is_held(builder, limits, state.slot);
         let is_empty = || !builder.slot(state.slot).iter().any(|replica| replica.is_active());
         let new = Goal {
             revision: stored.to,
@@ -128,8 +128,8 @@ fn goals_of(
     goals
 }
 
-fn is_held(limits: &RolloutLimits, slot: Slot) -> bool {
-    slot.index().unwrap_or(0) < limits.partition
+fn is_held(builder: &PlanBuilder<'_>, limits: &RolloutLimits, slot: Slot) -> bool {
+    builder.service.spec.position_of(slot).unwrap_or(0) < limits.partition
 }
 
 fn requeue_when_available(builder: &mut PlanBuilder<'_>) {
@@ -215,7 +215,7 @@ fn waiting<'a>(
     states: &'a mut [SlotState],
     limits: &RolloutLimits,
 ) -> Vec<&'a mut SlotState> {
-    let is_next = |state: &&mut SlotState| state.stage == Stage::Waiting && !is_held(limits, state.slot);
+    let is_next = |state: &&mut SlotState| state.stage == Stage::Waiting && !is_held(builder, limits, state.slot);
     let mut waiting: Vec<&mut SlotState> = states.iter_mut().filter(is_next).collect();
     if builder.service.spec.stateful.is_some() {
         waiting.reverse();

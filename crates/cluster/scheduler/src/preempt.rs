@@ -245,7 +245,7 @@ impl SchedulerCache {
             .collect();
         // Count desired slots, not existing replicas: the slot of a preempted replica still counts.
         let mut slots: BTreeSet<Slot> = match spec.mode {
-            Mode::Replicated { replicas } => (1..=replicas).map(Slot::Index).collect(),
+            Mode::Replicated { .. } => spec.numbered_slots().collect(),
             Mode::Global => {
                 let image = spec
                     .template

@@ -47,7 +47,7 @@ impl State {
                 if member.deleting || !budgets.any(|other| other.name == budget.name) {
                     continue;
                 }
-                let is_desired = |slot: &Slot| matches!(slot, Slot::Index(number) if *number <= replicas);
+                let is_desired = |slot: &Slot| member.spec.position_of(*slot).is_some();
                 let serving = self.replicas_of(member.id).filter(|replica| serves(replica));
                 let serving = serving.filter(|replica| selector.matches(&self.replica_labels(replica)));
                 let serving: BTreeSet<Slot> = serving.map(|replica| replica.slot).filter(is_desired).collect();
@@ -70,7 +70,7 @@ impl State {
         let matches_template = selector.matches(&service.spec.template.labels);
         let differs = |replica: &&Replica| {
             replica.is_active()
-                && replica.slot.index().is_some_and(|index| index < slots)
+                && service.spec.position_of(replica.slot).is_some()
                 && selector.matches(&self.replica_labels(replica)) != matches_template
         };
         let exceptions = self.individual_replicas_of(service.id).filter(differs);

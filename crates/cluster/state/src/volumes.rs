@@ -157,7 +157,7 @@ impl State {
             !located.any(|volume| matches!(&volume.source, MountKind::Bind { source, .. } if *source == claim.name))
         };
         let claim = |(kind, name): (LocalKind, String)| {
-            let name = spec.slot_volume(&name, slot);
+            let name = slot.volume_name(&name);
             let key = match kind {
                 LocalKind::Anonymous => anonymous_prefix(service.id, slot),
                 LocalKind::Named | LocalKind::Memory if !has_own_copy => name.clone(),

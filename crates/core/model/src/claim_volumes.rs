@@ -100,7 +100,7 @@ impl ServiceSpec {
     pub fn claimed_volumes(&self, slot: Slot) -> impl Iterator<Item = String> {
         let containers = self.containers().filter(|_| self.behavior.claimed_volumes);
         let mounts = containers.flat_map(|container| &container.mounts);
-        let volumes = mounts.filter_map(move |mount| Some(self.slot_volume(mount.kind.node_name()?, slot)));
+        let volumes = mounts.filter_map(move |mount| Some(slot.volume_name(mount.kind.node_name()?)));
         volumes.filter(|volume| claim_of(volume).is_some())
     }
 

@@ -12,7 +12,7 @@ message! { spec::Identity => api::ReplicaIdentity }
 
 oneof! { spec::PodNaming => api::PodNaming, kind: api::pod_naming::Kind {
     Generated { prefix } in api::pod_naming::Generated,
-    Ordinal { prefix, start } in api::pod_naming::Ordinal,
+    Ordinal { prefix } in api::pod_naming::Ordinal,
     Indexed { prefix } in api::pod_naming::Indexed,
     Fixed(fixed),
 } }

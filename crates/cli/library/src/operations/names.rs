@@ -124,8 +124,8 @@ pub async fn compose_readings(
             for (prefix, container) in std::iter::once((service.name.as_str(), "")).chain(further) {
                 let slot = rest.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('-'));
                 let exists = |slot: &&str| {
-                    let count = service.spec.mode.slots();
-                    count.is_none_or(|count| slot.parse().is_ok_and(|index: u32| (1..=count).contains(&index)))
+                    let spec = &service.spec;
+                    spec.mode.slots().is_none() || spec.numbered_slots().any(|own| own.to_string() == *slot)
                 };
                 found.extend(
                     slot.filter(exists)

@@ -336,9 +336,10 @@ impl<'a> Applied<'a> {
 
     /// Returns the name of a lost volume that a slot will mount, and why it is lost.
     fn lost(&self, volume: &str) -> Option<(String, String)> {
-        let slots = self.spec.mode.slots().unwrap_or(1);
-        let is_mounted =
-            |name: &String| (1..=slots).any(|slot| volume.replace(VOLUME_SLOT, &slot.to_string()) == *name);
+        let is_mounted = |name: &String| match self.spec.mode.slots() {
+            Some(_) => self.spec.numbered_slots().any(|slot| slot.volume_name(volume) == *name),
+            None => self.spec.first_slot().volume_name(volume) == *name,
+        };
         let mut lost = records(self.state, volume).filter(|record| record.used && record.deleted_at.is_none());
         lost.find_map(|record| {
             let reason = record.lost.as_ref().filter(|_| is_mounted(&record.name))?;

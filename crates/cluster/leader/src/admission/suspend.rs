@@ -126,7 +126,7 @@ pub fn start_replica(state: &State, env: &dyn Env, replica: &Replica) -> Result<
     let mut stopped = service.metadata.stopped_slots.clone();
     if is_stopped(service) {
         stopped = match service.spec.mode.slots() {
-            Some(count) => (1..=count).map(Slot::Index).collect(),
+            Some(_) => service.spec.numbered_slots().collect(),
             None => state.replicas_of(service.id).map(|other| other.slot).collect(),
         };
     }
@@ -215,12 +215,12 @@ fn service_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Service, Ap
 fn stop_slot(state: &State, env: &dyn Env, service: &Service, slot: Slot) -> Decision {
     let mut decision = empty(env);
     let mut stopped = service.metadata.stopped_slots.clone();
-    let count = service.spec.mode.slots();
-    let is_wanted = slot.index().is_none_or(|index| Some(index) < count);
+    let spec = &service.spec;
+    let is_wanted = slot.index().is_none() || spec.position_of(slot).is_some();
     if is_stopped(service) || !is_wanted || !stopped.insert(slot) {
         return decision;
     }
-    let is_last = count.is_some_and(|count| (1..=count).all(|index| stopped.contains(&Slot::Index(index))));
+    let is_last = spec.mode.slots().is_some() && spec.numbered_slots().all(|own| stopped.contains(&own));
     let event = if is_last {
         EventKind::Stopped
     } else {

@@ -63,7 +63,7 @@ fn mounted_volumes(state: &State, node: NodeId) -> BTreeSet<String> {
         let Some(revision) = revision else { continue };
         let mounts = revision.spec.containers().flat_map(|container| &container.mounts);
         let volumes = mounts.filter_map(|mount| mount.kind.node_name());
-        names.extend(volumes.map(|name| revision.spec.slot_volume(name, replica.slot)));
+        names.extend(volumes.map(|name| replica.slot.volume_name(name)));
     }
     names
 }

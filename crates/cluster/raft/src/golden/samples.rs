@@ -110,9 +110,11 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     });
     spec.source = "{}".into();
     spec.behavior.outside_project = true;
+    spec.placement.slot_offset = 1;
+    spec.placement.scheduler = "other".to_string();
     spec.template.fs_group = Some(1000);
     spec.template.identity = record(json!({
-        "naming": { "ordinal": { "prefix": "db", "start": 1 } },
+        "naming": { "ordinal": { "prefix": "db" } },
         "hostname": "db", "subdomain": "peers", "service_account": "default",
     }));
     spec.volume_policies.push(record(json!({

@@ -80,12 +80,10 @@ pub enum PodNaming {
         /// Without the hyphen.
         prefix: String,
     },
-    /// `PREFIX-ORDINAL`, which the replicas of a slot share.
+    /// `PREFIX-INDEX`, which the replicas of a slot share.
     Ordinal {
         /// Without the hyphen.
         prefix: String,
-        /// The ordinal of the first slot.
-        start: u32,
     },
     /// `PREFIX-INDEX-SUFFIX`, with the index of the slot. The host name is `PREFIX-INDEX`.
     Indexed {
@@ -100,10 +98,10 @@ impl PodNaming {
     /// Returns the name of a replica's pod.
     #[must_use]
     pub fn pod_name(&self, replica: ReplicaId, slot: Slot) -> String {
-        match (self, self.index(slot)) {
-            (Self::Ordinal { prefix, .. }, Some(ordinal)) => format!("{prefix}-{ordinal}"),
+        match (self, slot.index()) {
+            (Self::Ordinal { prefix }, Some(ordinal)) => format!("{prefix}-{ordinal}"),
             (Self::Indexed { prefix }, index) => generated_name::format(prefix, index, replica),
-            (Self::Generated { prefix } | Self::Ordinal { prefix, .. }, _) => {
+            (Self::Generated { prefix } | Self::Ordinal { prefix }, _) => {
                 generated_name::format(prefix, None, replica)
             }
             (Self::Fixed(name), _) => name.clone(),
@@ -113,7 +111,7 @@ impl PodNaming {
     /// Returns the labels that distinguish a replica with an ordinal from the others of its template; none for any other naming.
     #[must_use]
     pub fn ordinal_labels(&self, replica: ReplicaId, slot: Slot) -> BTreeMap<String, String> {
-        let (Self::Ordinal { .. } | Self::Indexed { .. }, Some(ordinal)) = (self, self.index(slot)) else {
+        let (Self::Ordinal { .. } | Self::Indexed { .. }, Some(ordinal)) = (self, slot.index()) else {
             return BTreeMap::new();
         };
         if matches!(self, Self::Indexed { .. }) {
@@ -126,16 +124,6 @@ impl PodNaming {
             ),
             ("apps.kubernetes.io/pod-index".to_string(), ordinal.to_string()),
         ])
-    }
-
-    /// Returns the ordinal or completion index of a slot; `None` for that of a node.
-    #[must_use]
-    pub fn index(&self, slot: Slot) -> Option<u64> {
-        let start = match self {
-            Self::Ordinal { start, .. } => *start,
-            Self::Generated { .. } | Self::Indexed { .. } | Self::Fixed(_) => 0,
-        };
-        Some(u64::from(start) + u64::from(slot.index()?))
     }
 }
 
@@ -183,8 +171,8 @@ mod tests {
             identity.host_name(ReplicaId(1), Slot::Index(2)).expect("it has a name")
         };
         let prefix = "db".to_string();
-        assert_eq!(host_name(PodNaming::Ordinal { prefix, start: 5 }), "db-6");
+        assert_eq!(host_name(PodNaming::Ordinal { prefix }), "db-1");
         let prefix = "a".repeat(62);
-        assert_eq!(host_name(PodNaming::Ordinal { prefix, start: 0 }), "a".repeat(62));
+        assert_eq!(host_name(PodNaming::Ordinal { prefix }), "a".repeat(62));
     }
 }

@@ -9,6 +9,14 @@ use crate::{ByteSize, Bytes64, DataId, Name};
 /// Placeholder for the slot in the names of per-slot volumes; the agent expands it.
 pub const VOLUME_SLOT: &str = "{{.Task.Slot}}";
 
+impl crate::slot::Slot {
+    /// Replaces [`VOLUME_SLOT`] in the name of a volume.
+    #[must_use]
+    pub fn volume_name(self, name: &str) -> String {
+        name.replace(VOLUME_SLOT, &self.to_string())
+    }
+}
+
 /// The prefix of the target of a volume or image that a replica has without mounting it. The replica is placed for it like for any
 /// other, so that an ephemeral container can mount it later. Nothing can be mounted at such a path.
 pub const UNUSED_TARGET_PREFIX: &str = "/proc/unused/";

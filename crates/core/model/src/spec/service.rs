@@ -12,7 +12,9 @@ use super::{
     NamespaceMode, Placement, PolicyRule, PortMode, PortSpec, ReplicaTemplate, RestartPolicy, Stateful, UpdateConfig,
 };
 use crate::boxed_or_default::static_default;
+use crate::limits::REPLICAS_MAX;
 use crate::net::Ipv4Net;
+use crate::slot::Slot;
 use crate::{BoxedOrDefault, ByteSize, MilliCpu, Name, SmallMap, Text};
 
 /// The desired configuration of a service.
@@ -128,6 +130,27 @@ const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <
 const _: () = assert!(size_of::<super::Container>() <= 1024);
 
 impl ServiceSpec {
+    /// Returns the first of the [numbered slots](Self::numbered_slots), even if the count is 0.
+    #[must_use]
+    pub fn first_slot(&self) -> Slot {
+        Slot::Index(self.placement.slot_offset.saturating_add(1))
+    }
+
+    /// Iterates over the slots of a replicated service or job. A count above the limit is quarantined, but is still read to explain or
+    /// delete its service.
+    pub fn numbered_slots(&self) -> impl Iterator<Item = Slot> + use<> {
+        let offset = self.placement.slot_offset;
+        let count = self.mode.slots().unwrap_or(0).min(REPLICAS_MAX);
+        (1..=count).map(move |number| Slot::Index(number.saturating_add(offset)))
+    }
+
+    /// Returns the position of a slot among the [numbered slots](Self::numbered_slots), from 0; `None` if it is not one of them.
+    #[must_use]
+    pub fn position_of(&self, slot: Slot) -> Option<u32> {
+        let position = slot.index()?.checked_sub(self.placement.slot_offset)?;
+        (position < self.mode.slots()?).then_some(position)
+    }
+
     /// Iterates over all containers of a replica, init containers last.
     pub fn containers(&self) -> impl Iterator<Item = &ContainerSpec> {
         self.template.all().map(|container| &container.spec)

@@ -9,7 +9,7 @@ use crate::{LONG_NAME_LENGTH_MAX, Name};
 pub(super) fn check_identity(at: Field<'_>, identity: &Identity) {
     if let Some(
         PodNaming::Generated { prefix }
-        | PodNaming::Ordinal { prefix, .. }
+        | PodNaming::Ordinal { prefix }
         | PodNaming::Indexed { prefix }
         | PodNaming::Fixed(prefix),
     ) = &identity.naming

@@ -366,7 +366,7 @@ fn starts_pods(old: Option<&Service>, new: &Service) -> bool {
 fn next_pod(state: &State, service: &Service) -> Value {
     let mut pod = pods::prototype_of(service, &service.spec);
     let name = match &service.spec.template.identity.naming {
-        Some(PodNaming::Ordinal { prefix, start }) => format!("{prefix}-{start}"),
+        Some(PodNaming::Ordinal { prefix }) => format!("{prefix}-{}", service.spec.placement.slot_offset),
         Some(PodNaming::Generated { prefix }) => format!("{prefix}-xxxxx"),
         Some(PodNaming::Indexed { prefix }) => format!("{prefix}-0-xxxxx"),
         Some(PodNaming::Fixed(name)) => name.clone(),

@@ -11,7 +11,6 @@ use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission;
 use gantry_leader::volumes::backups;
 use gantry_model::claim_volumes::{claim_of, slot_volumes, volume_of};
-use gantry_model::object::Slot;
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{DataKind, MountKind, ServiceSpec, VolumePolicy};
 use gantry_model::{ByteSize, Name};
@@ -170,7 +169,7 @@ pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut S
                 write,
                 templates,
                 name,
-                &spec.slot_volume(node_name, Slot::Index(1)),
+                &spec.first_slot().volume_name(node_name),
             ));
         }
     }
@@ -232,7 +231,7 @@ pub(super) fn carry_out(
     if let Some((base, _)) = key.name.rsplit_once('-') {
         let volumes = slot_volumes(&key.namespace, base);
         for set in state.volume_users(&volumes) {
-            let volume = set.spec.slot_volume(&volumes, Slot::Index(1));
+            let volume = set.spec.first_slot().volume_name(&volumes);
             let Some((_, first)) = claim_of(&volume) else {
                 continue;
             };

@@ -1,6 +1,6 @@
 //! The handler of the objects that own a service.
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::object::{Service, Suspension};
 use gantry_model::resource::Kind;
 use gantry_model::spec::Mode;
@@ -106,7 +106,6 @@ impl Handler for Workloads {
         if job_spec::is_managed_elsewhere(new) {
             return document::put(write, resource, new);
         }
-        check_ordinals(resource, old, new)?;
         let mut stored = written_status::to_document(new);
         if resource.kind == "Deployment" {
             document::remove_annotation(&mut stored, ANNOTATION_REVISION);
@@ -198,14 +197,4 @@ fn show_native_changes(object: &mut Value, resource: &ResourceType, service: &Se
     if !object.is_true("spec.paused") && current != template::without_hash(kind, object.at(path).clone()) {
         object.set(path, current);
     }
-}
-
-/// Slots count from the first ordinal, so a change would rename every pod and leave its volumes behind.
-fn check_ordinals(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Result<(), Status> {
-    let path = "spec.ordinals.start";
-    if old.is_none_or(|old| old.integer(path).unwrap_or(0) == new.integer(path).unwrap_or(0)) {
-        return Ok(());
-    }
-    let error = FieldError::forbidden(path, "cannot be changed in Gantry");
-    Err(Status::invalid(resource, new.text("metadata.name"), &[error]))
 }

@@ -61,14 +61,14 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
     let adopted = names
         .into_iter()
         .flat_map(|(namespace, name)| state.replicas_adopted_as(namespace, name));
-    let ordinal = suffix.parse::<u64>().ok();
+    let ordinal = suffix.parse::<u32>().ok();
     let candidates =
         service::named_after(state, namespace, pod_name).chain(service::named_after(state, namespace, prefix));
     let replicas = candidates.flat_map(|service| {
         let naming = service.spec.template.identity.naming.as_ref();
         let may_match = move |replica: &&Replica| match naming {
             Some(PodNaming::Fixed(_)) => true,
-            Some(naming @ PodNaming::Ordinal { .. }) => naming.index(replica.slot) == ordinal,
+            Some(PodNaming::Ordinal { .. }) => replica.slot.index() == ordinal,
             Some(PodNaming::Generated { .. } | PodNaming::Indexed { .. }) | None => false,
         };
         state.replicas_of(service.id).filter(may_match)
@@ -147,7 +147,7 @@ fn naming_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a PodNaming> {
     let naming = spec_of(state, replica)?.template.identity.naming.as_ref()?;
     match naming {
         PodNaming::Generated { .. } | PodNaming::Indexed { .. } => Some(naming),
-        PodNaming::Ordinal { prefix: name, .. } | PodNaming::Fixed(name) => {
+        PodNaming::Ordinal { prefix: name } | PodNaming::Fixed(name) => {
             service::is_named_after(&replica.service_name, name).then_some(naming)
         }
     }

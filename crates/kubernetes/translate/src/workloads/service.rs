@@ -255,7 +255,7 @@ fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey, 
         "StatefulSet" => {
             let has_name = |service: &&Service| {
                 let naming = &service.spec.template.identity.naming;
-                matches!(naming, Some(PodNaming::Ordinal { prefix, .. }) if *prefix == key.name)
+                matches!(naming, Some(PodNaming::Ordinal { prefix }) if *prefix == key.name)
             };
             return named_after(state, &key.namespace, &key.name)
                 .filter(is_free)

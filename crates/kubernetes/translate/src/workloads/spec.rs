@@ -138,8 +138,7 @@ impl Workload<'_> {
     fn naming(&self, state: &State, template: &Value) -> PodNaming {
         let mut prefix = self.name().to_string();
         if self.resource.kind == "StatefulSet" {
-            let start = number(self.object, "spec.ordinals.start").unwrap_or(0);
-            return PodNaming::Ordinal { prefix, start };
+            return PodNaming::Ordinal { prefix };
         }
         // The pods of an adopted ReplicaSet keep its name.
         let earlier = template::retained(state, self.existing, template).filter(|_| self.resource.kind == "Deployment");
@@ -237,6 +236,7 @@ fn make_stateful(settings: &Value, spec: &mut ServiceSpec) {
     };
     let exclusive = spec.is_exclusive();
     spec.stateful = Some(Stateful { start, exclusive });
+    spec.placement.slot_offset = number(settings, "ordinals.start").unwrap_or(0);
     spec.template.identity.hostname = None;
     spec.template.identity.subdomain = Some(settings.text("serviceName").to_string()).filter(|name| !name.is_empty());
 }

@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::Json;
 
-use crate::cluster::{Cluster, assert_refused};
+use crate::cluster::Cluster;
 
 const DB: &str = "StatefulSet/db";
 
@@ -212,14 +212,18 @@ fn a_recreated_set_waits_until_the_pods_of_the_deleted_one_have_exited() {
     assert_eq!(cluster.named_pods(), "db-0 v2 Ready");
 }
 
-/// Differs: Kubernetes creates the new ordinals and then deletes the old ones.
 #[test]
-fn the_first_ordinal_cannot_be_changed() {
-    assert_refused(
-        running("{}").try_apply(DB, "spec: {ordinals: {start: 1}}"),
-        422,
-        "spec.ordinals.start",
-    );
+fn a_new_first_ordinal_keeps_the_pods_that_remain_and_deletes_the_others_last() {
+    let mut cluster = running("spec: {replicas: 3}");
+    let uid = cluster.get("Pod/db-2")["metadata"]["uid"].take();
+    cluster.set_ready("db-4", false);
+    cluster.apply(DB, "spec: {ordinals: {start: 2}}");
+    assert_eq!(cluster.pods(), "4 v1 Ready, 1 v1 Running");
+    cluster.set_ready("db-4", true);
+    assert_eq!(cluster.names("Pod"), ["db-2", "db-3", "db-4"]);
+    cluster.apply(DB, "spec: {ordinals: {start: 1}}");
+    assert_eq!(cluster.names("Pod"), ["db-1", "db-2", "db-3"]);
+    assert_eq!(cluster.get("Pod/db-2")["metadata"]["uid"], uid);
 }
 
 #[test]

@@ -143,12 +143,8 @@ pub async fn read(client: &Client, namespace: &str, named: &[String]) -> Result<
     replicas.retain(|replica| {
         let is_newest = slots.insert((replica.service, replica.slot));
         let service = services.iter().find(|service| service.id == replica.service);
-        let count = service.and_then(|service| service.spec.mode.slots());
-        let has_slot = replica
-            .slot
-            .index()
-            .zip(count)
-            .is_none_or(|(index, count)| index < count);
+        let numbered = service.filter(|service| service.spec.mode.slots().is_some() && replica.slot.index().is_some());
+        let has_slot = numbered.is_none_or(|service| service.spec.position_of(replica.slot).is_some());
         let is_down = nodes
             .iter()
             .any(|node| Some(node.id) == replica.node && node.status == NodeStatus::Down);

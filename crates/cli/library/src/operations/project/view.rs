@@ -351,7 +351,8 @@ impl View {
             return false;
         };
         let is_current = |replica: &Replica| {
-            replica.revision == service.revision && replica.slot.index().is_none_or(|index| index < count)
+            let is_desired = replica.slot.index().is_none() || service.spec.position_of(replica.slot).is_some();
+            replica.revision == service.revision && is_desired
         };
         let is_outgoing =
             |replica: &Replica| !is_current(replica) && replica.desired < Desired::Stop && replica.holds_resources();

@@ -216,7 +216,7 @@ mod tests {
         };
         assert_eq!(name(None), "db.1");
         let prefix = "db".to_string();
-        assert_eq!(name(Some(PodNaming::Ordinal { prefix, start: 0 })), "db-0");
+        assert_eq!(name(Some(PodNaming::Ordinal { prefix })), "db-0");
     }
 
     #[test]

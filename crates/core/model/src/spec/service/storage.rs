@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use super::{Mode, ServiceSpec};
 use crate::slot::Slot;
 use crate::spec::{
-    Delivery, LocalKind, Mount, MountKind, PodNaming, ProjectMount, RolloutStrategy, SubmittedVolume, VOLUME_SLOT,
+    Delivery, LocalKind, Mount, MountKind, ProjectMount, RolloutStrategy, SubmittedVolume, VOLUME_SLOT,
     VolumePolicy, VolumeRule,
 };
 use crate::{ByteSize, Name, NodeId};
@@ -79,18 +79,6 @@ impl ServiceSpec {
         })
     }
 
-    /// Replaces [`VOLUME_SLOT`] in the name of a volume. The volumes of claims follow the ordinal, which need not start at 0.
-    #[must_use]
-    pub fn slot_volume(&self, name: &str, slot: Slot) -> String {
-        let slot = match (&self.template.identity.naming, slot) {
-            (Some(PodNaming::Ordinal { start, .. }), Slot::Index(number)) if self.behavior.claimed_volumes => {
-                Slot::Index(number.saturating_add(*start))
-            }
-            _ => slot,
-        };
-        name.replace(VOLUME_SLOT, &slot.to_string())
-    }
-
     /// Whether the volume is one of the [file shares](crate::spec::Placement::file_shares).
     #[must_use]
     pub fn is_file_share(&self, volume: &str) -> bool {
@@ -105,7 +93,7 @@ impl ServiceSpec {
         }
         let mut spec = self.clone();
         for mount in spec.containers_mut().flat_map(|container| &mut container.mounts) {
-            let name = mount.kind.node_name().map(|name| self.slot_volume(name, slot));
+            let name = mount.kind.node_name().map(|name| slot.volume_name(name));
             if let Some(volume) = volumes.iter().find(|volume| Some(&volume.replaces) == name.as_ref()) {
                 volume.apply(mount);
             }

@@ -38,10 +38,8 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
     let started = started.filter_map(|image| image.digest);
     // The record of a replica names a new image only once that has been fetched.
     let view = shared.cluster_view.load_full();
-    let assigned = view.running().filter(|item| item.spec.behavior.updates_images_in_place);
-    let assigned: Vec<_> = assigned
-        .map(gantry_model::assignment::ReplicaAssignment::changed_spec)
-        .collect();
+    let changed = view.running().filter_map(|item| Some([item.with_current_images()?, item.changed_spec()]));
+    let assigned: Vec<_> = changed.flatten().collect();
     let specs = active.map(|record| &record.item.spec).chain(&assigned);
     let containers = specs.flat_map(|spec| spec.containers());
     let containers: Vec<_> = containers.collect();

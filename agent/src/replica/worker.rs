@@ -140,10 +140,13 @@ impl Worker {
     /// Creates a worker for a newly assigned replica.
     pub(crate) fn new(
         shared: Arc<Shared>,
-        item: ReplicaAssignment,
+        mut item: ReplicaAssignment,
         inbox: watch::Receiver<Option<Command>>,
         shutdown: CancellationToken,
     ) -> Self {
+        if let Some(spec) = item.with_current_images() {
+            item.spec = spec;
+        }
         let machine = Machine::new(Policy::of(&item.spec, traffic::ports(&item)));
         let desired = item.desired;
         let settings = settings(&item);
@@ -732,8 +735,9 @@ impl Worker {
 
 /// Returns the events for the settings that can change while a replica runs.
 fn settings(item: &ReplicaAssignment) -> [Event; 2] {
+    let own = item.pod.as_ref().and_then(|pod| pod.deadline);
     [
-        Event::Deadline(item.spec.job.replica_deadline),
+        Event::Deadline(own.or(item.spec.job.replica_deadline)),
         Event::ClosedGates(item.closed_gates()),
     ]
 }

@@ -20,10 +20,10 @@ const SETTLE_TIME: DurationMs = DurationMs::secs(2);
 impl Worker {
     /// Fetches the images of an assignment that are pinned and differ from those of the containers.
     pub(super) fn follow_images(&mut self, item: &ReplicaAssignment) {
-        if !item.spec.behavior.updates_images_in_place || !self.is_live() {
+        let Some(spec) = item.with_current_images().filter(|_| self.is_live()) else {
             return;
-        }
-        let template = &item.spec.template;
+        };
+        let template = &spec.template;
         for (index, new) in template.init_containers.iter().chain(&template.containers).enumerate() {
             if let Some(earlier) = self.image_tasks.remove(&index) {
                 earlier.abort();

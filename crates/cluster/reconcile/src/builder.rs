@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
-use gantry_model::object::{NodeStatus, Replica, ReplicaExtra, Rollout, Service, Slot, StopCause, StopReason};
+use gantry_model::object::{NodeStatus, Replica, ReplicaExtra, ReplicaMetadata, Rollout, Service, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::volume_move::VolumeMove;
@@ -231,7 +231,7 @@ impl<'a> PlanBuilder<'a> {
                 at: self.view.now,
                 ..Observed::default()
             },
-            explanation: scheduling_gates::explain(spec, &[]).or_else(|| self.gate_of_slot(id, slot, revision)),
+            explanation: scheduling_gates::explain(spec, &ReplicaMetadata::default()).or_else(|| self.gate_of_slot(id, slot, revision)),
             created_at,
             assigned_at: Default::default(),
             desired_since: Default::default(),
@@ -573,7 +573,7 @@ impl<'a> PlanBuilder<'a> {
             service_name: replica.service_name.clone(),
             slot: replica.slot,
             revision: replica.revision,
-            spec: match replica.metadata().changes.resized(spec) {
+            spec: match replica.metadata().changes.scheduled(spec) {
                 std::borrow::Cow::Owned(resized) => std::sync::Arc::new(resized),
                 std::borrow::Cow::Borrowed(_) => spec.clone(),
             },

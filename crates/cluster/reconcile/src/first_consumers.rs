@@ -2,6 +2,8 @@
 //!
 //! The scheduler runs on a cache of its own, so nothing is placed. The bindings then keep each pod on the selected node.
 
+use std::sync::Arc;
+
 use gantry_model::claim_volumes::resource_of;
 use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::resource::ResourceKey;
@@ -52,7 +54,7 @@ pub fn select_nodes(state: &State, now: Timestamp, offers: &VolumeOffers<'_>) ->
 /// Returns the request of a pod and the claims that wait for it; `None` if a gate or another claim keeps it from being placed.
 fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Request, Vec<ResourceKey>)> {
     let spec = &state.revision_of(service.id, replica.revision)?.spec;
-    if scheduling_gates::explain(spec, &replica.metadata().removed_gates).is_some() {
+    if scheduling_gates::explain(spec, replica.metadata()).is_some() {
         return None;
     }
     let slot = replica.slot;
@@ -76,7 +78,7 @@ fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Re
         service_name: replica.service_name.clone(),
         slot,
         revision: replica.revision,
-        spec: spec.clone(),
+        spec: Arc::new(replica.metadata().changes.scheduled(spec).into_owned()),
         node: match slot {
             Slot::Node(node) => Some(node),
             Slot::Index(_) => None,

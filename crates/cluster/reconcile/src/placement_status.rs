@@ -53,7 +53,7 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         let message = format!("node {} is drained", node.name);
         return PlacementStatus::MustMigrate(StopReason::new(StopCause::Evicted, message));
     }
-    let spec = builder.spec_of(replica.revision);
+    let spec = &*replica.metadata().changes.scheduled(builder.spec_of(replica.revision));
     if let Some((_, reason)) = taint_eviction(node, spec, replica).filter(|(due, _)| *due <= builder.view.now) {
         return PlacementStatus::MustMigrate(reason);
     }

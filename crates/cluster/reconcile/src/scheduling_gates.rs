@@ -1,15 +1,20 @@
-//! Scheduling gates: a replica is not placed until a client has removed those of its template.
+//! What keeps a replica from the scheduler until a client acts: the scheduling gates of its template, and a change of its images.
 
 use std::sync::Arc;
 
-use gantry_model::explain::{Explanation, WaitReason};
+use gantry_model::explain::{Blocker, Explanation, WaitReason};
+use gantry_model::object::ReplicaMetadata;
 use gantry_model::spec::ServiceSpec;
 
-/// Explains which gates of `spec` hold back a replica from which the `removed` ones are gone, if any.
-pub(crate) fn explain(spec: &ServiceSpec, removed: &[String]) -> Option<Arc<Explanation>> {
+/// Explains what holds back a replica of `spec` that has this metadata, if anything.
+pub(crate) fn explain(spec: &ServiceSpec, metadata: &ReplicaMetadata) -> Option<Arc<Explanation>> {
+    gates(spec, metadata).or_else(|| image(metadata)).map(Arc::new)
+}
+
+fn gates(spec: &ServiceSpec, metadata: &ReplicaMetadata) -> Option<Explanation> {
     let gates = spec.placement.scheduling_gates.iter();
     let remaining: Vec<&str> = gates
-        .filter(|gate| !removed.contains(gate))
+        .filter(|gate| !metadata.removed_gates.contains(gate))
         .map(String::as_str)
         .collect();
     if remaining.is_empty() {
@@ -19,5 +24,12 @@ pub(crate) fn explain(spec: &ServiceSpec, removed: &[String]) -> Option<Arc<Expl
         "waiting for its scheduling gates to be removed: {}",
         remaining.join(", ")
     );
-    Some(Arc::new(Explanation::new(WaitReason::Gated, summary, "")))
+    Some(Explanation::new(WaitReason::Gated, summary, ""))
+}
+
+/// The container would otherwise start with the image of the template.
+fn image(metadata: &ReplicaMetadata) -> Option<Explanation> {
+    let missing = metadata.changes.images.iter().find(|changed| changed.digest.is_none())?;
+    let summary = format!("waiting for image {}", missing.image);
+    Some(Explanation::new(WaitReason::Image(Blocker::Pending), summary, ""))
 }

@@ -61,6 +61,8 @@ message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta }
 
 message! { assignment::PodAssignment => internal::PodAssignment }
 
+message! { object::PulledImage => internal::PulledImage }
+
 message! { gantry_model::spec::Resize => internal::Resize }
 
 message! { object::DataRecord => internal::DataRecord {

@@ -1,11 +1,11 @@
-//! Changes of one replica that do not replace it: new sizes, and ephemeral containers.
+//! Changes of one replica that do not replace it: new sizes and images, its deadline and placement, and ephemeral containers.
 //!
 //! Out of scope: Pod Security and the namespace's quota (`policy`), room on the node (`tasks::resize`), and pulls (`tasks::pulls`).
 
-use gantry_model::object::{EphemeralContainer, PullStatus, Replica, TemplateChanges};
+use gantry_model::object::{ChangedImage, EphemeralContainer, PullStatus, Replica, TemplateChanges};
 use gantry_model::resource::image_namespace;
-use gantry_model::spec::{Container, Resize, Resources, ServiceSpec, SharedVolume};
-use gantry_model::{ApiError, ByteSize, Bytes64, ImageReference, MilliCpu, Timestamp};
+use gantry_model::spec::{Container, Placement, Resize, Resources, ServiceSpec, SharedVolume};
+use gantry_model::{ApiError, ByteSize, Bytes64, DurationMs, ImageReference, MilliCpu, Name, Timestamp};
 use gantry_reconcile::{limit_ranges, resource_quotas};
 use gantry_state::State;
 
@@ -23,6 +23,12 @@ pub struct Request {
     pub added: Vec<(Container, bool)>,
     /// The shared volumes that they mount. Those that the replica has are ignored.
     pub volumes: Vec<SharedVolume>,
+    /// New images by container, each with whether it may be pulled.
+    pub images: Vec<(Name, String, bool)>,
+    /// A new deadline.
+    pub deadline: Option<DurationMs>,
+    /// New [rules for nodes](Placement::set_node_rules).
+    pub placement: Option<Box<Placement>>,
     /// Replaces [`TemplateChanges::source`].
     pub source: Bytes64,
 }
@@ -46,6 +52,22 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
             let checked = range.check(&resized.template);
             checked.map_err(|reason| ApiError::exhausted(replica.object(), reason))?;
         }
+    }
+    changes.deadline = request.deadline.or(changes.deadline);
+    if let Some(placement) = request.placement {
+        changes.placement = Some(placement);
+        validate(replica, &changes.scheduled(spec))?;
+    }
+    for (container, image, may_pull) in request.images {
+        let (digest, pull) = pin(state, replica, &image, may_pull);
+        changes.images.retain(|earlier| earlier.container != container);
+        changes.images.push(ChangedImage {
+            container,
+            image,
+            digest,
+            pull,
+        });
+        validate(replica, &changes.applied(spec))?;
     }
     for volume in request.volumes {
         let mut known = spec.template.volumes.iter().chain(&changes.ephemeral_volumes);
@@ -166,15 +188,21 @@ fn ephemeral(
     // It stops together with the main containers, and fencing allows only for their grace period.
     let grace = container.spec.stop_grace().min(spec.template.first().spec.stop_grace());
     container.spec.stop_grace_period = Some(grace);
-    let image = container.spec.image.clone();
+    let (digest, pull) = pin(state, replica, &container.spec.image, may_pull);
+    container.spec.image_digest = digest;
+    EphemeralContainer { container, pull }
+}
+
+/// Returns the digest of an image if the cluster has it, and a status that has failed if it can get it from nowhere.
+fn pin(state: &State, replica: &Replica, image: &str, may_pull: bool) -> (Option<String>, PullStatus) {
     let reference = image.parse::<ImageReference>().ok();
     let resolve = |reference: &ImageReference| images::resolve(state, &replica.namespace, reference);
-    container.spec.image_digest = reference.as_ref().and_then(resolve);
+    let digest = reference.as_ref().and_then(resolve);
     let may_pull = may_pull && reference.is_some_and(|reference| image_namespace(&reference.to_string()).is_none());
     let mut pull = PullStatus::default();
-    if container.spec.image_digest.is_none() && !may_pull {
+    if digest.is_none() && !may_pull {
         pull.failed = true;
         pull.error = format!("image '{image}' is not in the cluster").into();
     }
-    EphemeralContainer { container, pull }
+    (digest, pull)
 }

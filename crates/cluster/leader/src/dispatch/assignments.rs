@@ -225,6 +225,8 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
         .filter(|ephemeral| !ephemeral.awaits_image());
     Arc::new(PodAssignment {
         sizes: changes.granted.clone(),
+        images: changes.available_images(),
+        deadline: changes.deadline,
         submitted_volumes: replica.extra.submitted_volumes.clone(),
         is_initializer: replica.extra.is_initializer,
         predecessors: replica.extra.predecessors.clone(),

@@ -14,7 +14,7 @@ use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
-    EphemeralContainer, LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, PulledImage, Replica,
+    LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, PulledImage, Replica,
     RevisionRecord, Service, TemplateChanges,
 };
 use gantry_model::resource::image_namespace;
@@ -22,7 +22,7 @@ use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{
     ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, NodeId, ReplicaId, ServiceId, Timestamp,
 };
-use gantry_state::{Key, Object, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use crate::admission::services::update_service;
 use crate::admission::update_cause::UpdateCause;
@@ -35,13 +35,13 @@ const BACKOFF_FIRST: DurationMs = DurationMs::secs(1);
 /// The longest wait between two attempts.
 const BACKOFF_MAX: DurationMs = DurationMs::secs(60);
 
-/// One pull that a service, or an ephemeral container of one of its replicas, waits for.
+/// One pull that a service, or one of its replicas, waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pull {
     /// The service.
     pub service: ServiceId,
-    /// The replica and the index of the ephemeral container, unless the service itself waits.
-    ephemeral: Option<(ReplicaId, usize)>,
+    /// The replica and the index among its [own images](TemplateChanges::own_images), unless the service itself waits.
+    of_replica: Option<(ReplicaId, usize)>,
     /// The service's namespace.
     pub namespace: Name,
     /// The image, written as in the containers.
@@ -62,18 +62,18 @@ impl Pull {
     /// Returns the next pull of a service, unless it needs none or has failed permanently.
     #[must_use]
     pub fn of(state: &State, service: &Service) -> Option<Self> {
-        let (image, ephemeral) = match service.next_pull().filter(|_| !service.pull.failed) {
+        let (image, of_replica) = match service.next_pull().filter(|_| !service.pull.failed) {
             Some(image) => (image, None),
             None => {
                 let waiting = state.replicas_of(service.id).flat_map(awaiting_images);
-                let (position, next) = waiting.min_by_key(|(_, ephemeral)| ephemeral.pull.retry_at)?;
-                (next.container.spec.image.as_str(), Some(position))
+                let (position, image, _) = waiting.min_by_key(|(_, _, pull)| pull.retry_at)?;
+                (image, Some(position))
             }
         };
-        Self::of_image(state, service, image, ephemeral)
+        Self::of_image(state, service, image, of_replica)
     }
 
-    fn of_image(state: &State, service: &Service, image: &str, ephemeral: Option<(ReplicaId, usize)>) -> Option<Self> {
+    fn of_image(state: &State, service: &Service, image: &str, of_replica: Option<(ReplicaId, usize)>) -> Option<Self> {
         let reference: ImageReference = image.parse().ok()?;
         let settings = &service.spec.image_pull;
         let named = |name| state.data_named(DataKind::Secret, &service.namespace, name);
@@ -85,11 +85,11 @@ impl Pull {
         let options = settings.images.get(image);
         Some(Self {
             service: service.id,
-            ephemeral,
+            of_replica,
             namespace: service.namespace.clone(),
             image: image.to_string(),
             platform: options.map(|options| options.platform.clone()).unwrap_or_default(),
-            refresh: ephemeral.is_none()
+            refresh: of_replica.is_none()
                 && service
                     .pull
                     .images
@@ -105,16 +105,10 @@ impl Pull {
     /// Returns whether the wait after the last failed attempt is over.
     #[must_use]
     pub fn is_due(&self, state: &State, now: Timestamp) -> bool {
-        let retry_at = || match self.ephemeral {
+        let retry_at = || match self.of_replica {
             Some((replica, index)) => {
-                state
-                    .replica(replica)?
-                    .metadata()
-                    .changes
-                    .ephemeral_containers
-                    .get(index)?
-                    .pull
-                    .retry_at
+                let (_, _, pull) = state.replica(replica)?.metadata().changes.own_images().nth(index)?;
+                pull.retry_at
             }
             None => state.service(self.service)?.pull.retry_at,
         };
@@ -212,11 +206,11 @@ impl Pull {
             let reason = format!("{digest} is not the pinned image");
             return Err(ApiError::unavailable(existing.object(), reason));
         }
-        let pin = |ephemeral: &mut EphemeralContainer| {
-            ephemeral.container.spec.image_digest = Some(digest.to_string());
-            ephemeral.pull = PullStatus::default();
+        let pin = |pinned: &mut Option<String>, status: &mut PullStatus| {
+            *pinned = Some(digest.to_string());
+            *status = PullStatus::default();
         };
-        if let Some(decision) = self.edit_ephemeral(state, env, pin) {
+        if let Some(decision) = self.edit_replica(state, env, pin) {
             return Ok(decision);
         }
         builder.record(
@@ -270,33 +264,37 @@ impl Pull {
             status.retry_at = (!failed).then(|| env.now().after(wait));
             status.failed = failed;
         };
-        if let Some(decision) = self.edit_ephemeral(state, env, |ephemeral| count(&mut ephemeral.pull, false)) {
+        let message = format!("image {}: {text}", self.image);
+        let mut is_new = false;
+        let count_for_replica = |_: &mut Option<String>, status: &mut PullStatus| {
+            is_new = status.error != text;
+            count(status, false);
+        };
+        if let Some(mut decision) = self.edit_replica(state, env, count_for_replica) {
+            let event = is_new.then(|| NewEvent::new(service.reference(), EventKind::PullFailed, message));
+            decision.transaction.ops.extend(event.map(Op::Record));
             return decision;
         }
-        let is_new = service.pull.error != text;
-        count(&mut service.pull, failed);
-        if is_new {
-            builder.record(
-                service.reference(),
-                EventKind::PullFailed,
-                format!("image {}: {text}", self.image),
-            );
+        if service.pull.error != text {
+            builder.record(service.reference(), EventKind::PullFailed, message);
         }
+        count(&mut service.pull, failed);
         store(&mut builder, service);
         builder.finish()
     }
 
-    /// Returns the write that edits the ephemeral container, if the pull is for one.
-    fn edit_ephemeral(
+    /// Returns the write that edits the digest and the attempts in the replica, if the pull is for one.
+    fn edit_replica(
         &self,
         state: &State,
         env: &dyn Env,
-        edit: impl FnOnce(&mut EphemeralContainer),
+        edit: impl FnOnce(&mut Option<String>, &mut PullStatus),
     ) -> Option<Decision> {
-        let (replica, index) = self.ephemeral?;
+        let (replica, index) = self.of_replica?;
         let replica = state.replica(replica)?;
         let mut changes = TemplateChanges::clone(&replica.metadata().changes);
-        edit(changes.ephemeral_containers.get_mut(index)?);
+        let (digest, status) = changes.own_images_mut().nth(index)?;
+        edit(digest, status);
         Some(replicas::replace_changes(env.now(), replica, changes).into())
     }
 
@@ -335,7 +333,10 @@ impl PullAtStart {
     pub fn of(state: &State, node: NodeId, replica: ReplicaId, container: &str) -> Option<Self> {
         let replica = state.replica(replica)?;
         let revision = state.revision_of(replica.service, replica.revision)?;
-        let spec = replica.metadata().changes.applied(&revision.spec);
+        let mut changes = TemplateChanges::clone(&replica.metadata().changes);
+        // A container keeps its earlier image until the new one has been pulled.
+        changes.images.retain(|changed| changed.digest.is_some());
+        let spec = changes.applied(&revision.spec);
         let is_assigned = replica.node == Some(node) && replica.holds_resources();
         let container = spec
             .template
@@ -382,11 +383,11 @@ impl PullAtStart {
     }
 }
 
-/// Iterates over the ephemeral containers of a replica that wait for a pull, each with the replica's ID and its index.
-pub fn awaiting_images(replica: &Replica) -> impl Iterator<Item = ((ReplicaId, usize), &EphemeralContainer)> {
-    let all = replica.metadata().changes.ephemeral_containers.iter().enumerate();
-    all.filter(|(_, ephemeral)| ephemeral.awaits_image() && !ephemeral.pull.failed && replica.is_active())
-        .map(|(index, ephemeral)| ((replica.id, index), ephemeral))
+/// Iterates over the [own images](TemplateChanges::own_images) of a replica that wait for a pull, each with the replica's ID and its index.
+pub fn awaiting_images(replica: &Replica) -> impl Iterator<Item = ((ReplicaId, usize), &str, &PullStatus)> {
+    let all = replica.metadata().changes.own_images().enumerate();
+    all.filter(|(_, (_, digest, pull))| digest.is_none() && !pull.failed && replica.is_active())
+        .map(|(index, (image, _, pull))| ((replica.id, index), image, pull))
 }
 
 /// Moves the pulled digests into the spec. A pending revision has never started, so it is completed in place. Otherwise

@@ -214,6 +214,12 @@ pub struct PodAssignment {
     /// The shared volumes that only they mount.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ephemeral_volumes: Vec<SharedVolume>,
+    /// The images that its containers have instead of those in the template, once they have been pulled.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<crate::object::PulledImage>,
+    /// See [`crate::object::TemplateChanges::deadline`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<DurationMs>,
     /// What it mounts in place of the volumes of its claims.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub submitted_volumes: Vec<SubmittedVolume>,
@@ -242,6 +248,18 @@ impl ReplicaAssignment {
             }
             Some(Cow::Borrowed(_)) | None => Arc::clone(&self.spec),
         }
+    }
+
+    /// Returns the spec with the images that its containers are to restart with; `None` if those cannot have changed.
+    #[must_use]
+    pub fn with_current_images(&self) -> Option<Arc<ServiceSpec>> {
+        let images = self.pod.as_ref().map_or(&[][..], |pod| &pod.images);
+        let may_differ = self.spec.behavior.updates_images_in_place || !images.is_empty();
+        let mut spec = may_differ.then(|| Arc::clone(&self.spec))?;
+        for own in images {
+            Arc::make_mut(&mut spec).set_image(&own.container, &own.image, Some(own.digest.clone()));
+        }
+        Some(spec)
     }
 
     /// `web.3`.

@@ -53,6 +53,6 @@ pub use service::{
 };
 pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};
-pub use template_changes::{EphemeralContainer, PulledImage, TemplateChanges};
+pub use template_changes::{ChangedImage, EphemeralContainer, PulledImage, TemplateChanges};
 pub use token::{Role, TokenRecord};
 pub use volume::{BackupObstacle, BackupSeries, BackupStatus, VolumeRecord};

@@ -1,4 +1,5 @@
-//! What has changed in one replica since it was created from its template: its containers' sizes and images, and containers for debugging.
+//! What has changed in one replica since it was created from its template: its containers' sizes and images, its deadline and placement, and containers
+//! for debugging.
 //!
 //! **Invariant:** the changes end with the replica. Its successor starts from the template.
 //! **Invariant:** a node reserves and enforces only granted sizes.
@@ -9,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::PullStatus;
 use crate::boxed_or_default::static_default;
-use crate::spec::{Container, Resize, ServiceSpec, SharedVolume};
-use crate::{Bytes64, Name, Timestamp};
+use crate::spec::{Container, Placement, Resize, ServiceSpec, SharedVolume};
+use crate::{Bytes64, DurationMs, Name, Timestamp};
 
 /// The differences between what a replica runs and its template.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +26,15 @@ pub struct TemplateChanges {
     /// The images of the containers that [pull at each start](Container::pulls_at_start), once their tags have moved.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pulled: Vec<PulledImage>,
+    /// The images that containers have instead of those in the template.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<ChangedImage>,
+    /// Replaces the [deadline](crate::spec::JobSpec::replica_deadline) of the template.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<DurationMs>,
+    /// Replaces the [rules for nodes](Placement::set_node_rules) of the template.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement: Option<Box<Placement>>,
     /// The sizes for which its node has room.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub granted: Vec<Resize>,
@@ -53,7 +63,21 @@ pub struct EphemeralContainer {
     pub pull: PullStatus,
 }
 
-/// What the tag of a container meant at its last start.
+/// The image that one container has instead of that in its template. The container restarts once it has a digest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ChangedImage {
+    /// The container's name.
+    pub container: Name,
+    /// The image, as the client wrote it.
+    pub image: String,
+    /// The manifest digest, once the cluster has the image.
+    pub digest: Option<String>,
+    /// The failed attempts to pull it.
+    pub pull: PullStatus,
+}
+
+/// What the tag of a container means in one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PulledImage {
@@ -101,13 +125,58 @@ impl TemplateChanges {
         spec.changed(&self.granted, [])
     }
 
-    /// Returns `spec` with the granted sizes, the ephemeral containers and the pulled images.
+    /// Returns `spec` as the scheduler sees the replica.
+    #[must_use]
+    pub fn scheduled<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
+        let mut spec = self.resized(spec);
+        if let Some(rules) = &self.placement {
+            spec.to_mut().placement.set_node_rules(rules);
+        }
+        spec
+    }
+
+    /// Returns the changed images that the cluster has.
+    #[must_use]
+    pub fn available_images(&self) -> Vec<PulledImage> {
+        let available = self.images.iter().filter_map(|changed| {
+            Some(PulledImage {
+                digest: changed.digest.clone()?,
+                container: changed.container.clone(),
+                image: changed.image.clone(),
+            })
+        });
+        available.collect()
+    }
+
+    /// Iterates over the images that the template lacks, each with its digest and its pulls.
+    pub fn own_images(&self) -> impl Iterator<Item = (&str, Option<&str>, &PullStatus)> {
+        let added = self.ephemeral_containers.iter().map(|ephemeral| {
+            let spec = &ephemeral.container.spec;
+            (spec.image.as_str(), spec.image_digest.as_deref(), &ephemeral.pull)
+        });
+        let changed = self.images.iter();
+        added.chain(changed.map(|changed| (changed.image.as_str(), changed.digest.as_deref(), &changed.pull)))
+    }
+
+    /// Iterates mutably over the digests and pulls of [`Self::own_images`].
+    pub fn own_images_mut(&mut self) -> impl Iterator<Item = (&mut Option<String>, &mut PullStatus)> {
+        let added = self.ephemeral_containers.iter_mut();
+        let added = added.map(|ephemeral| (&mut ephemeral.container.spec.image_digest, &mut ephemeral.pull));
+        let changed = self.images.iter_mut();
+        added.chain(changed.map(|changed| (&mut changed.digest, &mut changed.pull)))
+    }
+
+    /// Returns `spec` with the granted sizes, the ephemeral containers, and the changed and pulled images.
     #[must_use]
     pub fn applied<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
         let added = self.ephemeral_containers.iter();
         let mut spec = spec.changed(&self.granted, added.map(|ephemeral| &ephemeral.container));
         for volume in &self.ephemeral_volumes {
             spec.to_mut().template.declare(volume);
+        }
+        for changed in &self.images {
+            let digest = changed.digest.clone();
+            spec.to_mut().set_image(&changed.container, &changed.image, digest);
         }
         if !self.pulled.is_empty() {
             for container in spec.to_mut().template.all_mut() {

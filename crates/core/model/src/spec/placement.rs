@@ -352,6 +352,15 @@ pub struct ServiceAffinity {
 }
 
 impl Placement {
+    /// Takes over the rules that depend on nothing but the node: constraints, node affinities and tolerations.
+    pub fn set_node_rules(&mut self, other: &Self) {
+        self.constraints.clone_from(&other.constraints);
+        self.alternatives.clone_from(&other.alternatives);
+        self.affinities.clone_from(&other.affinities);
+        self.tolerations.clone_from(&other.tolerations);
+        self.ignores_cordon = other.ignores_cordon;
+    }
+
     /// Returns whether replicas placed under `previous` may violate this placement's per-node limit or a hard service
     /// affinity.
     #[must_use]

@@ -1,4 +1,4 @@
-//! New sizes for the containers of a running replica.
+//! New sizes and images for the containers of a running replica.
 
 use std::borrow::Cow;
 
@@ -35,6 +35,14 @@ impl Resize {
 }
 
 impl ServiceSpec {
+    /// Gives the container with this name another image.
+    pub fn set_image(&mut self, container: &Name, image: &str, digest: Option<String>) {
+        if let Some(own) = self.template.all_mut().find(|own| own.name == *container) {
+            own.spec.image = image.to_string();
+            own.spec.image_digest = digest;
+        }
+    }
+
     /// Returns the spec of one replica, with other sizes and with containers after its own. It skips those that it has already.
     #[must_use]
     pub fn changed<'a>(&self, sizes: &[Resize], added: impl IntoIterator<Item = &'a Container>) -> Cow<'_, Self> {

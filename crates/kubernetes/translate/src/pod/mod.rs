@@ -27,6 +27,7 @@ use serde_json::Value;
 use crate::input::amount;
 use crate::{Write, document, runtime_classes};
 
+pub(crate) use self::placement::node_rules;
 pub(crate) use self::volumes::{TOKEN_DIRECTORY, TOKEN_SHARED_VOLUME};
 pub use crate::input::Input;
 

@@ -57,6 +57,25 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     Ok(())
 }
 
+/// Returns the [rules for nodes](Placement::set_node_rules) of a template.
+pub(crate) fn node_rules(input: &Input<'_>) -> Result<Placement, Status> {
+    let pod = input.template.at("spec");
+    let mut placement = Placement::default();
+    let mut rules = Rules {
+        input,
+        placement: &mut placement,
+        errors: Vec::new(),
+        warnings: Vec::new(),
+    };
+    rules.node_selector(pod);
+    rules.node_affinity(pod.at("affinity.nodeAffinity"));
+    rules.tolerations(pod);
+    if !rules.errors.is_empty() {
+        return Err(Status::invalid(input.resource, input.name, &rules.errors));
+    }
+    Ok(placement)
+}
+
 fn toleration(toleration: &Value) -> Toleration {
     Toleration {
         key: Some(toleration.text("key").to_string()).filter(|key| !key.is_empty()),

@@ -23,6 +23,7 @@ use gantry_reconcile::outlives_service;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
+use super::spec::wants_lease;
 use super::template::set_entry;
 use super::{entry, identity, is_orphan, name_and_uid, pod_status, put_document, service, service_of, services, views};
 use crate::handler::{Encoder, Renderer};
@@ -286,21 +287,16 @@ impl Handler for Pods {
         } = put;
         let key = ObjectKey::of(new);
         let is_stored = old.is_none() || document::stored(write.state(), resource, &key).is_some();
-        let is_changed = |path| old.is_some_and(|old| old.at(path) != new.at(path));
-        let is_in_place = in_place::is_in_place(subresource);
-        if let Some(old) = old.filter(|_| is_in_place) {
+        if old.is_some_and(|old| wants_lease(old) != wants_lease(new)) {
+            write.warn("spec.tolerations: what happens on an unreachable node is fixed when the pod is created");
+        }
+        if let Some(old) = old.filter(|_| !is_stored || in_place::is_in_place(subresource)) {
             in_place::put(write, resource, old, new)?;
         }
         if is_stored {
-            if is_changed("spec.tolerations") {
-                write.warn("spec.tolerations: the scheduler keeps using the values that the pod was created with");
-            }
             let submitted = in_place::without_changes(write.state(), new);
             put_document(write, resource, "", &submitted)?;
             service::put(write, resource, &submitted)?;
-        } else if !is_in_place && old.map(scheduling::spec_without_gates) != Some(scheduling::spec_without_gates(new)) {
-            let why = "the spec of a pod that was not submitted itself cannot be changed in Gantry: change its template instead";
-            return Err(Status::forbidden(resource, &key.name, why));
         }
         let Some(old) = old else { return Ok(()) };
         // The controller of a workload replaces a pod that is reported to have ended.
@@ -407,7 +403,8 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
     if let Some(node) = node {
         object.value.set("spec.nodeName", node.name.as_str());
     }
-    let mut status = pod_status::of(service, spec_of(state, replica)?, replica, node);
+    let spec = in_place::with_images(spec_of(state, replica)?, replica);
+    let mut status = pod_status::of(service, &spec, replica, node);
     in_place::show(&mut object.value, replica);
     if let Some(node) = node {
         in_place::show_sizes(&mut status, spec_of(state, replica)?, replica, node);

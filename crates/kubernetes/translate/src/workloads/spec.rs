@@ -159,7 +159,7 @@ impl Workload<'_> {
         }
     }
 
-    /// Of an existing pod, only the images and the deadline can change, and its replica stays.
+    /// Of an existing pod, only the images, the deadline and the tolerations can change, and its replica stays.
     fn pod(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
         let settings = self.object.at("spec");
         let mut template = json!({"metadata": {"uid": self.object.text("metadata.uid")}, "spec": settings});
@@ -176,6 +176,21 @@ impl Workload<'_> {
                 updated.unwrap_or(new)
             }
         };
+        if let Some(submitted) = self.existing.and_then(|service| template::of_pods(&service.spec)) {
+            // An update also has the node that the pod was placed on.
+            template.set_or_omit("spec.nodeName", submitted.at("spec.nodeName").clone());
+            let rules = pod::node_rules(&pod::Input {
+                namespace: self.namespace,
+                resource: self.resource,
+                name: self.name(),
+                template: &template,
+                path: "spec",
+                naming: PodNaming::Fixed(self.name().to_string()),
+                claim_templates: &[],
+            })?;
+            spec.placement.tolerations = rules.tolerations;
+            spec.placement.ignores_cordon = rules.ignores_cordon;
+        }
         let policy = settings.text("restartPolicy");
         spec.job.replica_deadline = pod::active_deadline(settings);
         if matches!(policy, "Never" | "OnFailure") {
@@ -198,7 +213,7 @@ impl Workload<'_> {
 }
 
 /// Whether the pods of a template tolerate an unreachable node for no time.
-fn wants_lease(template: &Value) -> bool {
+pub(super) fn wants_lease(template: &Value) -> bool {
     let mut tolerations = template.items("spec.tolerations").iter();
     tolerations.any(|toleration| {
         toleration.text("key") == "node.kubernetes.io/unreachable" && toleration.integer("tolerationSeconds") == Some(0)

@@ -4,6 +4,7 @@ use gantry_kube_objects::Json;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::DurationMs;
 use gantry_model::object::EphemeralContainer;
+use serde_json::json;
 
 use crate::cluster::{Cluster, assert_refused};
 
@@ -77,4 +78,48 @@ fn a_lower_limit_frees_no_quota_for_memory_that_is_still_held() {
         cluster.get("ResourceQuota/team").at("status.used")["limits.memory"],
         "2Gi"
     );
+}
+
+#[test]
+fn the_image_and_deadline_of_a_workloads_pod_change_until_it_is_replaced() {
+    let mut cluster = Cluster::new();
+    cluster.apply("StatefulSet/db", "{}");
+    let changes = "spec: {activeDeadlineSeconds: 60, containers: [{name: main, image: 'app:v2'}]}";
+    cluster.apply("Pod/db-0", changes);
+    let pod = cluster.get("Pod/db-0");
+    assert_eq!(pod.integer("spec.activeDeadlineSeconds"), Some(60));
+    assert_eq!(cluster.named_pods(), "db-0 v2 Ready");
+    let replica = replica_named(cluster.state(), "default", "db-0").expect("it exists");
+    let changes = &replica.metadata().changes;
+    assert_eq!(changes.deadline, Some(DurationMs::secs(60)));
+    assert_eq!(changes.available_images()[0].digest, format!("sha256:{:064}", 1));
+    cluster.delete("Pod/db-0");
+    assert_eq!(cluster.named_pods(), "db-0 v1 Ready");
+}
+
+#[test]
+fn an_added_toleration_places_a_pod_and_keeps_it_on_its_node() {
+    for object in ["Pod/db-0", "StatefulSet/db"] {
+        let mut cluster = Cluster::new();
+        cluster.apply("Node/n1", "spec: {taints: [{key: gpu, effect: NoExecute}]}");
+        cluster.apply(object, "{}");
+        assert_eq!(cluster.pods(), "1 v1 Pending");
+        let mut tolerations = cluster.get("Pod/db-0").items("spec.tolerations").to_vec();
+        tolerations.push(json!({"key": "gpu", "operator": "Exists"}));
+        cluster.apply("Pod/db-0", &json!({"spec": {"tolerations": tolerations}}).to_string());
+        assert_eq!(cluster.pods(), "1 v1 Ready", "{object}");
+    }
+}
+
+#[test]
+fn the_gated_pod_of_a_workload_can_be_narrowed_and_waits_for_its_new_image() {
+    let mut cluster = Cluster::with_nodes(3);
+    let gated = "spec: {template: {spec: {schedulingGates: [{name: example.com/quota}]}}}";
+    cluster.apply("StatefulSet/db", gated);
+    let narrowed = "spec: {schedulingGates: null, nodeSelector: {kubernetes.io/hostname: n3}, \
+                    containers: [{name: main, image: 'app:missing'}]}";
+    cluster.apply("Pod/db-0", narrowed);
+    assert_eq!(cluster.pods(), "1 missing Pending");
+    cluster.apply("Pod/db-0", "spec: {containers: [{name: main, image: 'app:v2'}]}");
+    assert_eq!(cluster.get("Pod/db-0").text("spec.nodeName"), "n3");
 }

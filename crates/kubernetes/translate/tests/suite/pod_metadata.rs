@@ -4,7 +4,7 @@ use gantry_kube_objects::Json;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::ReplicaId;
 
-use crate::cluster::{Cluster, assert_refused, condition};
+use crate::cluster::{Cluster, condition};
 
 const WEB: &str = "Deployment/web";
 
@@ -43,8 +43,6 @@ fn a_pod_of_a_workload_keeps_its_labels_and_annotations_across_status_reports() 
 
     cluster.apply(&pod, "metadata: {labels: {role: null}}");
     assert!(!cluster.get(&pod).has("metadata.labels.role"));
-    let image = "spec: {containers: [{name: main, image: 'app:v2'}]}";
-    assert_refused(cluster.try_apply(&pod, image), 403, "change its template");
 }
 
 #[test]

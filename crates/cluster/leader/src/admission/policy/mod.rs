@@ -47,7 +47,7 @@ pub struct ExecOptions {
 #[derive(Default)]
 struct Writes<'a> {
     services: Vec<&'a Service>,
-    /// For each replica that gets an ephemeral container, its service as if the template had that container.
+    /// For each replica that gets an ephemeral container or another image, its service as if the template had that.
     extended: Vec<Service>,
     /// The replicas that request new sizes.
     resized: Vec<(&'a Replica, &'a TemplateChanges)>,
@@ -65,7 +65,8 @@ impl<'a> Writes<'a> {
         if changes.requested != stored.requested {
             self.resized.push((replica, changes));
         }
-        if changes.ephemeral_containers.len() > stored.ephemeral_containers.len()
+        let [before, after] = [&**stored, changes].map(|version| version.own_images().map(|(image, ..)| image));
+        if before.ne(after)
             && let Some(service) = state.service(replica.service)
             && let Some(revision) = state.revision_of(replica.service, replica.revision)
         {

@@ -1,6 +1,9 @@
-//! Writes and shows the changes of a pod that do not replace its replica: the subresources `resize` and `ephemeralcontainers`.
+//! Writes and shows the changes of a pod that do not replace its replica: the subresources `resize` and `ephemeralcontainers`, and the
+//! mutable fields of a pod that was not submitted.
 //!
 //! **Invariant:** only the replica stores them. They are laid over a pod when it is read, and taken off before its document is written.
+
+use std::borrow::Cow;
 
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::quantity::Quantity;
@@ -13,10 +16,11 @@ use gantry_model::spec::{Container, PodNaming, ServiceSpec};
 use gantry_state::State;
 use serde_json::{Value, json};
 
+use super::scheduling::spec_without_gates;
 use super::{replica_named, spec_of};
-use crate::pod::Input;
 use crate::pod::in_place::{ephemeral_container, size};
-use crate::{ObjectKey, Write, document, status_of};
+use crate::pod::{Input, active_deadline, node_rules};
+use crate::{ObjectKey, Write, document, runtime_classes, status_of};
 
 const CONTAINER_LISTS: [&str; 2] = ["spec.containers", "spec.initContainers"];
 const EPHEMERAL_CONTAINERS: &str = "spec.ephemeralContainers";
@@ -24,12 +28,18 @@ const EPHEMERAL_CONTAINERS: &str = "spec.ephemeralContainers";
 /// The fields of a container that a resize changes.
 const SIZE_FIELDS: [&str; 2] = ["resources", "resizePolicy"];
 
+/// The fields of a `PodSpec` that select nodes. Apart from the tolerations, they change only while the pod has scheduling gates.
+const PLACEMENT_FIELDS: [&str; 3] = ["tolerations", "nodeSelector", "affinity"];
+
+const DEADLINE: &str = "activeDeadlineSeconds";
+
 /// Returns whether a subresource changes a pod in place.
 pub(super) fn is_in_place(subresource: &str) -> bool {
     matches!(subresource, "ephemeralcontainers" | "resize")
 }
 
-/// Returns the stored form: `ephemeralContainers`, `sizes` by container, and the number of `updates`. It is null without changes.
+/// Returns the stored form: `ephemeralContainers`, `sizes` and `images` by container, other `fields` of the spec, and the number of
+/// `updates`. It is null without changes.
 fn overlay(replica: &Replica) -> Value {
     match replica.metadata().changes.source.0.as_slice() {
         [] => Value::Null,
@@ -37,9 +47,9 @@ fn overlay(replica: &Replica) -> Value {
     }
 }
 
-/// Stores what an update of one of the subresources changes.
+/// Stores what a valid update changes.
 pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, old: &Value, new: &Value) -> Result<(), Status> {
-    if old.at("spec") == new.at("spec") {
+    if old.at("spec") == new.at("spec") || spec_without_gates(old) == spec_without_gates(new) {
         return Ok(());
     }
     let state = write.state().clone();
@@ -65,14 +75,21 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, old: &Value, n
     let mut request = Request::default();
     for list in CONTAINER_LISTS {
         let pairs = old.items(list).iter().zip(new.items(list));
-        for (_, container) in pairs.filter(|(before, after)| before != after) {
+        for (before, container) in pairs.filter(|(before, after)| before != after) {
             let name = container.text("name");
-            request
-                .sizes
-                .extend(spec.template.get(name).map(|native| size(&input, container, native)));
-            copy_size(container, &mut overlay["sizes"][name]);
+            let Some(native) = spec.template.get(name) else { continue };
+            let image = container.text("image");
+            if image == before.text("image") {
+                request.sizes.push(size(&input, container, native));
+                copy_size(container, &mut overlay["sizes"][name]);
+            } else {
+                let may_pull = container.text("imagePullPolicy") != "Never";
+                request.images.push((native.name.clone(), image.to_string(), may_pull));
+                overlay["images"][name] = image.into();
+            }
         }
     }
+    read_fields(&state, &input, old, (&mut request, &mut overlay))?;
     for (index, container) in new.items(EPHEMERAL_CONTAINERS).iter().enumerate() {
         if !old.items(EPHEMERAL_CONTAINERS).contains(container) {
             let may_pull = container.text("imagePullPolicy") != "Never";
@@ -85,7 +102,59 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, old: &Value, n
     overlay.set_or_omit("ephemeralContainers", new.at(EPHEMERAL_CONTAINERS).clone());
     request.source = Bytes64(overlay.to_string().into_bytes());
     let decision = in_place::change(&state, write.env.now(), replica, request);
-    write.add_decision(decision.map_err(|error| status_of(resource, &key.name, &error))?)
+    write.add_decision(decision.map_err(|error| status_of(resource, &key.name, &error))?)?;
+    warn_of_images(write, replica);
+    Ok(())
+}
+
+/// Adds the changes of the placement and the deadline to a request and to the stored form.
+fn read_fields(
+    state: &State,
+    input: &Input<'_>,
+    old: &Value,
+    (request, overlay): (&mut Request, &mut Value),
+) -> Result<(), Status> {
+    let new = input.template.at("spec");
+    let is_changed = |field: &&str| old.at("spec").at(field) != new.at(field);
+    if PLACEMENT_FIELDS.iter().any(is_changed) {
+        // The template of a workload does not show what its RuntimeClass adds.
+        let of_workload = Input {
+            resource: ResourceType::named("ReplicaSet"),
+            ..input.clone()
+        };
+        let classed = runtime_classes::complete_template(state, &of_workload)?;
+        request.placement = Some(Box::new(node_rules(&Input {
+            template: &classed,
+            ..input.clone()
+        })?));
+    }
+    request.deadline = active_deadline(new).filter(|_| is_changed(&DEADLINE));
+    for field in PLACEMENT_FIELDS.into_iter().chain([DEADLINE]).filter(is_changed) {
+        overlay["fields"][field] = new.at(field).clone();
+    }
+    Ok(())
+}
+
+/// Warns of the changed images of a replica that it cannot start with.
+fn warn_of_images(write: &mut Write<'_>, replica: &Replica) {
+    let state = write.state().clone();
+    let Some(replica) = state.replica(replica.id) else { return };
+    for changed in &replica.metadata().changes.images {
+        if changed.pull.failed {
+            write.warn(format!("container {:?}: {}", changed.container.as_str(), changed.pull.error));
+        } else if spec_of(&state, replica).is_some_and(|spec| spec.image_pull.pending) {
+            write.warn("the pod still waits for the images of its template: change that instead");
+        }
+    }
+}
+
+/// Returns `spec` with the changed images that its replica runs, or is about to.
+pub(super) fn with_images<'a>(spec: &'a ServiceSpec, replica: &Replica) -> Cow<'a, ServiceSpec> {
+    let mut spec = Cow::Borrowed(spec);
+    for own in replica.metadata().changes.available_images() {
+        spec.to_mut().set_image(&own.container, &own.image, Some(own.digest));
+    }
+    spec
 }
 
 fn copy_size(from: &Value, to: &mut Value) {
@@ -113,7 +182,13 @@ pub(super) fn show(pod: &mut Value, replica: &Replica) {
             if let Some(resized) = overlay["sizes"].get(container.text("name")) {
                 copy_size(resized, container);
             }
+            if let Some(image) = overlay["images"].get(container.text("name")) {
+                container.set("image", image.clone());
+            }
         }
+    }
+    for (field, value) in overlay["fields"].as_object().into_iter().flatten() {
+        pod["spec"][field] = value.clone();
     }
 }
 

@@ -6,20 +6,44 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 use gantry_env::{Env, System};
 use gantry_kube_objects::custom::Versions;
 use gantry_kube_objects::schema::{Schema, Schemas};
-use gantry_kube_objects::types::split_api_version;
+use gantry_kube_objects::types::{Access, split_api_version};
 use gantry_kube_objects::{Json, ResourceType, Status, convert, custom};
 use gantry_kube_translate::{Entry, Object, ObjectKey, document, leases};
 use gantry_state::State;
 use serde_json::Value;
 
 use super::response::{cluster_error, no_such_path};
-use super::route::Target;
+use super::route::{Target, Verb};
 use crate::context::Context;
 use crate::webhook_client::Converter;
 
 static BUILT_IN: LazyLock<Vec<Arc<Served>>> = LazyLock::new(|| {
     let types = ResourceType::built_in().iter();
     types.map(|resource| Served::new(resource.clone(), None)).collect()
+});
+
+/// The types of dynamic resource allocation. They are refused and not discovered, but kube-scheduler starts only after it has listed them.
+static ALWAYS_EMPTY: LazyLock<[Arc<Served>; 3]> = LazyLock::new(|| {
+    let types = [
+        ("DeviceClass", "deviceclasses", false),
+        ("ResourceClaim", "resourceclaims", true),
+        ("ResourceSlice", "resourceslices", false),
+    ];
+    types.map(|(kind, plural, is_namespaced)| {
+        let resource = ResourceType {
+            group: "resource.k8s.io".into(),
+            version: "v1".into(),
+            kind: kind.into(),
+            plural: plural.into(),
+            is_namespaced,
+            access: Access::ReadWrite,
+            short_names: Vec::new(),
+            categories: Vec::new(),
+            subresources: Vec::new(),
+            definition: None,
+        };
+        Served::new(resource, None)
+    })
 });
 
 /// A type with its schema, which is compiled when it is first needed.
@@ -177,7 +201,9 @@ impl Catalog {
             return Ok(found);
         }
         let state = context.raft.linearizable().await.map_err(cluster_error)?;
-        find(&state).ok_or_else(no_such_path)
+        let is_list = matches!(target.verb, Verb::List | Verb::Watch);
+        let empty = || ALWAYS_EMPTY.iter().find(is_match).filter(|_| is_list).cloned();
+        find(&state).or_else(empty).ok_or_else(no_such_path)
     }
 
     /// Returns all types, the built-in ones first.

@@ -7,6 +7,7 @@
 mod admission;
 mod aggregation;
 mod autoscalers;
+mod binding;
 mod catalog;
 mod commit;
 mod components;
@@ -193,6 +194,8 @@ impl Api {
         let target = &request.target;
         let resource = request.resource();
         match (resource.access, target.subresource.as_str(), target.verb) {
+            (Access::Review, "", Verb::Create) if !resource.is_review() => binding::create(request, http.into_body()).await,
+            (_, "binding", Verb::Create) => binding::create(request, http.into_body()).await,
             (Access::Review, "", Verb::Create) => reviews::create(request, http.into_body()).await,
             (Access::ReadWrite, "" | "status" | "scale" | "approval" | "resize" | "ephemeralcontainers", Verb::Get) => {
                 read::get(request).await

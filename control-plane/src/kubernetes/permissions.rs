@@ -1,7 +1,6 @@
 //! The permissions that a request needs, in Kubernetes' own groups, resources and verbs.
 
 use gantry_auth::{Attributes, GROUP_AUTHENTICATED, Principal, Scope, verb};
-use gantry_kube_objects::types::Access;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::accounts;
 use gantry_kube_translate::rbac::SERVICE_ACCOUNT_PREFIX;
@@ -34,7 +33,7 @@ pub fn requirement(
 
 fn of_target(target: &Target, query: &Query) -> (Requirement, Audit) {
     let built_in = ResourceType::find(&target.group, &target.version, &target.plural);
-    let review = built_in.filter(|resource| resource.access == Access::Review);
+    let review = built_in.filter(|resource| resource.is_review());
     let (verb, audit) = match (target.subresource.as_str(), target.verb) {
         // A WebSocket starts with GET, and a role that reads everything must not run commands.
         ("attach" | "exec" | "portforward", _) => (verb::CREATE, Audit::Before),
@@ -55,7 +54,7 @@ fn of_target(target: &Target, query: &Query) -> (Requirement, Audit) {
     requirement.is_self_service = review.is_some_and(|review| review.kind.starts_with("Self"));
     let has_dry_run = matches!(
         target.subresource.as_str(),
-        "" | "status" | "scale" | "eviction" | "finalize" | "approval" | "resize" | "ephemeralcontainers"
+        "" | "status" | "scale" | "binding" | "eviction" | "finalize" | "approval" | "resize" | "ephemeralcontainers"
     );
     requirement.is_dry_run = has_dry_run && query.get("dryRun").is_some();
     // The response to a write has the object too.

@@ -579,12 +579,12 @@ impl<'a> PlanBuilder<'a> {
             },
             node: match replica.slot {
                 Slot::Node(node) => Some(node),
-                Slot::Index(_) => None,
+                Slot::Index(_) => replica.metadata().changes.node,
             },
             avoid,
             volumes_on,
             volumes,
-            may_preempt: !self.was_preempted(replica),
+            may_preempt: !self.was_preempted(replica) && replica.metadata().changes.node.is_none(),
         }
     }
 

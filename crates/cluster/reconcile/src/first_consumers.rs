@@ -81,7 +81,7 @@ fn request_of(state: &State, service: &Service, replica: &Replica) -> Option<(Re
         spec: Arc::new(replica.metadata().changes.scheduled(spec).into_owned()),
         node: match slot {
             Slot::Node(node) => Some(node),
-            Slot::Index(_) => None,
+            Slot::Index(_) => replica.metadata().changes.node,
         },
         avoid: Vec::new(),
         volumes_on,

@@ -146,3 +146,18 @@ pub(crate) fn mark_lost(builder: &mut PlanBuilder<'_>) -> bool {
     }
     any
 }
+
+/// Deletes a replica that is bound to a node on which it can no longer start, so that its successor is scheduled again. Returns whether
+/// it does.
+pub(crate) fn drop_stranded(builder: &mut PlanBuilder<'_>, replica: &Replica) -> bool {
+    let Some(id) = replica.metadata().changes.node else {
+        return false;
+    };
+    let node = builder.view.state.node(id);
+    let is_stranded =
+        node.is_none_or(|node| node.status == NodeStatus::Down || node.availability == Availability::Drain);
+    if is_stranded {
+        builder.delete_replica(replica);
+    }
+    is_stranded
+}

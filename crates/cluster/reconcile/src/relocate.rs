@@ -6,6 +6,7 @@
 //! **Invariant:** a replica is relocated at most once; a cancelled relocation is not retried.
 //! Out of scope: choosing which replicas to move, and rate limiting (`leader`).
 
+use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
 use gantry_state::{Op, State};
@@ -45,7 +46,8 @@ pub(crate) fn cancel_failed(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]
 /// Whether the successor is unschedulable or exited before it ever served.
 fn has_successor_failed(successor: &Replica) -> bool {
     let observed = &successor.observed;
-    let is_unschedulable = successor.node.is_none() && successor.explanation.is_some();
+    let is_refused = |why: &Explanation| why.reason != Some(WaitReason::Scheduler);
+    let is_unschedulable = successor.node.is_none() && successor.explanation.as_deref().is_some_and(is_refused);
     let has_failed = matches!(observed.phase, Phase::Failed | Phase::Rejected | Phase::Completed);
     let never_served = observed.ready_since.is_none() && (has_failed || observed.total_restarts() > 0);
     is_unschedulable || never_served

@@ -63,7 +63,7 @@ pub(crate) fn replace_obsolete(builder: &PlanBuilder<'_>, goals: &mut [(Slot, Go
         let waiting = replica
             .explanation
             .as_deref()
-            .filter(|why| why.reason != Some(WaitReason::Gated));
+            .filter(|why| !matches!(why.reason, Some(WaitReason::Gated | WaitReason::Scheduler)));
         let is_blocked = waiting.and_then(Explanation::blocker).is_some();
         replica.revision != revision && replica.node.is_none() && is_blocked
     };

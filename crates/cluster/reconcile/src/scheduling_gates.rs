@@ -1,4 +1,5 @@
-//! What keeps a replica from the scheduler until a client acts: the scheduling gates of its template, and a change of its images.
+//! What keeps a replica from the scheduler until a client acts: the scheduling gates of its template, another scheduler, and a change of
+//! its images.
 
 use std::sync::Arc;
 
@@ -8,7 +9,8 @@ use gantry_model::spec::ServiceSpec;
 
 /// Explains what holds back a replica of `spec` that has this metadata, if anything.
 pub(crate) fn explain(spec: &ServiceSpec, metadata: &ReplicaMetadata) -> Option<Arc<Explanation>> {
-    gates(spec, metadata).or_else(|| image(metadata)).map(Arc::new)
+    let client = gates(spec, metadata).or_else(|| scheduler(spec, metadata));
+    client.or_else(|| image(metadata)).map(Arc::new)
 }
 
 fn gates(spec: &ServiceSpec, metadata: &ReplicaMetadata) -> Option<Explanation> {
@@ -25,6 +27,15 @@ fn gates(spec: &ServiceSpec, metadata: &ReplicaMetadata) -> Option<Explanation> 
         remaining.join(", ")
     );
     Some(Explanation::new(WaitReason::Gated, summary, ""))
+}
+
+fn scheduler(spec: &ServiceSpec, metadata: &ReplicaMetadata) -> Option<Explanation> {
+    let name = &spec.placement.scheduler;
+    (!name.is_empty() && metadata.changes.node.is_none()).then(|| {
+        let summary = format!("waiting for the scheduler {name} to bind it to a node");
+        let hint = "check that this scheduler runs, or remove schedulerName from the template";
+        Explanation::new(WaitReason::Scheduler, summary, hint)
+    })
 }
 
 /// The container would otherwise start with the image of the template.

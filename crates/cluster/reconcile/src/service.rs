@@ -102,6 +102,7 @@ fn place_pending(builder: &mut PlanBuilder<'_>) {
         .filter(|replica| replica.is_active() && replica.node.is_none())
     {
         if builder.is_retired(replica)
+            || placement_status::drop_stranded(builder, replica)
             || fence::blocks_placement(builder, replica)
             || builder.awaits_predecessor(replica)
         {

@@ -531,7 +531,7 @@ fn place(
     explanation: Option<Arc<Explanation>>,
     at: Timestamp,
 ) -> bool {
-    if !is_unplaced(replica) {
+    if !is_unplaced(replica) || replica.metadata().changes.node.is_some_and(|bound| bound != node) {
         return false;
     }
     replica.node = Some(node);

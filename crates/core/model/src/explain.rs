@@ -47,6 +47,8 @@ pub enum WaitReason {
     Volume,
     /// The removal of its scheduling gates.
     Gated,
+    /// Its binding to a node by another scheduler.
+    Scheduler,
 }
 
 /// The progress of what a replica needs before it is scheduled, in order of severity.
@@ -78,7 +80,7 @@ impl Explanation {
         match self.reason.as_ref()? {
             WaitReason::Unschedulable | WaitReason::Pinned { .. } => None,
             WaitReason::Service(blocker) | WaitReason::Image(blocker) => Some(*blocker),
-            WaitReason::Claim | WaitReason::Volume | WaitReason::Gated => Some(Blocker::Pending),
+            WaitReason::Claim | WaitReason::Volume | WaitReason::Gated | WaitReason::Scheduler => Some(Blocker::Pending),
         }
     }
 

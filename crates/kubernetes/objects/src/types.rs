@@ -43,6 +43,7 @@ pub enum Access {
 /// Columns: API version, kind, plural, flags (`n` namespaced, `a` in the category `all`, `r` read-only, `c` a review), short names and
 /// subresources. Source: the discovery documents of kube-apiserver 1.34.
 const BUILT_IN: &str = "
+v1 Binding bindings nc - -
 v1 ComponentStatus componentstatuses r cs -
 v1 ConfigMap configmaps n cm -
 v1 Endpoints endpoints n ep -
@@ -52,7 +53,7 @@ v1 Namespace namespaces - ns finalize,status
 v1 Node nodes - no proxy,status
 v1 PersistentVolumeClaim persistentvolumeclaims n pvc status
 v1 PersistentVolume persistentvolumes - pv status
-v1 Pod pods na po attach,ephemeralcontainers,eviction,exec,log,portforward,proxy,resize,status
+v1 Pod pods na po attach,binding,ephemeralcontainers,eviction,exec,log,portforward,proxy,resize,status
 v1 PodTemplate podtemplates n - -
 v1 ReplicationController replicationcontrollers na rc scale,status
 v1 ResourceQuota resourcequotas n quota status
@@ -198,6 +199,12 @@ impl ResourceType {
     #[must_use]
     pub fn qualified_kind(&self) -> String {
         self.qualified(&self.kind)
+    }
+
+    /// Returns whether its requests only ask a question. A Binding is not stored either, but changes a pod.
+    #[must_use]
+    pub fn is_review(&self) -> bool {
+        self.access == Access::Review && self.kind != "Binding"
     }
 
     /// Returns whether it has the subresource.

@@ -327,7 +327,8 @@ fn status(node: &Node) -> Value {
     let amounts = |cpu: MilliCpu, memory: ByteSize, generic: &dyn Fn(&str, u64) -> u64| {
         let cpu = Quantity::from_milli(cpu.0);
         let memory = Quantity::from_bytes(memory.0);
-        let mut amounts = json!({"cpu": cpu.to_string(), "memory": memory.to_string()});
+        let pods = node.replica_capacity().to_string();
+        let mut amounts = json!({"cpu": cpu.to_string(), "memory": memory.to_string(), "pods": pods});
         let reported = facts
             .generic
             .iter()

@@ -135,6 +135,9 @@ pub fn put(
     if resource.built_in_kind() == "IngressClass" && old.is_none() {
         crate::network::follow_class(write, &key.name)?;
     }
+    if resource.built_in_kind() == "PersistentVolumeClaim" {
+        crate::workloads::pods::bind_first_consumer(write, &new)?;
+    }
     if resource.built_in_kind() == "ServiceAccount" {
         crate::workloads::required::follow_account(write, old, &new)?;
     }

@@ -38,6 +38,7 @@ oneof! { explain::WaitReason => api::WaitReason, kind: api::wait_reason::Kind {
     Claim,
     Volume,
     Gated,
+    Scheduler,
 } }
 
 enumeration! { explain::Blocker => api::Blocker { Pending, Promotion, Failed } }

@@ -5,11 +5,11 @@
 use gantry_model::object::{ChangedImage, EphemeralContainer, PullStatus, Replica, TemplateChanges};
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{Container, Placement, Resize, Resources, ServiceSpec, SharedVolume};
-use gantry_model::{ApiError, ByteSize, Bytes64, DurationMs, ImageReference, MilliCpu, Name, Timestamp};
+use gantry_model::{ApiError, ByteSize, Bytes64, DurationMs, ImageReference, MilliCpu, Name, NodeId, Timestamp};
 use gantry_reconcile::{limit_ranges, resource_quotas};
-use gantry_state::State;
+use gantry_state::{Key, State, Transaction};
 
-use super::{Decision, images, replicas};
+use super::{Decision, images, replicas, unchanged};
 
 /// The size of a volume in memory that does not keep a limit from being lowered. It is that of `/dev/shm`.
 const SMALL_VOLUME_MAX: ByteSize = ByteSize::mib(64);
@@ -88,6 +88,14 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
     }
     replicas::check_changes(state, replica, spec, &changes)?;
     Ok(replicas::replace_changes(now, replica, changes).into())
+}
+
+/// Binds a replica that is not placed yet to a node.
+#[must_use]
+pub fn bind(state: &State, now: Timestamp, replica: &Replica, node: NodeId) -> Transaction {
+    let mut changes = TemplateChanges::clone(&replica.metadata().changes);
+    changes.node = Some(node);
+    replicas::replace_changes(now, replica, changes).requiring(unchanged(state, Key::Replica(replica.id)))
 }
 
 /// Overrides the CPU and memory of a replica's first container with those that `changes` sets.

@@ -198,6 +198,17 @@ impl Replica {
         self.desired == Desired::Run && !self.observed.phase.is_terminal()
     }
 
+    /// Returns whether another scheduler has yet to bind the replica, and no gate holds it back. `spec` is that of its revision.
+    #[must_use]
+    pub fn awaits_scheduler(&self, spec: &crate::spec::ServiceSpec) -> bool {
+        let metadata = self.metadata();
+        let mut gates = spec.placement.scheduling_gates.iter();
+        !spec.placement.scheduler.is_empty()
+            && self.is_active()
+            && self.node.or(metadata.changes.node).is_none()
+            && gates.all(|gate| metadata.removed_gates.contains(gate))
+    }
+
     /// Returns the reason for the replica's relocation, if one is in progress.
     #[must_use]
     pub fn relocation_reason(&self) -> Option<&str> {

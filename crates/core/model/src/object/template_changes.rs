@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::PullStatus;
 use crate::boxed_or_default::static_default;
-use crate::spec::{Container, Placement, Resize, ServiceSpec, SharedVolume};
-use crate::{Bytes64, DurationMs, Name, Timestamp};
+use crate::spec::{Container, Placement, Resize, ServiceSpec, SharedVolume, TaintEffect, Toleration};
+use crate::{Bytes64, DurationMs, Name, NodeId, Timestamp};
 
 /// The differences between what a replica runs and its template.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +35,9 @@ pub struct TemplateChanges {
     /// Replaces the [rules for nodes](Placement::set_node_rules) of the template.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<Box<Placement>>,
+    /// The node that a client has bound it to. It is placed on no other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeId>,
     /// The sizes for which its node has room.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub granted: Vec<Resize>,
@@ -125,12 +128,22 @@ impl TemplateChanges {
         spec.changed(&self.granted, [])
     }
 
-    /// Returns `spec` as the scheduler sees the replica.
+    /// Returns `spec` as the scheduler sees the replica. A client that has bound it has decided on the rules that a kubelet does not check.
     #[must_use]
     pub fn scheduled<'a>(&self, spec: &'a ServiceSpec) -> Cow<'a, ServiceSpec> {
         let mut spec = self.resized(spec);
         if let Some(rules) = &self.placement {
             spec.to_mut().placement.set_node_rules(rules);
+        }
+        if self.node.is_some() {
+            let placement = &mut *spec.to_mut().placement;
+            placement.label_affinity.clear();
+            placement.label_spread.clear();
+            placement.ignores_cordon = true;
+            placement.tolerations.push(Toleration {
+                effect: Some(TaintEffect::NoSchedule),
+                ..Toleration::default()
+            });
         }
         spec
     }

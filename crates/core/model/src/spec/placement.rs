@@ -57,6 +57,9 @@ pub struct Placement {
     /// A new replica is not placed until a client has removed each of these gates from it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub scheduling_gates: Vec<String>,
+    /// The name of another scheduler. Unless empty, a new replica waits until a client has [bound](crate::object::TemplateChanges::node) it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub scheduler: String,
     /// How many slots precede the first one of a replicated service. A change fills the new slots, and scales in the others.
     #[serde(default, skip_serializing_if = "crate::boxed_or_default::is_default")]
     pub slot_offset: u32,

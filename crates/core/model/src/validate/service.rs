@@ -148,6 +148,7 @@ fn placement(at: Field<'_>, placement: &Placement) {
         .list(&placement.tolerations, RULES_MAX, |at, toleration| {
             at.key("duration").duration(toleration.duration);
         });
+    at.key("scheduler").length(placement.scheduler.len(), PATH_BYTES_MAX);
     at.key("slot_offset").within(placement.slot_offset, 0..=u32::MAX / 2);
     at.key("priority").within(placement.priority, -i32::MAX..=i32::MAX);
     if let Some(budget) = placement.max_unavailable {

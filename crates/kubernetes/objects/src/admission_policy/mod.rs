@@ -10,7 +10,6 @@ pub(crate) use expressions::check_expressions;
 pub use expressions::type_checking;
 
 use crate::custom::Scope;
-use crate::types::Access;
 use crate::webhook::{Action, Attributes, selects};
 use crate::{Json, ResourceType, Status};
 
@@ -78,7 +77,7 @@ impl BoundPolicy {
     #[must_use]
     pub fn matching_type(&self, action: &Action<'_>) -> Option<ResourceType> {
         let resource = action.resource;
-        if [POLICY, BINDING].contains(&resource.built_in_kind()) || resource.access == Access::Review {
+        if [POLICY, BINDING].contains(&resource.built_in_kind()) || resource.is_review() {
             return None;
         }
         action.matching_type(self.policy.at("spec.matchConstraints"), "resourceRules")

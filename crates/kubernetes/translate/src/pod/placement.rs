@@ -4,7 +4,7 @@ use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::limits::DURATION_MAX;
 use gantry_model::spec::{
-    Affinity, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread, Placement,
+    Affinity, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread, Placement, Rebalance,
     ServiceAffinityRule, ServiceSpec, Taint, TaintEffect, Toleration,
 };
 use gantry_model::{DurationMs, Name};
@@ -40,6 +40,11 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     rules.tolerations(pod);
     let gates = pod.items("schedulingGates").iter();
     rules.placement.scheduling_gates = gates.map(|gate| gate.text("name").to_string()).collect();
+    let scheduler = pod.text("schedulerName");
+    if !matches!(scheduler, "" | "default-scheduler") && pod.text("nodeName").is_empty() {
+        rules.placement.scheduler = scheduler.to_string();
+        rules.placement.rebalance = Some(Rebalance::Off);
+    }
     let name = pod.text("priorityClassName");
     match priority::class(write.state(), name) {
         Some(class) => priority::apply(&class, rules.placement),

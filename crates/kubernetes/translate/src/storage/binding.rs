@@ -18,7 +18,7 @@ use crate::input::amount;
 use crate::{DeleteOptions, ObjectKey, Write, document};
 
 const ATTRIBUTES_CLASS: &str = "spec.volumeAttributesClassName";
-const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+pub(super) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 
 /// Returns the submitted volumes and the available provisioned ones, the smallest first.

@@ -51,6 +51,8 @@ impl Handler for Claims {
             "capacity": {"storage": claim.at("spec.resources.requests.storage")},
         });
         claim.set("spec.volumeName", reclaim::volume_name(state, record));
+        // kube-scheduler takes a claim without this for unbound.
+        claim.at_mut("metadata.annotations")[binding::BIND_COMPLETED] = "yes".into();
         claim.set("status", status);
         claim.set_or_omit(CONDITIONS, conditions);
         object.version = object.version.max(state.modified(&Key::Volume(record.key.clone())));

@@ -29,6 +29,7 @@ use crate::document::entry;
 use crate::{Object, document, uid};
 
 pub(crate) use binding::{has_claim, is_static, offered_volumes, sync_claim, sync_volume};
+pub(crate) use pending::SELECTED_NODE;
 pub(crate) use claims::{Claims, FINALIZER, check_templates};
 pub(crate) use first_consumers::{bind_on_node, offers};
 pub(crate) use mounts::{has_outdated_shares, mark_file_shares, update_shares};

@@ -14,7 +14,7 @@ use super::{PROVISIONER, class_name, class_of, mounts, set_settings, static_of};
 use crate::{ObjectKey, Write, document, uid};
 
 /// The annotation with the node for which a provisioner is to create the volume.
-pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 
 /// The annotations that ask an external provisioner for a volume.
 const WANTED_PROVISIONER: [&str; 2] = [

@@ -259,10 +259,13 @@ impl Pod<'_> {
         let replica = self.replica;
         let observed = &self.replica.observed;
         let Some(assigned_at) = replica.assigned_at.get().filter(|_| replica.node.is_some()) else {
-            let conditions = replica.explanation.iter().map(|why| {
+            // Another scheduler writes this condition itself.
+            let explanations = replica.explanation.iter();
+            let own = explanations.filter(|_| !replica.awaits_scheduler(self.spec));
+            let conditions = own.map(|why| {
                 let reason = match why.reason {
                     Some(WaitReason::Gated) => "SchedulingGated",
-                    Some(WaitReason::Service(_) | WaitReason::Image(_) | WaitReason::Volume) => "Waiting",
+                    Some(WaitReason::Service(_) | WaitReason::Image(_) | WaitReason::Volume | WaitReason::Scheduler) => "Waiting",
                     Some(WaitReason::Unschedulable | WaitReason::Pinned { .. } | WaitReason::Claim) | None => {
                         "Unschedulable"
                     }

@@ -3,6 +3,7 @@
 //! A generated name follows from the replica's id. The name of a submitted pod or of an ordinal is shared by successive replicas, and
 //! stands for the one that may still run. A submitted pod that a workload adopts becomes a view, and keeps its name and uid.
 
+mod binding;
 mod encoding;
 pub(super) mod eviction;
 mod in_place;
@@ -28,6 +29,9 @@ use super::template::set_entry;
 use super::{entry, identity, is_orphan, name_and_uid, pod_status, put_document, service, service_of, services, views};
 use crate::handler::{Encoder, Renderer};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
+
+pub use binding::bind;
+pub(crate) use binding::bind_first_consumer;
 
 /// The handler of pods.
 pub(crate) struct Pods;
@@ -406,12 +410,13 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
     let spec = in_place::with_images(spec_of(state, replica)?, replica);
     let mut status = pod_status::of(service, &spec, replica, node);
     in_place::show(&mut object.value, replica);
+    binding::show(&mut object.value, state, &spec, replica);
     if let Some(node) = node {
         in_place::show_sizes(&mut status, spec_of(state, replica)?, replica, node);
         pod_status::set_generation(&mut status, object.value.integer("metadata.generation").unwrap_or(1));
     }
     object.value.set("status", status);
-    metadata::show_status(&mut object.value, replica);
+    metadata::show_status(&mut object.value, replica, replica.awaits_scheduler(&spec));
     scheduling::show_disruption(&mut object.value, replica);
     object.written = object.written.max(replica.metadata().version);
     if let Some(why) = eviction::explain_unreachable(state, replica) {

@@ -183,6 +183,12 @@ fn the_status_of_a_node_takes_extended_resources_and_conditions() {
     cluster.apply("Node/n1", "metadata: {labels: {a: b}}");
     let node = cluster.get("Node/n1");
     assert_eq!(node["status"]["allocatable"]["example.com/dongle"], "3");
+    // Without this, kube-scheduler finds every node full.
+    assert!(
+        node.text("status.allocatable.pods")
+            .parse::<u32>()
+            .is_ok_and(|pods| pods > 0)
+    );
     assert_eq!(condition(&node, "KernelDeadlock"), "False");
     for pod in ["Pod/a", "Pod/b"] {
         cluster.apply(pod, &format!("spec: {{{}}}", needing(2, "p1")));
@@ -411,4 +417,62 @@ fn topology_domains_are_case_sensitive() {
     let patch = json!({"spec": {"replicas": 2, "template": {"spec": {"affinity": affinity}}}});
     cluster.apply("Deployment/web", &patch.to_string());
     assert_eq!(nodes(&cluster), ["n1", "n2"]);
+}
+
+#[test]
+fn the_pod_of_another_scheduler_waits_for_its_binding() {
+    let pod = "Pod/db-0";
+    for (object, yaml) in [
+        (pod, "spec: {schedulerName: other}"),
+        ("StatefulSet/db", "spec: {template: {spec: {schedulerName: other}}}"),
+    ] {
+        let mut cluster = Cluster::with_nodes(2);
+        cluster.apply("Node/n2", "spec: {taints: [{key: gpu, effect: NoSchedule}]}");
+        cluster.apply(object, yaml);
+        assert_eq!(cluster.pods(), "1 v1 Pending");
+        assert_eq!(condition(&cluster.get(pod), "PodScheduled"), "");
+        let report = "status: {conditions: [{type: PodScheduled, status: 'False', reason: Unschedulable}]}";
+        assert_eq!(cluster.try_patch(pod, "status", report), Ok(()));
+        assert_eq!(condition(&cluster.get(pod), "PodScheduled"), "False Unschedulable");
+
+        assert_refused(cluster.bind(pod, "n9"), 404, "n9");
+        assert_eq!(cluster.bind(pod, "n2"), Ok(()));
+        assert_eq!(cluster.pods(), "1 v1 Ready");
+        assert_eq!(nodes(&cluster), ["n2"]);
+        assert_eq!(condition(&cluster.get(pod), "PodScheduled"), "True");
+        assert_eq!(cluster.get(pod).text("metadata.annotations.by"), "other");
+        assert_refused(cluster.bind(pod, "n1"), 409, "already assigned");
+
+        cluster.drain("n2");
+        assert_eq!(nodes(&cluster), [""], "{object}");
+    }
+}
+
+#[test]
+fn a_binding_overcommits_no_node_and_ends_when_that_is_drained() {
+    let mut cluster = Cluster::with_nodes(2);
+    let large = "spec: {schedulerName: other, containers: [{name: main, resources: {requests: {cpu: 3}}}]}";
+    for pod in ["Pod/a", "Pod/b"] {
+        cluster.apply(pod, large);
+        assert_eq!(cluster.bind(pod, "n1"), Ok(()));
+    }
+    assert_eq!(cluster.named_pods(), "a v1 Ready, b v1 Pending");
+    assert_eq!(nodes(&cluster), ["n1", "n1"]);
+    cluster.drain("n1");
+    assert_eq!(nodes(&cluster), ["", ""]);
+}
+
+#[test]
+fn the_node_that_another_scheduler_selects_for_a_claim_gets_its_volume() {
+    let claim = "PersistentVolumeClaim/data";
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply(claim, "{}");
+    let pod = "spec: {schedulerName: other, volumes: [{name: data, persistentVolumeClaim: {claimName: data}}], \
+               containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}]}";
+    cluster.apply("Pod/a", pod);
+    cluster.apply(claim, "metadata: {annotations: {volume.kubernetes.io/selected-node: n2}}");
+    let annotations = cluster.get(claim).string_map("metadata.annotations");
+    assert_eq!(annotations["pv.kubernetes.io/bind-completed"], "yes");
+    assert_eq!(cluster.bind("Pod/a", "n2"), Ok(()));
+    assert_eq!(nodes(&cluster), ["n2"]);
 }

@@ -346,6 +346,7 @@ impl<'a> Checker<'a> {
             label_spread: _,
             never_preempts: _,
             scheduling_gates: _,
+            scheduler: _,
             slot_offset: _,
             ignores_cordon: _,
             shared_budgets: _,

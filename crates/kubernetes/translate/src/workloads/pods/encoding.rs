@@ -28,7 +28,7 @@ pub(super) fn encoder(state: &State) -> Encoder<'_> {
         let Key::Replica(id) = entry.source else { return None };
         let replica = state.replica(id).filter(|replica| is_visible(state, replica))?;
         // Its own metadata would replace some of the shared fields.
-        if !replica.extra.is_default() {
+        if !replica.extra.is_default() || !spec_of(state, replica)?.placement.scheduler.is_empty() {
             return None;
         }
         let shared = revisions.entry((replica.service, replica.revision));

@@ -15,7 +15,12 @@ use crate::pod::COMPUTED_CONDITIONS;
 use crate::{ObjectKey, Write, document, status_of, uid};
 
 /// The fields of a status, besides the conditions, that clients can write.
-const STATUS_TEXTS: [&str; 2] = ["status.reason", "status.message"];
+const STATUS_TEXTS: [&str; 3] = ["status.reason", "status.message", "status.nominatedNodeName"];
+
+/// Whether a condition follows from the status of a replica. Another scheduler reports why it has not bound a pod.
+fn is_computed(kind: &str, awaits_scheduler: bool) -> bool {
+    COMPUTED_CONDITIONS.contains(&kind) && !(awaits_scheduler && kind == "PodScheduled")
+}
 
 fn document_of(metadata: &ReplicaMetadata) -> Value {
     serde_json::from_slice(&metadata.document.0).unwrap_or_default()
@@ -57,11 +62,14 @@ pub(super) fn show(pod: &mut Value, replica: &Replica) {
 }
 
 /// Adds what clients have written to a pod that has its computed status. The reason and message of a failure take precedence.
-pub(super) fn show_status(pod: &mut Value, replica: &Replica) {
+pub(super) fn show_status(pod: &mut Value, replica: &Replica, awaits_scheduler: bool) {
     if !replica.metadata().document.is_empty() && !pod.has("status.message") {
         let document = document_of(replica.metadata());
         for path in STATUS_TEXTS {
             pod.set_or_omit(path, document.at(path).clone());
+        }
+        if replica.node.is_some() {
+            pod.remove_at("status.nominatedNodeName");
         }
     }
     let own = &replica.metadata().conditions;
@@ -71,7 +79,7 @@ pub(super) fn show_status(pod: &mut Value, replica: &Replica) {
     let mut conditions = pod.items("status.conditions").to_vec();
     for condition in own
         .iter()
-        .filter(|condition| !COMPUTED_CONDITIONS.contains(&condition.kind.as_str()))
+        .filter(|condition| !is_computed(&condition.kind, awaits_scheduler))
     {
         let status = match condition.status {
             Some(true) => "True",
@@ -123,7 +131,8 @@ impl Update<'_> {
             has_controller = self.read_metadata(&state, replica, &mut requested)?;
         }
         if self.is_status {
-            requested.conditions = self.read_conditions(write);
+            let is_unbound = spec_of(&state, replica).is_some_and(|spec| replica.awaits_scheduler(spec));
+            requested.conditions = self.read_conditions(write, is_unbound);
             let changed = STATUS_TEXTS
                 .into_iter()
                 .filter(|path| self.old.at(path) != self.new.at(path));
@@ -170,8 +179,8 @@ impl Update<'_> {
     }
 
     /// Returns the conditions that are not computed, and warns of other changes of the status.
-    fn read_conditions(&self, write: &mut Write<'_>) -> Vec<ReplicaCondition> {
-        let is_computed = |condition: &Value| COMPUTED_CONDITIONS.contains(&condition.text("type"));
+    fn read_conditions(&self, write: &mut Write<'_>, awaits_scheduler: bool) -> Vec<ReplicaCondition> {
+        let is_computed = |condition: &Value| is_computed(condition.text("type"), awaits_scheduler);
         let [old, new] = [self.old, self.new].map(|pod| {
             let conditions = pod
                 .items("status.conditions")

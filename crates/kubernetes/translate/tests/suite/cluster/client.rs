@@ -98,6 +98,12 @@ impl Cluster {
         assert_eq!(self.try_delete(object, options), Ok(()));
     }
 
+    /// Binds a pod to a node, as another scheduler does.
+    pub fn bind(&mut self, pod: &str, node: &str) -> Result<(), Status> {
+        let binding = json!({"metadata": {"annotations": {"by": "other"}}, "target": {"name": node}});
+        self.write(pod, |write| pods::bind(write, &locate(pod).1, &binding))
+    }
+
     /// Returns the HTTP status code of a failure.
     pub fn evict(&mut self, pod: &str) -> Result<(), u16> {
         let options = DeleteOptions {

@@ -269,7 +269,7 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Returns why the limits of the namespace do not allow a new replica in the slot. One that only takes over from a replica that has
-    /// to move is always allowed, so that a drain drops no request.
+    /// to move is allowed, because `slot` has decided that it must.
     pub(crate) fn refusal(&mut self, slot: Slot, revision: u32) -> Option<Refusal> {
         let is_moving = |replica: &&Replica| replica.is_active() && replica.revision == revision;
         if !self.service.spec.behavior.limits_bind_replicas || self.slot(slot).iter().any(is_moving) {
@@ -288,6 +288,20 @@ impl<'a> PlanBuilder<'a> {
             true => allowance.check_room(spec).err(),
             false => allowance.check(spec).err(),
         }
+    }
+
+    /// Whether the quotas have no room for a second replica beside this one. The service is then queued when that may have changed.
+    pub(crate) fn lacks_room_beside(&mut self, replica: &Replica) -> bool {
+        if !self.service.spec.behavior.limits_bind_replicas {
+            return false;
+        }
+        let state = self.view.state;
+        let namespace = &self.service.namespace;
+        let spec = self.spec_of(replica.revision);
+        let allowance = self.allowance.get_or_insert_with(|| Allowance::of(state, namespace));
+        let lacks_room = allowance.check_room(spec).is_err();
+        self.plan.awaits_quota |= lacks_room;
+        lacks_room
     }
 
     /// Returns what distinguishes a new replica from its template.

@@ -2,15 +2,16 @@
 
 use gantry_model::Timestamp;
 use gantry_model::explain::Filter;
-use gantry_model::object::{Replica, Slot, StopCause, StopReason};
+use gantry_model::object::{Node, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::UpdateOrder;
+use gantry_state::Op;
 
 use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::placement_status::{PlacementStatus, node_is_live, node_placement_status, placement_status};
 use crate::plan::Goal;
-use crate::{backoff, fence, overlap, relocate, stage, strategy};
+use crate::{backoff, budget, fence, overlap, relocate, stage, strategy};
 
 /// Whether an empty slot gets a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -290,6 +291,13 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
         }
         return;
     }
+    if let [old_replica] = outgoing
+        && !is_blocked
+        && old_replica.replica.revision == goal.revision
+        && moves_within_quota(builder, old_replica)
+    {
+        return;
+    }
     // Ignore blue replicas created later: they do not reflect green's failures.
     let is_held = stage::blue_revision(builder, goal.revision).is_some();
     let history: Vec<&Replica> = replicas
@@ -307,6 +315,35 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
             builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
         }
     }
+}
+
+/// Stops a replica that has to move before its successor starts, one at a time, if a quota has no room for both. Returns whether the
+/// successor must wait. That of the last serving replica exceeds the quota instead, so that no request is dropped.
+fn moves_within_quota(builder: &mut PlanBuilder<'_>, outgoing: &Outgoing<'_>) -> bool {
+    let old = outgoing.replica;
+    if !builder.lacks_room_beside(old) {
+        return false;
+    }
+    let others = || builder.replicas().filter(|other| other.id != old.id);
+    let is_waiting = others().any(|other| is_terminating(builder, other) || builder.is_retired(other));
+    let has_substitute = others().any(|other| budget::serves(builder.view.state, other));
+    if is_waiting {
+        return true;
+    }
+    if old.is_endpoint() && !has_substitute {
+        return false;
+    }
+    let node = old.node.and_then(|id| builder.view.state.node(id));
+    if may_stay_on_node(builder, old) && node.is_some_and(Node::is_schedulable) {
+        // A better balance is not worth an interruption.
+        builder.push(Op::Relocate {
+            replica: old.id,
+            reason: None,
+        });
+    } else if builder.may_disrupt(old, Disruption::Eviction) {
+        builder.retire(old, &outgoing.reason, Disposition::Stop);
+    }
+    true
 }
 
 fn act(builder: &mut PlanBuilder<'_>, slot: Slot, verdict: Verdict, goal: Goal) {

@@ -445,3 +445,19 @@ spec:
             .all(|service| service.spec.behavior.containers_share_limits)
     );
 }
+
+#[test]
+fn a_drain_exceeds_a_quota_only_for_the_last_pod_that_serves() {
+    for replicas in [1, 2] {
+        let mut cluster = Cluster::with_nodes(2);
+        cluster.apply(QUOTA, &format!("spec: {{hard: {{pods: {replicas}}}}}"));
+        cluster.scale(WEB, replicas);
+        let node = cluster.list("Pod")[0].text("spec.nodeName").to_string();
+        cluster.delay_stops(true);
+        cluster.drain(&node);
+        assert_eq!(cluster.pods(), "1 v1 Ready, 1 v1 Terminating", "{replicas}");
+        cluster.delay_stops(false);
+        assert_eq!(cluster.pods(), format!("{replicas} v1 Ready"));
+        assert!(cluster.list("Pod").iter().all(|pod| pod.text("spec.nodeName") != node));
+    }
+}

@@ -762,6 +762,11 @@ impl Runtime for Containers {
         blocking(move || sandboxes.limit(replica, &limits)).await;
     }
 
+    async fn sandbox_memory_usage(&self, replica: ReplicaId) -> Option<gantry_model::ByteSize> {
+        let sandboxes = Arc::clone(&self.inner.sandboxes);
+        blocking(move || sandboxes.memory_usage(replica)).await
+    }
+
     async fn release_sandbox(&self, replica: ReplicaId) -> Result<(), ApiError> {
         let sandboxes = Arc::clone(&self.inner.sandboxes);
         blocking(move || sandboxes.release(replica)).await

@@ -324,6 +324,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Sets the limits of the cgroup that the containers of a replica share.
     async fn limit_sandbox(&self, _replica: ReplicaId, _limits: Box<Resources>) {}
 
+    /// Returns the memory that the cgroup of a replica holds, which includes its volumes in memory, if that is known.
+    async fn sandbox_memory_usage(&self, _replica: ReplicaId) -> Option<gantry_model::ByteSize> {
+        None
+    }
+
     /// Deletes the [`Sandbox`] of a replica whose containers have been released.
     async fn release_sandbox(&self, _replica: ReplicaId) -> Result<(), ApiError> {
         Ok(())

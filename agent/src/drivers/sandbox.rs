@@ -98,6 +98,11 @@ impl Sandboxes {
         }
     }
 
+    /// Returns the memory that a replica holds; `None` before it has a cgroup.
+    pub(super) fn memory_usage(&self, replica: ReplicaId) -> Option<gantry_model::ByteSize> {
+        Some(self.group(replica).stats().ok()?.memory.working_set)
+    }
+
     /// Deletes the sandbox of a replica whose containers have been released. Succeeds if there is none.
     pub(super) fn release(&self, replica: ReplicaId) -> Result<(), ApiError> {
         match Handle::open(&self.pause_bundle(replica), &self.layout).and_then(Handle::delete) {

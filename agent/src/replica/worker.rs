@@ -98,6 +98,8 @@ pub(crate) struct Worker {
     follows_projections: bool,
     /// A resize is in progress, or waits for its retry.
     is_resizing: bool,
+    /// The lower total memory limit that the shared cgroup has before the containers get their new sizes.
+    memory_cap: Option<gantry_model::ByteSize>,
     /// The leader no longer tracks the replica, so its removal need not be reported.
     unassigned: bool,
     /// The leader has removed the replica from its endpoints, so its stop follows the acknowledgements of all nodes.
@@ -117,6 +119,8 @@ enum Outcome {
     /// With the image and what its tag means now.
     Pulled(usize, String, Result<String, String>),
     Resized(usize, Attempt, Result<Box<Resources>, String>),
+    /// With the lower total memory limit, and whether the replica uses less.
+    Capped(gantry_model::ByteSize, bool),
     ResizeDue,
     /// With the number of kills so far.
     OomKilled(usize, Attempt, u64),
@@ -196,6 +200,7 @@ impl Worker {
             listen_task: None,
             follows_projections: false,
             is_resizing: false,
+            memory_cap: None,
             unassigned: false,
             was_draining: false,
         }
@@ -294,6 +299,7 @@ impl Worker {
             }
             Wake::Task(Ok(Outcome::Resized(index, attempt, result))) => self.on_resized(index, attempt, result),
             Wake::Task(Ok(Outcome::OomKilled(index, attempt, kills))) => self.on_oom_kill(index, attempt, kills),
+            Wake::Task(Ok(Outcome::Capped(limit, fits))) => self.on_capped(limit, fits),
             Wake::Task(Ok(Outcome::ResizeDue)) => self.is_resizing = false,
             Wake::Task(Ok(Outcome::Event(Some(event)))) => self.step(event),
             Wake::Task(Ok(Outcome::Events(events))) => events.into_iter().for_each(|event| self.step(event)),

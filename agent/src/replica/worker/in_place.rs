@@ -1,6 +1,7 @@
 //! Changes of a running replica: new sizes of its containers, and ephemeral containers.
 //!
-//! **Invariant:** the record's spec has the granted sizes, so every start uses them. The machine has those that are in effect.
+//! **Invariant:** the record's spec has the granted sizes, so a start uses them. The machine has those that are in effect.
+//! **Invariant:** no lower memory limit is in effect while volumes in memory hold more, since quotas count these limits.
 
 use std::sync::Arc;
 
@@ -37,6 +38,7 @@ impl Worker {
                 self.set_size(index, resources, String::new());
             }
         }
+        self.memory_cap = None;
         self.record.item.pod = Some(Arc::clone(pod));
         self.record.item.spec = self.record.item.changed_spec();
         for index in count..self.record.item.spec.template.all().count() {
@@ -50,6 +52,9 @@ impl Worker {
     pub(super) fn resize(&mut self) {
         if self.is_resizing || self.current.is_some() || !self.starts.is_empty() || !self.is_live() {
             return;
+        }
+        if let Some(limits) = self.due_memory_cap() {
+            return self.cap_memory(limits);
         }
         for (index, size) in self.record.machine.sizes().clone() {
             let (container, id) = self.record.container(index);
@@ -102,22 +107,80 @@ impl Worker {
             Ok(resources) => self.set_size(index, *resources, String::new()),
             Err(error) => {
                 self.set_size(index, actual, error);
-                self.is_resizing = true;
-                self.tasks.spawn_boxed(async {
-                    tokio::time::sleep(RESIZE_RETRY.to_std()).await;
-                    Outcome::ResizeDue
-                });
+                self.retry_resize();
             }
         }
     }
 
+    fn retry_resize(&mut self) {
+        self.is_resizing = true;
+        self.tasks.spawn_boxed(async {
+            tokio::time::sleep(RESIZE_RETRY.to_std()).await;
+            Outcome::ResizeDue
+        });
+    }
+
+    /// Returns the limits that the shared cgroup must have first, if the granted sizes lower the limit that binds a volume in memory.
+    /// Its content outlives the containers, so their own usage does not show it.
+    fn due_memory_cap(&self) -> Option<Box<Resources>> {
+        let mut volumes = self.record.item.spec.template.volumes.iter();
+        if self.record.machine.sizes().is_empty() || !volumes.any(|volume| volume.memory && volume.projection.is_none()) {
+            return None;
+        }
+        let mut limits = self.total_limits(None)?;
+        let granted = self.granted_memory();
+        (limits.memory_limit.replace(granted)? > granted).then_some(limits)
+    }
+
+    /// Returns the total memory limit with the granted sizes.
+    fn granted_memory(&self) -> ByteSize {
+        let template = &self.record.item.spec.template;
+        let own = template.resources.as_deref().and_then(|own| own.memory_limit);
+        own.unwrap_or_else(|| ByteSize(template.peak(|resources| resources.memory_limit.map_or(0, |limit| limit.0))))
+    }
+
+    fn cap_memory(&mut self, limits: Box<Resources>) {
+        let runtime = Arc::clone(&self.shared.drivers.runtime);
+        let replica = self.id();
+        let limit = self.granted_memory();
+        self.is_resizing = true;
+        self.tasks.spawn_boxed(async move {
+            let Some(before) = runtime.sandbox_memory_usage(replica).await else {
+                return Outcome::Capped(limit, true);
+            };
+            if before >= limit {
+                return Outcome::Capped(limit, false);
+            }
+            runtime.limit_sandbox(replica, limits).await;
+            // A volume may have been filled meanwhile.
+            let after = runtime.sandbox_memory_usage(replica).await;
+            Outcome::Capped(limit, after.is_none_or(|usage| usage <= limit))
+        });
+    }
+
+    pub(super) fn on_capped(&mut self, limit: ByteSize, fits: bool) {
+        self.is_resizing = false;
+        if fits {
+            self.memory_cap = Some(limit);
+            return;
+        }
+        for (index, size) in self.record.machine.sizes().clone() {
+            let error = format!("the replica uses more memory than its new total limit of {limit}");
+            self.set_size(index, size.resources, error);
+        }
+        self.retry_resize();
+    }
+
     /// Gives a container that is about to start its granted size, which may be newer than its preparation.
     pub(super) fn resize_launch(&mut self, index: usize, launch: &mut Arc<LaunchSpec>) {
-        let granted = &self.record.container(index).0.resources;
-        if self.record.machine.sizes().contains_key(&index) {
-            let granted = granted.clone();
-            Arc::make_mut(launch).resources.clone_from(&granted);
-            self.set_size(index, granted, String::new());
+        match self.record.machine.sizes().get(&index) {
+            Some(size) if self.due_memory_cap().is_some() => Arc::make_mut(launch).resources.clone_from(&size.resources),
+            Some(_) => {
+                let granted = self.record.container(index).0.resources.clone();
+                Arc::make_mut(launch).resources.clone_from(&granted);
+                self.set_size(index, granted, String::new());
+            }
+            None => {}
         }
         if let Some(total) = &self.record.item.spec.template.resources {
             // Programs size themselves by the limits of their own cgroup.
@@ -158,13 +221,13 @@ impl Worker {
         };
         let own = spec.template.resources.as_deref().cloned().unwrap_or_default();
         let shares = total(|resources| resources.cpu_shares).max(own.cpu_shares);
+        let memory = total(|resources| Some(resources.memory_limit?.0)).map(ByteSize);
+        let capped = |limit: ByteSize| self.memory_cap.map_or(limit, |cap| limit.min(cap.max(self.granted_memory())));
         Some(Box::new(Resources {
             cpu_limit: own
                 .cpu_limit
                 .or(total(|resources| Some(resources.cpu_limit?.0)).map(MilliCpu)),
-            memory_limit: own
-                .memory_limit
-                .or(total(|resources| Some(resources.memory_limit?.0)).map(ByteSize)),
+            memory_limit: own.memory_limit.or(memory.map(capped)),
             memory_reservation: spec.reserved().1,
             cpu_shares: shares.map(|shares| shares.min(CPU_SHARES_MAX)),
             ..Resources::default()

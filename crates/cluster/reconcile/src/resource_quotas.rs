@@ -210,7 +210,7 @@ pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measur
         let charges = counted.filter_map(|replica| {
             let revision = state.revision_of(service.id, replica.revision)?;
             let charge = replica.metadata().changes.charge(&revision.spec, amount);
-            Some(charge.max(in_effect(replica, &revision.spec).map_or(0, |spec| amount(&spec))))
+            Some(charge.max(sizes_in_effect(replica, &revision.spec).map_or(0, |spec| amount(&spec))))
         });
         let actual = charges.fold(0, u64::saturating_add);
         match service.spec.behavior.limits_bind_replicas || has_failed_for_good(state, service) {
@@ -222,7 +222,8 @@ pub fn quota_usage(state: &State, namespace: &Name, quota: &ReplicaQuota, measur
 
 /// Returns the spec of a resized replica with the sizes that its node reports. A limit is not lowered below the usage, so these can
 /// exceed the granted ones for any time.
-fn in_effect(replica: &Replica, spec: &ServiceSpec) -> Option<ServiceSpec> {
+#[must_use]
+pub fn sizes_in_effect(replica: &Replica, spec: &ServiceSpec) -> Option<ServiceSpec> {
     if replica.metadata().changes.granted.is_empty() || replica.node.is_none() {
         return None;
     }

@@ -6,13 +6,10 @@ use gantry_model::object::{ChangedImage, EphemeralContainer, PullStatus, Replica
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{Container, Placement, Resize, Resources, ServiceSpec, SharedVolume};
 use gantry_model::{ApiError, ByteSize, Bytes64, DurationMs, ImageReference, MilliCpu, Name, NodeId, Timestamp};
-use gantry_reconcile::{limit_ranges, resource_quotas};
+use gantry_reconcile::limit_ranges;
 use gantry_state::{Key, State, Transaction};
 
 use super::{Decision, images, replicas, unchanged};
-
-/// The size of a volume in memory that does not keep a limit from being lowered. It is that of `/dev/shm`.
-const SMALL_VOLUME_MAX: ByteSize = ByteSize::mib(64);
 
 /// The changes that a client asks for.
 #[derive(Debug, Clone, Default)]
@@ -47,7 +44,6 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
         request_sizes(&mut changes, request.sizes, now);
         let resized = spec.changed(changes.desired(), []);
         validate(replica, &resized)?;
-        check_memory_volumes(state, replica, &changes.applied(spec), &resized)?;
         for range in limit_ranges(state, &replica.namespace) {
             let checked = range.check(&resized.template);
             checked.map_err(|reason| ApiError::exhausted(replica.object(), reason))?;
@@ -141,37 +137,6 @@ fn request_sizes(changes: &mut TemplateChanges, sizes: Vec<Resize>, now: Timesta
 fn validate(replica: &Replica, spec: &ServiceSpec) -> Result<(), ApiError> {
     spec.validate()
         .map_err(|violations| violations.into_error(replica.object().as_str()))
-}
-
-/// The content of a volume in memory stays when the limit that bound it is lowered, so a quota would no longer count it.
-fn check_memory_volumes(
-    state: &State,
-    replica: &Replica,
-    held: &ServiceSpec,
-    resized: &ServiceSpec,
-) -> Result<(), ApiError> {
-    let limit = |spec: &ServiceSpec| {
-        spec.template
-            .peak(|resources| resources.memory_limit.map_or(0, |limit| limit.0))
-    };
-    let is_large = |volume: &&SharedVolume| {
-        volume.memory && volume.projection.is_none() && volume.size.is_none_or(|size| size > SMALL_VOLUME_MAX)
-    };
-    let namespace = &replica.namespace;
-    let has_quota = resource_quotas(state, namespace).next().is_some()
-        || state
-            .namespace(namespace)
-            .is_some_and(|settings| settings.quota.memory.is_some());
-    match held.template.volumes.iter().find(is_large) {
-        Some(volume) if has_quota && replica.node.is_some() && limit(resized) < limit(held) => {
-            let reason = format!(
-                "cannot lower its memory limit under a quota, because volume {} is in memory",
-                volume.name
-            );
-            Err(ApiError::denied(replica.object(), reason).hint("replace it with a smaller one"))
-        }
-        Some(_) | None => Ok(()),
-    }
 }
 
 /// Completes a container to add. It gets the replica's total limits unless it shares them, and pins its image if the cluster has it.

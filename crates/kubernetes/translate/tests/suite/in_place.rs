@@ -67,13 +67,10 @@ fn a_lower_limit_frees_no_quota_for_memory_that_is_still_held() {
             &format!("spec: {{containers: [{mounted}], volumes: [{{name: cache, emptyDir: {{medium: {medium}}}}}]}}"),
         );
     }
-    assert_refused(
-        cluster.try_patch("Pod/cached", "resize", &lower),
-        403,
-        "volume cache is in memory",
-    );
     // The node reports no new size.
-    assert_eq!(cluster.try_patch("Pod/plain", "resize", &lower), Ok(()));
+    for pod in ["Pod/plain", "Pod/cached"] {
+        assert_eq!(cluster.try_patch(pod, "resize", &lower), Ok(()));
+    }
     assert_eq!(
         cluster.get("ResourceQuota/team").at("status.used")["limits.memory"],
         "2Gi"

@@ -7,7 +7,7 @@ use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, Quota, Resource, entries_size};
 use gantry_model::spec::{Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, Cause, DataId, ErrorCode, MilliCpu, Name, ServiceId};
-use gantry_reconcile::{peak_total, replicas_max, sum_over_services};
+use gantry_reconcile::{peak_total, replicas_max, sizes_in_effect, sum_over_services};
 use gantry_state::{Claimant, Key, Op, State};
 
 use crate::admission::{data, resources};
@@ -287,7 +287,8 @@ impl Quantity {
             .revision_of(replica.service, replica.revision)
             .map_or(0, |revision| {
                 let charged = changes.charge(&revision.spec, |spec| self.per_replica(spec));
-                charged.saturating_sub(self.per_replica(&revision.spec))
+                let held = sizes_in_effect(replica, &revision.spec).map_or(0, |spec| self.per_replica(&spec));
+                charged.max(held).saturating_sub(self.per_replica(&revision.spec))
             })
     }
 

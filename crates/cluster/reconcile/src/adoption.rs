@@ -1,10 +1,11 @@
-//! Moves replicas between a service with a selector and services of their own.
+//! Moves replicas between a service with a selector and services of their own, or of a workload that is gone.
 //!
 //! Admission releases a replica in the write that relabels it, so that quotas apply to its successor. The reconciler adopts replicas,
 //! and releases those that outlive a deleted service.
 //!
 //! **Invariant:** a replica keeps its template, so its containers and connections are not touched.
 //! **Invariant:** a replica stays in its slot if that is what keeps it from running twice, or what locates its data.
+//! **Invariant:** no replica is created from the template of one that was adopted, which may have a name or volumes of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,13 +16,14 @@ use gantry_model::object::{Replica, RevisionRecord, Service, ServiceNetwork, Sin
 use gantry_model::phase::Phase;
 use gantry_model::resource::RecordMeta;
 use gantry_model::spec::{
-    Constraint, ConstraintKey, ConstraintOp, EndpointMode, LocalKind, Mode, PortMode, Replacement, ServiceSpec,
+    Constraint, ConstraintKey, ConstraintOp, EndpointMode, LABEL_COMPLETION_INDEX, LocalKind, Mode, PodNaming, PortMode, ServiceSpec,
     VOLUME_SLOT,
 };
 use gantry_model::{Name, ServiceId, Timestamp};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 use crate::builder::PlanBuilder;
+use crate::revisions::LABEL_FOREIGN;
 
 /// Length of the part of a service's name that the service of a released replica keeps, before a hyphen and an id of 13 characters.
 const STEM_LENGTH_MAX: usize = 48;
@@ -44,10 +46,7 @@ pub fn selects_replica(workload: &Service, spec: &ServiceSpec, labels: &BTreeMap
 pub fn release_obstacle(workload: &Service, spec: &ServiceSpec) -> Option<&'static str> {
     if workload.spec.template.identity.has_stable_names() {
         Some("its successor would have the same name")
-    } else if matches!(
-        workload.spec.template.identity.naming,
-        Some(gantry_model::spec::PodNaming::Indexed { .. })
-    ) {
+    } else if is_indexed(&workload.spec) {
         Some("its successor would have the same index")
     } else if workload.spec.is_single_writer() {
         Some("its successor would write to the same volume")
@@ -55,6 +54,10 @@ pub fn release_obstacle(workload: &Service, spec: &ServiceSpec) -> Option<&'stat
         let namespace = &workload.namespace;
         transfer_obstacle(namespace, &workload.spec).or_else(|| transfer_obstacle(namespace, spec))
     }
+}
+
+fn is_indexed(spec: &ServiceSpec) -> bool {
+    matches!(spec.template.identity.naming, Some(PodNaming::Indexed { .. }))
 }
 
 /// Returns why a replica can be neither released nor adopted.
@@ -198,6 +201,7 @@ fn released_spec(spec: &ServiceSpec, slot: Slot) -> ServiceSpec {
         autoscale: None,
         ..spec.clone()
     };
+    spec.labels.remove(LABEL_FOREIGN);
     spec.job.ttl = None;
     spec.placement.max_unavailable = None;
     spec.placement.shared_budgets.clear();
@@ -218,16 +222,26 @@ fn released_spec(spec: &ServiceSpec, slot: Slot) -> ServiceSpec {
     spec
 }
 
-/// Returns the service that is about to adopt the single replica of `source`. Both of their plans ask this, so they agree.
-#[must_use]
-pub fn adopter<'a>(state: &'a State, source: &Service) -> Option<&'a Service> {
-    let replica = adoptable_replica(state, source)?;
+/// Iterates over the services that are about to adopt replicas of `source`. All of their plans ask this, so they agree.
+pub fn adopters<'a>(state: &'a State, source: &'a Service) -> impl Iterator<Item = &'a Service> {
+    adoptable_replicas(state, source).filter_map(move |replica| adopter(state, source, replica))
+}
+
+fn adopter<'a>(state: &'a State, source: &Service, replica: &Replica) -> Option<&'a Service> {
     let mut workloads = state.selecting_services(&source.namespace);
     workloads.find(|workload| accepts(state, workload, source, replica))
 }
 
+/// Iterates over the single replica of a service, or over the active replicas that its workload has orphaned.
+fn adoptable_replicas<'a>(state: &'a State, source: &Service) -> impl Iterator<Item = &'a Replica> + use<'a> {
+    let has_orphans =
+        source.metadata.single_replica.is_none() && source.is_orphan() && !source.deleting && source.suspension.is_none();
+    let orphans = has_orphans.then(|| state.replicas_of(source.id)).into_iter().flatten();
+    orphans.filter(|replica| replica.is_active()).chain(single_replica(state, source))
+}
+
 /// Returns the replica of a service that stands for one, unless it is being replaced.
-fn adoptable_replica<'a>(state: &'a State, source: &Service) -> Option<&'a Replica> {
+fn single_replica<'a>(state: &'a State, source: &Service) -> Option<&'a Replica> {
     let single = source.metadata.single_replica.as_ref()?;
     if !single.is_adoptable || source.deleting || source.suspension.is_some() {
         return None;
@@ -240,12 +254,59 @@ fn adoptable_replica<'a>(state: &'a State, source: &Service) -> Option<&'a Repli
 }
 
 fn accepts(state: &State, workload: &Service, source: &Service, replica: &Replica) -> bool {
+    let Some(RevisionRecord { spec, .. }) = state.revision_of(source.id, replica.revision) else {
+        return false;
+    };
+    let labels = state.replica_labels(replica);
     let is_running = workload.suspension.is_none() && workload.job.ended.is_none() && workload.quarantine.is_empty();
+    // A Deployment adopts through its ReplicaSets.
+    let has_revision = |key: &String| {
+        let mut revisions = state.revisions_of(workload.id);
+        labels.contains_key(key) && revisions.any(|revision| revision.spec.template.labels.get(key) == labels.get(key))
+    };
     is_running
         && workload.metadata.selector.is_some()
-        && selects_replica(workload, &source.spec, &state.replica_labels(replica))
-        && release_obstacle(workload, &source.spec).is_none()
-        && (same_revision(state, workload, &source.spec).is_some() || accepts_any_template(&workload.spec))
+        && selects_replica(workload, spec, &labels)
+        && (workload.metadata.revision_label.as_ref().is_none_or(has_revision)
+            || same_revision(state, workload, spec).is_some())
+        && may_enter(state, workload, spec, replica)
+}
+
+/// Whether a replica with `spec` can get a slot of the workload without losing its name or data, or running beside another that has them.
+fn may_enter(state: &State, workload: &Service, spec: &ServiceSpec, replica: &Replica) -> bool {
+    let slot = own_slot(state, workload, replica);
+    if workload.spec.template.identity.has_stable_names() || is_indexed(&workload.spec) {
+        let is_free = |slot: Slot| !state.replicas_of(workload.id).any(|other| other.slot == slot && fills_slot(other));
+        return slot.is_some_and(is_free) && transfer_obstacle(&workload.namespace, spec).is_none();
+    }
+    let has_slot = workload.spec.mode.slots().is_some() || slot.is_some();
+    has_slot && !is_indexed(spec) && release_obstacle(workload, spec).is_none()
+}
+
+/// Returns the slot of a workload that belongs to the name, index or node of a replica. It has none if any slot will do.
+fn own_slot(state: &State, workload: &Service, replica: &Replica) -> Option<Slot> {
+    if workload.spec.mode.slots().is_none() {
+        let of_node = Some(replica.slot).filter(|slot| slot.index().is_none());
+        return of_node.or(replica.node.map(Slot::Node));
+    }
+    let numbered = |digits: &str| {
+        let index = digits.parse::<u32>().ok().filter(|index| index.to_string() == digits)?;
+        Some(Slot::Index(index.checked_add(1)?))
+    };
+    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+    let naming = spec.template.identity.naming.as_ref()?;
+    match (workload.spec.template.identity.naming.as_ref()?, naming) {
+        (PodNaming::Ordinal { prefix }, PodNaming::Fixed(name)) => {
+            numbered(name.strip_prefix(prefix.as_str())?.strip_prefix('-')?)
+        }
+        (PodNaming::Indexed { .. }, PodNaming::Indexed { .. }) => Some(replica.slot),
+        (PodNaming::Indexed { .. }, _) => numbered(state.replica_labels(replica).get(LABEL_COMPLETION_INDEX)?),
+        (PodNaming::Ordinal { .. } | PodNaming::Generated { .. } | PodNaming::Fixed(_), _) => None,
+    }
+}
+
+fn fills_slot(replica: &Replica) -> bool {
+    replica.is_active() || replica.holds_resources() || replica.observed.phase == Phase::Completed
 }
 
 /// Returns the revision of the workload that has the template of `spec`, preferably the current one.
@@ -256,22 +317,19 @@ fn same_revision(state: &State, workload: &Service, spec: &ServiceSpec) -> Optio
     numbers.max_by_key(|number| *number == workload.revision)
 }
 
-/// Whether a workload only counts its replicas, as a ReplicaSet does. Any other would replace a replica of another template at once.
-fn accepts_any_template(workload: &ServiceSpec) -> bool {
-    let replacement = workload.update.limits.map(|limits| limits.replacement);
-    matches!(workload.mode, Mode::Replicated { .. }) && replacement == Some(Replacement::OnDelete)
-}
-
 /// Plans the adoptions that involve the service. Returns whether there are any; the next plan then fills its slots.
 pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
     let state = builder.view.state;
     let workload = builder.service;
-    if workload.metadata.selector.is_none() {
-        return adopter(state, workload).is_some();
+    if workload.metadata.selector.is_none() || workload.is_orphan() {
+        return adopters(state, workload).next().is_some();
     }
-    let adopted = state.adoptable_services(&workload.namespace).filter_map(|source| {
-        let replica = adoptable_replica(state, source).filter(|replica| accepts(state, workload, source, replica))?;
-        (adopter(state, source)?.id == workload.id).then_some((source, replica))
+    let adopted = state.adoptable_services(&workload.namespace).flat_map(|source| {
+        let is_own = move |replica: &&Replica| {
+            accepts(state, workload, source, replica)
+                && adopter(state, source, replica).is_some_and(|first| first.id == workload.id)
+        };
+        adoptable_replicas(state, source).filter(is_own).map(move |replica| (source, replica))
     });
     let adopted: Vec<(&Service, &Replica)> = adopted.collect();
     if adopted.is_empty() {
@@ -281,11 +339,21 @@ pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
     builder.edit_service().metadata.has_stale_budgets = true;
     let replicas: Vec<&Replica> = adopted.iter().map(|(_, replica)| *replica).collect();
     // The controller may commit only the start of a plan, which must not delete a service that still has its replica.
-    for op in transfer(state, &replicas, workload, builder.view.now).ops {
+    for mut op in transfer(state, &replicas, workload, builder.view.now).ops {
+        if let Op::Put(object) = &mut op
+            && let Object::Revision(added) = &mut **object
+        {
+            let labels = &mut Arc::make_mut(&mut added.spec).labels;
+            labels.insert(LABEL_FOREIGN.to_string(), true.to_string());
+        }
         builder.push(op);
     }
     for (source, replica) in adopted {
-        dissolve(builder, source, replica);
+        builder.require_unchanged(Key::Service(source.id));
+        builder.require_unchanged(Key::Replica(replica.id));
+        if source.metadata.single_replica.is_some() {
+            dissolve(builder, source, replica);
+        }
         let message = format!("replica {} of {} matches the selector", replica.id, source.name);
         builder.record(EventKind::Adopted, message);
     }
@@ -296,10 +364,7 @@ pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
 /// cause a scale-in.
 #[must_use]
 pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: Timestamp) -> Transaction {
-    let is_filled = |replica: &&Replica| {
-        replica.is_active() || replica.holds_resources() || replica.observed.phase == Phase::Completed
-    };
-    let filled = state.replicas_of(workload.id).filter(is_filled);
+    let filled = state.replicas_of(workload.id).filter(|replica| fills_slot(replica));
     let filled: BTreeSet<Slot> = filled.map(|replica| replica.slot).collect();
     let mut free = (1..=u32::MAX).map(Slot::Index).filter(|slot| !filled.contains(slot));
     let numbers = state.revisions_of(workload.id).map(|revision| revision.number);
@@ -330,12 +395,7 @@ pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: T
         transaction.ops.push(Op::Transfer {
             replica: replica.id,
             service: workload.id,
-            slot: workload
-                .spec
-                .mode
-                .slots()
-                .and_then(|_| free.next())
-                .unwrap_or(replica.slot),
+            slot: own_slot(state, workload, replica).or_else(|| free.next()).unwrap_or(replica.slot),
             revision: *revision,
         });
     }
@@ -345,8 +405,6 @@ pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: T
 /// Deletes the service of an adopted replica, and the object that it was made from. The replica takes over the name, uid, owners and
 /// finalizers of that.
 fn dissolve(builder: &mut PlanBuilder<'_>, source: &Service, replica: &Replica) {
-    builder.require_unchanged(Key::Service(source.id));
-    builder.require_unchanged(Key::Replica(replica.id));
     if let Some(key) = source.managing_owner_key() {
         let mut metadata = Box::new(replica.metadata().clone());
         if let Some((object, single)) = builder
@@ -361,6 +419,10 @@ fn dissolve(builder: &mut PlanBuilder<'_>, source: &Service, replica: &Replica) 
             metadata.document.clone_from(&single.document);
         }
         builder.push(Op::Delete(Key::Resource(key)));
+        let naming = builder.service.spec.template.identity.naming.as_ref();
+        if let Some((naming, slot)) = naming.zip(own_slot(builder.view.state, builder.service, replica)) {
+            metadata.labels.set.extend(naming.ordinal_labels(replica.id, slot));
+        }
         metadata.origin = source.managing_owner().cloned();
         let replica = replica.id;
         builder.push(Op::SetMetadata { replica, metadata });

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
-use gantry_model::object::{NodeStatus, Replica, ReplicaExtra, ReplicaMetadata, Rollout, Service, Slot, StopCause, StopReason};
+use gantry_model::object::{NodeStatus, Replica, ReplicaExtra, ReplicaMetadata, RevisionRecord, Rollout, Service, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::volume_move::VolumeMove;
@@ -23,7 +23,7 @@ use crate::initializer::{Initialization, initialization};
 use crate::name_allocator::NameAllocator;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::resource_quotas::{Allowance, Refusal, check_required, lock_quota};
-use crate::revisions::runnable_revisions;
+use crate::revisions::{LABEL_FOREIGN, runnable_revisions};
 use crate::{
     copies, depends, exclusive, pod_claims, predecessor, scheduling_gates, strategy, volumes, writable_layers,
 };
@@ -160,7 +160,8 @@ impl<'a> PlanBuilder<'a> {
 
     /// Whether new replicas may have the revision.
     pub(crate) fn is_runnable(&self, revision: u32) -> bool {
-        self.runnable.contains(&revision) && self.view.state.revision_of(self.service.id, revision).is_some()
+        let is_own = |record: &RevisionRecord| revision == self.service.revision || !record.spec.labels.contains_key(LABEL_FOREIGN);
+        self.runnable.contains(&revision) && self.view.state.revision_of(self.service.id, revision).is_some_and(is_own)
     }
 
     /// Returns what blocks a new replica of `revision`, if anything.

@@ -92,7 +92,7 @@ pub(crate) fn stop_misplaced(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlot
         if !replica.is_active() || !wanted.slots.contains(&replica.slot) {
             continue;
         }
-        if replica.revision != builder.service.revision {
+        if !builder.service.is_current(replica.revision) {
             if !builder.service.spec.image_pull.pending {
                 builder.retire(replica, "replaced by a new revision of the job", Disposition::Stop);
             }
@@ -133,7 +133,7 @@ pub(crate) fn complete_rollout(builder: &mut PlanBuilder<'_>, wanted: &DesiredSl
     let running = builder.service.rollout.as_deref().is_some_and(Rollout::is_running);
     let stale = |replica: &Replica| {
         let replaceable = wanted.slots.contains(&replica.slot) && !replica.observed.phase.is_terminal();
-        replica.revision != builder.service.revision && replaceable
+        !builder.service.is_current(replica.revision) && replaceable
     };
     if running && !builder.replicas().any(stale) {
         let now = builder.view.now;

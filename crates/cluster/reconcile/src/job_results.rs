@@ -33,7 +33,7 @@ impl<'a> JobResults<'a> {
         let mut by_slot: BTreeMap<Slot, u32> = BTreeMap::new();
         for replica in state
             .replicas_of(service.id)
-            .filter(|replica| replica.revision == service.revision)
+            .filter(|replica| service.is_current(replica.revision))
         {
             if has_succeeded(spec, replica) {
                 results.succeeded.insert(replica.slot);

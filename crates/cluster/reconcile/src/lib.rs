@@ -96,7 +96,7 @@ mod volumes;
 mod window;
 mod writable_layers;
 
-pub use adoption::{adopter, outlives_service, release, release_obstacle, selects_replica, transfer};
+pub use adoption::{adopters, outlives_service, release, release_obstacle, selects_replica, transfer};
 pub use autoscale::{
     Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks, ScaleHistory,
     Scaling, count_for_average, is_within_tolerance,

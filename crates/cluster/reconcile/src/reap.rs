@@ -60,7 +60,7 @@ fn counts_as_failure(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     let limited = spec.job.backoff_limit.is_some() || spec.job.backoff_limit_per_slot.is_some();
     let is_counted =
         || job_results::failure_of(spec, replica).is_some_and(|(effect, _)| effect != FailureEffect::Ignore);
-    limited && replica.revision == builder.service.revision && (is_counted() || replica.observed.restarts > 0)
+    limited && builder.service.is_current(replica.revision) && (is_counted() || replica.observed.restarts > 0)
 }
 
 /// Deletes replicas that no agent will report on: those never placed, and those whose node was removed.

@@ -251,7 +251,7 @@ fn is_counted(state: &State, replica: &Replica) -> bool {
 fn has_ended(service: &Service, replica: &Replica) -> bool {
     (service.spec.mode.is_job() || service.metadata.single_replica.is_some())
         && !service.deleting
-        && replica.revision == service.revision
+        && service.is_current(replica.revision)
         && replica.desired == Desired::Run
         && matches!(replica.observed.phase, Phase::Completed | Phase::Failed)
 }

@@ -7,6 +7,9 @@ use std::collections::BTreeSet;
 use gantry_model::object::{Replica, Rollout, Service};
 use gantry_model::spec::{Mode, Replacement};
 
+/// The label of a revision that a workload has only for the replicas that it has adopted. It gets no new ones.
+pub(crate) const LABEL_FOREIGN: &str = "gantry.adopted";
+
 /// Returns the current revision, the source of an open rollout of any kind, and the revisions of the service's `replicas` that may still
 /// run. The reconciler creates no replica of another revision.
 #[must_use]

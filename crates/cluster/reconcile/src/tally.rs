@@ -75,7 +75,7 @@ impl<'a> Tally<'a> {
             count(slots.iter().filter(|slot| wanted.slots.contains(*slot)).count())
         };
         let is_job = service.spec.mode.is_job();
-        let is_current = |replica: &Replica| replica.revision == service.revision || ignores_revisions(service);
+        let is_current = |replica: &Replica| service.is_current(replica.revision) || ignores_revisions(service);
         let fills = |replica: &Replica| match is_job {
             true => replica.observed.phase == Phase::Completed,
             false => replica.is_endpoint(),
@@ -103,7 +103,7 @@ impl<'a> Tally<'a> {
         }
         self.counts.active += u32::from(!has_ended);
         self.counts.ready += u32::from(replica.is_endpoint());
-        if replica.revision != service.revision && (has_ended || !ignores_revisions(service)) {
+        if !service.is_current(replica.revision) && (has_ended || !ignores_revisions(service)) {
             self.old += u32::from(!has_ended);
             self.old_ready += u32::from(replica.is_endpoint());
             return;

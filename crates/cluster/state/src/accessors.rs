@@ -268,7 +268,7 @@ impl State {
             .filter_map(|(_, id)| self.service(*id))
     }
 
-    /// The services of a namespace whose single replica can be adopted, in order of id.
+    /// The services of a namespace whose single replica or orphans can be adopted, in order of id.
     pub fn adoptable_services(&self, namespace: &Name) -> impl Iterator<Item = &Service> + use<'_> {
         let range = (namespace.clone(), ServiceId(0))..=(namespace.clone(), ServiceId(u64::MAX));
         self.indexes

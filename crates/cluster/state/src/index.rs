@@ -193,10 +193,11 @@ impl Indexes {
         self.set_entries(object, false);
     }
 
-    /// Returns the index that lists a service as one that can adopt replicas, or lose its replica that way.
+    /// Returns the index that lists a service as one that can adopt replicas, or lose its replicas that way.
     fn adoption_index(&mut self, service: &Service) -> Option<&mut OrdSet<(Name, ServiceId)>> {
         match (&service.metadata.selector, &service.metadata.single_replica) {
             _ if service.deleting => None,
+            (_, None) if service.is_orphan() => Some(&mut self.adoptable),
             (Some(_), _) => Some(&mut self.selecting),
             (None, Some(single)) if single.is_adoptable => Some(&mut self.adoptable),
             (None, _) => None,

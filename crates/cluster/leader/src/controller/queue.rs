@@ -216,11 +216,11 @@ impl Work {
         }
     }
 
-    /// Queues the service that is to adopt the single replica of this one.
+    /// Queues the services that are to adopt replicas of this one.
     fn note_adoptable(&mut self, state: &State, service: ServiceId) {
         let source = state.has_adoptable_services().then(|| state.service(service)).flatten();
-        let adopter = source.and_then(|source| gantry_reconcile::adopter(state, source));
-        self.dirty.extend(adopter.map(|adopter| adopter.id));
+        let adopters = source.into_iter().flat_map(|source| gantry_reconcile::adopters(state, source));
+        self.dirty.extend(adopters.map(|adopter| adopter.id));
     }
 
     fn note_replica(&mut self, state: &State, replica: &Replica, revision: u64) {

@@ -149,6 +149,14 @@ impl Service {
         self.job.scheduled_at.is_some()
     }
 
+    /// Returns whether the replicas of a revision count as current. Those that a job has adopted do, since they do its work. Their
+    /// revisions follow its own.
+    #[must_use]
+    pub fn is_current(&self, revision: u32) -> bool {
+        revision == self.revision
+            || (revision > self.revision && self.spec.mode.is_job() && self.metadata.selector.is_some())
+    }
+
     /// Ports and ingress rules of outgoing revisions that its rollout keeps open.
     #[must_use]
     pub fn retained(&self) -> &[Exposure] {

@@ -138,7 +138,7 @@ pub fn is_visible(state: &State, replica: &Replica) -> bool {
         _ if service.deleting && outlives_service(state, service, replica) => true,
         _ if replica.desired > Desired::Run || service.deleting => replica.holds_resources(),
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => true,
-        Phase::Completed | Phase::Failed | Phase::Rejected => replica.revision == service.revision,
+        Phase::Completed | Phase::Failed | Phase::Rejected => service.is_current(replica.revision),
         Phase::Stopped | Phase::Lost => false,
     }
 }

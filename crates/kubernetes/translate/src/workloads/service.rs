@@ -248,7 +248,7 @@ fn free_name(state: &State, namespace: &Name, stored: &Resource) -> Name {
 }
 
 /// Returns a service that an earlier workload has orphaned, and whose pods `object` takes over: a StatefulSet by their names, and others
-/// by their labels. A Job adopts nothing, because it would count as having run.
+/// by their labels. The reconciler adopts the other orphans one by one, as a Job must, which would otherwise count as having run.
 fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey, object: &Value) -> Option<&'a Service> {
     let is_free = |service: &&Service| service.is_orphan() && !service.deleting;
     let is_global = match resource.kind.as_str() {

@@ -355,3 +355,61 @@ fn a_new_selector_releases_the_pods_that_it_does_not_select() {
     cluster.delete(object);
     assert_eq!(cluster.pods(), "10 v1 Ready");
 }
+
+#[test]
+fn a_job_adopts_the_orphans_of_another_and_counts_their_work() {
+    for mode in ["NonIndexed", "Indexed"] {
+        let mut cluster = Cluster::new();
+        let fields = format!("completions: 2, parallelism: 2, completionMode: {mode}");
+        cluster.apply("Job/old", &format!("spec: {{{fields}}}"));
+        let pods = cluster.names("Pod");
+        delete_with(&mut cluster, "Job/old", Propagation::Orphan);
+        let selects = "manualSelector: true, selector: {matchLabels: {app: old}}, template: {metadata: {labels: {app: old}}}";
+        cluster.apply("Job/new", &format!("spec: {{{fields}, {selects}}}"));
+        assert_eq!(cluster.names("Pod"), pods, "{mode}");
+        assert!(cluster.list("Pod").iter().all(|pod| owner_names(pod) == ["new"]));
+        for pod in &pods {
+            cluster.exit(pod, 0);
+        }
+        assert_eq!(condition(&cluster.get("Job/new"), "Complete"), "True CompletionsReached");
+        assert_eq!((cluster.names("Pod"), cluster.state().services().count()), (pods, 1));
+    }
+}
+
+#[test]
+fn a_replica_set_adopts_the_orphans_of_a_daemon_set_or_job_but_not_those_with_stable_names() {
+    for (object, pods) in [("DaemonSet/web", 2), ("Job/web", 2), ("StatefulSet/web", 3)] {
+        let mut cluster = Cluster::new();
+        cluster.apply(object, "{}");
+        let orphan = format!("Pod/{}", cluster.pod("Ready"));
+        delete_with(&mut cluster, object, Propagation::Orphan);
+        cluster.apply("ReplicaSet/other", SELECTS_WEB);
+        assert_eq!(cluster.pods(), format!("{pods} v1 Ready"), "{object}");
+        assert_eq!(owner_names(&cluster.get(&orphan)) == ["other"], pods == 2, "{object}");
+    }
+}
+
+#[test]
+fn a_daemon_set_or_stateful_set_adopts_a_submitted_pod_and_replaces_it_with_its_own_template() {
+    for object in ["DaemonSet/web", "StatefulSet/web"] {
+        let mut cluster = Cluster::new();
+        let early = "{metadata: {labels: {app: web}}, spec: {containers: [{name: main, image: 'app:v2'}]}}";
+        cluster.apply("Pod/web-0", early);
+        cluster.apply(object, "spec: {updateStrategy: {type: OnDelete}}");
+        assert_eq!(cluster.named_pods(), "web-0 v2 Ready", "{object}");
+        assert_eq!(owner_names(&cluster.get("Pod/web-0")), ["web"]);
+        cluster.apply(object, "spec: {updateStrategy: {type: RollingUpdate}}");
+        assert_eq!(cluster.pods(), "1 v1 Ready", "{object}");
+    }
+}
+
+#[test]
+fn a_deployment_adopts_only_a_pod_with_the_hash_of_one_of_its_replica_sets() {
+    let mut cluster = Cluster::new();
+    cluster.apply(WEB, "{}");
+    let labels = cluster.list("Pod")[0]["metadata"]["labels"].take();
+    cluster.apply("Pod/plain", "metadata: {labels: {app: web}}");
+    cluster.apply("Pod/copy", &json!({"metadata": {"labels": labels}}).to_string());
+    assert_eq!(owner_names(&cluster.get("Pod/plain")), [""; 0]);
+    assert_eq!((cluster.find("Pod/copy"), cluster.pods().as_str()), (None, "2 v1 Ready"));
+}

@@ -6,6 +6,7 @@ use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission::owners;
 use gantry_model::event::EventKind;
+use gantry_model::limits::CLUSTER_REPLICAS_MAX;
 use gantry_model::object::{JobEndReason, JobOutcome, RevisionRecord, Service, Suspension};
 use gantry_model::resource::{ObjectMeta, OwnerReference};
 use gantry_model::spec::ServiceSpec;
@@ -19,9 +20,6 @@ use super::{job_status, object_of, written_status};
 use crate::{Write, document, status_of, uid};
 
 const ANNOTATION_SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-
-/// The fields that a run gets from its CronJob for good.
-const FIXED: [&str; 4] = ["spec.completions", "spec.template", "spec.selector", "spec.managedBy"];
 
 const OWNERS: &str = "metadata.ownerReferences";
 
@@ -67,7 +65,7 @@ pub(super) fn is_writable(service: &Service) -> bool {
     service.is_cron_run() && !service.spec.source.is_empty()
 }
 
-/// Stores the metadata, limits and written status of a run, and suspends or resumes it.
+/// Stores the metadata, template, limits and written status of a run, and suspends or resumes it.
 pub(super) fn update(
     write: &mut Write<'_>,
     resource: &ResourceType,
@@ -76,11 +74,6 @@ pub(super) fn update(
     new: &Value,
 ) -> Result<(), Status> {
     let name = run.name.as_str();
-    if let Some(field) = FIXED.into_iter().find(|field| old.at(field) != new.at(field)) {
-        let why =
-            format!("{field} cannot be changed in the Job of a CronJob: change the CronJob, or create a Job from it");
-        return Err(Status::forbidden(resource, name, why));
-    }
     let workload = Workload {
         resource,
         object: new,
@@ -89,9 +82,13 @@ pub(super) fn update(
         existing: Some(run),
     };
     let mut spec = ServiceSpec::clone(&run.spec);
+    if old.at("spec.template") != new.at("spec.template") {
+        set_template(write, &workload, &mut spec)?;
+    }
     workload.set_job_limits("spec", &mut spec)?;
-    if spec.mode.slots() > run.spec.mode.slots() {
-        let why = "without completions, the parallelism of the Job of a CronJob cannot be raised: change the CronJob";
+    let counts = write.state().counts();
+    if counts.replicas_for(spec.mode).saturating_sub(counts.replicas_for(run.spec.mode)) > counts.replicas_available() {
+        let why = format!("the cluster would exceed its limit of {CLUSTER_REPLICAS_MAX} replicas");
         return Err(Status::forbidden(resource, name, why));
     }
     let mut updated = run.clone();
@@ -131,6 +128,25 @@ pub(super) fn update(
     let revision = revision.map(|record| Op::put(Object::Revision(record)));
     write.depend_on(Key::Service(run.id));
     write.add_ops(revision.into_iter().chain([Op::put(updated)]).collect())
+}
+
+/// Translates the metadata and placement of a template again, which can change until a suspended Job first starts. Its images stay pinned.
+fn set_template(write: &mut Write<'_>, job: &Workload<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
+    let refused = |why: &str| Status::forbidden(job.resource, job.name(), why);
+    let has_pods = job.existing.is_some_and(|run| write.state().replicas_of(run.id).next().is_some());
+    let naming = spec.template.identity.naming.clone().filter(|_| !has_pods);
+    let naming = naming.ok_or_else(|| refused("its template cannot change, because it has pods"))?;
+    let mut changed = job.pods(write, job.object.at("spec.template"), "spec.template.spec", naming)?;
+    for (image, digest) in changed.images_mut() {
+        let pinned = spec.images().find(|(known, _)| **known == *image);
+        let (_, pinned) = pinned.ok_or_else(|| refused("a webhook has given it an image that its CronJob lacks"))?;
+        digest.clone_from(pinned);
+    }
+    changed.placement.file_shares.clone_from(&spec.placement.file_shares);
+    spec.template = changed.template;
+    spec.placement = changed.placement;
+    spec.source = changed.source;
+    Ok(())
 }
 
 /// Gives a run the owners of its Job, and returns the references to those other than its CronJob.

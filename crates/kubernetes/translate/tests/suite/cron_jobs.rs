@@ -269,3 +269,21 @@ fn the_label_of_a_run_does_not_replace_the_spec_of_a_compose_service() {
     cluster.store([service.into()]);
     assert!(cluster.get("Deployment/web")["spec"]["replicas"].is_number());
 }
+
+#[test]
+fn the_suspended_job_of_a_cron_job_can_be_placed_and_an_indexed_one_can_grow() {
+    let job = "Job/report-29924101";
+    let mut cluster = Cluster::with_nodes(3);
+    let template = "jobTemplate: {spec: {suspend: true, completionMode: Indexed, completions: 1}}";
+    cluster.apply(REPORT, &format!("spec: {{schedule: '* * * * *', {template}}}"));
+    cluster.skip(60);
+    let placed = "{metadata: {labels: {queue: a}}, spec: {nodeSelector: {kubernetes.io/hostname: n3}}}";
+    cluster.apply(job, &format!("spec: {{suspend: false, template: {placed}}}"));
+    cluster.apply(job, "spec: {completions: 2, parallelism: 2}");
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+    for pod in cluster.list("Pod") {
+        assert_eq!([pod.text("spec.nodeName"), pod.text("metadata.labels.queue")], ["n3", "a"]);
+    }
+    let moved = "spec: {template: {spec: {nodeSelector: {kubernetes.io/hostname: n1}}}}";
+    assert_refused(cluster.try_apply(job, moved), 422, "immutable");
+}

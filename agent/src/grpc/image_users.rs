@@ -38,7 +38,9 @@ pub(super) fn of_replicas(shared: &Shared, store: &Store) -> Result<BTreeSet<Dig
     let started = started.filter_map(|image| image.digest);
     // The record of a replica names a new image only once that has been fetched.
     let view = shared.cluster_view.load_full();
-    let changed = view.running().filter_map(|item| Some([item.with_current_images()?, item.changed_spec()]));
+    let changed = view
+        .running()
+        .filter_map(|item| Some([item.with_current_images()?, item.changed_spec()]));
     let assigned: Vec<_> = changed.flatten().collect();
     let specs = active.map(|record| &record.item.spec).chain(&assigned);
     let containers = specs.flat_map(|spec| spec.containers());

@@ -258,7 +258,11 @@ impl Deletion {
 }
 
 /// Returns the body, or null if it is empty. Clients send it in many API versions, which do not differ.
-pub(super) async fn decode_body(request: &Request, body: Body, (api_version, kind): (&str, &str)) -> Result<Value, Status> {
+pub(super) async fn decode_body(
+    request: &Request,
+    body: Body,
+    (api_version, kind): (&str, &str),
+) -> Result<Value, Status> {
     let bytes = read_body(body).await?;
     if bytes.trim_ascii().is_empty() {
         return Ok(Value::Null);

@@ -194,7 +194,9 @@ impl Api {
         let target = &request.target;
         let resource = request.resource();
         match (resource.access, target.subresource.as_str(), target.verb) {
-            (Access::Review, "", Verb::Create) if !resource.is_review() => binding::create(request, http.into_body()).await,
+            (Access::Review, "", Verb::Create) if !resource.is_review() => {
+                binding::create(request, http.into_body()).await
+            }
             (_, "binding", Verb::Create) => binding::create(request, http.into_body()).await,
             (Access::Review, "", Verb::Create) => reviews::create(request, http.into_body()).await,
             (Access::ReadWrite, "" | "status" | "scale" | "approval" | "resize" | "ephemeralcontainers", Verb::Get) => {

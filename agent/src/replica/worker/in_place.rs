@@ -124,7 +124,8 @@ impl Worker {
     /// Its content outlives the containers, so their own usage does not show it.
     fn due_memory_cap(&self) -> Option<Box<Resources>> {
         let mut volumes = self.record.item.spec.template.volumes.iter();
-        if self.record.machine.sizes().is_empty() || !volumes.any(|volume| volume.memory && volume.projection.is_none()) {
+        if self.record.machine.sizes().is_empty() || !volumes.any(|volume| volume.memory && volume.projection.is_none())
+        {
             return None;
         }
         let mut limits = self.total_limits(None)?;
@@ -174,7 +175,9 @@ impl Worker {
     /// Gives a container that is about to start its granted size, which may be newer than its preparation.
     pub(super) fn resize_launch(&mut self, index: usize, launch: &mut Arc<LaunchSpec>) {
         match self.record.machine.sizes().get(&index) {
-            Some(size) if self.due_memory_cap().is_some() => Arc::make_mut(launch).resources.clone_from(&size.resources),
+            Some(size) if self.due_memory_cap().is_some() => {
+                Arc::make_mut(launch).resources.clone_from(&size.resources)
+            }
             Some(_) => {
                 let granted = self.record.container(index).0.resources.clone();
                 Arc::make_mut(launch).resources.clone_from(&granted);
@@ -222,7 +225,10 @@ impl Worker {
         let own = spec.template.resources.as_deref().cloned().unwrap_or_default();
         let shares = total(|resources| resources.cpu_shares).max(own.cpu_shares);
         let memory = total(|resources| Some(resources.memory_limit?.0)).map(ByteSize);
-        let capped = |limit: ByteSize| self.memory_cap.map_or(limit, |cap| limit.min(cap.max(self.granted_memory())));
+        let capped = |limit: ByteSize| {
+            self.memory_cap
+                .map_or(limit, |cap| limit.min(cap.max(self.granted_memory())))
+        };
         Some(Box::new(Resources {
             cpu_limit: own
                 .cpu_limit

@@ -16,8 +16,8 @@ use gantry_model::object::{Replica, RevisionRecord, Service, ServiceNetwork, Sin
 use gantry_model::phase::Phase;
 use gantry_model::resource::RecordMeta;
 use gantry_model::spec::{
-    Constraint, ConstraintKey, ConstraintOp, EndpointMode, LABEL_COMPLETION_INDEX, LocalKind, Mode, PodNaming, PortMode, ServiceSpec,
-    VOLUME_SLOT,
+    Constraint, ConstraintKey, ConstraintOp, EndpointMode, LABEL_COMPLETION_INDEX, LocalKind, Mode, PodNaming,
+    PortMode, ServiceSpec, VOLUME_SLOT,
 };
 use gantry_model::{Name, ServiceId, Timestamp};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
@@ -237,7 +237,9 @@ fn adoptable_replicas<'a>(state: &'a State, source: &Service) -> impl Iterator<I
     let has_orphans =
         source.metadata.single_replica.is_none() && source.is_orphan() && !source.deleting && source.suspension.is_none();
     let orphans = has_orphans.then(|| state.replicas_of(source.id)).into_iter().flatten();
-    orphans.filter(|replica| replica.is_active()).chain(single_replica(state, source))
+    orphans
+        .filter(|replica| replica.is_active())
+        .chain(single_replica(state, source))
 }
 
 /// Returns the replica of a service that stands for one, unless it is being replaced.
@@ -276,7 +278,11 @@ fn accepts(state: &State, workload: &Service, source: &Service, replica: &Replic
 fn may_enter(state: &State, workload: &Service, spec: &ServiceSpec, replica: &Replica) -> bool {
     let slot = own_slot(state, workload, replica);
     if workload.spec.template.identity.has_stable_names() || is_indexed(&workload.spec) {
-        let is_free = |slot: Slot| !state.replicas_of(workload.id).any(|other| other.slot == slot && fills_slot(other));
+        let is_free = |slot: Slot| {
+            !state
+                .replicas_of(workload.id)
+                .any(|other| other.slot == slot && fills_slot(other))
+        };
         return slot.is_some_and(is_free) && transfer_obstacle(&workload.namespace, spec).is_none();
     }
     let has_slot = workload.spec.mode.slots().is_some() || slot.is_some();
@@ -329,7 +335,9 @@ pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
             accepts(state, workload, source, replica)
                 && adopter(state, source, replica).is_some_and(|first| first.id == workload.id)
         };
-        adoptable_replicas(state, source).filter(is_own).map(move |replica| (source, replica))
+        adoptable_replicas(state, source)
+            .filter(is_own)
+            .map(move |replica| (source, replica))
     });
     let adopted: Vec<(&Service, &Replica)> = adopted.collect();
     if adopted.is_empty() {
@@ -395,7 +403,9 @@ pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: T
         transaction.ops.push(Op::Transfer {
             replica: replica.id,
             service: workload.id,
-            slot: own_slot(state, workload, replica).or_else(|| free.next()).unwrap_or(replica.slot),
+            slot: own_slot(state, workload, replica)
+                .or_else(|| free.next())
+                .unwrap_or(replica.slot),
             revision: *revision,
         });
     }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
-use gantry_model::object::{NodeStatus, Replica, ReplicaExtra, ReplicaMetadata, RevisionRecord, Rollout, Service, Slot, StopCause, StopReason};
+use gantry_model::object::{
+    NodeStatus, Replica, ReplicaExtra, ReplicaMetadata, RevisionRecord, Rollout, Service, Slot, StopCause, StopReason,
+};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::volume_move::VolumeMove;
@@ -160,8 +162,15 @@ impl<'a> PlanBuilder<'a> {
 
     /// Whether new replicas may have the revision.
     pub(crate) fn is_runnable(&self, revision: u32) -> bool {
-        let is_own = |record: &RevisionRecord| revision == self.service.revision || !record.spec.labels.contains_key(LABEL_FOREIGN);
-        self.runnable.contains(&revision) && self.view.state.revision_of(self.service.id, revision).is_some_and(is_own)
+        let is_own = |record: &RevisionRecord| {
+            revision == self.service.revision || !record.spec.labels.contains_key(LABEL_FOREIGN)
+        };
+        self.runnable.contains(&revision)
+            && self
+                .view
+                .state
+                .revision_of(self.service.id, revision)
+                .is_some_and(is_own)
     }
 
     /// Returns what blocks a new replica of `revision`, if anything.
@@ -232,7 +241,8 @@ impl<'a> PlanBuilder<'a> {
                 at: self.view.now,
                 ..Observed::default()
             },
-            explanation: scheduling_gates::explain(spec, &ReplicaMetadata::default()).or_else(|| self.gate_of_slot(id, slot, revision)),
+            explanation: scheduling_gates::explain(spec, &ReplicaMetadata::default())
+                .or_else(|| self.gate_of_slot(id, slot, revision)),
             created_at,
             assigned_at: Default::default(),
             desired_since: Default::default(),

@@ -123,9 +123,9 @@ pub use job_results::{JobResults, has_failed};
 pub use names::replica_name;
 pub use peak_usage::{live_specs, peak_total, replicas_max, sum_over_services};
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
-pub use resource_quotas::{sizes_in_effect, 
+pub use resource_quotas::{
     Refusal, check_account, check_specified, is_limit, limit_ranges, lock_quota, quota_usage, replica_quotas,
-    resource_quotas,
+    resource_quotas, sizes_in_effect,
 };
 pub use retry::{Retry, completed, retry};
 pub use revisions::runnable_revisions;

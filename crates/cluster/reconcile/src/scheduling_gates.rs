@@ -40,7 +40,11 @@ fn scheduler(spec: &ServiceSpec, metadata: &ReplicaMetadata) -> Option<Explanati
 
 /// The container would otherwise start with the image of the template.
 fn image(metadata: &ReplicaMetadata) -> Option<Explanation> {
-    let missing = metadata.changes.images.iter().find(|changed| changed.digest.is_none())?;
+    let missing = metadata
+        .changes
+        .images
+        .iter()
+        .find(|changed| changed.digest.is_none())?;
     let summary = format!("waiting for image {}", missing.image);
     Some(Explanation::new(WaitReason::Image(Blocker::Pending), summary, ""))
 }

@@ -622,7 +622,10 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
     let (service, spec) = group.members[0];
     let filled = state.replicas_of(service.id).map(|replica| replica.slot);
     let mut slots: BTreeSet<Slot> = filled.chain([spec.first_slot()]).collect();
-    slots.retain(|slot| spec.position_of(*slot).is_some_and(|position| position < replicas(spec)));
+    slots.retain(|slot| {
+        spec.position_of(*slot)
+            .is_some_and(|position| position < replicas(spec))
+    });
     slots.into_iter().find_map(|slot| {
         let claims = group.claims(slot);
         // A volume from a lost history gets its record, and can be moved, only once a replica waits for it.

@@ -80,7 +80,9 @@ impl Explanation {
         match self.reason.as_ref()? {
             WaitReason::Unschedulable | WaitReason::Pinned { .. } => None,
             WaitReason::Service(blocker) | WaitReason::Image(blocker) => Some(*blocker),
-            WaitReason::Claim | WaitReason::Volume | WaitReason::Gated | WaitReason::Scheduler => Some(Blocker::Pending),
+            WaitReason::Claim | WaitReason::Volume | WaitReason::Gated | WaitReason::Scheduler => {
+                Some(Blocker::Pending)
+            }
         }
     }
 

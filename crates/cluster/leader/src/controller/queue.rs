@@ -219,7 +219,9 @@ impl Work {
     /// Queues the services that are to adopt replicas of this one.
     fn note_adoptable(&mut self, state: &State, service: ServiceId) {
         let source = state.has_adoptable_services().then(|| state.service(service)).flatten();
-        let adopters = source.into_iter().flat_map(|source| gantry_reconcile::adopters(state, source));
+        let adopters = source
+            .into_iter()
+            .flat_map(|source| gantry_reconcile::adopters(state, source));
         self.dirty.extend(adopters.map(|adopter| adopter.id));
     }
 

@@ -14,8 +14,8 @@ use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
-    LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, PulledImage, Replica,
-    RevisionRecord, Service, TemplateChanges,
+    LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, PulledImage, Replica, RevisionRecord,
+    Service, TemplateChanges,
 };
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{DataKind, ServiceSpec};

@@ -101,9 +101,7 @@ impl PodNaming {
         match (self, slot.index()) {
             (Self::Ordinal { prefix }, Some(ordinal)) => format!("{prefix}-{ordinal}"),
             (Self::Indexed { prefix }, index) => generated_name::format(prefix, index, replica),
-            (Self::Generated { prefix } | Self::Ordinal { prefix }, _) => {
-                generated_name::format(prefix, None, replica)
-            }
+            (Self::Generated { prefix } | Self::Ordinal { prefix }, _) => generated_name::format(prefix, None, replica),
             (Self::Fixed(name), _) => name.clone(),
         }
     }

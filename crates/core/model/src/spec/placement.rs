@@ -598,7 +598,9 @@ impl fmt::Display for Constraint {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { key, value, .. } = self;
         let exact = || {
-            let values = self.values().map(|item| if item.is_empty() { EMPTY_VALUE } else { item });
+            let values = self
+                .values()
+                .map(|item| if item.is_empty() { EMPTY_VALUE } else { item });
             values.collect::<Vec<_>>().join(", ")
         };
         match self.op {

@@ -29,10 +29,10 @@ use crate::document::entry;
 use crate::{Object, document, uid};
 
 pub(crate) use binding::{has_claim, is_static, offered_volumes, sync_claim, sync_volume};
-pub(crate) use pending::SELECTED_NODE;
 pub(crate) use claims::{Claims, FINALIZER, check_templates};
 pub(crate) use first_consumers::{bind_on_node, offers};
 pub(crate) use mounts::{has_outdated_shares, mark_file_shares, update_shares};
+pub(crate) use pending::SELECTED_NODE;
 pub(crate) use pending::event_of;
 pub(crate) use policies::{authorize, configure, has_settings};
 pub(crate) use provisioned::{reassigned, take_from_claim};

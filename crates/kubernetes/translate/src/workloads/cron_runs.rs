@@ -87,7 +87,11 @@ pub(super) fn update(
     }
     workload.set_job_limits("spec", &mut spec)?;
     let counts = write.state().counts();
-    if counts.replicas_for(spec.mode).saturating_sub(counts.replicas_for(run.spec.mode)) > counts.replicas_available() {
+    if counts
+        .replicas_for(spec.mode)
+        .saturating_sub(counts.replicas_for(run.spec.mode))
+        > counts.replicas_available()
+    {
         let why = format!("the cluster would exceed its limit of {CLUSTER_REPLICAS_MAX} replicas");
         return Err(Status::forbidden(resource, name, why));
     }
@@ -133,7 +137,9 @@ pub(super) fn update(
 /// Translates the metadata and placement of a template again, which can change until a suspended Job first starts. Its images stay pinned.
 fn set_template(write: &mut Write<'_>, job: &Workload<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
     let refused = |why: &str| Status::forbidden(job.resource, job.name(), why);
-    let has_pods = job.existing.is_some_and(|run| write.state().replicas_of(run.id).next().is_some());
+    let has_pods = job
+        .existing
+        .is_some_and(|run| write.state().replicas_of(run.id).next().is_some());
     let naming = spec.template.identity.naming.clone().filter(|_| !has_pods);
     let naming = naming.ok_or_else(|| refused("its template cannot change, because it has pods"))?;
     let mut changed = job.pods(write, job.object.at("spec.template"), "spec.template.spec", naming)?;

@@ -265,7 +265,9 @@ impl Pod<'_> {
             let conditions = own.map(|why| {
                 let reason = match why.reason {
                     Some(WaitReason::Gated) => "SchedulingGated",
-                    Some(WaitReason::Service(_) | WaitReason::Image(_) | WaitReason::Volume | WaitReason::Scheduler) => "Waiting",
+                    Some(
+                        WaitReason::Service(_) | WaitReason::Image(_) | WaitReason::Volume | WaitReason::Scheduler,
+                    ) => "Waiting",
                     Some(WaitReason::Unschedulable | WaitReason::Pinned { .. } | WaitReason::Claim) | None => {
                         "Unschedulable"
                     }

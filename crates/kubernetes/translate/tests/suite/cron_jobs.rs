@@ -282,7 +282,10 @@ fn the_suspended_job_of_a_cron_job_can_be_placed_and_an_indexed_one_can_grow() {
     cluster.apply(job, "spec: {completions: 2, parallelism: 2}");
     assert_eq!(cluster.pods(), "2 v1 Ready");
     for pod in cluster.list("Pod") {
-        assert_eq!([pod.text("spec.nodeName"), pod.text("metadata.labels.queue")], ["n3", "a"]);
+        assert_eq!(
+            [pod.text("spec.nodeName"), pod.text("metadata.labels.queue")],
+            ["n3", "a"]
+        );
     }
     let moved = "spec: {template: {spec: {nodeSelector: {kubernetes.io/hostname: n1}}}}";
     assert_refused(cluster.try_apply(job, moved), 422, "immutable");

@@ -6,7 +6,7 @@ use gantry_model::DurationMs;
 use gantry_model::object::EphemeralContainer;
 use serde_json::json;
 
-use crate::cluster::{Cluster, assert_refused};
+use crate::cluster::Cluster;
 
 #[test]
 fn an_ephemeral_container_shares_the_limits_and_mounts_volumes_that_no_other_does() {

@@ -364,14 +364,18 @@ fn a_job_adopts_the_orphans_of_another_and_counts_their_work() {
         cluster.apply("Job/old", &format!("spec: {{{fields}}}"));
         let pods = cluster.names("Pod");
         delete_with(&mut cluster, "Job/old", Propagation::Orphan);
-        let selects = "manualSelector: true, selector: {matchLabels: {app: old}}, template: {metadata: {labels: {app: old}}}";
+        let selects =
+            "manualSelector: true, selector: {matchLabels: {app: old}}, template: {metadata: {labels: {app: old}}}";
         cluster.apply("Job/new", &format!("spec: {{{fields}, {selects}}}"));
         assert_eq!(cluster.names("Pod"), pods, "{mode}");
         assert!(cluster.list("Pod").iter().all(|pod| owner_names(pod) == ["new"]));
         for pod in &pods {
             cluster.exit(pod, 0);
         }
-        assert_eq!(condition(&cluster.get("Job/new"), "Complete"), "True CompletionsReached");
+        assert_eq!(
+            condition(&cluster.get("Job/new"), "Complete"),
+            "True CompletionsReached"
+        );
         assert_eq!((cluster.names("Pod"), cluster.state().services().count()), (pods, 1));
     }
 }
@@ -411,5 +415,8 @@ fn a_deployment_adopts_only_a_pod_with_the_hash_of_one_of_its_replica_sets() {
     cluster.apply("Pod/plain", "metadata: {labels: {app: web}}");
     cluster.apply("Pod/copy", &json!({"metadata": {"labels": labels}}).to_string());
     assert_eq!(owner_names(&cluster.get("Pod/plain")), [""; 0]);
-    assert_eq!((cluster.find("Pod/copy"), cluster.pods().as_str()), (None, "2 v1 Ready"));
+    assert_eq!(
+        (cluster.find("Pod/copy"), cluster.pods().as_str()),
+        (None, "2 v1 Ready")
+    );
 }

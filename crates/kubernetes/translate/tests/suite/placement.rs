@@ -470,7 +470,10 @@ fn the_node_that_another_scheduler_selects_for_a_claim_gets_its_volume() {
     let pod = "spec: {schedulerName: other, volumes: [{name: data, persistentVolumeClaim: {claimName: data}}], \
                containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}]}";
     cluster.apply("Pod/a", pod);
-    cluster.apply(claim, "metadata: {annotations: {volume.kubernetes.io/selected-node: n2}}");
+    cluster.apply(
+        claim,
+        "metadata: {annotations: {volume.kubernetes.io/selected-node: n2}}",
+    );
     let annotations = cluster.get(claim).string_map("metadata.annotations");
     assert_eq!(annotations["pv.kubernetes.io/bind-completed"], "yes");
     assert_eq!(cluster.bind("Pod/a", "n2"), Ok(()));

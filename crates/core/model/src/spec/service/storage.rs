@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use super::{Mode, ServiceSpec};
 use crate::slot::Slot;
 use crate::spec::{
-    Delivery, LocalKind, Mount, MountKind, ProjectMount, RolloutStrategy, SubmittedVolume, VOLUME_SLOT,
-    VolumePolicy, VolumeRule,
+    Delivery, LocalKind, Mount, MountKind, ProjectMount, RolloutStrategy, SubmittedVolume, VOLUME_SLOT, VolumePolicy,
+    VolumeRule,
 };
 use crate::{ByteSize, Name, NodeId};
 

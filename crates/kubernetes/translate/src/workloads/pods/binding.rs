@@ -27,7 +27,9 @@ pub fn bind(write: &mut Write<'_>, key: &ObjectKey, binding: &Value) -> Result<(
     let pods = ResourceType::named("Pod");
     let target = target_of(key, binding)?;
     let pod = pod_of(&state, key).ok_or_else(|| Status::not_found(pods, &key.name))?;
-    let node = state.node_named(target).ok_or_else(|| Status::not_found(ResourceType::named("Node"), target))?;
+    let node = state
+        .node_named(target)
+        .ok_or_else(|| Status::not_found(ResourceType::named("Node"), target))?;
     let replica = replica_named(&state, &key.namespace, &key.name);
     let is_selected = |replica: &Replica| {
         let has_claims = spec_of(&state, replica).is_some_and(|spec| spec.replica_volumes(replica.id, replica.slot).next().is_some());
@@ -51,7 +53,10 @@ pub(crate) fn bind_first_consumer(write: &mut Write<'_>, claim: &Value) -> Resul
     let key = ObjectKey::of(claim);
     let volume = volume_of(&key.namespace, &key.name);
     let is_new = !claim.has("spec.volumeName") && state.static_claim(&volume).is_none();
-    let Some(node) = claim.at("metadata.annotations")[SELECTED_NODE].as_str().filter(|_| is_new) else {
+    let Some(node) = claim.at("metadata.annotations")[SELECTED_NODE]
+        .as_str()
+        .filter(|_| is_new)
+    else {
         return Ok(());
     };
     let is_waiting = |replica: &&Replica| {
@@ -104,11 +109,16 @@ fn obstacle(pod: &Value, replica: Option<&Replica>, binding: &Value, node: &Node
     let uid = binding.text("metadata.uid");
     if !uid.is_empty() && uid != pod.text("metadata.uid") {
         let own = pod.text("metadata.uid");
-        Some(format!("Precondition failed: UID in precondition: {uid:.256}, UID in object meta: {own}"))
+        Some(format!(
+            "Precondition failed: UID in precondition: {uid:.256}, UID in object meta: {own}"
+        ))
     } else if pod.has("metadata.deletionTimestamp") {
         Some(format!("pod {name} is being deleted, cannot be assigned to a host"))
     } else if pod.has("spec.nodeName") {
-        Some(format!("pod {name} is already assigned to node {:?}", pod.text("spec.nodeName")))
+        Some(format!(
+            "pod {name} is already assigned to node {:?}",
+            pod.text("spec.nodeName")
+        ))
     } else if !pod.items("spec.schedulingGates").is_empty() {
         Some(format!("pod {name} has non-empty .spec.schedulingGates"))
     } else if replica.is_some_and(|replica| matches!(replica.slot, Slot::Node(own) if own != node.id)) {

@@ -77,7 +77,9 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, old: &Value, n
         let pairs = old.items(list).iter().zip(new.items(list));
         for (before, container) in pairs.filter(|(before, after)| before != after) {
             let name = container.text("name");
-            let Some(native) = spec.template.get(name) else { continue };
+            let Some(native) = spec.template.get(name) else {
+                continue;
+            };
             let image = container.text("image");
             if image == before.text("image") {
                 request.sizes.push(size(&input, container, native));
@@ -138,10 +140,16 @@ fn read_fields(
 /// Warns of the changed images of a replica that it cannot start with.
 fn warn_of_images(write: &mut Write<'_>, replica: &Replica) {
     let state = write.state().clone();
-    let Some(replica) = state.replica(replica.id) else { return };
+    let Some(replica) = state.replica(replica.id) else {
+        return;
+    };
     for changed in &replica.metadata().changes.images {
         if changed.pull.failed {
-            write.warn(format!("container {:?}: {}", changed.container.as_str(), changed.pull.error));
+            write.warn(format!(
+                "container {:?}: {}",
+                changed.container.as_str(),
+                changed.pull.error
+            ));
         } else if spec_of(&state, replica).is_some_and(|spec| spec.image_pull.pending) {
             write.warn("the pod still waits for the images of its template: change that instead");
         }

@@ -8,12 +8,12 @@ use gantry_image_store::Selector;
 use gantry_lifecycle::StopOptions;
 use gantry_model::container::{Container, ContainerPaths, NetworkMembership, NetworkMode, RunSpec};
 use gantry_model::spec::{NamespaceMode, Resources, RestartPolicy};
-use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Subject, signal};
+use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, Subject, signal};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until as WireUntil;
 use gantry_proto::api::{
     self, ConnectNetworkRequest, CreateContainerRequest, DisconnectNetworkRequest, KillContainerRequest,
-    ListContainersReply, ListContainersRequest, PruneContainersReply, PruneContainersRequest, StopContainerRequest,
+    ListContainersReply, ListContainersRequest, LocalImage, PruneContainersReply, PruneContainersRequest, StopContainerRequest,
     UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
 };
 use gantry_rpc::status::from_error;
@@ -167,8 +167,7 @@ async fn paths(service: &NodeService, container: &Container) -> ContainerPaths {
         let [hostname, hosts, resolv_conf] =
             ["0", "1", "2"].map(|index| file(index).as_deref().map(text).unwrap_or_default());
         let of_process = |name: &str| pid.map(|pid| format!("/proc/{pid}/{name}")).unwrap_or_default();
-        let store = images.store();
-        let layers = digest.and_then(|digest| store.chain_dirs(store.top_layer(digest).ok()??).ok());
+        let layers = digest.and_then(|digest| images.store().layer_dirs(digest).ok());
         let layers: Vec<String> = layers.iter().flatten().map(|layer| text(layer)).collect();
         ContainerPaths {
             hostname,
@@ -272,7 +271,7 @@ pub(super) async fn list(
     service: &NodeService,
     request: &ListContainersRequest,
 ) -> Result<ListContainersReply, ApiError> {
-    let filters = filters(service, &request.filters)?;
+    let filters = filters(service, &request.filters).await?;
     let mut containers = service.engine.list();
     if filters.has("volume") {
         for container in &mut containers {
@@ -307,7 +306,7 @@ pub(super) async fn prune(
     service: &NodeService,
     request: &PruneContainersRequest,
 ) -> Result<PruneContainersReply, ApiError> {
-    let filters = filters(service, &request.filters)?;
+    let filters = filters(service, &request.filters).await?;
     let before = super::files::written_bytes(service).await;
     let removed = service.engine.prune(&filters).await?;
     let freed = removed.iter().filter_map(|id| before.get(id)).sum();
@@ -318,20 +317,38 @@ pub(super) async fn prune(
     })
 }
 
-fn filters(service: &NodeService, texts: &[String]) -> Result<ContainerFilters, ApiError> {
-    // A container records the manifest of its image, whichever name or ID it was created with.
-    let pinned = |text: &String| {
-        let store = service.images.store();
-        let digest = match store.find(text.strip_prefix("ancestor=")?).ok()? {
-            Selector::Digest(digest) => digest,
-            Selector::Reference(reference) => store.resolve(&reference)?,
+async fn filters(service: &NodeService, requested: &[String]) -> Result<ContainerFilters, ApiError> {
+    let mut texts = Vec::new();
+    for text in requested {
+        // A container records the manifest of its image, whichever name or ID it was created with.
+        let Some(digest) = text.strip_prefix("ancestor=").and_then(|image| manifest_of(service, image)) else {
+            texts.push(text.clone());
+            continue;
         };
-        Some(format!("ancestor={digest}"))
-    };
-    let texts: Vec<String> = texts
-        .iter()
-        .map(|text| pinned(text).unwrap_or_else(|| text.clone()))
-        .collect();
+        let images = super::images::list(service).await?.items;
+        let derived = descendants(&images, &digest.to_string());
+        texts.push(format!("ancestor={digest}"));
+        texts.extend(derived.iter().map(|image| format!("ancestor={}", image.digest)));
+    }
     let created_at = |name: &str| service.inspect(name).map(|found| found.created_at);
     ContainerFilters::parse(&texts, service.shared.clock.now(), created_at)
+}
+
+fn manifest_of(service: &NodeService, image: &str) -> Option<Digest> {
+    let store = service.images.store();
+    match store.find(image).ok()? {
+        Selector::Digest(digest) => Some(digest),
+        Selector::Reference(reference) => store.resolve(&reference),
+    }
+}
+
+/// Returns the image with this manifest, and those that have it as their parent, directly or not.
+fn descendants<'a>(images: &'a [LocalImage], manifest: &str) -> Vec<&'a LocalImage> {
+    let (mut found, mut others): (Vec<_>, Vec<_>) = images.iter().partition(|image| image.digest == manifest);
+    let mut next = 0;
+    while let Some(parent) = found.get(next).copied() {
+        found.extend(others.extract_if(.., |image| image.parent == parent.config_digest));
+        next += 1;
+    }
+    found
 }

@@ -150,6 +150,16 @@ impl Store {
         Ok(lookup(&state.catalog, digest)?.1.chain.last().copied())
     }
 
+    /// Returns the directories that the layers of an image have once it is unpacked, topmost first.
+    ///
+    /// # Errors
+    /// Fails if the image is missing.
+    pub fn layer_dirs(&self, digest: Digest) -> Result<Vec<PathBuf>> {
+        let state = self.state();
+        let chain = &lookup(&state.catalog, digest)?.1.chain;
+        Ok(chain.iter().rev().map(|chain| self.blobs.layer_path(*chain)).collect())
+    }
+
     fn pin_image(&self, digest: Digest) -> Result<(PinGuard<'_>, Digest, Vec<Digest>)> {
         let mut state = self.state();
         let (image, entry) = lookup(&state.catalog, digest)?;

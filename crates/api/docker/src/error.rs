@@ -30,6 +30,14 @@ impl Error {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
+    /// Returns a conversion for the failures that Docker reports with a 500. Libraries choose their exceptions by the status.
+    pub(crate) fn internal_instead_of(statuses: &'static [StatusCode]) -> impl FnOnce(Status) -> Self {
+        move |status| match Self::from(status) {
+            error if statuses.contains(&error.status) => Self::new(StatusCode::INTERNAL_SERVER_ERROR, error.message),
+            error => error,
+        }
+    }
+
     /// Returns a conversion that words a 404 as Docker does, because clients search the message for `No such image`, for example.
     pub(crate) fn or_no_such<E: Into<Self>>(kind: &str, name: &str) -> impl FnOnce(E) -> Self {
         move |error| {

@@ -15,6 +15,9 @@ use crate::options::ports;
 use crate::pattern;
 use crate::render::{health_name, source};
 
+/// The label by which clients recognize an anonymous volume.
+pub const LABEL_ANONYMOUS: &str = "com.docker.volume.anonymous";
+
 /// The keys of [`ContainerFilters`].
 pub(crate) const CONTAINER_KEYS: &[&str] = &[
     "id",
@@ -235,7 +238,7 @@ fn matches_container(found: &Container, key: &str, value: &str) -> bool {
         "health" => health_name(state.health) == value,
         "network" => {
             let mut joined = spec.network.memberships().iter();
-            is_network(&spec.network.name(), value) || joined.any(|joined| is_network(&joined.network, value))
+            is_network(&spec.network.name(), None, value) || joined.any(|joined| is_network(&joined.network, joined.local_id.as_ref(), value))
         }
         "volume" => {
             let mut anonymous = found.anonymous_volumes.iter();
@@ -264,9 +267,9 @@ fn port_range(text: &str) -> Option<(RangeInclusive<u16>, &str)> {
     Some((first..=last, protocol))
 }
 
-fn is_network(name: &str, wanted: &str) -> bool {
+fn is_network(name: &str, id: Option<&String>, wanted: &str) -> bool {
     // A short name, such as `db`, is likely to be the prefix of another network's ID.
-    name == wanted || (wanted.len() >= 8 && network_id(name).starts_with(wanted))
+    name == wanted || (wanted.len() >= 8 && id.unwrap_or(&network_id(name)).starts_with(wanted))
 }
 
 fn is_ancestor(found: &Container, value: &str) -> bool {
@@ -327,7 +330,7 @@ fn matches_event(event: &EngineEvent, key: &str, value: &str) -> bool {
                 || repository.is_some_and(|(repository, _)| is_same_image(repository, value))
         }
         "volume" => is(Subject::Volume) && event.id == value,
-        "network" => is(Subject::Network) && is_network(&event.id, value),
+        "network" => is(Subject::Network) && is_network(&event.id, event.attributes.get("networkID"), value),
         "node" => event.node == value,
         "scope" => value == "local",
         _ => false,

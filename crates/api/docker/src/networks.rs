@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use gantry_env::{Env, System};
 use gantry_model::container::{BRIDGE, network_id};
 use gantry_model::{ReplicaId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::engine_network::Kind;
 use gantry_proto::api::{
     ConnectNetworkRequest, ContainerRequest, DisconnectNetworkRequest, Empty, EngineNetwork, NetworkEndpoint,
-    NetworkRequest,
+    NetworkPool, NetworkRequest, PruneNetworksRequest,
 };
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -20,7 +19,7 @@ use crate::backend::Scope;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Result};
 use crate::request::Request;
-use crate::{response, scoped, time};
+use crate::{containers, response, scoped, time};
 
 pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::both("GET /networks", |request| Box::pin(list(request))),
@@ -84,25 +83,7 @@ struct Pool {
 #[serde(default, rename_all = "PascalCase")]
 struct MemberBody {
     container: String,
-    endpoint_config: EndpointConfig,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct EndpointConfig {
-    aliases: Vec<String>,
-    links: Vec<String>,
-    #[serde(rename = "IPAMConfig")]
-    ipam_config: EndpointAddresses,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct EndpointAddresses {
-    #[serde(rename = "IPv4Address")]
-    ipv4: String,
-    #[serde(rename = "IPv6Address")]
-    ipv6: String,
+    endpoint_config: Map<String, Value>,
 }
 
 /// Returns the networks of the node, or those that the replicas of the namespace are on.
@@ -115,6 +96,7 @@ async fn all(request: &Request) -> Result<Vec<EngineNetwork>> {
         for joined in container.spec.network.memberships() {
             let network = networks.entry(joined.network.clone()).or_insert_with(|| EngineNetwork {
                 name: joined.network.clone(),
+                id: joined.network_id(),
                 kind: Kind::Cluster.into(),
                 ..EngineNetwork::default()
             });
@@ -122,6 +104,8 @@ async fn all(request: &Request) -> Result<Vec<EngineNetwork>> {
                 container_id: container.id.to_string(),
                 container_name: container.name.clone(),
                 address: address.to_string(),
+                prefix_length: 32,
+                ..NetworkEndpoint::default()
             });
             network.endpoints.extend(endpoint);
         }
@@ -152,18 +136,16 @@ async fn find(request: &Request) -> Result<EngineNetwork> {
     let by_id = || {
         networks
             .iter()
-            .find(|network| network_id(&network.name).starts_with(name))
+            .find(|network| network.id.starts_with(name))
     };
     let found = networks.iter().find(|network| network.name == *name).or_else(by_id);
     found.cloned().ok_or_else(|| not_found(name))
 }
 
 fn driver(network: &EngineNetwork) -> &'static str {
-    match (network.kind(), network.name.as_str()) {
-        (Kind::Cluster, _) => "overlay",
-        (Kind::Predefined, "host") => "host",
-        (Kind::Predefined, "none") => "null",
-        _ => BRIDGE,
+    match network.kind() {
+        Kind::Cluster => "overlay",
+        _ => crate::render::driver(&network.name),
     }
 }
 
@@ -192,7 +174,7 @@ fn render(network: &EngineNetwork) -> Result<Value> {
     }
     Ok(json!({
         "Name": network.name,
-        "Id": network_id(&network.name),
+        "Id": network.id,
         "Created": time::rfc3339(Timestamp(network.created_at_ms)),
         "Scope": scope(network),
         "Driver": driver(network),
@@ -235,7 +217,7 @@ async fn list(request: Request) -> Result<Response> {
             && filters.allows("type", |kind| {
                 (kind == "builtin") == (network.kind() == Kind::Predefined)
             })
-            && has_id(&network_id(&network.name))
+            && has_id(&network.id)
             && has_name(&network.name)
             && filters.allows_labels(&network.labels)
     });
@@ -253,7 +235,6 @@ async fn inspect(request: Request) -> Result<Response> {
     {
         return Err(not_found(&request.name));
     }
-    let prefix = network.subnet.split_once('/').map_or("32", |(_, prefix)| prefix);
     let mut members = Map::new();
     for endpoint in &network.endpoints {
         let id = ReplicaId::from_proto(endpoint.container_id.clone())?.to_hex();
@@ -261,8 +242,8 @@ async fn inspect(request: Request) -> Result<Response> {
         let member = json!({
             "Name": endpoint.container_name,
             "EndpointID": network_id(&format!("{}/{}", network.name, endpoint.container_id)),
-            "MacAddress": "",
-            "IPv4Address": address.map(|address| format!("{address}/{prefix}")).unwrap_or_default(),
+            "MacAddress": endpoint.mac_address,
+            "IPv4Address": address.map(|address| format!("{address}/{}", endpoint.prefix_length)).unwrap_or_default(),
             "IPv6Address": "",
         });
         members.insert(id, member);
@@ -304,20 +285,8 @@ impl CreateBody {
                 None => warnings.push(format!("the option {option} is ignored")),
             }
         }
-        let mut subnets = self.ipam.config.iter().map(|pool| &pool.subnet);
-        if self.enable_ipv6 || subnets.clone().any(|subnet| subnet.contains(':')) {
+        if self.enable_ipv6 || self.ipam.config.iter().any(|pool| pool.subnet.contains(':')) {
             warnings.push("containers get no IPv6 address".to_string());
-        }
-        if subnets.any(|subnet| subnet.contains('.')) {
-            warnings.push("the subnet holds only the addresses that containers request; their interfaces are in the node's subnet".to_string());
-        }
-        if self
-            .ipam
-            .config
-            .iter()
-            .any(|pool| !pool.gateway.is_empty() || !pool.ip_range.is_empty())
-        {
-            warnings.push("the gateway and the IP range are ignored: both are those of the node's subnet".to_string());
         }
         Ok(warnings)
     }
@@ -327,20 +296,28 @@ async fn create(mut request: Request) -> Result<Response> {
     let mut body: CreateBody = request.json().await?;
     body.ipam.config.retain(|pool| !pool.subnet.is_empty());
     let warnings = body.check()?;
-    let subnets = body.ipam.config.iter().map(|pool| pool.subnet.clone());
+    let pools = body.ipam.config.iter().filter(|pool| !pool.subnet.contains(':'));
+    let pools = pools.map(|pool| NetworkPool {
+        subnet: pool.subnet.clone(),
+        range: pool.ip_range.clone(),
+        gateway: pool.gateway.clone(),
+        excluded: pool.auxiliary_addresses.values().cloned().collect(),
+    });
     let network = EngineNetwork {
         name: body.name.clone(),
         internal: body.internal,
-        static_subnets: subnets.filter(|subnet| !subnet.contains(':')).collect(),
+        pools: pools.collect(),
         docker: json!({"IPAM": body.ipam, "Options": body.options, "Attachable": body.attachable}).to_proto(),
         labels: body.labels,
         ..EngineNetwork::default()
     };
     let name = body.name;
     match request.engine().create_network(network).await.map_err(Error::from) {
-        Ok(_) => Ok(response::created(
-            &json!({"Id": network_id(&name), "Warning": warnings.join("; ")}),
-        )),
+        Ok(reply) => {
+            let created = reply.into_inner();
+            let warning = [warnings, created.warnings].concat().join("; ");
+            Ok(response::created(&json!({"Id": created.id, "Warning": warning})))
+        }
         Err(error) if error.status == StatusCode::CONFLICT => Err(Error::new(
             error.status,
             format!("network with name {name} already exists"),
@@ -372,118 +349,57 @@ async fn remove(request: Request) -> Result<Response> {
     }
 }
 
-async fn connect(mut request: Request) -> Result<Response> {
+/// Returns the body of a request to connect or disconnect a container that exists.
+async fn member(request: &mut Request) -> Result<MemberBody> {
     let body: MemberBody = request.json().await?;
-    let config = body.endpoint_config;
+    let container = body.container.clone();
+    let found = request.engine().inspect_container(ContainerRequest { container }).await;
+    found.map_err(Error::or_no_such("container", &body.container))?;
+    Ok(body)
+}
+
+async fn connect(mut request: Request) -> Result<Response> {
+    let body = member(&mut request).await?;
     let network = find(&request).await?;
     if driver(&network) == "host" || driver(&network) == "null" {
-        return Err(Error::invalid(format!(
-            "a container can get the network {} only when it is created",
-            network.name
-        )));
-    }
-    // The response cannot have warnings. A link without another name needs nothing on a network.
-    let is_renamed = |link: &&String| link.split_once(':').is_some_and(|(target, alias)| target != alias);
-    if let Some(link) = config.links.iter().find(is_renamed) {
-        return Err(Error::invalid(format!(
-            "link {link}: give the other container an alias on the network instead"
-        )));
-    }
-    if !config.ipam_config.ipv6.is_empty() {
-        return Err(Error::invalid("containers get no IPv6 address; omit --ip6"));
+        let message = format!("a container can get the network {} only when it is created", network.name);
+        return Err(Error::invalid(message));
     }
     let connection = ConnectNetworkRequest {
-        container: body.container.clone(),
-        network: network.name,
-        aliases: config.aliases,
-        static_address: Some(config.ipam_config.ipv4).filter(|address| !address.is_empty()),
+        container: body.container,
+        membership: containers::connection(network.name, body.endpoint_config)?.to_proto(),
     };
-    let connected = request.engine().connect_network(connection).await.map_err(forbidden);
-    connected.map_err(Error::or_no_such("container", &body.container))?;
+    request.engine().connect_network(connection).await.map_err(forbidden)?;
     Ok(response::empty(StatusCode::OK))
 }
 
 async fn disconnect(mut request: Request) -> Result<Response> {
-    let body: MemberBody = request.json().await?;
-    // A stopped container may be on a network that has been removed.
-    let network = match find(&request).await {
-        Ok(network) => network.name,
-        Err(_) => request.name.clone(),
-    };
-    let container = body.container.clone();
-    let found = request.engine().inspect_container(ContainerRequest { container }).await;
-    found.map_err(Error::or_no_such("container", &body.container))?;
     let disconnection = DisconnectNetworkRequest {
-        container: body.container,
-        network,
+        container: member(&mut request).await?.container,
+        // A stopped container may be on a network that has been removed.
+        network: find(&request).await.map_or_else(|_| request.name.clone(), |network| network.name),
         // In Docker, this is for the leftovers of a removed container, which a node never has.
         force: false,
     };
-    request
-        .engine()
-        .disconnect_network(disconnection)
-        .await
-        .map_err(forbidden)?;
+    let disconnected = request.engine().disconnect_network(disconnection).await;
+    disconnected.map_err(Error::internal_instead_of(&[StatusCode::NOT_FOUND, StatusCode::BAD_REQUEST]))?;
     Ok(response::empty(StatusCode::OK))
 }
 
 async fn prune(request: Request) -> Result<Response> {
-    let filters = request.query.filters(&["label", "label!", "until"])?;
-    let until = time::earliest(filters.get("until"), System.now())?;
-    let mut deleted = Vec::new();
-    for network in all(&request).await? {
-        if is_dangling(&network) && network.created_at_ms < until.0 && filters.allows_labels(&network.labels) {
-            let removal = NetworkRequest {
-                network: network.name.clone(),
-            };
-            match request.engine().remove_network(removal).await.map_err(Error::from) {
-                Ok(_) => deleted.push(network.name),
-                // A container has joined, or another client was faster.
-                Err(error) if [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&error.status) => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-    Ok(response::json(
-        &json!({"NetworksDeleted": Some(deleted).filter(|names| !names.is_empty())}),
-    ))
+    let filters = request.query.filters(&["label", "label!", "until"])?.pairs();
+    let reply = request.engine().prune_networks(PruneNetworksRequest { filters }).await?;
+    let deleted = Some(reply.into_inner().removed).filter(|names| !names.is_empty());
+    Ok(response::json(&json!({ "NetworksDeleted": deleted })))
 }
 
 #[cfg(test)]
 mod tests {
-    use gantry_proto::api::ListNetworksReply;
-
     use super::*;
     use crate::testing::FakeApi;
 
     fn api() -> FakeApi {
-        let network = |(name, kind): (&str, Kind)| EngineNetwork {
-            name: name.to_string(),
-            kind: kind.into(),
-            endpoints: Vec::from_iter((name == "used").then(NetworkEndpoint::default)),
-            ..EngineNetwork::default()
-        };
-        let kinds = [
-            ("bridge", Kind::Predefined),
-            ("used", Kind::Local),
-            ("unused", Kind::Local),
-            ("shared", Kind::Cluster),
-        ];
-        let items = kinds.map(network).to_vec();
-        FakeApi::default()
-            .on("ListNetworks", move |_: Empty| {
-                Ok(vec![ListNetworksReply { items: items.clone() }])
-            })
-            .on("CreateNetwork", |network: EngineNetwork| Ok(vec![network]))
-            .on("RemoveNetwork", |_: NetworkRequest| Ok(vec![Empty {}]))
-    }
-
-    #[tokio::test]
-    async fn a_prune_removes_only_unused_local_networks() {
-        assert_eq!(
-            api().send("POST /networks/prune", "").await,
-            (200, json!({"NetworksDeleted": ["unused"]}))
-        );
+        FakeApi::default().on("CreateNetwork", |network: EngineNetwork| Ok(vec![network]))
     }
 
     #[tokio::test]

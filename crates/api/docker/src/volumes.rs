@@ -10,13 +10,14 @@ use gantry_model::container::Volume;
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ReplicaId, Timestamp};
 use gantry_proto::Convert;
-use gantry_proto::api::{CreateVolumeRequest, ListVolumesRequest, RemoveVolumeRequest};
+use gantry_proto::api::{CreateVolumeRequest, ListVolumesRequest, PruneVolumesRequest, RemoveVolumeRequest};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Result};
+use crate::filter::LABEL_ANONYMOUS;
 use crate::request::Request;
 use crate::{response, time};
 
@@ -29,9 +30,6 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
 ];
 
 const DRIVER: &str = "local";
-
-/// The label by which clients recognize an anonymous volume.
-const LABEL_ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 /// From this version of the API on, a prune keeps named volumes by default.
 const PRUNES_ONLY_ANONYMOUS_SINCE: u32 = 42;
@@ -163,19 +161,13 @@ async fn prune(request: Request) -> Result<Response> {
     let includes_named = filters
         .flag("all")?
         .unwrap_or(request.version < PRUNES_ONLY_ANONYMOUS_SINCE);
-    let mut deleted = Vec::new();
-    for volume in all(&request, false).await? {
-        // Removing a mounted file system frees nothing, and loses its options.
-        let is_selected = volume.device.is_none() && (includes_named || volume.labels.contains_key(LABEL_ANONYMOUS));
-        if is_selected && is_dangling(&volume) && filters.allows_labels(&volume.labels) {
-            match delete(&request, &volume).await {
-                Ok(()) => deleted.push(volume.name),
-                // A container has been created in the meantime.
-                Err(error) if error.status == StatusCode::CONFLICT => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
+    let prune = PruneVolumesRequest {
+        filters: filters.pairs().into_iter().filter(|pair| pair.starts_with("label")).collect(),
+        all: includes_named,
+        now: false,
+        is_conservative: true,
+    };
+    let deleted = request.engine().prune_volumes(prune).await?.into_inner().removed;
     // The space is reclaimed when the retention period ends, or under disk pressure.
     Ok(response::json(&json!({"VolumesDeleted": deleted, "SpaceReclaimed": 0})))
 }
@@ -190,13 +182,11 @@ mod tests {
     fn api() -> FakeApi {
         let volume = |name: &str| LocalVolume {
             name: name.to_string(),
-            anonymous: name.starts_with("anonymous"),
             is_of_service: name.ends_with("service"),
             users: Vec::from_iter((name == "used").then(|| "web".to_string())),
-            labels: [(name.to_string(), String::new())].into(),
             ..LocalVolume::default()
         };
-        let items = ["anonymous", "anonymous-of-service", "named", "of-service", "used"]
+        let items = ["named", "of-service", "used"]
             .map(volume)
             .to_vec();
         FakeApi::default()
@@ -204,24 +194,6 @@ mod tests {
                 Ok(vec![ListVolumesReply { items: items.clone() }])
             })
             .on("RemoveVolume", |_: RemoveVolumeRequest| Ok(vec![Empty {}]))
-    }
-
-    #[tokio::test]
-    async fn a_prune_keeps_what_is_used_or_belongs_to_a_service() {
-        for (path, expected) in [
-            ("/volumes/prune", json!(["anonymous"])),
-            ("/v1.41/volumes/prune", json!(["anonymous", "named"])),
-            (
-                "/volumes/prune?filters=%7B%22all%22:[%221%22],%22label!%22:[%22anonymous%22]%7D",
-                json!(["named"]),
-            ),
-        ] {
-            assert_eq!(
-                api().send(&format!("POST {path}"), "").await.1["VolumesDeleted"],
-                expected,
-                "{path}"
-            );
-        }
     }
 
     #[tokio::test]

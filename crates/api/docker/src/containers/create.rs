@@ -115,6 +115,19 @@ pub(super) async fn update(mut request: Request) -> Result<Response> {
     ))
 }
 
+/// Removes the link that the path names as `CONTAINER/ALIAS`.
+pub(super) async fn remove_link(request: Request) -> Result<Response> {
+    let link = request.name.split_once('/');
+    let (container, alias) = link.ok_or_else(|| Error::invalid("invalid link: expected CONTAINER/ALIAS"))?;
+    let update = UpdateContainerRequest {
+        container: container.to_string(),
+        removed_link: Some(alias.to_string()),
+        ..UpdateContainerRequest::default()
+    };
+    request.engine().update_container(update).await?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
 /// Returns the update for a body, and the warnings. Fields that are 0 stay as they are.
 fn changes(found: &Container, body: Map<String, Value>) -> Result<(UpdateContainerRequest, Vec<String>)> {
     let number = |name: &str| {
@@ -124,12 +137,7 @@ fn changes(found: &Container, body: Map<String, Value>) -> Result<(UpdateContain
     let pids = number("PidsLimit");
     let nano_cpus = number("NanoCpus").unwrap_or(0);
     let mut quota = number("CpuQuota").unwrap_or(0);
-    let current = &found.spec.resources;
-    if quota < 0 && current.cpu_limit.is_some() {
-        return Err(Error::invalid(
-            "CpuQuota: a limit cannot be removed; raise it, or recreate the container",
-        ));
-    }
+    let removes_cpu_limit = quota < 0 && nano_cpus == 0;
     let warnings = Warnings::default();
     let (mut limits, restart) = {
         let mut fields = Fields::new(body, &warnings);
@@ -141,15 +149,15 @@ fn changes(found: &Container, body: Map<String, Value>) -> Result<(UpdateContain
     let mut received = render::received(&found.spec);
     if nano_cpus == 0 && (quota > 0 || limits.cpu_period_us.is_some()) {
         // The limit follows from the quota and the period, of which only one may be changing.
-        if quota <= 0 {
+        if quota == 0 {
             quota = received["HostConfig"]["CpuQuota"].as_i64().unwrap_or(0);
         }
-        limits.cpu_limit = render::cpu_limit(0, quota, limits.cpu_period_us.or(current.cpu_period_us));
+        limits.cpu_limit = render::cpu_limit(0, quota, limits.cpu_period_us.or(found.spec.resources.cpu_period_us));
     }
     let host = received
         .get_mut("HostConfig")
         .filter(|host| host.is_object() || host.is_null());
-    if let Some(host) = host.filter(|_| limits.cpu_limit.is_some()) {
+    if let Some(host) = host.filter(|_| limits.cpu_limit.is_some() || removes_cpu_limit) {
         host["NanoCpus"] = json!(nano_cpus);
         host["CpuQuota"] = json!(quota);
     }
@@ -159,6 +167,8 @@ fn changes(found: &Container, body: Map<String, Value>) -> Result<(UpdateContain
         unless_stopped: restart.as_ref().is_some_and(|(_, unless_stopped)| *unless_stopped),
         restart: restart.map(|(policy, _)| policy.to_proto()),
         docker_config: received.is_object().then(|| received.to_string()),
+        removes_cpu_limit,
+        removed_link: None,
     };
     Ok((update, warnings.into_inner()))
 }

@@ -1,6 +1,8 @@
 //! Reads the fields of a request one by one, so that none is ignored silently.
 
 use std::cell::RefCell;
+use std::fmt::Display;
+use std::str::FromStr;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -39,6 +41,12 @@ impl<'a> Fields<'a> {
     /// Reads a field for which the empty string or 0 means that it is not set.
     pub(super) fn optional<T: DeserializeOwned + Default + PartialEq>(&mut self, name: &str) -> Result<Option<T>> {
         Ok(Some(self.take(name)?).filter(|value| *value != T::default()))
+    }
+
+    /// Reads an optional string, and parses it.
+    pub(super) fn parse<T: FromStr<Err: Display>>(&mut self, name: &str) -> Result<Option<T>> {
+        let parsed = self.optional::<String>(name)?.map(|text| text.parse::<T>());
+        parsed.transpose().map_err(|error| self.invalid(name, &error.to_string()))
     }
 
     /// Reads a list of strings, and parses each.

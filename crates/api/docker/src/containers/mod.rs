@@ -11,11 +11,11 @@ use axum::response::Response;
 use futures::stream;
 use gantry_env::{Env, System};
 use gantry_model::container::Container;
-use gantry_model::{ApiError, Cause, ReplicaId};
+use gantry_model::{ApiError, Cause, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
 use gantry_proto::api::{
-    ContainerRequest, KillContainerRequest, ListContainersRequest, NetworkRequest, PruneContainersRequest,
+    ContainerRequest, KillContainerRequest, ListContainersRequest, PruneContainersRequest,
     RemoveContainerRequest, StandaloneContainer, StopContainerRequest, WaitContainerRequest,
 };
 use gantry_rpc::status::to_error;
@@ -23,6 +23,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use tonic::Status;
 
+pub(crate) use self::spec::network::connection;
 use crate::backend::Scope;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Result};
@@ -125,7 +126,7 @@ async fn inspect(request: Request) -> Result<Response> {
 /// Responds to a change of a container's state: 304 if it already had that state.
 fn changed(
     request: &Request,
-    reply: std::result::Result<tonic::Response<StandaloneContainer>, Status>,
+    reply: std::result::Result<tonic::Response<StandaloneContainer>, impl Into<Error>>,
 ) -> Result<Response> {
     Ok(response::empty(
         match reply.map_err(missing(&request.name))?.get_ref().unchanged {
@@ -137,34 +138,24 @@ fn changed(
 
 async fn start(request: Request) -> Result<Response> {
     let reply = request.engine().start_container(named(&request)).await;
-    let error = reply.as_ref().err().map(|status| to_error(status, "node"));
-    if let Some(error) = error
-        && let Some(Cause::StartFailed(code)) = error.details.cause
-    {
-        // The docker CLI derives its exit code from these words.
-        return Err(match code {
-            127 => Error::invalid(format!("{error}: executable file not found")),
-            126 => Error::invalid(format!("{error}: permission denied")),
-            _ => match missing_network(&request).await {
-                Some(name) => Error::new(StatusCode::NOT_FOUND, format!("network {name} not found")),
-                None => Error::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
-            },
-        });
+    match reply.as_ref().err().and_then(start_failure) {
+        Some(error) => Err(error),
+        None => changed(&request, reply),
     }
-    changed(&request, reply)
 }
 
-/// Returns a network of the container that does not exist.
-async fn missing_network(request: &Request) -> Option<String> {
-    let found = find(request).await.ok()?;
-    for joined in found.spec.network.memberships() {
-        let network = joined.network.clone();
-        let inspected = request.engine().inspect_network(NetworkRequest { network }).await;
-        if inspected.is_err_and(|status| status.code() == tonic::Code::NotFound) {
-            return Some(joined.network.clone());
-        }
-    }
-    None
+/// Returns the error for a container that has failed to start. The docker CLI derives its exit code from these words.
+fn start_failure(status: &Status) -> Option<Error> {
+    let error = to_error(status, "node");
+    let Some(Cause::StartFailed(code)) = error.details.cause else {
+        return None;
+    };
+    Some(match code {
+        127 => Error::invalid(format!("{error}: executable file not found")),
+        126 => Error::invalid(format!("{error}: permission denied")),
+        _ if error.code == ErrorCode::NotFound => error.into(),
+        _ => Error::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+    })
 }
 
 fn stopping(request: &Request) -> Result<StopContainerRequest> {
@@ -182,7 +173,10 @@ async fn stop(request: Request) -> Result<Response> {
 
 async fn restart(request: Request) -> Result<Response> {
     let reply = request.engine().restart_container(stopping(&request)?).await;
-    changed(&request, reply)
+    match reply.as_ref().err().and_then(start_failure) {
+        Some(error) => Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, error.message)),
+        None => changed(&request, reply),
+    }
 }
 
 async fn kill(request: Request) -> Result<Response> {
@@ -201,7 +195,7 @@ async fn pause(request: Request) -> Result<Response> {
 
 async fn unpause(request: Request) -> Result<Response> {
     let reply = request.engine().unpause_container(named(&request)).await;
-    changed(&request, reply)
+    changed(&request, reply.map_err(Error::internal_instead_of(&[StatusCode::CONFLICT])))
 }
 
 /// The head is sent once the node watches the container. The docker CLI waits for it before it starts the container.
@@ -246,9 +240,7 @@ async fn wait(request: Request) -> Result<Response> {
 
 async fn remove(request: Request) -> Result<Response> {
     if request.query.flag("link") {
-        return Err(Error::invalid(
-            "a link cannot be removed: recreate the container without it",
-        ));
+        return create::remove_link(request).await;
     }
     let removal = RemoveContainerRequest {
         container: request.name.clone(),

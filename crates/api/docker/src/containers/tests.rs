@@ -112,10 +112,10 @@ fn settings_are_carried_out_and_shown_as_received() {
 
 #[test]
 fn what_is_not_carried_out_is_a_warning_or_an_error() {
-    let warned = creation(json!({ "MacAddress": "02:00:00:00:00:01", "HostConfig": { "Future": { "On": true } } }));
+    let warned = creation(json!({ "Shell": ["sh"], "HostConfig": { "Future": { "On": true } } }));
     let expected = [
         "HostConfig.Future: not supported, and ignored",
-        "MacAddress: not supported, and ignored",
+        "Shell: not supported, and ignored",
     ];
     assert_eq!(warned.unwrap().warnings, expected);
     for host in [

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::container::RunSpec;
+use gantry_model::container::{BRIDGE, Container, RunSpec};
 use gantry_model::limits::PIDS_UNLIMITED;
 use gantry_model::spec::{ContainerSpec, Mount, MountKind, NamespaceMode, RestartCondition, SwapLimit, UserNamespace};
 use gantry_model::{ByteSize, MilliCpu};
@@ -21,7 +21,8 @@ pub(crate) const MASKED_PATHS: &str = "/proc/acpi /proc/asound /proc/interrupts 
 /// What the runtime makes read-only.
 pub(crate) const READ_ONLY_PATHS: &str = "/proc/bus /proc/fs /proc/irq /proc/sys /proc/sysrq-trigger";
 
-pub(super) fn config(spec: &RunSpec, received: &Value) -> Value {
+pub(super) fn config(found: &Container, received: &Value) -> Value {
+    let spec = &found.spec;
     let host = &received["HostConfig"];
     let mut shown = settings(spec);
     extend(&mut shown, isolation(&spec.container));
@@ -41,6 +42,10 @@ pub(super) fn config(spec: &RunSpec, received: &Value) -> Value {
     shown["LogConfig"] = log_config(&spec.container);
     overlay(&mut shown["LogConfig"], &host["LogConfig"]);
     shown["NetworkMode"] = json!(network::mode(spec, received));
+    if received.is_null() || shown["NetworkMode"] == BRIDGE {
+        let links = spec.links.iter().map(|link| format!("/{}:/{}/{}", link.container, found.name, link.alias));
+        shown["Links"] = json!((!spec.links.is_empty()).then(|| links.collect::<Value>()));
+    }
     shown["RestartPolicy"] = restart_policy(spec);
     extend(&mut shown, limits(spec, host));
     shown
@@ -57,10 +62,6 @@ fn settings(spec: &RunSpec) -> Value {
         .extra_hosts
         .iter()
         .map(|(name, address)| format!("{name}:{address}"));
-    let links = spec
-        .links
-        .iter()
-        .map(|link| format!("{}:{}", link.container, link.alias));
     let ulimits = container.ulimits.iter();
     let ulimits = ulimits.map(|(name, limit)| json!({ "Name": name, "Soft": limit.soft, "Hard": limit.hard }));
     json!({
@@ -77,7 +78,7 @@ fn settings(spec: &RunSpec) -> Value {
         "DnsOptions": container.dns_opt,
         "DnsSearch": container.dns_search,
         "ExtraHosts": hosts.collect::<Vec<_>>(),
-        "Links": links.collect::<Vec<_>>(),
+        "Links": null,
         "GroupAdd": container.group_add,
         "OomScoreAdj": container.oom_score_adj.unwrap_or_default(),
         "ShmSize": container.shm_size.unwrap_or(SHM_SIZE).0,

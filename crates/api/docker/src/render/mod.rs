@@ -12,11 +12,13 @@ mod text;
 use gantry_model::container::{Container, ContainerState, ContainerStatus, RunSpec, network_id};
 use gantry_model::phase::Health;
 use gantry_model::spec::{Mount, MountKind};
-use gantry_model::{EngineEvent, ReplicaId, Subject, Timestamp};
+use gantry_model::{EngineEvent, ImageReference, ReplicaId, Subject, Timestamp};
 use serde_json::{Value, json};
 
 pub(crate) use self::config::user;
 pub(crate) use self::host::{MASKED_PATHS, READ_ONLY_PATHS, cpu_limit};
+use self::network::Detail;
+pub(crate) use self::network::driver;
 pub use self::network::host_address;
 pub(crate) use self::text::health_name;
 pub use self::text::{duration, health, status, time};
@@ -26,7 +28,7 @@ pub(crate) fn summary(found: &Container, now: Timestamp) -> Value {
     let received = received(&found.spec);
     let mut shown = json!({
         "Id": found.id.to_hex(),
-        "Names": [format!("/{}", found.name)],
+        "Names": std::iter::once(&found.name).chain(&found.link_names).map(|name| format!("/{name}")).collect::<Value>(),
         "Image": found.spec.container.image,
         "ImageID": image_id(found),
         "Command": command_line(&found.command),
@@ -36,7 +38,7 @@ pub(crate) fn summary(found: &Container, now: Timestamp) -> Value {
         "State": found.state.status.as_str(),
         "Status": status(&found.state, now),
         "HostConfig": { "NetworkMode": network::mode(&found.spec, &received) },
-        "NetworkSettings": { "Networks": network::endpoints(found, &received) },
+        "NetworkSettings": { "Networks": network::endpoints(found, &received, Detail::Summary) },
         "Mounts": mounts(found, &received),
     });
     add_sizes(&mut shown, found);
@@ -47,16 +49,22 @@ pub(crate) fn summary(found: &Container, now: Timestamp) -> Value {
 #[must_use]
 pub fn inspect(found: &Container) -> Value {
     let received = received(&found.spec);
+    let id = found.id.to_hex();
+    let paths = &found.paths;
+    let execs: Vec<String> = found.exec_instances.iter().map(|instance| exec_id(&id, instance)).collect();
+    let layers = json!({
+        "ID": id, "LowerDir": paths.lower_dirs, "MergedDir": paths.root, "UpperDir": paths.upper_dir, "WorkDir": paths.work_dir,
+    });
     let mut shown = json!({
-        "Id": found.id.to_hex(),
+        "Id": id,
         "Created": time(found.created_at),
         "Path": found.command.first().map_or("", String::as_str),
         "Args": found.command.get(1..).unwrap_or_default(),
         "State": state(&found.state),
         "Image": image_id(found),
-        "ResolvConfPath": "",
-        "HostnamePath": "",
-        "HostsPath": "",
+        "ResolvConfPath": paths.resolv_conf,
+        "HostnamePath": paths.hostname,
+        "HostsPath": paths.hosts,
         // The node's files have another format than those of `json-file`.
         "LogPath": "",
         "Name": format!("/{}", found.name),
@@ -66,9 +74,9 @@ pub fn inspect(found: &Container) -> Value {
         "MountLabel": "",
         "ProcessLabel": "",
         "AppArmorProfile": found.spec.container.apparmor_profile.as_deref().unwrap_or_default(),
-        "ExecIDs": null,
-        "HostConfig": host::config(&found.spec, &received),
-        "GraphDriver": { "Data": {}, "Name": "overlay2" },
+        "ExecIDs": Some(execs).filter(|execs| !execs.is_empty()),
+        "HostConfig": host::config(found, &received),
+        "GraphDriver": { "Data": layers, "Name": "overlay2" },
         "Mounts": mounts(found, &received),
         "Config": config::config(found, &received["Config"]),
         "NetworkSettings": network::settings(found, &received),
@@ -89,36 +97,28 @@ pub(crate) fn exec_id(container: &str, instance: &str) -> String {
 pub(crate) fn event(event: &EngineEvent) -> Value {
     let to_hex = |text: &String| text.parse().map_or_else(|_| text.clone(), ReplicaId::to_hex);
     let mut attributes = event.attributes.clone();
-    let mut add = |key: &str, value: &str| {
-        attributes.entry(key.to_string()).or_insert_with(|| value.to_string());
-    };
-    let id = match event.subject {
-        Subject::Container => to_hex(&event.id),
+    let mut take = |key: &str| attributes.remove(key);
+    let (id, added) = match event.subject {
+        // A prune has no object.
+        _ if event.id.is_empty() => (String::new(), Vec::new()),
+        Subject::Container => (to_hex(&event.id), Vec::new()),
         Subject::Image => {
-            let reference = event
-                .id
-                .parse::<gantry_model::ImageReference>()
-                .ok()
-                .filter(|_| !event.id.starts_with("sha256:"));
+            let reference = event.id.parse::<ImageReference>().ok().filter(|_| !event.id.starts_with("sha256:"));
             let name = reference.map_or_else(|| event.id.clone(), |reference| reference.familiar());
-            add("name", &name);
+            take("digest");
             // A transfer is about a name, and anything else about the image.
-            let id = event
-                .attributes
-                .get("imageID")
-                .filter(|_| !matches!(event.action.as_str(), "pull" | "push"));
-            id.cloned().unwrap_or(name)
+            let id = take("imageID").filter(|_| !matches!(event.action.as_str(), "pull" | "push"));
+            let id = id.unwrap_or_else(|| name.clone());
+            let is_removal = matches!(event.action.as_str(), "untag" | "delete");
+            (id.clone(), vec![("name", if is_removal { id } else { name })])
         }
-        Subject::Volume => {
-            add("driver", "local");
-            event.id.clone()
-        }
+        Subject::Volume => (event.id.clone(), vec![("driver", "local".to_string())]),
         Subject::Network => {
-            add("name", &event.id);
-            add("type", "bridge");
-            network_id(&event.id)
+            let id = take("networkID").unwrap_or_else(|| network_id(&event.id));
+            (id, vec![("name", event.id.clone()), ("type", driver(&event.id).to_string())])
         }
     };
+    attributes.extend(added.into_iter().map(|(key, value)| (key.to_string(), value)));
     if let Some(container) = attributes
         .get_mut("container")
         .filter(|_| event.subject != Subject::Container)
@@ -306,6 +306,8 @@ fn mount_point(found: &Container, mount: &Mount, binds: &Value) -> Value {
                 Some(volume) => (volume.name.as_ref(), Some(&volume.path)),
                 None => (Some(&source), found.volume_paths.get(&source)),
             };
+            // Docker lets containers share the SELinux label of a named volume.
+            shown["Mode"] = json!(mode.unwrap_or(if source.is_empty() { "" } else { "z" }));
             shown["Name"] = json!(name.map_or("", String::as_str));
             shown["Source"] = json!(path.map_or("", String::as_str));
             shown["Driver"] = json!("local");

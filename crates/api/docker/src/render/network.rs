@@ -9,6 +9,22 @@ use serde_json::{Map, Value, json};
 use super::{extend, overlay};
 use crate::options::ports::key;
 
+/// How much of an endpoint is shown. A list has no names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Detail {
+    Summary,
+    Full,
+}
+
+/// Returns the driver of a network of the node.
+pub(crate) fn driver(network: &str) -> &'static str {
+    match network {
+        "host" => "host",
+        "none" => "null",
+        _ => BRIDGE,
+    }
+}
+
 /// Returns the host address that a port is bound to.
 #[must_use]
 pub fn host_address(port: &PortSpec) -> IpAddr {
@@ -72,17 +88,19 @@ pub(super) fn settings(found: &Container, received: &Value) -> Value {
         (host_address(port).to_string(), port.published.unwrap_or(0).to_string())
     });
     ports.extend(unpublished(found).map(|name| (name.clone(), Value::Null)));
+    let namespace = &found.paths.network_namespace;
+    let sandbox = (!namespace.is_empty()).then(|| network_id(namespace)).unwrap_or_default();
     let mut shown = json!({
-        "Bridge": "", "SandboxID": "", "SandboxKey": "", "Ports": ports, "HairpinMode": false,
+        "Bridge": "", "SandboxID": sandbox, "SandboxKey": namespace, "Ports": ports, "HairpinMode": false,
         "LinkLocalIPv6Address": "", "LinkLocalIPv6PrefixLen": 0, "SecondaryIPAddresses": null, "SecondaryIPv6Addresses": null,
-        "Networks": endpoints(found, received),
+        "Networks": endpoints(found, received, Detail::Full),
     });
     extend(&mut shown, addresses(found, BRIDGE));
     shown
 }
 
 /// Returns the container's settings on each network. In Docker, `host` and `none` are networks too.
-pub(super) fn endpoints(found: &Container, received: &Value) -> Value {
+pub(super) fn endpoints(found: &Container, received: &Value, detail: Detail) -> Value {
     let mode = found.spec.network.name();
     let predefined = Some(NetworkMembership::new(&mode)).filter(|_| match mode.as_str() {
         "host" => true,
@@ -95,13 +113,13 @@ pub(super) fn endpoints(found: &Container, received: &Value) -> Value {
     let shown = joined.map(|joined| {
         (
             joined.network.clone(),
-            endpoint(found, joined, &requested[&joined.network]),
+            endpoint(found, joined, &requested[&joined.network], detail),
         )
     });
     Value::Object(shown.collect())
 }
 
-fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value) -> Value {
+fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value, detail: Detail) -> Value {
     let aliases: Vec<String> = joined.aliases.iter().map(ToString::to_string).collect();
     let mut names = vec![found.name.clone()];
     let short_id = found.spec.docker_config.as_ref().map(|_| found.id.to_short_hex());
@@ -115,26 +133,34 @@ fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value) -> 
             names.push(name);
         }
     }
-    let has_names = !matches!(joined.network.as_str(), BRIDGE | "host" | "none");
+    // As in Docker, an endpoint has no network ID and no names until the container has been started on it.
+    let has_started = found.service.is_some() || found.state.started_at.is_some() || !found.state.error.is_empty();
+    let has_joined = joined.local_id.is_some() || (has_started && !joined.is_local);
+    let has_names = has_joined && detail == Detail::Full && !matches!(joined.network.as_str(), BRIDGE | "host" | "none");
+    let links = joined.links.iter().map(|link| format!("{}:{}", link.container, link.alias));
     let mut shown = json!({
         "IPAMConfig": joined.static_address.map(|address| json!({ "IPv4Address": address })),
-        "Links": received["Links"],
-        "Aliases": Some(aliases).filter(|aliases| !aliases.is_empty()),
+        "Links": (!joined.links.is_empty()).then(|| links.collect::<Value>()),
+        "Aliases": Some(aliases).filter(|aliases| detail == Detail::Full && !aliases.is_empty()),
         "DriverOpts": received["DriverOpts"],
-        "NetworkID": network_id(&joined.network),
+        "NetworkID": if has_joined { joined.network_id() } else { String::new() },
         "DNSNames": has_names.then_some(names),
     });
     overlay(&mut shown, &json!({ "IPAMConfig": received["IPAMConfig"] }));
     extend(&mut shown, addresses(found, &joined.network));
+    if shown["MacAddress"] == "" {
+        overlay(&mut shown, &json!({ "MacAddress": joined.mac_address }));
+    }
     shown
 }
 
 fn addresses(found: &Container, network: &str) -> Value {
     let address = found.addresses.get(network);
     let interface = found.interfaces.get(network);
+    let has_endpoint = address.is_some() || (driver(network) != BRIDGE && found.state.pid.is_some());
     json!({
-        "EndpointID": address.map(|_| network_id(&format!("{network}/{}", found.id))).unwrap_or_default(),
-        "Gateway": interface.map(|interface| interface.gateway.to_string()).unwrap_or_default(),
+        "EndpointID": has_endpoint.then(|| network_id(&format!("{network}/{}", found.id))).unwrap_or_default(),
+        "Gateway": interface.and_then(|interface| Some(interface.gateway?.to_string())).unwrap_or_default(),
         "IPAddress": address.map(ToString::to_string).unwrap_or_default(),
         "IPPrefixLen": interface.map_or(0, |interface| interface.prefix_length),
         "MacAddress": interface.map_or("", |interface| interface.mac_address.as_str()),

@@ -9,7 +9,7 @@ use gantry_proto::api::{
 };
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
 use super::logs::timestamp;
 use super::session;
@@ -33,8 +33,8 @@ async fn source(request: &Request) -> Result<CopyFromRequest> {
 }
 
 /// Words a 404 as Docker does, because clients distinguish a missing path from a missing container by the message.
-fn missing_path(request: &Request, status: Status) -> Error {
-    let mut error = Error::from(status);
+fn missing_path(request: &Request, error: impl Into<Error>) -> Error {
+    let mut error = error.into();
     if error.status == StatusCode::NOT_FOUND {
         let path = request.query.get("path").unwrap_or_default();
         error.message = format!("Could not find the file {path} in container {}", request.name);
@@ -45,7 +45,8 @@ fn missing_path(request: &Request, status: Status) -> Error {
 /// Returns the value of [`STAT_HEADER`].
 async fn stat(request: &Request, source: &CopyFromRequest) -> Result<String> {
     let stat = request.engine().stat_path(source.clone()).await;
-    let stat = stat.map_err(|status| missing_path(request, status))?.into_inner();
+    let stat = stat.map_err(Error::internal_instead_of(&[StatusCode::BAD_REQUEST]));
+    let stat = stat.map_err(|error| missing_path(request, error))?.into_inner();
     let stat = json!({
         "name": source.path.rsplit('/').find(|name| !name.is_empty()).unwrap_or("/"),
         "size": stat.size_bytes,

@@ -3,7 +3,7 @@
 //! **Invariant:** every field is carried out, refused if ignoring it would weaken isolation or lose data, or else causes a warning.
 
 mod mounts;
-mod network;
+pub(super) mod network;
 pub(super) mod resources;
 
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ pub(super) fn convert(body: Map<String, Value>) -> Result<Creation> {
         let spec = &mut creation.spec;
         spec.docker_config = docker_config;
         life_cycle(&mut host, spec)?;
-        isolation(&mut host, &mut spec.container)?;
+        isolation(&mut host, spec)?;
         devices(&mut host, &mut spec.container)?;
         log(&mut host, &mut spec.container)?;
         spec.resources = resources::limits(&mut host)?;
@@ -171,7 +171,8 @@ fn life_cycle(host: &mut Fields<'_>, spec: &mut RunSpec) -> Result<()> {
     Ok(())
 }
 
-fn isolation(host: &mut Fields<'_>, container: &mut ContainerSpec) -> Result<()> {
+fn isolation(host: &mut Fields<'_>, spec: &mut RunSpec) -> Result<()> {
+    let container = &mut spec.container;
     host.refuse(
         "Runtime",
         &["runc", "io.containerd.runc.v2"],
@@ -187,6 +188,7 @@ fn isolation(host: &mut Fields<'_>, container: &mut ContainerSpec) -> Result<()>
     for (mode, name) in modes.iter_mut().zip(["PidMode", "IpcMode", "UTSMode", "CgroupnsMode"]) {
         *mode = host.optional(name)?;
     }
+    spec.shares_cgroup_v1_namespace = modes[3].is_none();
     options::set_namespaces(container, modes.each_ref().map(Option::as_deref))?;
     if let Some(mode) = host.optional::<String>("UsernsMode")? {
         container.userns = options::userns(&mode)?;

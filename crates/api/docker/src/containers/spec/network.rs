@@ -7,8 +7,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use gantry_model::container::{BRIDGE, NetworkMembership, NetworkMode, RunSpec};
 use gantry_model::limits::PORTS_PER_SERVICE_MAX;
 use gantry_model::spec::PortSpec;
+use serde_json::{Map, Value};
 
-use crate::containers::fields::Fields;
+use crate::containers::fields::{Fields, Warnings};
 use crate::error::{Error, Result};
 use crate::options::{self, ports};
 use crate::render::host_address;
@@ -38,9 +39,6 @@ pub(super) fn apply(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut R
             Err(_) => exposed.warn(&name, "expected PORT[/PROTOCOL], so it is ignored"),
         }
     }
-    spec.links
-        .sort_by(|first, second| (&first.alias, &first.container).cmp(&(&second.alias, &second.container)));
-    spec.links.dedup();
     if spec.network == NetworkMode::Host && !spec.ports.is_empty() {
         host.warn("PortBindings", "published ports are discarded on the host's network");
     }
@@ -55,27 +53,35 @@ fn mode(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut RunSpec) -> R
     };
     let mode = or_bridge(host.take("NetworkMode")?);
     let mut endpoints = config.object("NetworkingConfig")?.object("EndpointsConfig")?;
+    let is_exclusive = |name: &str| matches!(name, "host" | "none") || name.starts_with("container:");
     let mut ranked = Vec::new();
     for name in endpoints.names() {
         let mut endpoint = endpoints.object(&name)?;
         let priority: i64 = endpoint.take("GwPriority")?;
-        let links = endpoint.parse_each("Links", |text| Ok::<_, Error>(options::link(text)))?;
-        spec.links.extend(links);
-        ranked.push((priority, membership(or_bridge(name), &mut endpoint)?));
+        let mut joined = membership(or_bridge(name), &mut endpoint)?;
+        if joined.is_bridge() || is_exclusive(&joined.network) {
+            joined.links.retain(|link| !spec.links.contains(link));
+            spec.links.append(&mut joined.links);
+        }
+        ranked.push((priority, joined));
     }
     // The first network provides the default route.
     ranked.sort_by_key(|(priority, joined)| (Reverse(*priority), joined.network != mode, joined.network.clone()));
     let mut joined: Vec<NetworkMembership> = ranked.into_iter().map(|(_, joined)| joined).collect();
-    let is_exclusive = |name: &str| matches!(name, "host" | "none") || name.starts_with("container:");
     if joined.is_empty() || (mode != BRIDGE && joined.iter().all(|joined| joined.network != mode)) {
         joined.insert(0, NetworkMembership::new(mode));
+    }
+    joined[0].mac_address = joined[0].mac_address.or(config.parse("MacAddress")?);
+    let user_defined = joined.iter().filter(|joined| !joined.is_bridge());
+    if user_defined.filter(|joined| joined.mac_address.is_some()).count() > 1 {
+        endpoints.warn("MacAddress", "user-defined networks share one interface, which gets the first address");
     }
     let Some(exclusive) = joined.iter().find(|joined| is_exclusive(&joined.network)) else {
         return Ok(NetworkMode::Own(joined));
     };
     match exclusive.network.as_str() {
-        name if joined.len() > 1 => {
-            Err(host.invalid("NetworkMode", &format!("{name} cannot be combined with other networks")))
+        name if joined.len() > 1 || exclusive.mac_address.is_some() => {
+            Err(host.invalid("NetworkMode", &format!("{name} cannot be combined with other networks or a MAC address")))
         }
         "host" => Ok(NetworkMode::Host),
         "none" => Ok(NetworkMode::Own(Vec::new())),
@@ -83,6 +89,13 @@ fn mode(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut RunSpec) -> R
             name.trim_start_matches("container:").to_string(),
         )),
     }
+}
+
+/// Converts the settings of a request to connect a container. Its response cannot have warnings, so they are errors.
+pub(crate) fn connection(network: String, endpoint: Map<String, Value>) -> Result<NetworkMembership> {
+    let warnings = Warnings::default();
+    let joined = membership(network, &mut Fields::new(endpoint, &warnings))?;
+    warnings.into_inner().pop().map_or(Ok(joined), |warning| Err(Error::invalid(warning)))
 }
 
 fn membership(network: String, endpoint: &mut Fields<'_>) -> Result<NetworkMembership> {
@@ -93,18 +106,9 @@ fn membership(network: String, endpoint: &mut Fields<'_>) -> Result<NetworkMembe
             Err(error) => endpoint.warn("Aliases", &format!("{error}; it does not resolve")),
         }
     }
-    let mut ipam = endpoint.object("IPAMConfig")?;
-    let address = ipam
-        .optional::<String>("IPv4Address")?
-        .map(|text| text.parse())
-        .transpose();
-    joined.static_address = address.map_err(|_| ipam.invalid("IPv4Address", "invalid IPv4 address"))?;
-    if joined.is_bridge() && joined.static_address.is_some() {
-        return Err(ipam.invalid("IPv4Address", "requires a user-defined network"));
-    }
-    if joined.is_bridge() && !joined.aliases.is_empty() {
-        return Err(endpoint.invalid("Aliases", "requires a user-defined network"));
-    }
+    joined.static_address = endpoint.object("IPAMConfig")?.parse("IPv4Address")?;
+    joined.mac_address = endpoint.parse("MacAddress")?;
+    joined.links = endpoint.parse_each("Links", |text| Ok::<_, Error>(options::link(text)))?;
     // What inspect reports.
     endpoint.skip(&[
         "NetworkID",

@@ -5,16 +5,19 @@
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{self, BoxFuture};
+use futures::{FutureExt, SinkExt, StreamExt, TryStreamExt};
 use gantry_rpc::task;
-use hyper::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
+use hyper::header::{CONNECTION, CONTENT_TYPE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE};
 use hyper::upgrade::OnUpgrade;
 use hyper::{StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio_util::io::ReaderStream;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::{self, Message};
+use tokio_util::io::{CopyToBytes, ReaderStream, SinkWriter, StreamReader};
 
 use crate::error::Result;
 use crate::request::Request;
@@ -55,8 +58,9 @@ where
     request.bytes().await?;
     let session: Session = Box::new(move |connection| session(connection).boxed());
     let protocol = request.header(UPGRADE.as_str()).map(str::to_string);
+    let accept = request.header(SEC_WEBSOCKET_KEY.as_str()).map(|key| derive_accept_key(key.as_bytes()));
     if let Some(Takeover(listener)) = request.head.extensions.remove::<Takeover>() {
-        drop(listener.send((head(protocol.as_deref(), content_type), session)).await);
+        drop(listener.send((head(protocol.as_deref(), content_type, accept), session)).await);
         return std::future::pending().await;
     }
     if let (Some(protocol), Some(upgrade)) = (protocol, request.head.extensions.remove::<OnUpgrade>()) {
@@ -70,7 +74,8 @@ where
             (CONNECTION, "Upgrade"),
             (UPGRADE, protocol.as_str()),
         ];
-        return Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response());
+        let accept = accept.map(|key| [(SEC_WEBSOCKET_ACCEPT, key)]);
+        return Ok((StatusCode::SWITCHING_PROTOCOLS, accept, headers).into_response());
     }
     // hyper gives up only a connection that is upgraded, so this session has no input.
     let (mut output, connection) = tokio::io::duplex(PIPE_BYTES);
@@ -86,13 +91,27 @@ where
     Ok(response)
 }
 
-fn head(protocol: Option<&str>, content_type: &str) -> String {
+fn head(protocol: Option<&str>, content_type: &str, accept: Option<String>) -> String {
+    let accept = accept.map(|key| format!("Sec-WebSocket-Accept: {key}\r\n")).unwrap_or_default();
     match protocol {
         Some(protocol) => format!(
-            "HTTP/1.1 101 UPGRADED\r\nContent-Type: {content_type}\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n"
+            "HTTP/1.1 101 UPGRADED\r\nContent-Type: {content_type}\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n{accept}\r\n"
         ),
         None => format!("HTTP/1.1 200 OK\r\nContent-Type: {RAW_STREAM}\r\n\r\n"),
     }
+}
+
+/// Returns a connection whose bytes are the messages of a WebSocket. An empty write is a ping.
+pub(crate) fn over_websocket(socket: WebSocketStream<Connection>) -> Connection {
+    let (sink, messages) = socket.split();
+    let messages = messages.try_filter(|message| future::ready(message.is_binary() || message.is_text()));
+    let reader = StreamReader::new(messages.map_ok(Message::into_data).map_err(std::io::Error::other));
+    let sink = sink.with(|data: Bytes| {
+        let message = if data.is_empty() { Message::Ping(data) } else { Message::Binary(data) };
+        future::ok::<Message, tungstenite::Error>(message)
+    });
+    let writer = SinkWriter::new(CopyToBytes::new(sink.sink_map_err(std::io::Error::other)));
+    Box::new(tokio::io::join(reader, writer))
 }
 
 /// The source of a frame.

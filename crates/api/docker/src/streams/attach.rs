@@ -8,19 +8,45 @@ use gantry_proto::api::{
     AttachInput, AttachOutput, AttachStart, LogsRequest, ResizeTerminalRequest, attach_input, attach_output,
 };
 use hyper::StatusCode;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use super::logs;
 use super::session::{self, Format, Input, Outputs, Session, Stdin};
 use super::target::Target;
 use crate::error::{Error, Result};
-use crate::hijack::Output;
+use crate::hijack::{Output, RAW_STREAM, hijack, over_websocket};
 use crate::request::Request;
 use crate::response;
 
-/// Responds only once the engine has the client, because the client then starts the container.
+/// Maximum size of a message that a client sends over a WebSocket.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+
 pub(super) async fn attach(request: Request) -> Result<Response> {
+    let session = open(&request).await?;
+    session.respond(request).await
+}
+
+/// Attaches over a WebSocket, whose messages do not distinguish the output streams.
+pub(super) async fn attach_websocket(request: Request) -> Result<Response> {
+    if request.header("upgrade").and(request.header("sec-websocket-key")).is_none() {
+        return Err(Error::invalid("expected a WebSocket handshake"));
+    }
+    let mut session = open(&request).await?;
+    session.format.is_raw = true;
+    hijack(request, RAW_STREAM, |connection| async move {
+        let limit = Some(MESSAGE_BYTES_MAX);
+        let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
+        let socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
+        session.run(over_websocket(socket)).await;
+    })
+    .await
+}
+
+/// Returns only once the engine has the client, because the client then starts the container.
+async fn open(request: &Request) -> Result<Session<AttachInput>> {
     let terminal = Stdin::terminal(request.query.get("detachKeys").unwrap_or_default())?;
-    let target = Target::find(&request).await?;
+    let target = Target::find(request).await?;
     check_attachable(&target)?;
     let format = Format {
         is_raw: target.has_terminal(),
@@ -52,14 +78,13 @@ pub(super) async fn attach(request: Request) -> Result<Response> {
         let replies = replies.map_err(Error::from);
         live = replies.try_filter_map(|reply| future::ok(piece(reply))).boxed();
     }
-    let session = Session {
+    Ok(Session {
         inputs,
         message,
         stdin,
-        outputs: past_output(&request, &target).await?.chain(live).boxed(),
+        outputs: past_output(request, &target).await?.chain(live).boxed(),
         format,
-    };
-    session.respond(request).await
+    })
 }
 
 fn check_attachable(target: &Target) -> Result<()> {

@@ -13,8 +13,8 @@ use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until as WireUntil;
 use gantry_proto::api::{
     self, ConnectNetworkRequest, CreateContainerRequest, DisconnectNetworkRequest, KillContainerRequest,
-    ListContainersReply, ListContainersRequest, LocalImage, PruneContainersReply, PruneContainersRequest, StopContainerRequest,
-    UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
+    ListContainersReply, ListContainersRequest, LocalImage, PruneContainersReply, PruneContainersRequest,
+    StopContainerRequest, UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
@@ -321,7 +321,10 @@ async fn filters(service: &NodeService, requested: &[String]) -> Result<Containe
     let mut texts = Vec::new();
     for text in requested {
         // A container records the manifest of its image, whichever name or ID it was created with.
-        let Some(digest) = text.strip_prefix("ancestor=").and_then(|image| manifest_of(service, image)) else {
+        let Some(digest) = text
+            .strip_prefix("ancestor=")
+            .and_then(|image| manifest_of(service, image))
+        else {
             texts.push(text.clone());
             continue;
         };

@@ -238,7 +238,8 @@ fn matches_container(found: &Container, key: &str, value: &str) -> bool {
         "health" => health_name(state.health) == value,
         "network" => {
             let mut joined = spec.network.memberships().iter();
-            is_network(&spec.network.name(), None, value) || joined.any(|joined| is_network(&joined.network, joined.local_id.as_ref(), value))
+            is_network(&spec.network.name(), None, value)
+                || joined.any(|joined| is_network(&joined.network, joined.local_id.as_ref(), value))
         }
         "volume" => {
             let mut anonymous = found.anonymous_volumes.iter();

@@ -58,9 +58,15 @@ where
     request.bytes().await?;
     let session: Session = Box::new(move |connection| session(connection).boxed());
     let protocol = request.header(UPGRADE.as_str()).map(str::to_string);
-    let accept = request.header(SEC_WEBSOCKET_KEY.as_str()).map(|key| derive_accept_key(key.as_bytes()));
+    let accept = request
+        .header(SEC_WEBSOCKET_KEY.as_str())
+        .map(|key| derive_accept_key(key.as_bytes()));
     if let Some(Takeover(listener)) = request.head.extensions.remove::<Takeover>() {
-        drop(listener.send((head(protocol.as_deref(), content_type, accept), session)).await);
+        drop(
+            listener
+                .send((head(protocol.as_deref(), content_type, accept), session))
+                .await,
+        );
         return std::future::pending().await;
     }
     if let (Some(protocol), Some(upgrade)) = (protocol, request.head.extensions.remove::<OnUpgrade>()) {
@@ -92,7 +98,9 @@ where
 }
 
 fn head(protocol: Option<&str>, content_type: &str, accept: Option<String>) -> String {
-    let accept = accept.map(|key| format!("Sec-WebSocket-Accept: {key}\r\n")).unwrap_or_default();
+    let accept = accept
+        .map(|key| format!("Sec-WebSocket-Accept: {key}\r\n"))
+        .unwrap_or_default();
     match protocol {
         Some(protocol) => format!(
             "HTTP/1.1 101 UPGRADED\r\nContent-Type: {content_type}\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n{accept}\r\n"
@@ -107,7 +115,11 @@ pub(crate) fn over_websocket(socket: WebSocketStream<Connection>) -> Connection 
     let messages = messages.try_filter(|message| future::ready(message.is_binary() || message.is_text()));
     let reader = StreamReader::new(messages.map_ok(Message::into_data).map_err(std::io::Error::other));
     let sink = sink.with(|data: Bytes| {
-        let message = if data.is_empty() { Message::Ping(data) } else { Message::Binary(data) };
+        let message = if data.is_empty() {
+            Message::Ping(data)
+        } else {
+            Message::Binary(data)
+        };
         future::ok::<Message, tungstenite::Error>(message)
     });
     let writer = SinkWriter::new(CopyToBytes::new(sink.sink_map_err(std::io::Error::other)));

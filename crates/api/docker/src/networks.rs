@@ -133,11 +133,7 @@ async fn find(request: &Request) -> Result<EngineNetwork> {
         };
     }
     let networks = all(request).await?;
-    let by_id = || {
-        networks
-            .iter()
-            .find(|network| network.id.starts_with(name))
-    };
+    let by_id = || networks.iter().find(|network| network.id.starts_with(name));
     let found = networks.iter().find(|network| network.name == *name).or_else(by_id);
     found.cloned().ok_or_else(|| not_found(name))
 }
@@ -362,7 +358,10 @@ async fn connect(mut request: Request) -> Result<Response> {
     let body = member(&mut request).await?;
     let network = find(&request).await?;
     if driver(&network) == "host" || driver(&network) == "null" {
-        let message = format!("a container can get the network {} only when it is created", network.name);
+        let message = format!(
+            "a container can get the network {} only when it is created",
+            network.name
+        );
         return Err(Error::invalid(message));
     }
     let connection = ConnectNetworkRequest {
@@ -377,18 +376,26 @@ async fn disconnect(mut request: Request) -> Result<Response> {
     let disconnection = DisconnectNetworkRequest {
         container: member(&mut request).await?.container,
         // A stopped container may be on a network that has been removed.
-        network: find(&request).await.map_or_else(|_| request.name.clone(), |network| network.name),
+        network: find(&request)
+            .await
+            .map_or_else(|_| request.name.clone(), |network| network.name),
         // In Docker, this is for the leftovers of a removed container, which a node never has.
         force: false,
     };
     let disconnected = request.engine().disconnect_network(disconnection).await;
-    disconnected.map_err(Error::internal_instead_of(&[StatusCode::NOT_FOUND, StatusCode::BAD_REQUEST]))?;
+    disconnected.map_err(Error::internal_instead_of(&[
+        StatusCode::NOT_FOUND,
+        StatusCode::BAD_REQUEST,
+    ]))?;
     Ok(response::empty(StatusCode::OK))
 }
 
 async fn prune(request: Request) -> Result<Response> {
     let filters = request.query.filters(&["label", "label!", "until"])?.pairs();
-    let reply = request.engine().prune_networks(PruneNetworksRequest { filters }).await?;
+    let reply = request
+        .engine()
+        .prune_networks(PruneNetworksRequest { filters })
+        .await?;
     let deleted = Some(reply.into_inner().removed).filter(|names| !names.is_empty());
     Ok(response::json(&json!({ "NetworksDeleted": deleted })))
 }

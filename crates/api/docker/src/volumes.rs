@@ -162,7 +162,11 @@ async fn prune(request: Request) -> Result<Response> {
         .flag("all")?
         .unwrap_or(request.version < PRUNES_ONLY_ANONYMOUS_SINCE);
     let prune = PruneVolumesRequest {
-        filters: filters.pairs().into_iter().filter(|pair| pair.starts_with("label")).collect(),
+        filters: filters
+            .pairs()
+            .into_iter()
+            .filter(|pair| pair.starts_with("label"))
+            .collect(),
         all: includes_named,
         now: false,
         is_conservative: true,
@@ -186,9 +190,7 @@ mod tests {
             users: Vec::from_iter((name == "used").then(|| "web".to_string())),
             ..LocalVolume::default()
         };
-        let items = ["named", "of-service", "used"]
-            .map(volume)
-            .to_vec();
+        let items = ["named", "of-service", "used"].map(volume).to_vec();
         FakeApi::default()
             .on("ListVolumes", move |_: ListVolumesRequest| {
                 Ok(vec![ListVolumesReply { items: items.clone() }])

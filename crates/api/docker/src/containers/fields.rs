@@ -46,7 +46,9 @@ impl<'a> Fields<'a> {
     /// Reads an optional string, and parses it.
     pub(super) fn parse<T: FromStr<Err: Display>>(&mut self, name: &str) -> Result<Option<T>> {
         let parsed = self.optional::<String>(name)?.map(|text| text.parse::<T>());
-        parsed.transpose().map_err(|error| self.invalid(name, &error.to_string()))
+        parsed
+            .transpose()
+            .map_err(|error| self.invalid(name, &error.to_string()))
     }
 
     /// Reads a list of strings, and parses each.

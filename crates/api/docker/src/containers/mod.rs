@@ -15,8 +15,8 @@ use gantry_model::{ApiError, Cause, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
 use gantry_proto::api::{
-    ContainerRequest, KillContainerRequest, ListContainersRequest, PruneContainersRequest,
-    RemoveContainerRequest, StandaloneContainer, StopContainerRequest, WaitContainerRequest,
+    ContainerRequest, KillContainerRequest, ListContainersRequest, PruneContainersRequest, RemoveContainerRequest,
+    StandaloneContainer, StopContainerRequest, WaitContainerRequest,
 };
 use gantry_rpc::status::to_error;
 use hyper::StatusCode;
@@ -195,7 +195,10 @@ async fn pause(request: Request) -> Result<Response> {
 
 async fn unpause(request: Request) -> Result<Response> {
     let reply = request.engine().unpause_container(named(&request)).await;
-    changed(&request, reply.map_err(Error::internal_instead_of(&[StatusCode::CONFLICT])))
+    changed(
+        &request,
+        reply.map_err(Error::internal_instead_of(&[StatusCode::CONFLICT])),
+    )
 }
 
 /// The head is sent once the node watches the container. The docker CLI waits for it before it starts the container.

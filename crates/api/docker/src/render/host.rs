@@ -43,7 +43,10 @@ pub(super) fn config(found: &Container, received: &Value) -> Value {
     overlay(&mut shown["LogConfig"], &host["LogConfig"]);
     shown["NetworkMode"] = json!(network::mode(spec, received));
     if received.is_null() || shown["NetworkMode"] == BRIDGE {
-        let links = spec.links.iter().map(|link| format!("/{}:/{}/{}", link.container, found.name, link.alias));
+        let links = spec
+            .links
+            .iter()
+            .map(|link| format!("/{}:/{}/{}", link.container, found.name, link.alias));
         shown["Links"] = json!((!spec.links.is_empty()).then(|| links.collect::<Value>()));
     }
     shown["RestartPolicy"] = restart_policy(spec);

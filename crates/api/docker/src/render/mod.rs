@@ -51,7 +51,11 @@ pub fn inspect(found: &Container) -> Value {
     let received = received(&found.spec);
     let id = found.id.to_hex();
     let paths = &found.paths;
-    let execs: Vec<String> = found.exec_instances.iter().map(|instance| exec_id(&id, instance)).collect();
+    let execs: Vec<String> = found
+        .exec_instances
+        .iter()
+        .map(|instance| exec_id(&id, instance))
+        .collect();
     let layers = json!({
         "ID": id, "LowerDir": paths.lower_dirs, "MergedDir": paths.root, "UpperDir": paths.upper_dir, "WorkDir": paths.work_dir,
     });
@@ -103,7 +107,11 @@ pub(crate) fn event(event: &EngineEvent) -> Value {
         _ if event.id.is_empty() => (String::new(), Vec::new()),
         Subject::Container => (to_hex(&event.id), Vec::new()),
         Subject::Image => {
-            let reference = event.id.parse::<ImageReference>().ok().filter(|_| !event.id.starts_with("sha256:"));
+            let reference = event
+                .id
+                .parse::<ImageReference>()
+                .ok()
+                .filter(|_| !event.id.starts_with("sha256:"));
             let name = reference.map_or_else(|| event.id.clone(), |reference| reference.familiar());
             take("digest");
             // A transfer is about a name, and anything else about the image.
@@ -115,7 +123,10 @@ pub(crate) fn event(event: &EngineEvent) -> Value {
         Subject::Volume => (event.id.clone(), vec![("driver", "local".to_string())]),
         Subject::Network => {
             let id = take("networkID").unwrap_or_else(|| network_id(&event.id));
-            (id, vec![("name", event.id.clone()), ("type", driver(&event.id).to_string())])
+            (
+                id,
+                vec![("name", event.id.clone()), ("type", driver(&event.id).to_string())],
+            )
         }
     };
     attributes.extend(added.into_iter().map(|(key, value)| (key.to_string(), value)));

@@ -89,7 +89,11 @@ pub(super) fn settings(found: &Container, received: &Value) -> Value {
     });
     ports.extend(unpublished(found).map(|name| (name.clone(), Value::Null)));
     let namespace = &found.paths.network_namespace;
-    let sandbox = (!namespace.is_empty()).then(|| network_id(namespace)).unwrap_or_default();
+    let sandbox = if namespace.is_empty() {
+        String::new()
+    } else {
+        network_id(namespace)
+    };
     let mut shown = json!({
         "Bridge": "", "SandboxID": sandbox, "SandboxKey": namespace, "Ports": ports, "HairpinMode": false,
         "LinkLocalIPv6Address": "", "LinkLocalIPv6PrefixLen": 0, "SecondaryIPAddresses": null, "SecondaryIPv6Addresses": null,
@@ -136,8 +140,12 @@ fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value, det
     // As in Docker, an endpoint has no network ID and no names until the container has been started on it.
     let has_started = found.service.is_some() || found.state.started_at.is_some() || !found.state.error.is_empty();
     let has_joined = joined.local_id.is_some() || (has_started && !joined.is_local);
-    let has_names = has_joined && detail == Detail::Full && !matches!(joined.network.as_str(), BRIDGE | "host" | "none");
-    let links = joined.links.iter().map(|link| format!("{}:{}", link.container, link.alias));
+    let has_names =
+        has_joined && detail == Detail::Full && !matches!(joined.network.as_str(), BRIDGE | "host" | "none");
+    let links = joined
+        .links
+        .iter()
+        .map(|link| format!("{}:{}", link.container, link.alias));
     let mut shown = json!({
         "IPAMConfig": joined.static_address.map(|address| json!({ "IPv4Address": address })),
         "Links": (!joined.links.is_empty()).then(|| links.collect::<Value>()),
@@ -159,7 +167,7 @@ fn addresses(found: &Container, network: &str) -> Value {
     let interface = found.interfaces.get(network);
     let has_endpoint = address.is_some() || (driver(network) != BRIDGE && found.state.pid.is_some());
     json!({
-        "EndpointID": has_endpoint.then(|| network_id(&format!("{network}/{}", found.id))).unwrap_or_default(),
+        "EndpointID": if has_endpoint { network_id(&format!("{network}/{}", found.id)) } else { String::new() },
         "Gateway": interface.and_then(|interface| Some(interface.gateway?.to_string())).unwrap_or_default(),
         "IPAddress": address.map(ToString::to_string).unwrap_or_default(),
         "IPPrefixLen": interface.map_or(0, |interface| interface.prefix_length),

@@ -29,7 +29,11 @@ pub(super) async fn attach(request: Request) -> Result<Response> {
 
 /// Attaches over a WebSocket, whose messages do not distinguish the output streams.
 pub(super) async fn attach_websocket(request: Request) -> Result<Response> {
-    if request.header("upgrade").and(request.header("sec-websocket-key")).is_none() {
+    if request
+        .header("upgrade")
+        .and(request.header("sec-websocket-key"))
+        .is_none()
+    {
         return Err(Error::invalid("expected a WebSocket handshake"));
     }
     let mut session = open(&request).await?;

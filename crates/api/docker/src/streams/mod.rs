@@ -16,7 +16,9 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::both("POST /containers/{id}/attach", |request| {
         Box::pin(attach::attach(request))
     }),
-    Endpoint::node("GET /containers/{id}/attach/ws", |request| Box::pin(attach::attach_websocket(request))),
+    Endpoint::node("GET /containers/{id}/attach/ws", |request| {
+        Box::pin(attach::attach_websocket(request))
+    }),
     Endpoint::both("POST /containers/{id}/resize", |request| {
         Box::pin(attach::resize(request))
     }),

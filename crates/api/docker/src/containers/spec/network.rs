@@ -74,15 +74,19 @@ fn mode(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut RunSpec) -> R
     joined[0].mac_address = joined[0].mac_address.or(config.parse("MacAddress")?);
     let user_defined = joined.iter().filter(|joined| !joined.is_bridge());
     if user_defined.filter(|joined| joined.mac_address.is_some()).count() > 1 {
-        endpoints.warn("MacAddress", "user-defined networks share one interface, which gets the first address");
+        endpoints.warn(
+            "MacAddress",
+            "user-defined networks share one interface, which gets the first address",
+        );
     }
     let Some(exclusive) = joined.iter().find(|joined| is_exclusive(&joined.network)) else {
         return Ok(NetworkMode::Own(joined));
     };
     match exclusive.network.as_str() {
-        name if joined.len() > 1 || exclusive.mac_address.is_some() => {
-            Err(host.invalid("NetworkMode", &format!("{name} cannot be combined with other networks or a MAC address")))
-        }
+        name if joined.len() > 1 || exclusive.mac_address.is_some() => Err(host.invalid(
+            "NetworkMode",
+            &format!("{name} cannot be combined with other networks or a MAC address"),
+        )),
         "host" => Ok(NetworkMode::Host),
         "none" => Ok(NetworkMode::Own(Vec::new())),
         name => Ok(NetworkMode::Container(
@@ -95,7 +99,10 @@ fn mode(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut RunSpec) -> R
 pub(crate) fn connection(network: String, endpoint: Map<String, Value>) -> Result<NetworkMembership> {
     let warnings = Warnings::default();
     let joined = membership(network, &mut Fields::new(endpoint, &warnings))?;
-    warnings.into_inner().pop().map_or(Ok(joined), |warning| Err(Error::invalid(warning)))
+    warnings
+        .into_inner()
+        .pop()
+        .map_or(Ok(joined), |warning| Err(Error::invalid(warning)))
 }
 
 fn membership(network: String, endpoint: &mut Fields<'_>) -> Result<NetworkMembership> {

@@ -1,4 +1,4 @@
-"""JupyterHub's chart starts a user's server, whose files outlive it."""
+"""JupyterHub's chart starts a user's server through its own kube-scheduler, and the server's files outlive it."""
 
 import json
 import pathlib

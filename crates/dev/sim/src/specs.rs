@@ -111,6 +111,9 @@ pub fn random(name: &str, rng: &mut Rng) -> ServiceSpec {
     if own.one_in(3) {
         add_containers(&mut spec, own);
     }
+    if spec.stateful.is_some() && matches!(mode, Mode::Replicated { .. }) && own.one_in(3) {
+        spec.placement.slot_offset = own.between(1, 2) as u32;
+    }
     spec
 }
 

@@ -31,6 +31,8 @@ spec:
       command: [sleep, '600']
       resources: {limits: {cpu: 100m, memory: 32Mi}}
       resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}]
+      volumeMounts: [{name: cache, mountPath: /cache}]
+  volumes: [{name: cache, emptyDir: {medium: Memory}}]
 ";
 
 fn start() -> Option<Kubernetes> {
@@ -157,6 +159,21 @@ fn a_pod_is_resized_in_place_once_its_node_has_room() {
     until_size("200m", "48Mi", 1);
     let _ = cluster.kubectl(&["label", "pod", "sized", "tier=web"]).ok();
     until_size("200m", "48Mi", 1);
+
+    let _ = shell(
+        &cluster,
+        &[],
+        "kubectl exec sized -- dd if=/dev/zero of=/cache/held bs=1M count=24",
+    )
+    .ok();
+    let _ = resize("200m", "20Mi").ok();
+    cluster.until_get("the wait for the volume", &["pod/sized"], |pod| {
+        let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+        conditions.any(|condition| condition["type"] == "PodResizeInProgress" && condition["reason"] == "Error")
+    });
+    until_size("200m", "48Mi", 1);
+    let _ = shell(&cluster, &[], "kubectl exec sized -- rm /cache/held").ok();
+    until_size("200m", "20Mi", 2);
 
     let _ = cluster
         .kubectl(&["create", "quota", "small", "--hard", "limits.cpu=300m"])

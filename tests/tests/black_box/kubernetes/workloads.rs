@@ -52,6 +52,7 @@ fn controllers_roll_out_within_their_limits_and_can_be_undone() {
     a_paused_deployment_scales_its_old_template(&cluster);
     a_partition_keeps_the_old_template_for_lower_ordinals(&cluster);
     on_delete_replaces_only_deleted_pods(&cluster);
+    another_scheduler_binds_its_pod(&cluster);
 }
 
 fn a_stuck_deployment_keeps_its_old_pods(cluster: &Kubernetes) {
@@ -119,6 +120,24 @@ fn on_delete_replaces_only_deleted_pods(cluster: &Kubernetes) {
     kubectl(cluster, "delete pod log-0");
     let images = format!("get pods -l app=log {IMAGES}");
     until_shown(cluster, &images, "log-0=busybox:2,log-1=busybox:1,");
+    kubectl(cluster, "set image pod/log-1 main=busybox:2");
+    let restarts = "get pod log-1 -o jsonpath=restarts={.status.containerStatuses[0].restartCount}";
+    until_shown(cluster, restarts, "restarts=1");
+}
+
+fn another_scheduler_binds_its_pod(cluster: &Kubernetes) {
+    let template = json!({"schedulerName": "other"});
+    apply(cluster, "StatefulSet", "own", json!({"serviceName": "own"}), template);
+    until_shown(cluster, "get pod own-0", "Pending");
+    let slices = kubectl(cluster, "get --raw /apis/resource.k8s.io/v1/resourceslices");
+    assert!(slices.contains("ResourceSliceList"), "{slices}");
+    let node = kubectl(cluster, "get nodes -o jsonpath={.items[0].metadata.name}");
+    let target = json!({"name": node.trim()});
+    let binding = json!({"apiVersion": "v1", "kind": "Binding", "metadata": {"name": "own-0"}, "target": target});
+    let _ = cluster
+        .run("kubectl", &["create", "-f", "-"], &binding.to_string())
+        .ok();
+    cluster.until_rolled_out("statefulset/own");
 }
 
 #[test]

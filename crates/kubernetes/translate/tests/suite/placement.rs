@@ -479,3 +479,16 @@ fn the_node_that_another_scheduler_selects_for_a_claim_gets_its_volume() {
     assert_eq!(cluster.bind("Pod/a", "n2"), Ok(()));
     assert_eq!(nodes(&cluster), ["n2"]);
 }
+
+#[test]
+fn a_drained_pod_serves_until_another_scheduler_has_bound_its_successor() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("Deployment/web", "spec: {template: {spec: {schedulerName: other}}}");
+    let first = format!("Pod/{}", cluster.pod("Pending"));
+    assert_eq!(cluster.bind(&first, "n1"), Ok(()));
+    cluster.drain("n1");
+    assert_eq!(cluster.pods(), "1 v1 Pending, 1 v1 Ready");
+    let successor = format!("Pod/{}", cluster.pod("Pending"));
+    assert_eq!(cluster.bind(&successor, "n2"), Ok(()));
+    assert_eq!(nodes(&cluster), ["n2"]);
+}

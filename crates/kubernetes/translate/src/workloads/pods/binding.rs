@@ -32,7 +32,8 @@ pub fn bind(write: &mut Write<'_>, key: &ObjectKey, binding: &Value) -> Result<(
         .ok_or_else(|| Status::not_found(ResourceType::named("Node"), target))?;
     let replica = replica_named(&state, &key.namespace, &key.name);
     let is_selected = |replica: &Replica| {
-        let has_claims = spec_of(&state, replica).is_some_and(|spec| spec.replica_volumes(replica.id, replica.slot).next().is_some());
+        let has_claims = spec_of(&state, replica)
+            .is_some_and(|spec| spec.replica_volumes(replica.id, replica.slot).next().is_some());
         has_claims && replica.metadata().changes.node == Some(node.id)
     };
     // The scheduler has selected this node for a claim of the pod, which has bound the pod too.

@@ -27,7 +27,8 @@ MASKS = [
 ]
 # Fields that the engine chooses, of which only the presence of a value is compared.
 CHOSEN = {"Created", "Pid", "IPPrefixLen", "Size", "SizeRw", "SizeRootFs", "SpaceReclaimed", "time", "timeNano", "Mountpoint", "SandboxKey",
-          "HostnamePath", "HostsPath", "LogPath", "ResolvConfPath", "Error", "execDuration"}
+          "HostnamePath", "HostsPath", "LogPath", "ResolvConfPath", "Error", "execDuration", "LowerDir", "MergedDir", "UpperDir", "WorkDir", "reclaimed",
+          "com.docker.network.bridge.name"}
 # dockerd also sends these fields of later versions of the API.
 LATER_FIELDS = {"GwPriority", "EnableIPv4"}
 EPHEMERAL_PORT_MIN = 30000

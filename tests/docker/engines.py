@@ -94,9 +94,16 @@ class Dockerd(Engine):
     """The dockerd of Debian unstable, which also runs on the stable release."""
 
     name = "dockerd"
+    # intended.py describes the differences from this version.
+    VERSION = "28.5.2"
+
+    def start(self):
+        super().start()
+        version = self.get("/version")["Version"]
+        assert version.split("+")[0] == self.VERSION, f"expected dockerd {self.VERSION}, but the cache has {version}"
 
     def command(self):
-        root = upstream.debian_packages("dockerd", "unstable", "docker.io", "containerd", "tini-static")
+        root = upstream.debian_packages("dockerd", "unstable", f"docker.io={self.VERSION}*", "containerd", "tini-static")
         return ["env", f"PATH={root}/usr/sbin:{root}/usr/bin:/usr/sbin:/usr/bin", "dockerd", "--data-root", "/var/lib/gantry/docker",
                 "--host", f"unix://{SOCKET}", "--exec-opt", "native.cgroupdriver=cgroupfs", "--cgroup-parent", f"/{self.cgroup}"]
 

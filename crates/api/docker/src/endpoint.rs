@@ -14,36 +14,31 @@ pub(crate) struct Endpoint {
     /// Such as `GET /images/{name}/json`. It has at most one parameter, whose value may contain slashes.
     pub(crate) route: &'static str,
     pub(crate) handler: Handler,
-    /// The scopes that have the endpoint.
-    scope: Scopes,
+    pub(crate) scope: Scopes,
 }
 
+/// The scopes that have an endpoint. Each may have its own handler for a route.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Scopes {
+pub(crate) enum Scopes {
     Node,
     Namespace,
     Both,
 }
 
+/// Lists endpoints as `SCOPES "ROUTE" => handler`, where a handler is an async function of a [`Request`].
+macro_rules! endpoints {
+    ($($scope:ident $route:literal => $handler:path,)*) => {
+        &[$($crate::endpoint::Endpoint {
+            route: $route,
+            handler: |request| Box::pin($handler(request)),
+            scope: $crate::endpoint::Scopes::$scope,
+        }),*]
+    };
+}
+
+pub(crate) use endpoints;
+
 impl Endpoint {
-    /// Creates an endpoint that only the scope of a node has.
-    pub(crate) const fn node(route: &'static str, handler: Handler) -> Self {
-        let scope = Scopes::Node;
-        Self { route, handler, scope }
-    }
-
-    /// Creates an endpoint that only the scope of a namespace has. That of a node may have another handler for the route.
-    pub(crate) const fn namespace(route: &'static str, handler: Handler) -> Self {
-        let scope = Scopes::Namespace;
-        Self { route, handler, scope }
-    }
-
-    /// Creates an endpoint that both scopes have.
-    pub(crate) const fn both(route: &'static str, handler: Handler) -> Self {
-        let scope = Scopes::Both;
-        Self { route, handler, scope }
-    }
-
     pub(crate) fn is_in(&self, scope: &Scope) -> bool {
         match scope {
             Scope::Node => self.scope != Scopes::Namespace,

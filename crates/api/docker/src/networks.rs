@@ -16,22 +16,20 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::backend::Scope;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, endpoints};
 use crate::error::{Error, Result};
 use crate::request::Request;
 use crate::{containers, response, scoped, time};
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::both("GET /networks", |request| Box::pin(list(request))),
-    Endpoint::both("GET /networks/{id}", |request| Box::pin(inspect(request))),
-    Endpoint::node("POST /networks/create", |request| Box::pin(create(request))),
-    Endpoint::node("DELETE /networks/{id}", |request| Box::pin(remove(request))),
-    Endpoint::node("POST /networks/{id}/connect", |request| Box::pin(connect(request))),
-    Endpoint::node("POST /networks/{id}/disconnect", |request| {
-        Box::pin(disconnect(request))
-    }),
-    Endpoint::node("POST /networks/prune", |request| Box::pin(prune(request))),
-];
+pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
+    Both "GET /networks" => list,
+    Both "GET /networks/{id}" => inspect,
+    Node "POST /networks/create" => create,
+    Node "DELETE /networks/{id}" => remove,
+    Node "POST /networks/{id}/connect" => connect,
+    Node "POST /networks/{id}/disconnect" => disconnect,
+    Node "POST /networks/prune" => prune,
+};
 
 /// The driver options that restrict traffic, each with the values that restrict nothing. Ignoring another value would expose containers.
 const RESTRICTIONS: [(&str, &[&str]); 3] = [

@@ -36,12 +36,15 @@ pub fn handle(backend: Backend, request: axum::extract::Request) -> BoxFuture<'s
         let (version, path) = split_version(request.uri().path())?;
         let (endpoint, name) = find(&backend.scope, request.method().as_str(), path)?;
         let name = percent_decode_str(name).decode_utf8_lossy().into_owned();
-        let budget = (backend.scope != Scope::Node).then(|| backend.budget.clone());
-        let response = (endpoint.handler)(Request::new(backend, name, version, request)).await?;
-        match budget {
-            Some(budget) => budget.count(response).await,
-            None => Ok(response),
+        let is_write = !request.method().is_safe();
+        let response = (endpoint.handler)(Request::new(backend.clone(), name, version, request)).await?;
+        if backend.scope == Scope::Node {
+            return Ok(response);
         }
+        if is_write {
+            scoped::invalidate(&backend).await;
+        }
+        backend.budget.count(response).await
     };
     handling.map(finish).boxed()
 }

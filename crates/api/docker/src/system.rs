@@ -7,17 +7,17 @@ use gantry_proto::api::{Empty, EngineInfo};
 use serde_json::{Value, json};
 
 use crate::backend::Scope;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, endpoints};
 use crate::error::Result;
 use crate::request::{Request, VERSION_MAX, VERSION_MIN};
-use crate::{response, scoped};
+use crate::{render, response, scoped};
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::both("GET /_ping", |request| Box::pin(ping(request))),
-    Endpoint::both("HEAD /_ping", |request| Box::pin(ping(request))),
-    Endpoint::both("GET /version", |request| Box::pin(version(request))),
-    Endpoint::both("GET /info", |request| Box::pin(info(request))),
-];
+pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
+    Both "GET /_ping" => ping,
+    Both "HEAD /_ping" => ping,
+    Both "GET /version" => version,
+    Both "GET /info" => info,
+};
 
 /// The release of Docker that has this version of the API. Some clients check for a minimum.
 const DOCKER_RELEASE: &str = "26.1.5";
@@ -55,17 +55,12 @@ async fn info(request: Request) -> Result<Response> {
     if request.backend.scope != Scope::Node {
         count_replicas(&request, &mut engine).await?;
     }
-    let machine = match engine.arch.as_str() {
-        "amd64" => "x86_64",
-        "arm64" => "aarch64",
-        other => other,
-    };
     let now = jiff::Timestamp::from_millisecond(engine.now_ms.cast_signed()).unwrap_or_default();
     let containers = engine.running + engine.paused + engine.stopped;
     let mut body = json!({
         "ID": engine.node_id, "Name": engine.node, "ServerVersion": release(&engine), "SystemTime": now.to_string(),
         "OSType": "linux", "OperatingSystem": engine.os_name, "OSVersion": engine.os_version, "KernelVersion": engine.kernel,
-        "Architecture": machine, "NCPU": engine.cpus, "MemTotal": engine.memory_bytes, "DockerRootDir": engine.data_dir,
+        "Architecture": render::machine(&engine.arch), "NCPU": engine.cpus, "MemTotal": engine.memory_bytes, "DockerRootDir": engine.data_dir,
         "Containers": containers, "ContainersRunning": engine.running, "ContainersPaused": engine.paused,
         "ContainersStopped": engine.stopped, "Images": engine.images,
         "CgroupVersion": if engine.has_cgroup_v2 { "2" } else { "1" }, "OomKillDisable": !engine.has_cgroup_v2,

@@ -15,19 +15,19 @@ use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, endpoints};
 use crate::error::{Error, Result};
 use crate::filter::LABEL_ANONYMOUS;
 use crate::request::Request;
 use crate::{response, time};
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::node("GET /volumes", |request| Box::pin(list(request))),
-    Endpoint::node("POST /volumes/create", |request| Box::pin(create(request))),
-    Endpoint::node("GET /volumes/{name}", |request| Box::pin(inspect(request))),
-    Endpoint::node("DELETE /volumes/{name}", |request| Box::pin(remove(request))),
-    Endpoint::node("POST /volumes/prune", |request| Box::pin(prune(request))),
-];
+pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
+    Node "GET /volumes" => list,
+    Node "POST /volumes/create" => create,
+    Node "GET /volumes/{name}" => inspect,
+    Node "DELETE /volumes/{name}" => remove,
+    Node "POST /volumes/prune" => prune,
+};
 
 const DRIVER: &str = "local";
 

@@ -12,17 +12,17 @@ use axum::response::Response;
 use futures::future::{self, BoxFuture, FutureExt};
 
 pub(crate) use self::call::download;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, endpoints};
 use crate::error::{Error, Result};
 use crate::hijack::{Connection, RAW_STREAM, hijack};
 use crate::request::Request;
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::node("POST /build", |request| Box::pin(classic::build(request))),
-    Endpoint::node("POST /build/prune", |request| Box::pin(classic::prune(request))),
-    Endpoint::node("POST /grpc", |request| Box::pin(grpc(request))),
-    Endpoint::node("POST /session", |request| Box::pin(session(request))),
-];
+pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
+    Node "POST /build" => classic::build,
+    Node "POST /build/prune" => classic::prune,
+    Node "POST /grpc" => grpc,
+    Node "POST /session" => session,
+};
 
 /// Serves BuildKit's API on the connection.
 async fn grpc(request: Request) -> Result<Response> {

@@ -25,33 +25,29 @@ use tonic::Status;
 
 pub(crate) use self::spec::network::connection;
 use crate::backend::Scope;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, endpoints};
 use crate::error::{Error, Result};
 use crate::filter::{CONTAINER_KEYS, ContainerFilters};
 use crate::request::Request;
 use crate::{render, response, scoped};
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::both("GET /containers/json", |request| Box::pin(list(request))),
-    Endpoint::node("POST /containers/create", |request| Box::pin(create::create(request))),
-    Endpoint::both("GET /containers/{id}/json", |request| Box::pin(inspect(request))),
-    Endpoint::node("POST /containers/{id}/start", |request| Box::pin(start(request))),
-    Endpoint::node("POST /containers/{id}/stop", |request| Box::pin(stop(request))),
-    Endpoint::node("POST /containers/{id}/restart", |request| Box::pin(restart(request))),
-    Endpoint::node("POST /containers/{id}/kill", |request| Box::pin(kill(request))),
-    Endpoint::node("POST /containers/{id}/pause", |request| Box::pin(pause(request))),
-    Endpoint::node("POST /containers/{id}/unpause", |request| Box::pin(unpause(request))),
-    Endpoint::node("POST /containers/{id}/wait", |request| Box::pin(wait(request))),
-    Endpoint::node("POST /containers/{id}/rename", |request| {
-        Box::pin(create::rename(request))
-    }),
-    Endpoint::node("POST /containers/{id}/update", |request| {
-        Box::pin(create::update(request))
-    }),
-    Endpoint::node("DELETE /containers/{id}", |request| Box::pin(remove(request))),
-    Endpoint::node("POST /containers/prune", |request| Box::pin(prune(request))),
-    Endpoint::both("GET /events", |request| Box::pin(events::events(request))),
-];
+pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
+    Both "GET /containers/json" => list,
+    Node "POST /containers/create" => create::create,
+    Both "GET /containers/{id}/json" => inspect,
+    Node "POST /containers/{id}/start" => start,
+    Node "POST /containers/{id}/stop" => stop,
+    Node "POST /containers/{id}/restart" => restart,
+    Both "POST /containers/{id}/kill" => kill,
+    Both "POST /containers/{id}/pause" => pause,
+    Both "POST /containers/{id}/unpause" => unpause,
+    Node "POST /containers/{id}/wait" => wait,
+    Node "POST /containers/{id}/rename" => create::rename,
+    Node "POST /containers/{id}/update" => create::update,
+    Node "DELETE /containers/{id}" => remove,
+    Node "POST /containers/prune" => prune,
+    Both "GET /events" => events::events,
+};
 
 /// Returns a conversion that words a 404 as Docker does.
 fn missing<E: Into<Error>>(name: &str) -> impl FnOnce(E) -> Error {
@@ -61,6 +57,14 @@ fn missing<E: Into<Error>>(name: &str) -> impl FnOnce(E) -> Error {
 fn named(request: &Request) -> ContainerRequest {
     ContainerRequest {
         container: request.name.clone(),
+    }
+}
+
+/// Returns the name in calls of the engine of the container that the path names.
+async fn reference(request: &Request) -> Result<String> {
+    match request.backend.scope {
+        Scope::Node => Ok(request.name.clone()),
+        Scope::Namespace(_) => scoped::current_reference(&request.backend, &request.name).await,
     }
 }
 
@@ -181,7 +185,7 @@ async fn restart(request: Request) -> Result<Response> {
 
 async fn kill(request: Request) -> Result<Response> {
     let killing = KillContainerRequest {
-        container: request.name.clone(),
+        container: reference(&request).await?,
         signal: request.query.get("signal").unwrap_or_default().to_string(),
     };
     let reply = request.engine().kill_container(killing).await;
@@ -189,12 +193,14 @@ async fn kill(request: Request) -> Result<Response> {
 }
 
 async fn pause(request: Request) -> Result<Response> {
-    let reply = request.engine().pause_container(named(&request)).await;
+    let container = reference(&request).await?;
+    let reply = request.engine().pause_container(ContainerRequest { container }).await;
     changed(&request, reply)
 }
 
 async fn unpause(request: Request) -> Result<Response> {
-    let reply = request.engine().unpause_container(named(&request)).await;
+    let container = reference(&request).await?;
+    let reply = request.engine().unpause_container(ContainerRequest { container }).await;
     changed(
         &request,
         reply.map_err(Error::internal_instead_of(&[StatusCode::CONFLICT])),

@@ -19,32 +19,30 @@ use gantry_proto::api::{ImageRequest, LocalImage, PruneImagesRequest, RemoveImag
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, endpoints};
 use crate::error::{Error, Result};
 use crate::request::Request;
 use crate::{response, time};
 use names::{all, details, familiar, missing, with_tag};
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::node("GET /images/json", |request| Box::pin(list::list(request))),
-    Endpoint::node("GET /images/search", |request| Box::pin(transfer::search(request))),
-    Endpoint::node("POST /images/create", |request| Box::pin(create(request))),
-    Endpoint::node("GET /images/{name}/json", |request| Box::pin(inspect(request))),
-    Endpoint::node("GET /images/{name}/history", |request| Box::pin(history(request))),
-    Endpoint::node("POST /images/{name}/push", |request| Box::pin(transfer::push(request))),
-    Endpoint::node("POST /images/{name}/tag", |request| Box::pin(tag(request))),
-    Endpoint::node("DELETE /images/{name}", |request| Box::pin(remove(request))),
-    Endpoint::node("POST /images/prune", |request| Box::pin(prune(request))),
-    Endpoint::node("GET /images/{name}/get", |request| Box::pin(archive::save(request))),
-    Endpoint::node("GET /images/get", |request| Box::pin(archive::save(request))),
-    Endpoint::node("POST /images/load", |request| Box::pin(archive::load(request))),
-    Endpoint::node("POST /commit", |request| Box::pin(archive::commit(request))),
-    Endpoint::node("POST /auth", |request| Box::pin(transfer::login(request))),
-    Endpoint::node("GET /distribution/{name}/json", |request| {
-        Box::pin(transfer::inspect_remote(request))
-    }),
-    Endpoint::node("GET /system/df", |request| Box::pin(usage::disk_usage(request))),
-];
+pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
+    Node "GET /images/json" => list::list,
+    Node "GET /images/search" => transfer::search,
+    Node "POST /images/create" => create,
+    Node "GET /images/{name}/json" => inspect,
+    Node "GET /images/{name}/history" => history,
+    Node "POST /images/{name}/push" => transfer::push,
+    Node "POST /images/{name}/tag" => tag,
+    Node "DELETE /images/{name}" => remove,
+    Node "POST /images/prune" => prune,
+    Node "GET /images/{name}/get" => archive::save,
+    Node "GET /images/get" => archive::save,
+    Node "POST /images/load" => archive::load,
+    Node "POST /commit" => archive::commit,
+    Node "POST /auth" => transfer::login,
+    Node "GET /distribution/{name}/json" => transfer::inspect_remote,
+    Node "GET /system/df" => usage::disk_usage,
+};
 
 async fn create(request: Request) -> Result<Response> {
     match request.query.get("fromImage") {

@@ -64,6 +64,15 @@ pub fn health(health: Health) -> &'static str {
     }
 }
 
+/// Returns an architecture as `uname -m` names it.
+pub(crate) fn machine(architecture: &str) -> &str {
+    match architecture {
+        "amd64" => "x86_64",
+        "arm64" => "aarch64",
+        other => other,
+    }
+}
+
 /// Returns the name of a health status, as in `docker ps --filter health=`.
 pub(crate) const fn health_name(health: Health) -> &'static str {
     match health {

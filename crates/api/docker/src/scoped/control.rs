@@ -1,9 +1,9 @@
-//! Starts, stops, restarts and signals replicas, as `gantry start` and its siblings do. Each needs a role beyond the default.
+//! Starts, stops and restarts replicas, as `gantry start` and its siblings do. Each needs a role beyond the default.
 
 use axum::response::Response;
 use gantry_model::container::ContainerStatus;
 use gantry_proto::api::control_replica_request::Action;
-use gantry_proto::api::{ContainerRequest, ControlReplicaRequest, KillContainerRequest, StopContainerRequest};
+use gantry_proto::api::{ContainerRequest, ControlReplicaRequest, StopContainerRequest};
 use hyper::StatusCode;
 
 use super::source::{self, Follower, Need};
@@ -19,12 +19,13 @@ pub(super) async fn start(request: Request) -> Result<Response> {
         return Ok(empty(StatusCode::NOT_MODIFIED));
     }
     if member.sidecar.is_some() {
-        request.engine().start_container(container(&member)).await?;
+        let container = member.target();
+        request.engine().start_container(ContainerRequest { container }).await?;
     } else {
         let start = control(&member, Action::Start);
         source::cluster(&request.backend).control_replica(start).await?;
     }
-    done(&request).await
+    Ok(empty(StatusCode::NO_CONTENT))
 }
 
 /// Drains and stops a replica, whose slot then stays empty.
@@ -38,7 +39,7 @@ pub(super) async fn stop(request: Request) -> Result<Response> {
             .engine()
             .stop_container(stop_request(&request, &member)?)
             .await?;
-        return done(&request).await;
+        return Ok(empty(StatusCode::NO_CONTENT));
     }
     if request.query.get("signal").is_some() {
         return Err(Error::invalid(
@@ -54,7 +55,7 @@ pub(super) async fn stop(request: Request) -> Result<Response> {
     loop {
         let workloads = follower.next().await;
         if workloads.members.get(&member.container.id).is_none_or(has_exited) {
-            return done(&request).await;
+            return Ok(empty(StatusCode::NO_CONTENT));
         }
     }
 }
@@ -65,47 +66,15 @@ pub(super) async fn restart(request: Request) -> Result<Response> {
         .engine()
         .restart_container(stop_request(&request, &member)?)
         .await?;
-    done(&request).await
-}
-
-pub(super) async fn kill(request: Request) -> Result<Response> {
-    let kill = KillContainerRequest {
-        container: member(&request).await?.target(),
-        signal: request.query.get("signal").unwrap_or_default().to_string(),
-    };
-    request.engine().kill_container(kill).await?;
-    done(&request).await
-}
-
-pub(super) async fn pause(request: Request) -> Result<Response> {
-    let member = member(&request).await?;
-    request.engine().pause_container(container(&member)).await?;
-    done(&request).await
-}
-
-pub(super) async fn unpause(request: Request) -> Result<Response> {
-    let member = member(&request).await?;
-    request.engine().unpause_container(container(&member)).await?;
-    done(&request).await
+    Ok(empty(StatusCode::NO_CONTENT))
 }
 
 async fn member(request: &Request) -> Result<Member> {
     source::member(&request.backend, &request.name, Need::Current).await
 }
 
-async fn done(request: &Request) -> Result<Response> {
-    source::invalidate(&request.backend).await;
-    Ok(empty(StatusCode::NO_CONTENT))
-}
-
 fn has_exited(member: &Member) -> bool {
     member.container.state.status == ContainerStatus::Exited
-}
-
-fn container(member: &Member) -> ContainerRequest {
-    ContainerRequest {
-        container: member.target(),
-    }
 }
 
 fn control(member: &Member, action: Action) -> ControlReplicaRequest {

@@ -4,32 +4,19 @@ mod control;
 mod source;
 mod swarm;
 
-pub(crate) use source::{containers, events, find};
+pub(crate) use source::{containers, current_reference, events, find, invalidate};
 pub(crate) use swarm::{LogSource, service_logs, task_logs};
 
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, endpoints};
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::namespace("POST /containers/{id}/start", |request| {
-        Box::pin(control::start(request))
-    }),
-    Endpoint::namespace("POST /containers/{id}/stop", |request| Box::pin(control::stop(request))),
-    Endpoint::namespace("POST /containers/{id}/restart", |request| {
-        Box::pin(control::restart(request))
-    }),
-    Endpoint::namespace("POST /containers/{id}/kill", |request| Box::pin(control::kill(request))),
-    Endpoint::namespace("POST /containers/{id}/pause", |request| {
-        Box::pin(control::pause(request))
-    }),
-    Endpoint::namespace("POST /containers/{id}/unpause", |request| {
-        Box::pin(control::unpause(request))
-    }),
-    Endpoint::namespace("GET /services", |request| Box::pin(swarm::list_services(request))),
-    Endpoint::namespace("GET /services/{id}", |request| {
-        Box::pin(swarm::inspect_service(request))
-    }),
-    Endpoint::namespace("GET /tasks", |request| Box::pin(swarm::list_tasks(request))),
-    Endpoint::namespace("GET /tasks/{id}", |request| Box::pin(swarm::inspect_task(request))),
-    Endpoint::namespace("GET /nodes", |request| Box::pin(swarm::list_nodes(request))),
-    Endpoint::namespace("GET /nodes/{id}", |request| Box::pin(swarm::inspect_node(request))),
-];
+pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
+    Namespace "POST /containers/{id}/start" => control::start,
+    Namespace "POST /containers/{id}/stop" => control::stop,
+    Namespace "POST /containers/{id}/restart" => control::restart,
+    Namespace "GET /services" => swarm::list_services,
+    Namespace "GET /services/{id}" => swarm::inspect_service,
+    Namespace "GET /tasks" => swarm::list_tasks,
+    Namespace "GET /tasks/{id}" => swarm::inspect_task,
+    Namespace "GET /nodes" => swarm::list_nodes,
+    Namespace "GET /nodes/{id}" => swarm::inspect_node,
+};

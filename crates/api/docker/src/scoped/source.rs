@@ -80,6 +80,11 @@ pub(crate) async fn find(backend: &Backend, name: &str) -> Result<(Container, St
     Ok((member.container, target))
 }
 
+/// Returns the name in calls of the engine of the container that has this name now, for a request that changes it.
+pub(crate) async fn current_reference(backend: &Backend, name: &str) -> Result<String> {
+    Ok(member(backend, name, Need::Current).await?.target())
+}
+
 pub(super) async fn member(backend: &Backend, name: &str, need: Need) -> Result<Member> {
     select(backend, &*fetch(backend, need).await?, name)
 }
@@ -138,7 +143,7 @@ fn requested_after(recent: &Recent, oldest_us: u64) -> Option<Arc<Workloads>> {
 }
 
 /// Keeps later requests from getting the workloads from before a change.
-pub(super) async fn invalidate(backend: &Backend) {
+pub(crate) async fn invalidate(backend: &Backend) {
     backend.recent.lock().await.requested_at_us = None;
 }
 

@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::filter::has_label;
 use crate::query::Filters;
 use crate::request::Request;
-use crate::response;
+use crate::{render, response};
 use crate::time::rfc3339;
 use crate::workloads::Workloads;
 
@@ -415,11 +415,6 @@ fn role(node: &Node) -> &'static str {
 
 fn render_node(node: &Node) -> Value {
     let facts = &node.facts;
-    let architecture = match facts.arch.as_str() {
-        "amd64" => "x86_64",
-        "arm64" => "aarch64",
-        other => other,
-    };
     json!({
         "ID": node.id.to_string(),
         "Version": {"Index": node.status_since.millis()},
@@ -428,7 +423,7 @@ fn render_node(node: &Node) -> Value {
         "Spec": {"Labels": node.labels, "Role": role(node), "Availability": node.availability.to_string()},
         "Description": {
             "Hostname": node.name,
-            "Platform": {"Architecture": architecture, "OS": facts.os},
+            "Platform": {"Architecture": render::machine(&facts.arch), "OS": facts.os},
             "Resources": {"NanoCPUs": facts.cpu.0.saturating_mul(1_000_000), "MemoryBytes": facts.memory.0},
             "Engine": {"EngineVersion": facts.version, "Labels": facts.labels},
         },

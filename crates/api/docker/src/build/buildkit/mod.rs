@@ -29,7 +29,6 @@ use prost::Message;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::server::ServerStreamingService;
 use tonic_prost::ProstCodec;
 
 use self::jobs::{Jobs, exhausted};
@@ -130,31 +129,18 @@ where
             Err(error) => future::err(exhausted(error)).boxed(),
         }
     };
-    let method = Method::<I, O>(Some(Box::new(counted)));
+    let mut counted = Some(counted);
+    let method = tower::service_fn(move |request: tonic::Request<I>| {
+        let handler = counted.take().expect("tonic calls a method once");
+        let replies = handler(request.into_inner());
+        replies.map(|replies| replies.map(tonic::Response::new)).boxed()
+    });
     Box::pin(async move {
         let server = tonic::server::Grpc::new(ProstCodec::<O, I>::default());
         let mut server = server.max_decoding_message_size(BUFFER_BYTES);
         let responding: BoxFuture<'_, _> = Box::pin(server.server_streaming(method, request));
         responding.await
     })
-}
-
-type Handler<I, O> = Box<dyn FnOnce(I) -> BoxFuture<'static, Result<Replies<O>, Status>> + Send>;
-
-/// The handler of one call.
-struct Method<I, O>(Option<Handler<I, O>>);
-
-impl<I, O: 'static> ServerStreamingService<I> for Method<I, O> {
-    type Response = O;
-    type ResponseStream = Replies<O>;
-    type Future = BoxFuture<'static, Result<tonic::Response<Replies<O>>, Status>>;
-
-    fn call(&mut self, request: tonic::Request<I>) -> Self::Future {
-        let handler = self.0.take().expect("tonic calls a method once");
-        handler(request.into_inner())
-            .map(|replies| replies.map(tonic::Response::new))
-            .boxed()
-    }
 }
 
 fn worker() -> WorkerRecord {

@@ -20,8 +20,8 @@ pub(crate) use self::host::{MASKED_PATHS, READ_ONLY_PATHS, cpu_limit};
 use self::network::Detail;
 pub(crate) use self::network::driver;
 pub use self::network::host_address;
-pub(crate) use self::text::{health_name, machine};
 pub use self::text::{duration, health, status, time};
+pub(crate) use self::text::{health_name, machine};
 
 /// Returns the container as an item of `GET /containers/json`.
 pub(crate) fn summary(found: &Container, now: Timestamp) -> Value {

@@ -23,9 +23,9 @@ use crate::error::{Error, Result};
 use crate::filter::has_label;
 use crate::query::Filters;
 use crate::request::Request;
-use crate::{render, response};
 use crate::time::rfc3339;
 use crate::workloads::Workloads;
+use crate::{render, response};
 
 type Labels = BTreeMap<String, String>;
 

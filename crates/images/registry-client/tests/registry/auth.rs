@@ -247,7 +247,10 @@ async fn a_search_sends_the_term_and_reads_the_repositories() {
     let body = r#"{"results":[{"name":"shop/web","description":null,"star_count":3}]}"#;
     registry.set_handler(move |_| Some(Response::new(200).body(body)));
     let client = client(plain(&[&registry]));
-    let found = client.search(&registry.name(), "web", 5, &user(&registry)).await.unwrap();
+    let found = client
+        .search(&registry.name(), "web", 5, &user(&registry))
+        .await
+        .unwrap();
     assert_eq!((found[0].name.as_str(), found[0].star_count), ("shop/web", 3));
     assert_eq!(
         registry.requests_matching("/v1/search")[0].target,

@@ -87,6 +87,9 @@ fn images_keep_their_id_and_a_prune_spares_the_cluster() {
     ok(&docker, "run --rm --volume scratch:/data base:1 touch /data/gone");
     assert_fails(&docker, "volume rm --force shop_data", "has data of a service");
     assert!(ok(&docker, "system df --verbose").contains("scratch"));
+    ok(&docker, "volume prune --force");
+    ok(&docker, "volume prune --all --force --filter label=absent");
+    assert_eq!(ok(&docker, "run --rm --volume scratch:/data base:1 ls /data"), "gone");
     ok(&docker, "volume prune --all --force");
     assert_eq!(ok(&docker, "run --rm --volume scratch:/data base:1 ls /data"), "");
     ok(&docker, "system prune --all --volumes --force");
@@ -159,4 +162,10 @@ fn two_nodes_run_the_same_project_on_networks_of_their_own() {
         "shared"
     );
     ok(&first, &ping("web"));
+
+    ok(&first, "network create reused");
+    ok(&first, "create --name stale --network reused busybox true");
+    ok(&first, "network rm reused");
+    let _ = cluster.gantry(&words("network create reused")).ok();
+    assert_fails(&first, "start stale", "has been removed");
 }

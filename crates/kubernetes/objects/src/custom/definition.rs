@@ -29,7 +29,7 @@ pub fn prepare_definition(old: Option<&Value>, new: &mut Value, now_ms: u64) -> 
     default_definition(new);
     set_status(old, new, now_ms);
     let mut errors = [
-        check_group(new),
+        check_group(new, old.is_none()),
         check_names(new),
         check_versions(new),
         check_conversion(new),
@@ -98,11 +98,11 @@ fn set_status(old: Option<&Value>, new: &mut Value, now_ms: u64) {
     new.set("status", status);
 }
 
-fn check_group(definition: &Value) -> Vec<FieldError> {
+fn check_group(definition: &Value, is_new: bool) -> Vec<FieldError> {
     let invalid = |path: &str, detail: &str| FieldError::invalid(path, definition.at(path), detail);
     let group = definition.text("spec.group");
     let mut errors = Vec::new();
-    if definition.text("metadata.name") != format!("{}.{group}", definition.text("spec.names.plural")) {
+    if is_new && definition.text("metadata.name") != format!("{}.{group}", definition.text("spec.names.plural")) {
         errors.push(invalid("metadata.name", "must be spec.names.plural+\".\"+spec.group"));
     }
     if group.is_empty() {
@@ -183,8 +183,13 @@ fn check_versions(definition: &Value) -> Vec<FieldError> {
     let names: BTreeSet<&str> = versions.iter().map(|version| version.text("name")).collect();
     let invalid = |detail| FieldError::invalid("spec.versions", &names.iter().copied().collect(), detail);
     errors.extend((names.len() != versions.len()).then(|| invalid("must contain unique version names")));
-    if versions.iter().filter(|version| version.is_true("storage")).count() != 1 {
+    let storage_count = versions.iter().filter(|version| version.is_true("storage")).count();
+    if storage_count != 1 {
         errors.push(invalid("must have exactly one version marked as storage version"));
+    }
+    let stored = definition.at("status.storedVersions");
+    if storage_count > 1 || stored.items("").is_empty() {
+        errors.push(FieldError::invalid("status.storedVersions", stored, "must have the storage version"));
     }
     for (index, name) in definition.items("status.storedVersions").iter().enumerate() {
         if !names.contains(name.text("")) {
@@ -199,11 +204,10 @@ fn check_versions(definition: &Value) -> Vec<FieldError> {
     }
     for (index, version) in versions.iter().enumerate() {
         if !is_identifier(version.text("name")) {
-            errors.push(FieldError::invalid(
-                format!("spec.versions[{index}].name"),
-                &version["name"],
-                NOT_A_LABEL,
-            ));
+            let invalid = |path: &str| FieldError::invalid(path, &version["name"], NOT_A_LABEL);
+            errors.push(invalid(&format!("spec.versions[{index}].name")));
+            // kube-apiserver also has the first name in a field of its own.
+            errors.extend((index == 0 && !version.text("name").is_empty()).then(|| invalid("spec.version")));
         }
         let path = shared_path(versions, index, "subresources", "subresources");
         errors.extend(check_scale(version.at("subresources.scale"), &join(&path, "scale")));

@@ -105,7 +105,9 @@ pub fn validate(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Ve
         let is_count = new
             .integer(path)
             .is_some_and(|count| (0..=i64::from(i32::MAX)).contains(&count));
-        if !path.is_empty() && new.has(path) && !is_count {
+        let parent = new.at(path.rsplit_once('.').unwrap_or_default().0);
+        let is_unreachable = !parent.is_null() && !parent.is_object();
+        if !path.is_empty() && ((new.has(path) && !is_count) || is_unreachable) {
             errors.push(FieldError::invalid(
                 path,
                 new.at(path),

@@ -43,6 +43,7 @@ pub(super) fn check(schema: &Value, path: &str, budget: &mut Budget) -> Vec<Fiel
     let mut check = Check {
         budget,
         errors: Vec::new(),
+        rule_errors: Vec::new(),
         cost: 0,
     };
     if !matches!(schema.text("type"), "" | "object") {
@@ -70,13 +71,15 @@ pub(super) fn check(schema: &Value, path: &str, budget: &mut Budget) -> Vec<Fiel
         occurrences: Some(1),
     };
     check.node(schema, path, place);
-    check.errors.extend(rules::check_total(path, check.cost));
-    check.errors
+    check.rule_errors.extend(rules::check_total(path, check.cost));
+    if check.errors.is_empty() { check.rule_errors } else { check.errors }
 }
 
 struct Check<'a> {
     budget: &'a mut Budget,
     errors: Vec<FieldError>,
+    /// They count only in a valid schema, which the types of the rules come from.
+    rule_errors: Vec<FieldError>,
     /// The estimated cost of the rules so far.
     cost: u64,
 }
@@ -95,8 +98,8 @@ impl Check<'_> {
             let path = format!("{path}.x-kubernetes-validations[{index}]");
             let (errors, cost) = rules::check(rule, schema, &path, place, self.budget);
             self.cost = self.cost.saturating_add(cost);
-            self.errors
-                .extend(errors.into_iter().take(100_usize.saturating_sub(self.errors.len())));
+            let room = 100_usize.saturating_sub(self.rule_errors.len());
+            self.rule_errors.extend(errors.into_iter().take(room));
         }
         for (name, property) in entries(&schema["properties"]) {
             self.node(property, &join(path, &format!("properties[{name}]")), place);
@@ -189,6 +192,10 @@ impl Check<'_> {
             )),
             ("map", keys) if keys.iter().map(Value::as_str).collect::<BTreeSet<_>>().len() < keys.len() => {
                 self.invalid(schema, path, KEYS, "must not contain duplicate entries");
+            }
+            ("map", _) if !items.is_object() => {}
+            ("map", _) if items["type"] != "object" => {
+                self.invalid(schema, path, "items.type", "must be object if x-kubernetes-list-type is map");
             }
             ("map", keys) => keys.iter().take(100).for_each(|key| self.list_key(schema, path, key)),
             (_, [_, ..]) => self.invalid(

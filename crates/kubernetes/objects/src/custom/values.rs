@@ -42,7 +42,8 @@ pub(super) fn validate(
         is_unchanged: false,
     });
     let Walk { mut errors, sites, .. } = walk;
-    if !sites.is_empty() && errors.iter().any(|error| BLOCKING.contains(&error.reason)) {
+    let lacks_name = path.is_empty() && value.text("metadata.name").is_empty();
+    if !sites.is_empty() && (lacks_name || errors.iter().any(|error| BLOCKING.contains(&error.reason))) {
         let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
         errors.push(FieldError::invalid("<nil>", &Value::Null, detail));
     } else {

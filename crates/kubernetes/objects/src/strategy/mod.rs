@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::defaults::{self, JOB_LABELS, set_key};
 use crate::json::is_empty;
 use crate::quantity::Quantity;
+use crate::syntax::is_label_value;
 use crate::{Json, ResourceType, convert, custom};
 
 /// Prepares an object for creation or, with `old`, for an update of it or of its `status` subresource. Returns warnings for the client.
@@ -52,9 +53,28 @@ pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, 
         }
         _ => {}
     }
+    let mut warnings = remove_restart_policies(resource, new);
     set_generation(resource, old, new);
-    let mut warnings = warnings::of(resource, old, new);
+    warnings.extend(warnings::of(resource, old, new));
     warnings.extend(remove_duplicate_owners(new));
+    warnings
+}
+
+/// Removes the restart policies of containers other than that of a sidecar, which need a feature gate, and returns a warning for each.
+fn remove_restart_policies(resource: &ResourceType, object: &mut Value) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let path = warnings::pod_path(resource.built_in_kind());
+    let Some(spec) = object.existing_mut(path).filter(|_| !path.is_empty()) else {
+        return warnings;
+    };
+    for list in ["containers", "initContainers"] {
+        for (index, container) in spec.items_mut(list).iter_mut().enumerate() {
+            let is_sidecar = list == "initContainers" && container.text("restartPolicy") == "Always";
+            if !is_sidecar && container.remove_at("restartPolicy").is_some() {
+                warnings.push(format!("{path}.{list}[{index}].restartPolicy: is ignored, except for Always in an init container"));
+            }
+        }
+    }
     warnings
 }
 
@@ -251,7 +271,8 @@ fn generate_selector(job: &mut Value) {
             set_key(job, path, key, job.text(source).into());
         }
     }
-    if is_inherited {
+    // kube-apiserver gives a Job without labels those of its template only after validation.
+    if is_inherited && (job.has("metadata.labels") || is_label_value(job.text("metadata.name"))) {
         job.set("metadata.labels", job.at(labels).clone());
     }
 }

@@ -12,8 +12,11 @@ use crate::{Json, ResourceType};
 /// Maximum number of warnings for one object, which bounds the size of the response headers.
 const WARNINGS_MAX: usize = 32;
 
+const MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
+
 /// Node labels that are no longer set, with their replacements.
-const DEPRECATED_LABELS: [(&str, &str); 5] = [
+const DEPRECATED_LABELS: [(&str, &str); 6] = [
+    ("node-role.kubernetes.io/master", "node-role.kubernetes.io/control-plane"),
     ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
     ("beta.kubernetes.io/os", "kubernetes.io/os"),
     ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
@@ -24,17 +27,19 @@ const DEPRECATED_LABELS: [(&str, &str); 5] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
 ];
 
-/// Prefixes of the deprecated annotations of pods, with the fields of `securityContext` that replace them.
-const REPLACED_ANNOTATIONS: [(&str, &str); 3] = [
-    ("container.apparmor.security.beta.kubernetes.io/", "appArmorProfile"),
-    ("container.seccomp.security.alpha.kubernetes.io/", "seccompProfile"),
-    ("seccomp.security.alpha.kubernetes.io/pod", "seccompProfile"),
+/// Prefixes of the deprecated annotations of pods, with the fields that replace them. Only the first still has an effect.
+const REPLACED_ANNOTATIONS: [(&str, &str); 6] = [
+    ("container.apparmor.security.beta.kubernetes.io/", "securityContext.appArmorProfile"),
+    ("container.seccomp.security.alpha.kubernetes.io/", "securityContext.seccompProfile"),
+    ("seccomp.security.alpha.kubernetes.io/pod", "securityContext.seccompProfile"),
+    ("scheduler.alpha.kubernetes.io/critical-pod", "priorityClassName"),
+    ("security.alpha.kubernetes.io/sysctls", "securityContext.sysctls"),
+    ("security.alpha.kubernetes.io/unsafe-sysctls", "securityContext.sysctls"),
 ];
 
-pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Vec<String> {
-    let kind = resource.built_in_kind();
-    let mut warnings = Vec::new();
-    let pod_path = match kind {
+/// Returns the path of the `PodSpec` in a kind; empty if it has none.
+pub(super) fn pod_path(kind: &str) -> &'static str {
+    match kind {
         "Pod" => "spec",
         "PodTemplate" => "template.spec",
         "CronJob" => "spec.jobTemplate.spec.template.spec",
@@ -42,9 +47,17 @@ pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> V
             "spec.template.spec"
         }
         _ => "",
-    };
-    let root = pod_path.split('.').next().unwrap_or_default();
-    if !pod_path.is_empty() && old.is_none_or(|old| kind != "Pod" && old[root] != new[root]) {
+    }
+}
+
+/// `new` has its generation.
+pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Vec<String> {
+    let kind = resource.built_in_kind();
+    let mut warnings = Vec::new();
+    let pod_path = pod_path(kind);
+    let is_changed = |old: &Value| kind != "Pod" && old.at("metadata.generation") != new.at("metadata.generation");
+    if !pod_path.is_empty() && old.is_none_or(is_changed) {
+        volumes(new.at(pod_path), &mut |text| warnings.push(text));
         pod(new.at(pod_path), &mut |text| {
             warnings.push(format!("{pod_path}.{text}"))
         });
@@ -71,6 +84,12 @@ pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> V
         "PersistentVolumeClaim" if is_fractional(new.at("spec.resources.requests.storage")) => {
             warnings.push("spec.resources.requests[storage]: is not a whole number of bytes".into());
         }
+        "PersistentVolume" if new.text("spec.persistentVolumeReclaimPolicy") == "Recycle" => {
+            warnings.push("spec.persistentVolumeReclaimPolicy: Recycle is deprecated; use a StorageClass".into());
+        }
+        "ServiceAccount" if annotations.get(MOUNTABLE_SECRETS).is_some() => {
+            warnings.push(format!("metadata.annotations[{MOUNTABLE_SECRETS}]: is deprecated; use separate namespaces"));
+        }
         _ => {}
     }
     if kind.starts_with("PersistentVolume") && annotations.get(STORAGE_CLASS).is_some() {
@@ -88,13 +107,9 @@ fn replaced_annotations(object: &Value, path: &str) -> Vec<String> {
         let (_, field) = REPLACED_ANNOTATIONS
             .iter()
             .find(|(prefix, _)| key.starts_with(prefix))?;
-        let effect = if *field == "seccompProfile" {
-            " and has no effect"
-        } else {
-            ""
-        };
+        let effect = if *field == REPLACED_ANNOTATIONS[0].1 { "" } else { " and has no effect" };
         Some(format!(
-            "{path}[{key:.320}]: is deprecated{effect}; use securityContext.{field}"
+            "{path}[{key:.320}]: is deprecated{effect}; use {field}"
         ))
     })
     .collect()
@@ -135,6 +150,9 @@ fn pod(spec: &Value, warn: &mut impl FnMut(String)) {
         }
     }
     for (index, constraint) in spec.items("topologySpreadConstraints").iter().enumerate() {
+        if let Some(advice) = deprecation(constraint.text("topologyKey")) {
+            warn(format!("topologySpreadConstraints[{index}].topologyKey: {advice}"));
+        }
         if !constraint.has("labelSelector") {
             warn(format!(
                 "topologySpreadConstraints[{index}].labelSelector: is missing, so no pod is selected"
@@ -142,22 +160,30 @@ fn pod(spec: &Value, warn: &mut impl FnMut(String)) {
         }
     }
     affinities(spec.at("affinity"), warn);
-    volumes(spec, warn);
     containers(spec, warn);
+}
+
+/// Returns the warning about a node label if it is deprecated.
+fn deprecation(label: &str) -> Option<String> {
+    let (_, replacement) = DEPRECATED_LABELS.iter().find(|(deprecated, _)| *deprecated == label)?;
+    Some(format!("{label} is deprecated; use {replacement:?}"))
 }
 
 fn affinities(affinity: &Value, warn: &mut impl FnMut(String)) {
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-    for (index, term) in affinity["nodeAffinity"].items(PREFERRED).iter().enumerate() {
-        for (position, expression) in term.items("preference.matchExpressions").iter().enumerate() {
-            if let Some(invalid) = expression
-                .items("values")
-                .iter()
-                .position(|value| !is_label_value(value.text("")))
-            {
-                let path = format!("nodeAffinity.{PREFERRED}[{index}].preference.matchExpressions[{position}]");
-                warn(format!("affinity.{path}.values[{invalid}]: is not a valid label value"));
+    let required = format!("{REQUIRED}.nodeSelectorTerms");
+    for (list, field) in [(required.as_str(), "matchExpressions"), (PREFERRED, "preference.matchExpressions")] {
+        for (index, term) in affinity["nodeAffinity"].items(list).iter().enumerate() {
+            for (position, expression) in term.items(field).iter().enumerate() {
+                let mut warn = |text: String| warn(format!("affinity.nodeAffinity.{list}[{index}].{field}[{position}].{text}"));
+                if let Some(advice) = deprecation(expression.text("key")) {
+                    warn(format!("key: {advice}"));
+                }
+                let mut values = expression.items("values").iter();
+                if let Some(invalid) = values.position(|value| !is_label_value(value.text(""))) {
+                    warn(format!("values[{invalid}]: is not a valid label value"));
+                }
             }
         }
     }
@@ -178,13 +204,22 @@ fn affinities(affinity: &Value, warn: &mut impl FnMut(String)) {
 }
 
 fn volumes(spec: &Value, warn: &mut impl FnMut(String)) {
-    for (index, volume) in spec.items("volumes").iter().enumerate() {
+    for volume in spec.items("volumes") {
+        let subject = || {
+            let source = match (volume.get("configMap"), volume.get("secret")) {
+                (Some(source), _) => format!("ConfigMap {:?}", source.text("name")),
+                (_, Some(source)) => format!("Secret {:?}", source.text("secretName")),
+                _ if volume.has("projected") => "Projected".to_string(),
+                _ => "DownwardAPI".to_string(),
+            };
+            format!("volume {:?} ({source})", volume.text("name"))
+        };
         let projected = volume.items("projected.sources");
         if projected
             .iter()
             .any(|source| source.as_object().is_none_or(serde_json::Map::is_empty))
         {
-            warn(format!("volumes[{index}]: an item of projected.sources has no source"));
+            warn(format!("{} has no sources provided", subject()));
         }
         let mut paths = Vec::new();
         for source in projected.iter().chain([volume]) {
@@ -202,7 +237,7 @@ fn volumes(spec: &Value, warn: &mut impl FnMut(String)) {
         for (outer, inner) in paths.iter().zip(paths.iter().skip(1)) {
             if inner.starts_with(outer) {
                 let [outer, inner] = [outer, inner].map(|path| path.trim_end_matches('/'));
-                warn(format!("volumes[{index}]: overlapping paths: {inner:?} with {outer:?}"));
+                warn(format!("{}: overlapping paths: {inner:?} with {outer:?}", subject()));
             }
         }
     }

@@ -53,9 +53,14 @@ static TABLE: LazyLock<Table<Vec<&str>>> = LazyLock::new(|| {
 pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>, new: &Value) -> Vec<FieldError> {
     let errors = RefCell::default();
     let object = Field::root(old, new, &errors);
-    if resource.access != Access::Review {
+    let check_metadata = || {
         identity(resource, &object.get("metadata"));
         section("Metadata", &object.get("metadata"));
+    };
+    // kube-apiserver looks at the metadata of a core Event only if the rest is valid.
+    let is_core_event = resource.built_in_kind() == "Event" && resource.group.is_empty();
+    if resource.access != Access::Review && !is_core_event {
+        check_metadata();
     }
     if matches!(resource.group.as_str(), "" | "apps" | "batch") {
         for finalizer in object.each("metadata.finalizers") {
@@ -76,6 +81,9 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
         }
         ("Event", _) if !resource.group.is_empty() => section("NewEvent", &object),
         (kind, _) => section(kind, &object),
+    }
+    if is_core_event && object.error_count() == 0 {
+        check_metadata();
     }
     let mut errors = errors.into_inner();
     if [webhook::MUTATING, webhook::VALIDATING].contains(&resource.built_in_kind()) {

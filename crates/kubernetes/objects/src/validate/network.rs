@@ -13,9 +13,12 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
     match name {
         "Service" => {
             let spec = field.get("spec");
-            ports(&spec);
             addresses(&spec);
-            external_access(&spec);
+            // kube-apiserver allocates the addresses before it validates the rest.
+            if spec.items("clusterIPs").iter().all(|address| address == "None" || address.text("").parse::<IpAddr>().is_ok()) {
+                ports(&spec);
+                external_access(&spec);
+            }
         }
         "Endpoints" => field.each("subsets").for_each(|subset| {
             if !subset.has("addresses") && !subset.has("notReadyAddresses") {
@@ -41,7 +44,7 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             let types = field.get("spec.policyTypes");
             types.invalid_if(types.items("").len() > 2, "must not have more than two items");
         }
-        "IngressPath" => ingress_path(field),
+        "IngressPath" if field.has("pathType") => ingress_path(field),
         "Backend" => backend(field),
         "Peer" => peer(field),
         "PolicyPort" if field.has("endPort") => {
@@ -74,6 +77,10 @@ fn ports(spec: &Field<'_>) {
         let node_port = port.get("nodePort");
         if !ports.insert((protocol, port.integer("port"))) {
             port.duplicate();
+            // Both would be allocated the same node port.
+            if spec.old.is_none() && node_port.is_null() && spec["type"] == "NodePort" {
+                node_port.duplicate();
+            }
         }
         if node_port
             .as_i64()
@@ -176,6 +183,7 @@ fn ingress(ingress: &Field<'_>) {
 }
 
 fn ingress_path(rule: &Field<'_>) {
+    super::section("Backend", &rule.get("backend"));
     let path = rule.get("path");
     let text = path.text("");
     let is_literal = matches!(rule.text("pathType"), "Exact" | "Prefix");

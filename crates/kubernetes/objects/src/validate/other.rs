@@ -91,8 +91,11 @@ fn event(event: &Field<'_>) {
         event.get("series.count").check("2..");
         event.get("series.lastObservedTime").required_if(true, "");
     }
-    let is_misplaced =
-        !subject.has("namespace") && !matches!(event.text("metadata.namespace"), "default" | "kube-system");
+    let own = event.text("metadata.namespace");
+    let is_misplaced = match subject["namespace"].as_str() {
+        None => !matches!(own, "default" | "kube-system"),
+        Some(namespace) => namespace != own && !event.has("eventTime"),
+    };
     subject
         .get("namespace")
         .invalid_if(is_misplaced, "does not match event.namespace");
@@ -312,6 +315,11 @@ fn webhook(webhook: &Field<'_>) {
     );
     let client = webhook.get("clientConfig");
     let url = webhook.get("clientConfig.url");
+    // kube-apiserver reports each of these fields at the path of the other.
+    for (missing, reported) in [("service.name", "service.namespace"), ("service.namespace", "service.name")] {
+        let field = client.get(missing).reported_at(&client.get(reported));
+        field.required_if(client.has("service"), &format!("{missing} is empty"));
+    }
     if client.has("url") == client.has("service") {
         client.required("exactly one of url or service is required");
     } else if let Some(text) = url.as_str() {

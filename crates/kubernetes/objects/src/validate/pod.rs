@@ -27,6 +27,8 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
         "FieldFiles" => field
             .each("items")
             .for_each(|item| section("FieldFile", &item.reported_at(field))),
+        "FileResource" if field.has("containerName") => section("ResourceField", field),
+        "FileResource" => field.get("containerName").required(""),
         "Volume" => volume(field),
         "Resources" => resources(field),
         "Profile" => {
@@ -49,6 +51,10 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
 
 fn pod(spec: &Field<'_>) {
     self::spec(spec, &[]);
+    for source in spec.each("volumes").flat_map(|volume| volume.each("projected.sources")) {
+        let has_no_account = spec.old.is_some_and(|old| old.has("serviceAccountName")) && !spec.has("serviceAccountName");
+        source.get("serviceAccountToken").forbidden_if(has_no_account, "needs serviceAccountName");
+    }
     let Some(old) = spec.old else {
         return spec
             .get("ephemeralContainers")
@@ -262,18 +268,6 @@ fn containers(spec: &Field<'_>, volumes: &BTreeSet<&str>) {
                 .forbidden_if(true, "may not be set for init containers without restartPolicy=Always");
         }
     }
-    for policy in spec
-        .each("initContainers")
-        .map(|container| container.get("restartPolicy"))
-        .filter(|policy| !policy.is_null())
-    {
-        policy.one_of(&["Always"]);
-    }
-    for container in spec.each("containers") {
-        container
-            .get("restartPolicy")
-            .forbidden_if(true, "may not be set for non-init containers");
-    }
 }
 
 fn mounts(container: &Field<'_>) {
@@ -310,6 +304,7 @@ fn mounts(container: &Field<'_>) {
 
 fn container(container: &Field<'_>) {
     mounts(container);
+    resize_policy(&container.get("resizePolicy"));
     for source in container.items("envFrom") {
         let is_ambiguous = source.has("configMapRef") == source.has("secretRef");
         container
@@ -332,6 +327,18 @@ fn container(container: &Field<'_>) {
     }
     let grace = container.get("readinessProbe.terminationGracePeriodSeconds");
     grace.invalid_if(!grace.is_null(), "must not be set for readiness probes");
+}
+
+fn resize_policy(policies: &Field<'_>) {
+    let mut resources = BTreeSet::new();
+    for policy in policies.each("") {
+        if !resources.insert(policy.value.text("resourceName")) {
+            policy.get("resourceName").reported_at(&policy).duplicate();
+        }
+        for (key, values) in [("resourceName", "=cpu,memory"), ("restartPolicy", "=NotRequired,RestartContainer")] {
+            super::apply(&policy.get(key).reported_at(policies), &["required", values]);
+        }
+    }
 }
 
 fn variable(variable: &Field<'_>) {

@@ -31,7 +31,12 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                 .key("storage"),
         ),
         "PersistentVolumeClaim" => claim_update(field),
-        "PersistentVolume" => volume(&field.get("spec")),
+        "PersistentVolume" => {
+            volume(&field.get("spec"));
+            if field.old.is_some_and(|old| old.has("spec.nodeAffinity")) {
+                field.get("spec.nodeAffinity").reported_at(&field.get("nodeAffinity")).immutable();
+            }
+        }
         "StorageClass" => class(field),
         _ => {}
     }
@@ -86,8 +91,10 @@ fn claim_update(claim: &Field<'_>) {
     let is_smaller = Quantity::from_json(&size) < size.old.and_then(Quantity::from_json);
     let fits = old.has("status.capacity")
         && Quantity::from_json(&size) > Quantity::from_json(old.at("status.capacity.storage"));
-    size.forbidden_if(is_smaller && !fits, "field can not be less than status.capacity");
-    spec.get("volumeMode").immutable();
+    if is_smaller && !fits {
+        size.forbidden("field can not be less than status.capacity");
+    }
+    spec.get("volumeMode").reported_at(&claim.get("volumeMode")).immutable();
 }
 
 fn volume(spec: &Field<'_>) {
@@ -107,8 +114,5 @@ fn volume(spec: &Field<'_>) {
     if spec.is_changed() && (sources.is_empty() || sources.iter().any(|source| spec.get(source).is_changed())) {
         spec.get("persistentvolumesource")
             .forbidden("the source is immutable after creation");
-    }
-    if spec.old.is_some_and(|old| old.has("nodeAffinity")) {
-        spec.get("nodeAffinity").immutable();
     }
 }

@@ -21,6 +21,7 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             selects_template(&spec, &json!({"matchLabels": spec["selector"]}));
             long_running(&spec);
         }
+        "ReplicaSet" => has_selector(&field.get("spec")),
         "Deployment" => deployment(&field.get("spec")),
         "DaemonSet" => daemon_set(&field.get("spec.updateStrategy")),
         "StatefulSet" => stateful_set(&field.get("spec")),
@@ -33,6 +34,11 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             field
                 .get("spec.maxReplicas")
                 .invalid_if(is_inverted, "must be greater than or equal to minReplicas");
+            let mut metrics = field.items("spec.metrics").iter();
+            let needs_pods = !metrics.any(|metric| matches!(metric.text("type"), "Object" | "External"));
+            if field.integer("spec.minReplicas") == Some(0) && needs_pods {
+                field.get("spec.metrics").forbidden("scaling to zero needs an Object or External metric");
+            }
             let target = field.get("spec.scaleTargetRef");
             let has_group = target.text("apiVersion").contains('/') || target["kind"] == "ReplicationController";
             target
@@ -54,7 +60,6 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
 
 fn workload(spec: &Field<'_>) {
     let selector = spec.get("selector");
-    selector.required_if(true, "");
     selector.invalid_if(selector.is_object() && is_empty(&selector), "must not be empty");
     selects_template(spec, &selector);
     long_running(spec);
@@ -62,12 +67,16 @@ fn workload(spec: &Field<'_>) {
 
 fn selects_template(spec: &Field<'_>, selector: &Value) {
     let labels = spec.get("template.metadata.labels");
-    match LabelSelector::from_json(selector) {
-        Ok(selector) => labels.invalid_if(
-            !selector.matches_json(&labels),
-            "`selector` does not match template `labels`",
-        ),
-        Err(message) => spec.get("selector").invalid(&message),
+    let differs = LabelSelector::from_json(selector).is_ok_and(|selector| !selector.matches_json(&labels));
+    labels.invalid_if(differs, "`selector` does not match template `labels`");
+}
+
+/// kube-apiserver reports this for the selector as a whole, except in a DaemonSet or ReplicationController.
+fn has_selector(spec: &Field<'_>) {
+    let selector = spec.get("selector");
+    selector.required_if(true, "");
+    if let Err(message) = LabelSelector::from_json(&selector) {
+        selector.invalid(&message);
     }
 }
 
@@ -78,12 +87,14 @@ fn long_running(spec: &Field<'_>) {
 }
 
 fn deployment(spec: &Field<'_>) {
+    has_selector(spec);
     let strategy = spec.get("strategy");
     let rolling = spec.get("strategy.rollingUpdate");
     match strategy.text("type") {
         "Recreate" => rolling.forbidden_if(true, "may not be specified when strategy `type` is 'Recreate'"),
         "RollingUpdate" => {
-            let is_stuck = amount(&rolling["maxUnavailable"]) == Some(0) && amount(&rolling["maxSurge"]) == Some(0);
+            let is_zero = |value: &Value| amount(value).or(value.text("").parse().ok()).unwrap_or(0) == 0;
+            let is_stuck = is_zero(&rolling["maxUnavailable"]) && is_zero(&rolling["maxSurge"]);
             rolling
                 .get("maxUnavailable")
                 .invalid_if(is_stuck, "may not be 0 when `maxSurge` is 0");
@@ -114,6 +125,7 @@ fn daemon_set(strategy: &Field<'_>) {
 }
 
 fn stateful_set(spec: &Field<'_>) {
+    has_selector(spec);
     workload(spec);
     pod::template(&spec.get("template"), spec.items("volumeClaimTemplates"));
     let policy = spec.get("podManagementPolicy");
@@ -128,14 +140,17 @@ fn stateful_set(spec: &Field<'_>) {
         "OnDelete" => rolling.invalid_if(!rolling.is_null(), "only allowed for updateStrategy 'RollingUpdate'"),
         _ => strategy.invalid("the type must be RollingUpdate or OnDelete"),
     }
-    for claim in spec.each("volumeClaimTemplates").filter(|_| spec.old.is_none()) {
-        section("ClaimSpec", &claim.get("spec"));
+    for claim in spec.each("volumeClaimTemplates") {
+        let name = claim.get("metadata.name");
+        if spec.old.is_none() {
+            section("ClaimSpec", &claim.get("spec"));
+        } else if !name.is_null() {
+            continue;
+        }
         let volume =
             claim.reported_at(&spec.get(&claim.path.replace("spec.volumeClaimTemplates", "template.spec.volumes")));
-        super::apply(
-            &claim.get("metadata.name").reported_at(&volume.get("name")),
-            &["required", "label"],
-        );
+        super::apply(&name.reported_at(&volume.get("name")), &["required", "label"]);
+        name.reported_at(&volume.get("persistentVolumeClaim.claimName")).required_if(true, "");
     }
     let fixed = ["selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"];
     spec.forbidden_if(
@@ -147,6 +162,7 @@ fn stateful_set(spec: &Field<'_>) {
 
 fn job(job: &Field<'_>) {
     let spec = job.get("spec");
+    has_selector(&spec);
     selects_template(&spec, &spec["selector"]);
     let is_indexed = spec["completionMode"] == "Indexed";
     let Some(old) = job.old else {

@@ -179,8 +179,18 @@ fn selectors_that_match_nothing_and_overlapping_files_get_warnings() {
     assert_eq!(
         strategy::prepare(ResourceType::named("Pod"), "", None, &mut pod),
         [
+            "volume \"a\" (Projected): overlapping paths: \"a/b\" with \"a\"",
             "spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].labelSelector: is missing, so no pod is selected",
-            "spec.volumes[0]: overlapping paths: \"a/b\" with \"a\"",
         ]
     );
+}
+
+#[test]
+fn only_a_sidecar_keeps_its_restart_policy() {
+    let container = |name, policy| json!({"name": name, "image": "a", "restartPolicy": policy});
+    let spec = json!({"containers": [container("a", "Always")], "initContainers": [container("b", "Never"), container("c", "Always")]});
+    let (pod, errors) = submit(None, json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": spec}));
+    assert_eq!(errors, BTreeSet::new());
+    let containers = pod.items("spec.containers").iter().chain(pod.items("spec.initContainers"));
+    assert_eq!(Vec::from_iter(containers.map(|container| container.text("restartPolicy"))), ["", "", "Always"]);
 }

@@ -29,13 +29,22 @@ const VARIABLES: [&str; 7] = [
 /// Maximum number of types that a policy is checked against, as in kube-controller-manager.
 const TYPES_MAX: usize = 10;
 
-/// Returns an error for each expression that does not compile.
+/// Returns an error for each expression that does not compile, or whose result has the wrong type.
 pub(crate) fn check_expressions(policy: &Value) -> Vec<FieldError> {
     let variables = &VARIABLES[usize::from(!policy.has("spec.paramKind"))..];
     let mut budget = Budget::default();
+    let typed = VARIABLES.map(|name| match name {
+        "object" | "oldObject" | "params" => (name, Type::DYN),
+        _ => (name, Type::UNBOUND),
+    });
     let mut errors = Vec::new();
     for (path, source) in expressions(policy) {
-        if let Err(error) = custom::check_condition(source, variables, &mut budget) {
+        let checked = custom::check_condition(source, variables, &mut budget).and_then(|()| match path.rsplit('.').next() {
+            Some("messageExpression") => custom::check_result(source, &typed, "string", &mut budget),
+            Some("expression") if !path.starts_with("spec.variables") => custom::check_result(source, &typed, "bool", &mut budget),
+            _ => Ok(()),
+        });
+        if let Err(error) = checked {
             let detail = format!("compilation failed: {error}");
             errors.push(FieldError::invalid(path, &source.into(), detail));
         }

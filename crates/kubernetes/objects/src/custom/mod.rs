@@ -16,7 +16,7 @@ use serde_json::Value;
 
 pub(crate) use self::budget::Budget;
 pub use self::cel::AccessCheck;
-pub(crate) use self::cel::{Scope, Type, check_condition, check_types};
+pub(crate) use self::cel::{Scope, Type, check_condition, check_result, check_types};
 pub(crate) use definition::default_definition;
 pub use definition::{name_conflicts, prepare_definition};
 pub use versions::Versions;

@@ -74,14 +74,15 @@ fn schemas_and_rules_accept_what_kubernetes_accepts() {
 }
 
 #[test]
-fn a_costly_rule_makes_the_object_invalid() {
-    for rule in [
-        "lists.range(self[0]).size() > 0",
-        "lists.range(100000).distinct().size() > 0",
+fn a_rule_needs_the_functions_and_the_result_type_of_kubernetes() {
+    for (rule, expected) in [
+        ("self.sort() == self", "undeclared reference to 'sort'"),
+        ("lists.range(2) == self", "undeclared reference to 'lists'"),
+        ("dyn(true)", "must evaluate to a bool"),
     ] {
-        let (_, errors) = submit(&with_rule(rule).unwrap(), None, &json!([1_000_000_000]));
-        assert!(errors[0].message.contains("cost budget"), "{errors:?}");
+        assert!(with_rule(rule).unwrap_err()[0].message.contains(expected), "{rule}");
     }
+    assert!(with_rule("dyn(true) == true").is_ok());
 }
 
 #[test]

@@ -194,7 +194,7 @@ impl<'a> Checker<'a, '_> {
                 let origin = self.below(range.origin, &|_| Some(&JsonValue::Null));
                 Estimate::at(Type::Named(key), 1, origin, self.budget)?
             }
-            other if other.name() == "dyn" => Estimate::new(Type::DYN, 1),
+            other if other.name() == "dyn" => Estimate::new(other.clone(), 1),
             other => {
                 return Err(format!(
                     "expression of type '{other}' cannot be range of a comprehension"

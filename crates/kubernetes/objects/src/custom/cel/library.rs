@@ -12,9 +12,9 @@ use super::{Outcome, authorizer, guarded};
 use crate::custom::budget::Budget;
 
 /// The functions that are left to the `cel` crate.
-const STANDARD: &str = "bool bytes charAt contains distinct double duration dyn endsWith flatten format getDate getDayOfMonth \
-    getDayOfWeek getDayOfYear getFullYear getHours getMilliseconds getMinutes getMonth getSeconds indexOf int join lastIndexOf \
-    lists.range lowerAscii replace reverse size slice sort split startsWith string strings.quote substring timestamp trim uint upperAscii";
+const STANDARD: &str = "bool bytes charAt contains double duration dyn endsWith format getDate getDayOfMonth getDayOfWeek \
+    getDayOfYear getFullYear getHours getMilliseconds getMinutes getMonth getSeconds indexOf int join lastIndexOf lowerAscii replace \
+    size split startsWith string strings.quote substring timestamp trim uint upperAscii";
 /// The functions of this file.
 const OWN: &str = "find findAll first hasValue isSorted last matches max min optional.none optional.of optional.ofNonZeroValue or \
     orValue sets.contains sets.equivalent sets.intersects sum type value";
@@ -25,10 +25,8 @@ const VALUE_DEPTH_MAX: usize = 128;
 
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut environment = Env::stdlib();
-    let added = environment
-        .add_extension(extensions::strings)
-        .and(environment.add_extension(extensions::lists));
-    added.expect("the extensions do not conflict with the standard library");
+    let added = environment.add_extension(extensions::strings);
+    added.expect("the extension does not conflict with the standard library");
     Arc::new(environment)
 });
 
@@ -122,10 +120,8 @@ pub(super) fn weigh(value: &Value, depth: usize, budget: &mut Budget) -> Outcome
 fn growth(name: &str, arguments: &[Value], weights: &[usize]) -> usize {
     let weight = |index: usize| weights.get(index).copied().unwrap_or(1);
     match (name, arguments) {
-        ("lists.range", [Value::Int(count)]) => usize::try_from(*count).unwrap_or(0).saturating_mul(8),
         ("replace", _) => (weight(0) * 16).saturating_mul(weight(2)),
-        ("split" | "format" | "sort" | "flatten" | "getQuery", _) => (weight(0) + weight(1)) * 64,
-        ("distinct", _) => weight(0).saturating_mul(weight(0)),
+        ("split" | "format" | "getQuery", _) => (weight(0) + weight(1)) * 64,
         ("indexOf" | "lastIndexOf", [Value::String(_), ..]) => (weight(0) * 16).saturating_mul(weight(1)),
         ("join" | "sets.contains" | "sets.equivalent" | "sets.intersects", _) => weight(0).saturating_mul(weight(1)),
         _ => 0,

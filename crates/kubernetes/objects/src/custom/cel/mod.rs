@@ -147,9 +147,7 @@ impl Program {
             },
         )?;
         let estimate = checker.check(&self.root)?;
-        if !estimate.kind.may_be(result) {
-            return Err(format!("cel expression must evaluate to a {result}"));
-        }
+        estimate.kind.check_result(result)?;
         Ok(estimate.cost)
     }
 
@@ -188,6 +186,15 @@ pub(crate) fn check_condition(source: &str, variables: &[&str], budget: &mut Bud
 
 /// Like [`check_condition`], and checks the expression against the types of the variables.
 pub(crate) fn check_types(source: &str, variables: &[(&str, Type<'_>)], budget: &mut Budget) -> Outcome<()> {
+    type_of(source, variables, budget).map(drop)
+}
+
+/// Checks that an expression that compiles has the type with the name `result`. Its other types are not checked.
+pub(crate) fn check_result(source: &str, variables: &[(&str, Type<'_>)], result: &str, budget: &mut Budget) -> Outcome<()> {
+    type_of(source, variables, budget).map_or(Ok(()), |kind| kind.check_result(result))
+}
+
+fn type_of<'a>(source: &str, variables: &[(&str, Type<'a>)], budget: &mut Budget) -> Outcome<Type<'a>> {
     let names: Vec<&str> = variables.iter().map(|(name, _)| *name).collect();
     let program = Program::condition(source, &names, budget)?;
     let resource = variables.iter().find_map(|(_, kind)| match kind {
@@ -205,7 +212,7 @@ pub(crate) fn check_types(source: &str, variables: &[(&str, Type<'_>)], budget: 
     for (name, kind) in variables {
         checker.declare(name, kind.clone())?;
     }
-    checker.check(&program.root).map(drop)
+    checker.check(&program.root).map(|estimate| estimate.kind)
 }
 
 /// Calls into the `cel` crate. A panic there must not take the server down, because the input comes from a client.

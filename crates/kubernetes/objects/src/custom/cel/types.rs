@@ -9,7 +9,7 @@ use crate::Json;
 use crate::schema::{Kind, Schema};
 
 /// Each line has functions, then their overloads as `ARGUMENTS>RESULT`. A target is the first argument. `same` is its type, and `item` that
-/// of its items. Functions that are generic in other ways are in `check`, and any other returns `dyn`.
+/// of its items. Functions that are generic in other ways are in `check`, and the result of any other takes any type.
 const SIGNATURES: &str = "\
 !_ @not_strictly_false: bool>bool
 -_: int>int double>double
@@ -43,9 +43,7 @@ join: list>string list,string>string
 format: string,list>string
 isSorted: list>bool
 sum min max: list>item
-distinct sort: list>same
-slice: list,int,int>same
-reverse: list|string>same
+dyn: dyn>dyn
 sets.contains sets.equivalent sets.intersects: list,list>bool
 isQuantity isURL isIP isCIDR ip.isCanonical: string>bool
 quantity: string>quantity
@@ -73,7 +71,7 @@ hasValue: optional>bool";
 /// The type of an expression.
 #[derive(Clone)]
 pub(crate) enum Type<'a> {
-    /// A type without parameters or fields. The items of an empty literal have no name, and take any type.
+    /// A type without parameters or fields. One that is not known, such as that of the items of an empty literal, has no name.
     Named(&'static str),
     List(Box<Type<'a>>),
     /// With the name of the type of its keys.
@@ -90,7 +88,7 @@ pub(crate) enum Type<'a> {
 impl<'a> Type<'a> {
     pub(crate) const DYN: Self = Self::Named("dyn");
     pub(super) const BOOL: Self = Self::Named("bool");
-    pub(super) const UNBOUND: Self = Self::Named("");
+    pub(crate) const UNBOUND: Self = Self::Named("");
 
     pub(crate) fn of_built_in(schema: Schema<'a>) -> Self {
         match &schema.0.kind {
@@ -140,10 +138,19 @@ impl<'a> Type<'a> {
         name == "dyn" || self.name() == "dyn" || self.name() == name
     }
 
+    /// Checks the result of an expression, which Kubernetes does not allow to be `dyn`.
+    pub(super) fn check_result(&self, name: &str) -> Outcome<()> {
+        if matches!(self, Self::Named("")) || self.name() == name {
+            return Ok(());
+        }
+        Err(format!("cel expression must evaluate to a {name}, but has the type {self}"))
+    }
+
     /// Returns the type of its items, its values or its content.
     pub(super) fn item(&self) -> Self {
         match self {
             Self::List(item) | Self::Map(_, item) | Self::Optional(item) => Self::clone(item),
+            Self::Named("") => Self::UNBOUND,
             _ => Self::DYN,
         }
     }
@@ -193,7 +200,7 @@ impl<'a> Type<'a> {
     pub(super) fn of_call(name: &str, arguments: &[&Self]) -> Option<Self> {
         let mut lines = SIGNATURES.lines().filter_map(|line| line.split_once(": "));
         let Some((_, overloads)) = lines.find(|(names, _)| names.split(' ').any(|known| known == name)) else {
-            return Some(Self::DYN);
+            return Some(Self::UNBOUND);
         };
         let accepts = |parameters: &str| {
             let mut pairs = parameters.split(',').zip(arguments);
@@ -201,7 +208,7 @@ impl<'a> Type<'a> {
                 && pairs.all(|(choices, argument)| choices.split('|').any(|choice| argument.may_be(choice)))
         };
         let overloads = overloads.split(' ').filter_map(|overload| overload.split_once('>'));
-        let results = overloads
+        let mut results = overloads
             .filter(|(parameters, _)| accepts(parameters))
             .map(|(_, result)| match result {
                 "same" => arguments[0].clone(),
@@ -209,7 +216,10 @@ impl<'a> Type<'a> {
                 "strings" => Self::List(Self::Named("string").into()),
                 other => Self::Named(other),
             });
-        results.reduce(|left, right| left.unify(&right).unwrap_or(Self::DYN))
+        let is_unknown = arguments.iter().any(|argument| matches!(argument, Self::Named("")));
+        let ambiguous = if is_unknown { Self::UNBOUND } else { Self::DYN };
+        let first = results.next()?;
+        Some(results.try_fold(first, |all, next| all.unify(&next)).unwrap_or(ambiguous))
     }
 }
 

@@ -1,11 +1,11 @@
 //! The options and body of a create, update or patch, and the object that they ask for.
 
 use gantry_kube_objects::managed::{self, Manager};
-use gantry_kube_objects::normalize::normalize;
+use gantry_kube_objects::normalize::{empty_lists, normalize};
 use gantry_kube_objects::schema::Schema;
 use gantry_kube_objects::{FieldError, Json, Status, decode, defaults, patch};
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::request::Request;
 use super::response::{invalid_options, unserved_type};
@@ -82,10 +82,17 @@ impl Input {
             return self.scaled(request, live);
         }
         let mut new = self.combine(request, schema, live)?;
+        let empty_lists = empty_lists(resource, &new);
         self.check(request, schema, (&resource.api_version(), &resource.kind), &mut new)?;
+        for path in &empty_lists {
+            new.set(path, json!([]));
+        }
         defaults::apply(resource, &mut new);
         if self.content != Content::Apply {
             managed::update(schema, live, &mut new, &self.manager);
+        }
+        for path in empty_lists {
+            new.set(path, Value::Null);
         }
         Ok(new)
     }

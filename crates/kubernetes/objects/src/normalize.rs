@@ -9,10 +9,10 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value};
 
-use crate::Status;
 use crate::json::{VALUES_MAX, is_empty};
 use crate::quantity::Quantity;
 use crate::schema::{Kind, Node, Schema, table};
+use crate::{Json, ResourceType, Status};
 
 /// Maximum number of unknown fields that are reported, as in kube-apiserver.
 const UNKNOWN_MAX: usize = 100;
@@ -32,6 +32,21 @@ pub fn normalize(schema: Schema<'_>, value: &mut Value) -> Result<Vec<String>, S
     };
     walk.value(schema.0, value)?;
     Ok(walk.unknown)
+}
+
+/// Returns the paths at which an object that is not normalized has an empty list that kube-apiserver tells from a missing one until it
+/// stores the object. Such a list has an owner, and gets no default.
+#[must_use]
+pub fn empty_lists(resource: &ResourceType, object: &Value) -> Vec<&'static str> {
+    let paths: &[&str] = match resource.built_in_kind() {
+        "Role" | "ClusterRole" => &["rules"],
+        "EndpointSlice" => &["endpoints", "ports"],
+        "LimitRange" => &["spec.limits"],
+        "HorizontalPodAutoscaler" if resource.version == "v2" => &["spec.behavior.scaleUp.policies", "spec.behavior.scaleDown.policies"],
+        _ => &[],
+    };
+    let is_empty_list = |path: &&str| object.at(path).as_array().is_some_and(Vec::is_empty);
+    paths.iter().copied().filter(is_empty_list).collect()
 }
 
 #[derive(Default)]

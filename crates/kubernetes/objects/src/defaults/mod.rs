@@ -39,8 +39,12 @@ static TABLE: LazyLock<Table<Action>> = LazyLock::new(|| {
 /// Fills in the defaults of a normalized object. Custom resources get theirs from their schema instead.
 pub fn apply(resource: &ResourceType, object: &mut Value) {
     section(resource.built_in_kind(), object);
-    if resource.built_in_kind() == "HorizontalPodAutoscaler" && resource.version == "v2" {
-        section("AutoscalerV2", object.at_mut("spec"));
+    match (resource.built_in_kind(), resource.version.as_str()) {
+        ("HorizontalPodAutoscaler", "v2") => section("AutoscalerV2", object.at_mut("spec")),
+        ("HorizontalPodAutoscaler", _) if object.at("metadata.annotations").get(crate::convert::METRICS).is_none() => {
+            object.set_default("spec.targetCPUUtilizationPercentage", 80);
+        }
+        _ => {}
     }
 }
 

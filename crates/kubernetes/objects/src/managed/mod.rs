@@ -59,7 +59,6 @@ impl Manager {
     pub fn new(resource: &ResourceType, name: &str, subresource: &str, time_ms: u64) -> Self {
         let ignored: &[&str] = match (subresource, resource.built_in_kind()) {
             ("", _) if resource.has_subresource("status") => &["status"],
-            ("status", "") => &["spec", "metadata"],
             ("status", "Deployment") => &["spec", "metadata.labels"],
             ("status", "Pod") => &["spec", "metadata.ownerReferences"],
             ("status", _) => &["spec"],
@@ -154,6 +153,16 @@ pub fn update(schema: Schema<'_>, live: Option<&Value>, new: &mut Value, manager
     entries::write(&entries, new);
 }
 
+/// Takes the fields that `old` has and `new` lacks from their owners in `new`, for a change that no client has made.
+pub fn release_removed(schema: Schema<'_>, old: &Value, new: &mut Value) {
+    let mut entries = entries::read(new).unwrap_or_default();
+    let removed = typed::compare(Some(schema), Some(old), Some(new)).removed;
+    for entry in entries.values_mut() {
+        entry.fields.subtract(&removed);
+    }
+    entries::write(&entries, new);
+}
+
 /// Applies a configuration as submitted, without defaults. Returns the new object with its managed fields, which still needs to be
 /// normalized and defaulted.
 ///
@@ -181,6 +190,10 @@ pub fn apply(
     if !previous.fields.is_empty() && previous.fields != fields {
         let mut owned = fields.clone();
         entries.values().for_each(|entry| owned.add(&entry.fields));
+        // Without this, the metadata goes as a whole, with the name.
+        if config.has("metadata.name") {
+            owned.add(&UNOWNED);
+        }
         new = prune(schema, &new, previous.fields, owned);
     }
     let changes = manager.changes(schema, live, &new);
@@ -245,9 +258,8 @@ fn entries_before_apply(schema: Schema<'_>, live: &Value, manager: &Manager) -> 
 }
 
 /// Removes what was applied `previously` and is no longer `owned`. A struct or item goes as a whole, with its defaults.
-fn prune(schema: Schema<'_>, merged: &Value, previously: FieldSet, mut owned: FieldSet) -> Value {
+fn prune(schema: Schema<'_>, merged: &Value, previously: FieldSet, owned: FieldSet) -> Value {
     let schema = Some(schema);
-    owned.add(&UNOWNED);
     let all_fields = |value: &Value| typed::with_structs(schema, typed::fields_of(schema, value));
     let missing_after = |removal: &FieldSet, mut fields: FieldSet| {
         fields.subtract(&all_fields(&typed::without(schema, merged, removal)));

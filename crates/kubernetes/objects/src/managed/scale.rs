@@ -13,15 +13,21 @@ pub fn to_scale(parent: &Value, path: &str, scale: &mut Value) {
 }
 
 /// Makes the owners of `spec.replicas` in `scale` the only owners of the field at `path` in `parent`.
+///
+/// As in kube-apiserver, the entries keep the times that they have in `parent`, and an updater of other fields too loses this one.
 pub fn from_scale(scale: &Value, path: &str, parent: &mut Value) {
     let mut entries = entries::read(parent).unwrap_or_default();
     let replicas = FieldSet::of([path]);
     for entry in entries.values_mut() {
         entry.fields.subtract(&replicas);
     }
-    for (owner, mut entry) in owners(scale, REPLICAS, path) {
-        entry.fields.add(&entries.remove(&owner).unwrap_or_default().fields);
-        entries.insert(owner, entry);
+    for (owner, scaled) in owners(scale, REPLICAS, path) {
+        let is_update = owner.updated_version.is_some();
+        let entry = entries.entry(owner).or_default();
+        if !is_update || entry.fields.is_empty() {
+            entry.api_version = scaled.api_version;
+            entry.fields.add(&scaled.fields);
+        }
     }
     entries::limit_updaters(&mut entries);
     entries::write(&entries, parent);

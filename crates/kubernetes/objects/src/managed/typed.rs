@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 
 use super::set::{FieldSet, describe_step, field_step, value_step};
-use crate::schema::{ListType, Schema, Shape};
+use crate::schema::{Kind, ListType, Schema, Shape};
 
 /// The schema of a value; `None` for a field that the schema no longer has.
 type Type<'a> = Option<Schema<'a>>;
@@ -111,7 +111,12 @@ pub(super) fn check(schema: Schema<'_>, value: &Value) -> Result<(), (String, St
         (Shape::Object | Shape::Map, _) => invalid("expected map".into()),
         (Shape::List, _) => invalid("expected list".into()),
         (Shape::Scalar, Value::Array(_) | Value::Object(_)) => invalid("expected a scalar".into()),
-        (Shape::Scalar, _) => Ok(()),
+        (Shape::Scalar, _) => match schema.0.kind {
+            Kind::Leaf("string" | "bytes") if !value.is_string() => invalid("expected string".into()),
+            Kind::Leaf("int32" | "int64" | "double") if !value.is_number() => invalid("expected numeric (int or float)".into()),
+            Kind::Leaf("bool") if !value.is_boolean() => invalid("expected boolean".into()),
+            _ => Ok(()),
+        },
     }
 }
 

@@ -170,8 +170,15 @@ fn merge_in_order(
     let order = list.keys(order.as_array().ok_or_else(not_a_list)?)?;
     let patch = patch.map(|patch| patch.as_array().ok_or_else(not_a_list)).transpose()?;
     let mut remaining = order.iter();
-    let mut patched = list.keys(patch.map_or(&[], Vec::as_slice))?.into_iter();
-    if !order.is_empty() && !patched.all(|key| remaining.any(|next| *next == key)) {
+    let mut is_ordered = true;
+    for item in patch.into_iter().flatten() {
+        is_ordered &= match item.get(PATCH) {
+            // kube-apiserver does not skip any other directive once it has reached the end of the order.
+            Some(directive) => directive == "delete" || remaining.len() > 0,
+            None => list.key(item).map(|key| remaining.any(|next| *next == key))?,
+        };
+    }
+    if !order.is_empty() && !is_ordered {
         let message = format!("The order in patch list {name:.64} doesn't match the order in setElementOrder list");
         return Err(failure(message));
     }

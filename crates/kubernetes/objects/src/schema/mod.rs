@@ -68,7 +68,7 @@ pub(crate) struct Node {
 pub(crate) enum Kind {
     #[default]
     Any,
-    /// A type without declared fields, by its name in the table: `string`, `int32`, `Time`, …; empty in a custom type.
+    /// A type without declared fields, by its name in the table: `string`, `int32`, `Time`, …; empty if it has none.
     Leaf(&'static str),
     List(Box<Node>),
     Map(Box<Node>),

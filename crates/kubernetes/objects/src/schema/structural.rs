@@ -56,6 +56,9 @@ fn kind(schema: &Value, is_resource: bool) -> Kind {
             fields: fields(schema, is_resource),
             preserves_unknown,
         },
+        "string" => Kind::Leaf("string"),
+        "integer" | "number" => Kind::Leaf("double"),
+        "boolean" => Kind::Leaf("bool"),
         _ => Kind::Leaf(""),
     }
 }

@@ -5,7 +5,8 @@
 
 use gantry_auth::verb::DELETE;
 use gantry_kube_objects::json::{format_time, from_string_map};
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::schema::Schemas;
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status, managed};
 use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource, Spec};
 use gantry_model::{Name, NodeId, ServiceId, Uid};
 use gantry_state::State;
@@ -52,12 +53,21 @@ pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
     }
     // The collector removes owners that are gone, and so does orphaning.
     let untracked = submitted.remove_at(UNTRACKED).unwrap_or_default();
-    if let Some(Value::Array(mut owners)) = submitted.remove_at("ownerReferences") {
+    if let Some(Value::Array(listed)) = submitted.remove_at("ownerReferences") {
+        let mut owners = listed.clone();
         owners.retain(|owner| {
             let parsed = uid::parse(owner.text("uid"));
             native.owners.iter().any(|tracked| Some(tracked.uid) == parsed)
                 || untracked.items("").contains(owner.at("uid"))
         });
+        if owners.len() < listed.len() {
+            let mut object = json!({"metadata": submitted.take()});
+            object.set_or_omit("metadata.ownerReferences", owners.clone());
+            // All types have the same metadata.
+            let schemas = Schemas::of(ResourceType::named("ConfigMap"));
+            managed::release_removed(schemas.root(), &json!({"metadata": {"ownerReferences": listed}}), &mut object);
+            submitted = object["metadata"].take();
+        }
         metadata.set_or_omit("ownerReferences", owners);
     }
     if let (Value::Object(all), Value::Object(rest)) = (&mut metadata, submitted) {

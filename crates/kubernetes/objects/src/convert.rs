@@ -1,9 +1,11 @@
 //! Conversion between the versions of a resource and the one that is stored: `autoscaling/v2`, the core `Event`, or the storage version
 //! of a CustomResourceDefinition.
 
+mod annotations;
+
 use serde_json::{Value, json};
 
-use crate::defaults::set_key;
+use crate::defaults::{METRICS, set_key};
 use crate::{Json, ResourceType};
 
 /// The fields of an Event that have different names in `events.k8s.io` and in the core group.
@@ -17,9 +19,9 @@ const EVENT_FIELDS: [(&str, &str); 7] = [
     ("deprecatedCount", "count"),
 ];
 
-/// The fields of an autoscaler that `autoscaling/v1` lacks, and the annotations that carry them as JSON, in the form of `autoscaling/v2`.
+/// The fields of an autoscaler that `autoscaling/v1` lacks, and the annotations that carry them as JSON.
 const ANNOTATED: [(&str, &str); 4] = [
-    ("spec.metrics", "autoscaling.alpha.kubernetes.io/metrics"),
+    ("spec.metrics", METRICS),
     ("spec.behavior", "autoscaling.alpha.kubernetes.io/behavior"),
     (
         "status.currentMetrics",
@@ -94,7 +96,7 @@ fn autoscaler_to_v2(object: &mut Value) {
             .and_then(Value::as_object_mut);
         let text = annotations.and_then(|annotations| annotations.shift_remove(key));
         if let Some(value) = text.and_then(|text| serde_json::from_str::<Value>(text.as_str()?).ok()) {
-            object.set(path, value);
+            object.set(path, annotations::decode(path, value));
         }
     }
     object.set_or_omit("metadata.annotations", object.at("metadata.annotations").clone());
@@ -102,7 +104,8 @@ fn autoscaler_to_v2(object: &mut Value) {
         object.set_default(CPU[0].0, 80);
     }
     for (field, list, part) in CPU {
-        if let Some(percent) = object.remove_at(field) {
+        // The annotation with the current metrics has all of them.
+        if let Some(percent) = object.remove_at(field).filter(|_| part == "target" || !object.has(list)) {
             let mut metric = json!({"type": "Resource", "resource": {"name": "cpu", part: {}}});
             if part == "target" {
                 metric.set("resource.target.type", "Utilization");
@@ -122,16 +125,16 @@ fn autoscaler_to_v1(object: &mut Value) {
             metric.text("resource.name") == "cpu" && metric["resource"][part].has("averageUtilization")
         };
         if let Some(index) = metrics.iter().position(is_cpu) {
-            object.set(
-                field,
-                metrics.remove(index)["resource"][part]["averageUtilization"].clone(),
-            );
+            object.set(field, metrics[index]["resource"][part]["averageUtilization"].clone());
+            if part == "target" {
+                metrics.remove(index);
+            }
         }
         object.set_or_omit(list, metrics);
     }
     for (path, key) in ANNOTATED {
         if let Some(value) = object.remove_at(path) {
-            set_key(object, "metadata.annotations", key, value.to_string().into());
+            set_key(object, "metadata.annotations", key, annotations::encode(path, value).to_string().into());
         }
     }
     object.set_default("status.currentReplicas", 0);

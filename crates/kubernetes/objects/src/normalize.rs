@@ -34,8 +34,8 @@ pub fn normalize(schema: Schema<'_>, value: &mut Value) -> Result<Vec<String>, S
     Ok(walk.unknown)
 }
 
-/// Returns the paths at which an object that is not normalized has an empty list that kube-apiserver tells from a missing one until it
-/// stores the object. Such a list has an owner, and gets no default.
+/// Returns the paths at which an object that is not normalized has an empty list that kube-apiserver distinguishes from a missing one
+/// until it stores the object. Such a list has an owner, and gets no default.
 #[must_use]
 pub fn empty_lists(resource: &ResourceType, object: &Value) -> Vec<&'static str> {
     let paths: &[&str] = match resource.built_in_kind() {

@@ -20,6 +20,9 @@ pub(crate) const JOB_LABELS: [(&str, &str); 4] = [
     ("job-name", "metadata.name"),
 ];
 
+/// The annotation of `autoscaling/v1` with the metrics other than the CPU utilization.
+pub(crate) const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
+
 /// The annotation that counts the templates of a DaemonSet.
 pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
@@ -41,7 +44,7 @@ pub fn apply(resource: &ResourceType, object: &mut Value) {
     section(resource.built_in_kind(), object);
     match (resource.built_in_kind(), resource.version.as_str()) {
         ("HorizontalPodAutoscaler", "v2") => section("AutoscalerV2", object.at_mut("spec")),
-        ("HorizontalPodAutoscaler", _) if object.at("metadata.annotations").get(crate::convert::METRICS).is_none() => {
+        ("HorizontalPodAutoscaler", _) if object.at("metadata.annotations").get(METRICS).is_none() => {
             object.set_default("spec.targetCPUUtilizationPercentage", 80);
         }
         _ => {}

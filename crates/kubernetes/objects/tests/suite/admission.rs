@@ -107,6 +107,9 @@ fn an_autoscaler_loses_nothing_when_it_is_read_and_written_as_version_1() {
     let read = convert::from_storage(first, stored.clone());
     assert_eq!(read["spec"]["targetCPUUtilizationPercentage"], 50);
     assert!(!read.has("spec.metrics") && !read.has("spec.behavior"));
+    let annotation = |name: &str| read["metadata"]["annotations"][format!("autoscaling.alpha.kubernetes.io/{name}")].text("");
+    assert_eq!(annotation("metrics"), r#"[{"type":"Resource","resource":{"name":"memory","targetAverageUtilization":50}}]"#);
+    assert!(annotation("behavior").starts_with(r#"{"ScaleUp":{"StabilizationWindowSeconds":0,"SelectPolicy":"Max","Policies":[{"Type""#));
     assert_eq!(convert::to_storage(first, read), stored);
 }
 

@@ -55,6 +55,7 @@ impl Input {
             Content::JsonPatch | Content::MergePatch | Content::StrategicPatch => decode::json(body)?,
         };
         request.hold(&decoded.value)?;
+        let is_yaml = request.header(CONTENT_TYPE).contains("yaml");
         let product = request.header(USER_AGENT).split('/').next().unwrap_or_default();
         let name = match request.query.text("fieldManager") {
             "" => product.get(..MANAGER_BYTES_MAX).unwrap_or(product),
@@ -69,7 +70,7 @@ impl Input {
                 &request.target.subresource,
                 request.context.env.now().millis(),
             ),
-            duplicates: describe_duplicates(content, body, &decoded.duplicates),
+            duplicates: describe_duplicates(is_yaml, body, &decoded.duplicates),
             body: decoded.value,
         })
     }
@@ -124,6 +125,7 @@ impl Input {
         let body = &self.body;
         let current = live.unwrap_or(&Value::Null);
         match self.content {
+            Content::Object if body.is_null() => Ok(json!({})),
             Content::Object => Ok(body.clone()),
             Content::JsonPatch => patch::json(current, body),
             Content::MergePatch => patch::merge(current, body),
@@ -155,7 +157,8 @@ impl Input {
         if request.resource().definition.is_some() && object.is_object() && object.text("kind").is_empty() {
             return Err(Status::bad_request("Object 'Kind' is missing"));
         }
-        set_type(object, api_version, kind)?;
+        let is_patch = !matches!(self.content, Content::Object | Content::Apply);
+        set_type(object, api_version, kind).map_err(|status| if is_patch { undecodable(status.message) } else { status })?;
         let unknown = normalize(schema, object).map_err(|status| undecodable(status.message))?;
         let unknown = unknown.iter().map(|path| format!("unknown field {path:?}"));
         let duplicates = self.duplicates.iter().cloned();
@@ -171,11 +174,11 @@ impl Input {
     }
 }
 
-/// As in kube-apiserver, an apply reports the line of a repeated field, and any other request its path.
-fn describe_duplicates(content: Content, body: &[u8], paths: &[String]) -> Vec<String> {
+/// As in kube-apiserver, YAML is reported with the line of a repeated field, and any other body with its path.
+fn describe_duplicates(is_yaml: bool, body: &[u8], paths: &[String]) -> Vec<String> {
     let text = str::from_utf8(body)
         .ok()
-        .filter(|_| content == Content::Apply && !paths.is_empty());
+        .filter(|_| is_yaml && !paths.is_empty());
     let document = text.and_then(|text| decode::yaml_documents(text).ok()?.pop());
     let describe = |path: &String| match &document {
         Some(document) => {

@@ -139,7 +139,8 @@ impl Target {
     /// Checks that the path exists for the type. A cluster-scoped object must not be reached with the permissions of a namespace.
     pub fn check(&self, resource: &ResourceType) -> Result<(), Status> {
         let is_in_scope = match (resource.is_namespaced, self.namespace.is_empty()) {
-            (true, true) => matches!(self.verb, Verb::List | Verb::Watch),
+            (true, true) if matches!(self.verb, Verb::List | Verb::Watch) => true,
+            (true, true) if self.name.is_empty() => return Err(method_not_allowed()),
             (is_namespaced, is_empty) => is_namespaced != is_empty,
         };
         let exists = is_in_scope && (self.subresource.is_empty() || resource.has_subresource(&self.subresource));

@@ -23,9 +23,6 @@ use super::scale;
 use crate::context::Cost;
 use crate::current_call::Call;
 
-/// The characters of a generated name: no vowels, and no digits that resemble them.
-const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-
 /// A generated name is a prefix of at most this length and five random characters, which makes it a valid DNS label.
 const NAME_PREFIX_MAX: usize = 58;
 
@@ -215,6 +212,9 @@ async fn check_preconditions(request: &Request, state: &State, old: &Object, new
             Err(Status::invalid(resource, &target.name, &[cause]))
         }
         "" | "0" => Ok(()),
+        version if version.parse::<u64>().is_err() => {
+            Err(Status::new(500, "", format!("metadata.resourceVersion is not a number: {version:.256}")))
+        }
         version if is_latest(request, version, submitted, old, state).await? => Ok(()),
         _ => Err(modified(request, &target.name)),
     }
@@ -284,9 +284,11 @@ fn initialize_metadata(request: &Request, env: &dyn Env, new: &mut Value) -> Res
     }
     let prefix = new.text("metadata.generateName");
     if new.text("metadata.name").is_empty() && !prefix.is_empty() {
-        let random = |_| char::from(NAME_ALPHABET[env.random_below(NAME_ALPHABET.len() as u64) as usize]);
-        let name: String = prefix.chars().take(NAME_PREFIX_MAX).chain((0..5).map(random)).collect();
+        let name = format!("{prefix:.NAME_PREFIX_MAX$}{}", uid::name_suffix(env.random_below(u64::MAX)));
         new.set("metadata.name", name);
+    }
+    if new.text("metadata.name").is_empty() && request.resource().built_in_kind() == "LimitRange" {
+        new.set("metadata.name", uid::generate(env));
     }
     Call::set_target(new.text("metadata.name"));
     let metadata = new.at_mut("metadata");

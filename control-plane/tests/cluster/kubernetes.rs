@@ -182,7 +182,10 @@ async fn writes_check_versions_ownership_and_input() {
         .http("DELETE", &url, &[], &json!({"preconditions": {"uid": "other"}}))
         .await
         .expect(409);
-    admin.http("DELETE", &url, &[], &Value::Null).await.expect(200);
+    let orphaning = json!({"propagationPolicy": "Orphan"});
+    let deleted = admin.http("DELETE", &url, &[], &orphaning).await.expect(200);
+    assert_eq!(deleted.strings("metadata.finalizers"), ["orphan"]);
+    assert!(deleted.has("metadata.deletionTimestamp"));
     admin.read(&url).await.expect(404);
 }
 

@@ -29,5 +29,5 @@ pub mod webhook;
 
 pub use json::Json;
 pub use status::{FieldError, Status};
-pub use syntax::parse_cidr;
+pub use syntax::{is_subdomain, parse_cidr};
 pub use types::ResourceType;

@@ -13,7 +13,8 @@ pub(crate) fn is_identifier(text: &str) -> bool {
 }
 
 /// Returns whether `text` is a DNS name in lower case. Kubernetes limits only its total length.
-pub(crate) fn is_subdomain(text: &str) -> bool {
+#[must_use]
+pub fn is_subdomain(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(|part| is_word(part, b"-")) && !text.contains(char::is_uppercase)
 }
 

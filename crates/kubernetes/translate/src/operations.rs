@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use gantry_kube_objects::decode::DEPTH_MAX;
 use gantry_kube_objects::json::depth;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, ResourceType, Status, strategy};
 use gantry_model::ApiError;
 use gantry_state::{Key, State, Transaction};
 use serde_json::Value;
@@ -99,7 +99,7 @@ pub fn put(
         }
         check_definition(write, resource)?;
         if handler.find(write.state(), resource, &key).is_some() {
-            return Err(Status::already_exists(resource, &key.name));
+            return Err(name_in_use(write.state(), resource, new));
         }
     }
     // Managed fields are deeper than the fields that they describe, and a client must be able to send back what it has read.
@@ -185,6 +185,16 @@ pub fn delete(
 /// [`gantry_model::ErrorCode::Exhausted`], naming the limit.
 pub fn check_limits(state: &State, transaction: &mut Transaction) -> Result<(), ApiError> {
     QUOTAS.check(state, transaction)
+}
+
+/// kube-apiserver allocates the address and the node ports of a Service before it finds that the name is in use.
+fn name_in_use(state: &State, resource: &ResourceType, new: &Value) -> Status {
+    let key = ObjectKey::of(new);
+    let existing = (resource.built_in_kind() == "Service").then(|| get(state, resource, &key)).flatten();
+    match existing.and_then(|existing| strategy::allocated_twice(&existing.value["spec"], &new["spec"])) {
+        Some(cause) => Status::invalid(resource, &key.name, &[cause]),
+        None => Status::already_exists(resource, &key.name),
+    }
 }
 
 fn unversioned(object: &Value) -> Cow<'_, Value> {

@@ -9,6 +9,9 @@ use gantry_model::spec::object_uid;
 /// The tag of a stored resource, service or node. Only these can own other objects.
 const STORED: u16 = 0;
 
+/// The characters of a generated name: no vowels, and no digits that resemble them.
+const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
+
 /// Returns a new uid, for an object that is about to be created.
 #[must_use]
 pub fn generate(env: &dyn Env) -> String {
@@ -39,7 +42,15 @@ pub fn of_provided(namespace: &str, name: &str) -> String {
     of_storable_view(0, &format!("{namespace}/{name}"))
 }
 
-fn derive(id: u64, variant: &str) -> u64 {
+/// Returns the five characters that end a generated name, from a random number.
+#[must_use]
+pub fn name_suffix(number: u64) -> String {
+    let base = NAME_ALPHABET.len() as u64;
+    (0..5).map(|position| char::from(NAME_ALPHABET[(number / base.pow(position) % base) as usize])).collect()
+}
+
+/// Returns a number that looks random.
+pub(crate) fn derive(id: u64, variant: &str) -> u64 {
     let mut hasher = fnv::FnvHasher::default();
     hasher.write(&id.to_le_bytes());
     hasher.write(variant.as_bytes());

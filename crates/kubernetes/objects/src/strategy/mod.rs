@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+pub use self::service::allocated_twice;
 use crate::defaults::{self, JOB_LABELS, set_key};
 use crate::json::is_empty;
 use crate::quantity::Quantity;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::Json;
+use crate::{FieldError, Json};
 use crate::defaults::is_external;
 
 /// Returns whether the Service with this spec uses a field.
@@ -89,4 +89,16 @@ fn update(old: &Value, spec: &mut Value) {
             _ => {}
         }
     }
+}
+
+/// Returns an error if the spec of a new Service asks for the address or for a node port of an existing one.
+#[must_use]
+pub fn allocated_twice(existing: &Value, new: &Value) -> Option<FieldError> {
+    if !matches!(new.text("clusterIP"), "" | "None") && new["clusterIP"] == existing["clusterIP"] {
+        return Some(FieldError::invalid("spec.clusterIPs", &new["clusterIPs"], "provided IP is already allocated"));
+    }
+    let is_allocated = |port: &Value| !port.is_null() && existing.items("ports").iter().any(|used| used["nodePort"] == *port);
+    let mut ports = new.items("ports").iter().map(|port| &port["nodePort"]).enumerate();
+    let (index, port) = ports.find(|(_, port)| is_allocated(port))?;
+    Some(FieldError::invalid(format!("spec.ports[{index}].nodePort"), port, "provided port is already allocated"))
 }

@@ -16,9 +16,6 @@ use crate::{Write, document, support, uid};
 /// The name of the volume with the token of the service account. Injectors such as Vault's look for its mount.
 const TOKEN_VOLUME: &str = "kube-api-access";
 
-/// Its name in a pod that exists. Clients recognize it by the prefix, which five characters follow.
-const SHOWN_TOKEN_VOLUME: &str = "kube-api-access-token";
-
 const CONTAINER_LISTS: [&str; 2] = ["spec.containers", "spec.initContainers"];
 
 /// Returns the template of the pods of `workload` if webhooks have changed it. `submitted` has its hash label.
@@ -126,7 +123,7 @@ pub(crate) fn complete(state: &State, pod: &mut Value) {
 pub(super) fn add_token(state: &State, pod: &mut Value) {
     let mut names = pod.items("spec.volumes").iter().map(|volume| volume.text("name"));
     let name = names.find(|name| name.starts_with("kube-api-access-"));
-    let name = name.unwrap_or(SHOWN_TOKEN_VOLUME).to_string();
+    let name = name.map_or_else(|| token_volume_name(state.revision(), pod), str::to_string);
     mount_token(state, pod, &name);
     defaults::apply(ResourceType::named("Pod"), pod);
 }
@@ -161,6 +158,8 @@ fn mount_token(state: &State, pod: &mut Value, name: &str) {
 
 /// Adds the volume with the token to the pod of a workload, and its mount to the containers that have it in `spec`.
 pub(super) fn show_token(pod: &mut Value, spec: &ServiceSpec) {
+    // It must not change while the pod exists.
+    let name = token_volume_name(0, pod);
     let mut is_mounted = false;
     for list in CONTAINER_LISTS {
         for container in pod.items_mut(list) {
@@ -168,17 +167,23 @@ pub(super) fn show_token(pod: &mut Value, spec: &ServiceSpec) {
             let mut shared = native.into_iter().flat_map(|native| native.shared_mounts.iter());
             if shared.any(|mount| mount.volume.as_str() == TOKEN_SHARED_VOLUME) {
                 let mut mounts = container.items("volumeMounts").to_vec();
-                mounts.push(json!({"name": SHOWN_TOKEN_VOLUME, "readOnly": true, "mountPath": TOKEN_DIRECTORY}));
+                mounts.push(json!({"name": name, "readOnly": true, "mountPath": TOKEN_DIRECTORY}));
                 container.set("volumeMounts", mounts);
                 is_mounted = true;
             }
         }
     }
     let mut volumes = pod.items("spec.volumes").to_vec();
-    if is_mounted && volumes.iter().all(|volume| volume.text("name") != SHOWN_TOKEN_VOLUME) {
-        volumes.push(token_volume(SHOWN_TOKEN_VOLUME));
+    if is_mounted && volumes.iter().all(|volume| volume.text("name") != name) {
+        volumes.push(token_volume(&name));
         pod.set("spec.volumes", volumes);
     }
+}
+
+/// Returns the name of the volume with the token in a pod that exists. Clients recognize it by the prefix, which five arbitrary characters follow.
+fn token_volume_name(seed: u64, pod: &Value) -> String {
+    let number = uid::derive(seed, pod["spec"]["containers"][0].text("name"));
+    format!("{TOKEN_VOLUME}-{}", uid::name_suffix(number))
 }
 
 fn token_volume(name: &str) -> Value {

@@ -91,6 +91,12 @@ pub fn admit(state: &State, resource: &ResourceType, old: Option<&Value>, new: &
     }
     crate::tolerations::add_defaults(new.at_mut("spec"));
     let Some(old) = old else {
+        // An account that cannot exist is reported as missing, before the pod is validated.
+        let account = crate::pod::service_account(new.at("spec"));
+        if !gantry_kube_objects::is_subdomain(account) {
+            let why = format!("no service account can have the name {account:.256}");
+            return Err(Status::forbidden(resource, new.text("metadata.name"), why));
+        }
         super::injection::add_token(state, new);
         let admitted = crate::priority::admit(state, new);
         return admitted.map_err(|why| Status::forbidden(resource, new.text("metadata.name"), why));

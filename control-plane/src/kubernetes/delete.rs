@@ -7,7 +7,7 @@ use axum::response::Response;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{FieldError, Json, Status, decode, strategy};
+use gantry_kube_objects::{FieldError, Json, Status, decode};
 use gantry_kube_translate::{DeleteOptions, Object, ObjectKey, Propagation, operations, version};
 use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
@@ -48,16 +48,17 @@ pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
     if remaining.is_some() && deletion.is_immediate(request, &old.value) {
         let _ = tokio::time::timeout(STOP_WAIT_MAX, until_gone(request, &key, &old.value)).await;
     }
-    if remaining.is_some() || strategy::returns_deleted_object(request.resource()) {
-        let object = request.present(remaining.unwrap_or(old)).await?;
-        return Ok(respond(request, format, 200, object));
+    let uid = old.value.text("metadata.uid").to_string();
+    let now = request.context.env.now();
+    if let Some(object) = operations::deletion_response(request.resource(), &deletion.options, (old, remaining), now) {
+        return Ok(respond(request, format, 200, request.present(object).await?));
     }
     let mut status = success();
     let resource = request.resource();
     status.set("details.name", key.name);
     status.set_or_omit("details.group", resource.group.as_str());
     status.set("details.kind", resource.plural.as_str());
-    status.set("details.uid", old.value.text("metadata.uid"));
+    status.set("details.uid", uid);
     Ok(response::json(200, &status))
 }
 

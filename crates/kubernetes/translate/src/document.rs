@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Write, status_of};
 
-pub(crate) use metadata::{has_untracked_owners, track_owner};
+pub(crate) use metadata::{has_untracked_owners, shift_generation, track_owner};
 pub use metadata::{owner_reference, render_metadata};
 
 /// Keeps an object until its dependents are gone.
@@ -171,6 +171,10 @@ pub fn value_of(resource: &ResourceType, stored: &Resource) -> Value {
     let mut value = parsed.unwrap_or_else(|| json!({"kind": resource.kind, "apiVersion": resource.api_version()}));
     let submitted = value.at_mut("metadata").take();
     value.set("metadata", render_metadata(&stored.metadata, submitted));
+    if stored.metadata.deleted_at.is_some() && !metadata::has_grace_period(resource) {
+        value.remove_at("metadata.deletionGracePeriodSeconds");
+        shift_generation(value.at_mut("metadata"), -1);
+    }
     value.set("metadata.name", shown_name(resource, stored.metadata.name.as_str()));
     value
 }

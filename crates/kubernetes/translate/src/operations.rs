@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 
 use gantry_kube_objects::decode::DEPTH_MAX;
-use gantry_kube_objects::json::depth;
+use gantry_kube_objects::json::{depth, format_time};
 use gantry_kube_objects::{Json, ResourceType, Status, strategy};
-use gantry_model::ApiError;
+use gantry_model::{ApiError, Timestamp};
 use gantry_state::{Key, State, Transaction};
 use serde_json::Value;
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Write, document, namespaces, support};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Propagation, Put, Write, document, namespaces, support};
 
 static QUOTAS: crate::policy::Quotas = crate::policy::Quotas(list);
 
@@ -176,6 +176,44 @@ pub fn delete(
         found.value.at("metadata.uid") == old.at("metadata.uid") || found.value.has("metadata.deletionTimestamp")
     };
     Ok(get(write.state(), resource, &ObjectKey::of(old)).filter(remains))
+}
+
+/// Returns the object that a deletion is answered with, given how it was and how it remains; `None` for a `Status`.
+///
+/// Kubernetes answers before its controllers act on a deletion. Their steps may be part of the deletion here, so the response leaves them out.
+#[must_use]
+pub fn deletion_response(
+    resource: &ResourceType,
+    options: &DeleteOptions,
+    (old, remaining): (Object, Option<Object>),
+    now: Timestamp,
+) -> Option<Object> {
+    let kind = resource.built_in_kind();
+    let is_gone = remaining.is_none();
+    let conditions = old.value.at("status.conditions").clone();
+    let mut object = remaining.unwrap_or(old);
+    if kind == "Namespace" {
+        object.value.set_or_omit("status.conditions", conditions);
+    }
+    let finalizer = match options.propagation_of(resource).filter(|_| kind != "Event") {
+        Some(Propagation::Orphan) => Some("orphan"),
+        Some(Propagation::Foreground) => Some(document::FINALIZER_FOREGROUND),
+        Some(Propagation::Background) | None => None,
+    };
+    let metadata = object.value.at_mut("metadata");
+    let mut finalizers = metadata.strings("finalizers");
+    let added = finalizer.map(String::from).filter(|added| !finalizers.contains(added));
+    finalizers.extend(added);
+    if finalizers.is_empty() && kind != "Pod" {
+        return (!is_gone || strategy::returns_deleted_object(resource)).then_some(object);
+    }
+    metadata.set_or_omit("finalizers", finalizers);
+    if !metadata.has("deletionTimestamp") {
+        metadata.set("deletionTimestamp", format_time(now.millis()));
+        metadata.set("deletionGracePeriodSeconds", 0);
+        document::shift_generation(metadata, 1);
+    }
+    Some(object)
 }
 
 /// Checks a transaction of either API against the ResourceQuotas and LimitRanges, and makes it conflict with concurrent writes that

@@ -88,10 +88,15 @@ pub(crate) fn has_untracked_owners(stored: &Resource) -> bool {
 }
 
 /// The start of a deletion counts as a generation, because many controllers ignore other updates. The document does not include it.
-fn shift_generation(metadata: &mut Value, by: i64) {
+pub(crate) fn shift_generation(metadata: &mut Value, by: i64) {
     if let Some(generation) = metadata.integer("generation") {
         metadata.set("generation", generation.saturating_add(by));
     }
+}
+
+/// Returns whether the start of a deletion sets the grace period and counts as a generation. Kubernetes deletes two kinds in another way.
+pub(super) fn has_grace_period(resource: &ResourceType) -> bool {
+    !matches!(resource.built_in_kind(), "Namespace" | "CustomResourceDefinition")
 }
 
 /// Returns the reference of a view to the object that controls it.
@@ -159,7 +164,7 @@ pub(super) fn extract(
         check_deletable(write, resource, metadata)?;
     }
     metadata.set_or_omit(UNTRACKED, untracked);
-    if existing.is_some_and(|old| old.metadata.deleted_at.is_some()) {
+    if existing.is_some_and(|old| old.metadata.deleted_at.is_some()) && has_grace_period(resource) {
         shift_generation(metadata, -1);
     }
     for field in NATIVE_FIELDS {

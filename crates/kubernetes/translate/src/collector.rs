@@ -288,7 +288,7 @@ fn delete(write: &mut Write<'_>, key: &Key) -> Option<()> {
 fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
     let key = stored.key();
     if let Some(resource) = key.generic_type.as_ref().and_then(document::built_in_type)
-        && let Some(old) = operations::get(write.state(), resource, &ObjectKey::new(&*key.namespace, &*key.name))
+        && let Some(old) = operations::get(write.state(), resource, &ObjectKey::new(&*key.namespace, document::shown_name(resource, &key.name)))
     {
         let options = DeleteOptions {
             propagation: Some(Propagation::Background),

@@ -7,6 +7,7 @@ mod metadata;
 
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status, custom};
 use gantry_leader::admission::{owners, resources};
@@ -50,28 +51,47 @@ pub fn key_of(resource: &ResourceType, key: &ObjectKey) -> ResourceKey {
 }
 
 /// The names that can be stored.
-pub(crate) const NAME_RULE: &str = "must have up to 253 letters, digits, '.', '-' or '_', and in a role or binding ':' but not '__'; it must start with a letter or digit";
+pub(crate) const NAME_RULE: &str = "must have up to 253 letters, digits, '.', '-' or '_', or up to 187 bytes with other characters";
 
 /// The names of roles, bindings and IP addresses often contain colons, which a native name cannot.
 const ESCAPED_COLON: &str = "__";
+
+/// Starts the native form of any other name that is not a native one. The name follows in base64.
+const ENCODED: &str = "0_.";
 
 fn allows_colons(resource: &ResourceType) -> bool {
     matches!(kind_of(resource), Kind::Role | Kind::RoleBinding) || resource.built_in_kind() == "IPAddress"
 }
 
-fn escape(resource: &ResourceType, name: &str) -> String {
-    match allows_colons(resource) {
-        true => name.replace(':', ESCAPED_COLON),
-        false => name.to_string(),
-    }
+/// Returns whether Kubernetes allows any segment of a path as a name.
+fn allows_any_name(resource: &ResourceType) -> bool {
+    allows_colons(resource) || matches!(resource.built_in_kind(), "CertificateSigningRequest" | "Event" | "PodDisruptionBudget")
 }
 
-/// Returns the name of the object that a resource stores.
-pub(crate) fn shown_name(resource: &ResourceType, name: &str) -> String {
+fn escape(resource: &ResourceType, name: &str) -> String {
+    let escaped = match allows_colons(resource) {
+        true => name.replace(':', ESCAPED_COLON),
+        false => name.to_string(),
+    };
+    let is_native = || Name::long(&escaped).is_ok() && with_colons(resource, &escaped) == name;
+    if name.is_empty() || !allows_any_name(resource) || is_native() {
+        return escaped;
+    }
+    format!("{ENCODED}{}", BASE64_URL_SAFE_NO_PAD.encode(name))
+}
+
+fn with_colons(resource: &ResourceType, name: &str) -> String {
     match allows_colons(resource) {
         true => name.replace(ESCAPED_COLON, ":"),
         false => name.to_string(),
     }
+}
+
+/// Returns the name of the object that a resource stores. No two native names have the same one.
+pub(crate) fn shown_name(resource: &ResourceType, name: &str) -> String {
+    let decode = |text: &str| String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok();
+    let decoded = name.strip_prefix(ENCODED).and_then(decode).filter(|decoded| escape(resource, decoded) == name);
+    decoded.unwrap_or_else(|| with_colons(resource, name))
 }
 
 /// Returns the name of the resource that stores an object.

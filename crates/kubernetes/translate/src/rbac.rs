@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use gantry_auth::verb::{BIND, ESCALATE, PATCH, UPDATE};
+use gantry_auth::verb::{BIND, CREATE, DELETE_COLLECTION, ESCALATE, LIST, PATCH, UPDATE, WATCH};
 use gantry_auth::{Authorizer, DEFAULT_ROLES, default_role};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::Name;
@@ -259,8 +259,28 @@ fn parse_role(role: &Value) -> RoleSpec {
         resource_names: rule.strings("resourceNames"),
         non_resource_urls: rule.strings("nonResourceURLs"),
     });
-    let rules = rules.collect();
+    let rules = rules.flat_map(without_empty_name).collect();
     RoleSpec { rules, aggregates }
+}
+
+/// An empty item of `resourceNames` matches the requests that name no object. A native check without a name is about all objects,
+/// so the item becomes a rule with the verbs of those requests.
+fn without_empty_name(mut rule: Rule) -> Vec<Rule> {
+    if !rule.resource_names.iter().any(String::is_empty) {
+        return vec![rule];
+    }
+    rule.resource_names.retain(|name| !name.is_empty());
+    let mut unnamed = rule.clone();
+    unnamed.resource_names.clear();
+    unnamed.resources.retain(|resource| !resource.contains('/'));
+    // The wildcard includes subresources, such as `pods/exec`, whose creation names an object.
+    let may_create = rule.resources.iter().all(|resource| resource != "*");
+    let verbs = [LIST, WATCH, DELETE_COLLECTION].into_iter().chain(may_create.then_some(CREATE));
+    let verbs = verbs.filter(|verb| rule.verbs.iter().any(|own| own == verb || own == "*"));
+    unnamed.verbs = verbs.map(String::from).collect();
+    let is_useful = !unnamed.verbs.is_empty() && !unnamed.resources.is_empty();
+    let named = Some(rule).filter(|rule| !rule.resource_names.is_empty());
+    named.into_iter().chain(is_useful.then_some(unnamed)).collect()
 }
 
 /// Returns a rule as a `PolicyRule`.

@@ -1,6 +1,7 @@
 //! The volumes whose files the node writes: `configMap`, `secret`, `downwardAPI` and `projected`.
 
 use gantry_kube_objects::{FieldError, Json};
+use gantry_model::Name;
 use gantry_model::spec::{DataKind, DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
 use serde_json::Value;
 
@@ -43,6 +44,20 @@ impl Translation<'_> {
         Projection { files }
     }
 
+    /// Kubernetes does not validate the name in a volume. One that no object can have is replaced by one that none of its objects has.
+    fn volume_reference(&mut self, path: &str, kind: DataKind, source: &Value) -> DataReference {
+        let mut found = reference(kind, source);
+        if source.has("secretName") {
+            found.name = source.text("secretName").to_string();
+        }
+        if Name::long(&found.name).is_err() {
+            self.warn(path, format_args!("no object can have the name {:?}, so it will never be found", found.name));
+            let readable = found.name.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+            found.name = format!("invalid-name_{readable:.200}");
+        }
+        found
+    }
+
     fn files(&mut self, path: &str, kind: &str, source: &Value, mode: u32) -> Vec<ProjectedFile> {
         let name_bytes = source.text("name").len() + source.text("secretName").len();
         if self
@@ -52,14 +67,8 @@ impl Translation<'_> {
             return Vec::new();
         }
         match kind {
-            "configMap" => keys(reference(DataKind::Config, source), source, mode),
-            "secret" => {
-                let mut secret = reference(DataKind::Secret, source);
-                if source.has("secretName") {
-                    secret.name = source.text("secretName").to_string();
-                }
-                keys(secret, source, mode)
-            }
+            "configMap" => keys(self.volume_reference(path, DataKind::Config, source), source, mode),
+            "secret" => keys(self.volume_reference(path, DataKind::Secret, source), source, mode),
             "downwardAPI" => {
                 let field = |(index, item): (usize, &Value)| {
                     let field = self.field(&format!("{path}.items[{index}]"), item, &Value::Null);

@@ -1,5 +1,6 @@
 //! Aggregated ClusterRoles, and rules for paths.
 
+use gantry_model::resource::{Kind, ResourceKey, Spec};
 use gantry_auth::{Attributes, Authorizer, GROUP_AUTHENTICATED, Principal, Scope};
 use gantry_kube_objects::Json;
 
@@ -75,4 +76,21 @@ fn a_path_is_granted_only_cluster_wide_and_only_by_a_user_who_has_it() {
         403,
         "cannot get path *",
     );
+}
+
+#[test]
+fn a_role_can_have_any_name_and_an_empty_resource_name_grants_no_named_object() {
+    let mut cluster = Cluster::new();
+    let names = ["Domain Admins", "a:b", "a__b"];
+    let rules = "rules: [{apiGroups: [''], resources: [secrets, pods/exec], verbs: [get, list], resourceNames: ['']}]";
+    for name in names {
+        cluster.apply(&format!("Role/{name}"), rules);
+    }
+    assert_eq!(cluster.names("Role"), names);
+    assert_eq!(cluster.get("Role/a__b")["rules"][0].strings("resourceNames"), [""]);
+    let key = ResourceKey::new(Kind::Role, "default", "a__b");
+    let stored = &cluster.state().resource(&key).expect("it stores the role a:b").spec;
+    let Spec::Role(role) = stored else { panic!("{stored:?}") };
+    let granted = role.rules.iter().map(|rule| format!("{:?} {:?}", rule.verbs, rule.resources));
+    assert_eq!(Vec::from_iter(granted), [r#"["list"] ["secrets"]"#]);
 }

@@ -16,7 +16,7 @@ mod token_secrets;
 use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::{Json, ResourceType};
-use gantry_leader::admission::{self, DeleteScope, leftovers, owners, policy, resources};
+use gantry_leader::admission::{self, DeleteScope, leftovers, owners, policy, replicas, resources};
 use gantry_leader::tasks::garbage;
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_model::{ServiceId, Uid};
@@ -70,12 +70,16 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
                 continue;
             };
             let mut verdict = delete_aggregated(deleted, finalizer, ask);
-            let is_held = verdict != Verdict::Passed
+            let is_forced = finalizer == namespaces::FINALIZER && namespaces::is_forced(deleted);
+            let is_held = (verdict != Verdict::Passed && !is_forced)
                 || (finalizer == namespaces::FINALIZER && namespaces::awaits_client(deleted));
             if awaited.is_empty() && remove_leftovers(state, &mut batch, deleted, finalizer) && !is_held {
                 batch.add(|write| release(write, deleted, finalizer));
             }
             for key in awaited {
+                if is_forced {
+                    batch.add(|write| remove_client_finalizers(write, &key));
+                }
                 batch.add(|write| {
                     let removal = owners::disown(write.state(), &key, deleted.metadata.uid, env.now());
                     if let Some(removal) = removal.filter(|_| finalizer == FINALIZER_FOREGROUND) {
@@ -257,7 +261,8 @@ fn remove_leftovers(state: &State, batch: &mut Batch<'_>, deleted: &Resource, fi
 
 /// Removes a finalizer, and with the last one the resource.
 fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Option<()> {
-    if finalizer == network::CIDR_FINALIZER {
+    // An object in a namespace can have a finalizer of that name too.
+    if finalizer == network::CIDR_FINALIZER && deleted.metadata.namespace.is_none() {
         network::remove_pools(write, deleted)?;
     }
     let mut released = write.state().resource(&deleted.key())?.clone();
@@ -265,6 +270,38 @@ fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Option
     let admitted = resources::update(write.state(), write.env, &released, 0).ok()?;
     write.add(admitted.transaction).ok()?;
     storage::release_volumes(write, deleted).ok()
+}
+
+/// Removes the finalizers that only a client would remove from an object that is being deleted, and from its pods.
+fn remove_client_finalizers(write: &mut Write<'_>, key: &Key) -> Option<()> {
+    let state = write.state().clone();
+    match state.get(key)?.object.as_ref() {
+        Object::Resource(resource) if resource.metadata.deleted_at.is_some() => {
+            // A claim stays protected while its volume is mounted or moves.
+            let finalizers = resource
+                .metadata
+                .finalizers
+                .iter()
+                .filter(|held| *held != storage::FINALIZER);
+            let mut of_clients = finalizers.filter(|finalizer| awaited(&state, resource, finalizer).is_none());
+            of_clients.try_for_each(|finalizer| release(write, resource, finalizer))
+        }
+        Object::Service(service) if service.deleting => {
+            for replica in state.replicas_of(service.id).filter(|replica| !replica.metadata().finalizers.is_empty()) {
+                let mut metadata = replica.metadata().clone();
+                metadata.finalizers.clear();
+                let decision = replicas::set_metadata(write.state(), write.env, replica, metadata, true).ok()?;
+                write.add(decision.transaction).ok()?;
+            }
+            let mut released = write.state().service(service.id)?.clone();
+            if std::mem::take(&mut released.metadata.finalizers).is_empty() {
+                return Some(());
+            }
+            write.depend_on(key.clone());
+            write.add_ops(vec![Op::put(released)]).ok()
+        }
+        _ => None,
+    }
 }
 
 /// Starts the deletion of an object; `None` if it has started already or is not possible now.

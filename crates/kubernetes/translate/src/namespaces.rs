@@ -41,6 +41,9 @@ pub(crate) const CONTENTS: [Kind; 8] = [
 
 /// Keeps a deleted namespace until it is empty. Clients see it in `spec.finalizers`.
 pub(crate) const FINALIZER: &str = "kubernetes";
+/// The field of the document that is true once a client has removed [`FINALIZER`].
+const FIELD_FORCED: &str = "spec.forced";
+
 const LABEL_ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
 /// What the existence of a namespace and of the objects that it is provided with depends on.
@@ -89,7 +92,9 @@ impl Handler for Namespaces {
         value.set("metadata.labels", from_string_map(&labels(state, name)));
         let deleted = stored.filter(|stored| stored.metadata.deleted_at.is_some());
         let mut awaited = value.strings("spec.finalizers");
-        if deleted.is_none() || !is_empty(state, name) {
+        // With no other finalizer, it also stands for the objects of aggregated servers.
+        let is_last = awaited.is_empty() && deleted.is_some_and(|stored| stored.metadata.finalizers.iter().any(|held| held == FINALIZER));
+        if !value.is_true(FIELD_FORCED) && (deleted.is_none() || !is_empty(state, name) || is_last) {
             awaited.insert(0, FINALIZER.to_string());
         }
         value.set("spec", json!({}));
@@ -118,11 +123,12 @@ impl Handler for Namespaces {
         let Put { resource, old, new, .. } = put;
         let name = new.text("metadata.name");
         let awaits_contents = |namespace: &Value| namespace.items("spec.finalizers").contains(&FINALIZER.into());
-        if old.is_some_and(awaits_contents) && !awaits_contents(new) {
-            let why = "the finalizer kubernetes remains until the namespace is empty: its status.conditions list what is left";
-            return Err(Status::forbidden(resource, name, why));
-        }
         let stored = write.state().resource(&key(name)).cloned();
+        let is_removed = old.is_some_and(awaits_contents) && !awaits_contents(new);
+        if is_removed {
+            write.warn("spec.finalizers: without `kubernetes`, the objects of this namespace are deleted regardless of their finalizers");
+        }
+        let stays_removed = !awaits_contents(new) && stored.as_ref().is_some_and(is_forced);
         let mut spec = match stored.as_ref().map(|stored| &stored.spec) {
             Some(Spec::Namespace(spec)) => spec.clone(),
             _ => NamespaceSpec::default(),
@@ -139,6 +145,7 @@ impl Handler for Namespaces {
         spec.pod_security = requested;
         rest.remove_at("spec");
         rest.remove_at("status");
+        rest.set_or_omit(FIELD_FORCED, is_removed || stays_removed);
         let awaited = new
             .items("spec.finalizers")
             .iter()
@@ -311,6 +318,11 @@ pub(crate) fn is_empty(state: &State, name: &str) -> bool {
 pub(crate) fn awaits_client(stored: &Resource) -> bool {
     stored.kind() == Kind::Namespace
         && document::value_of(ResourceType::named("Namespace"), stored).has("spec.finalizers")
+}
+
+/// Whether the deletion of a stored namespace waits for nothing but the end of its pods.
+pub(crate) fn is_forced(stored: &Resource) -> bool {
+    stored.kind() == Kind::Namespace && document::value_of(ResourceType::named("Namespace"), stored).is_true(FIELD_FORCED)
 }
 
 /// Checks that an object can be created in its namespace.

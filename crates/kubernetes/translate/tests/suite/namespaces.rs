@@ -8,7 +8,7 @@ use gantry_model::{Name, QualifiedName};
 use gantry_state::{Object, RegistryObject};
 use serde_json::json;
 
-use crate::cluster::{Cluster, assert_refused, condition};
+use crate::cluster::{Cluster, condition};
 
 fn name(text: &str) -> Name {
     Name::new(text).expect("a valid name")
@@ -89,10 +89,22 @@ fn a_namespace_deletes_its_pods_first_and_reports_what_it_waits_for() {
         status.contains("pods. has 1") && status.contains("example.com/keep in 1"),
         "{status}"
     );
-    let forced = cluster.try_patch("Namespace/shop", "finalize", "spec: {finalizers: null}");
-    assert_refused(forced, 403, "until the namespace is empty");
     cluster.apply("Pod/shop/a", "metadata: {finalizers: null}");
     assert_eq!(cluster.find("Namespace/shop"), None);
+}
+
+#[test]
+fn a_namespace_without_its_finalizer_ends_regardless_of_those_of_its_objects() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Namespace/shop", "{}");
+    for object in ["Pod/shop/a", "Deployment/shop/web", "ConfigMap/shop/settings"] {
+        cluster.apply(object, "metadata: {finalizers: [example.com/keep]}");
+    }
+    cluster.delete("Namespace/shop");
+    assert_eq!(cluster.try_patch("Namespace/shop", "finalize", "spec: {finalizers: null}"), Ok(()));
+    cluster.assert_warned("regardless of their finalizers");
+    assert_eq!(cluster.find("Namespace/shop"), None);
+    assert_eq!(cluster.state().replicas().count(), 0);
 }
 
 #[test]

@@ -103,6 +103,8 @@ scheduling.k8s.io/v1 PriorityClass priorityclasses - pc -
 coordination.k8s.io/v1 Lease leases n - -
 node.k8s.io/v1 RuntimeClass runtimeclasses - - -
 discovery.k8s.io/v1 EndpointSlice endpointslices n - -
+flowcontrol.apiserver.k8s.io/v1 FlowSchema flowschemas - - status
+flowcontrol.apiserver.k8s.io/v1 PriorityLevelConfiguration prioritylevelconfigurations - - status
 metrics.k8s.io/v1beta1 NodeMetrics nodes r - -
 metrics.k8s.io/v1beta1 PodMetrics pods nr - -
 ";

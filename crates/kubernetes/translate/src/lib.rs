@@ -15,6 +15,7 @@ mod collector;
 mod data;
 pub mod document;
 pub mod events;
+mod flow_control;
 pub mod front_proxy;
 pub mod gateway;
 pub mod handler;

@@ -53,6 +53,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "APIService" => &crate::api_services::ApiServices,
         "Node" => &crate::nodes::Nodes,
         "Lease" => &crate::leases::Leases,
+        "FlowSchema" | "PriorityLevelConfiguration" => &crate::flow_control::FlowControl,
         "Event" => &crate::events::Events,
         "CertificateSigningRequest" => &crate::certificates::SigningRequests,
         "Role" | "ClusterRole" => &crate::rbac::Roles,

@@ -168,6 +168,12 @@ fn dependent(name: &str, value: &mut Value) {
             _ => value.set_default("spec.policyTypes", json!(["Ingress", "Egress"])),
         },
         "Namespace" => label_namespace(value),
+        "FlowSchema" => replace_zero(value, "spec.matchingPrecedence", 1000),
+        "Queuing" => {
+            for (field, default) in [("queues", 64), ("handSize", 8), ("queueLengthLimit", 50)] {
+                replace_zero(value, field, default);
+            }
+        }
         "Limit" if value["type"] == "Container" => {
             fill(value, "default", "max");
             fill(value, "defaultRequest", "default");
@@ -200,6 +206,13 @@ pub(crate) fn set_key(object: &mut Value, path: &str, key: &str, value: Value) {
 pub(crate) fn copy(value: &mut Value, to: &str, from: &str) {
     if is_empty(value.at(to)) && !is_empty(value.at(from)) {
         value.set(to, value.at(from).clone());
+    }
+}
+
+/// Sets the default of a number that normalization does not omit.
+fn replace_zero(value: &mut Value, path: &str, default: i64) {
+    if is_empty(value.at(path)) {
+        value.set(path, default);
     }
 }
 

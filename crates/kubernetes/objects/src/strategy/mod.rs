@@ -217,6 +217,7 @@ fn set_generation(resource: &ResourceType, old: Option<&Value>, new: &mut Value)
         "EndpointSlice" => &["endpoints", "ports", "metadata.labels"],
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => &["webhooks"],
         "ValidatingAdmissionPolicy" | "ValidatingAdmissionPolicyBinding" => &["spec"],
+        "FlowSchema" | "PriorityLevelConfiguration" => &["spec"],
         "Pod" | "ReplicationController" | "ReplicaSet" | "StatefulSet" | "DaemonSet" | "Job" | "CronJob" => &["spec"],
         "Ingress" | "IngressClass" | "NetworkPolicy" | "PodDisruptionBudget" | "CustomResourceDefinition" => &["spec"],
         _ => return old.into_iter().for_each(|old| restore(old, new, "metadata.generation")),

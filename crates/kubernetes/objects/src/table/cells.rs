@@ -58,6 +58,25 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
             let [min, max] = ["spec.minAvailable", "spec.maxUnavailable"].map(|path| plain(row.object.at(path), "N/A"));
             json!([name, min, max, row.number("status.disruptionsAllowed"), age])
         }
+        "FlowSchema" => {
+            let mut conditions = row.object.items("status.conditions").iter();
+            let dangling = conditions.find(|condition| condition["type"] == "Dangling");
+            json!([
+                name,
+                row.text("spec.priorityLevelConfiguration.name"),
+                row.number("spec.matchingPrecedence"),
+                row.text_or("spec.distinguisherMethod.type", NONE),
+                age,
+                dangling.map_or("?", |condition| condition.text("status")),
+            ])
+        }
+        "PriorityLevelConfiguration" => {
+            let limited = row.object.at("spec.limited");
+            let queuing = limited.at("limitResponse.queuing");
+            let numbers = [&limited["nominalConcurrencyShares"], &queuing["queues"], &queuing["handSize"], &queuing["queueLengthLimit"]];
+            let [shares, queues, hand, length] = numbers.map(|number| number.as_i64().map_or(Value::from(NONE), Value::from));
+            json!([name, row.text("spec.type"), shares, queues, hand, length, age])
+        }
         "NodeMetrics" | "PodMetrics" => json!([name, usage(row, "cpu"), usage(row, "memory"), row.text("window")]),
         "CertificateSigningRequest" => signing_request(row),
         "EndpointSlice" => endpoint_slice(row),

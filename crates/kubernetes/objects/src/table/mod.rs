@@ -55,6 +55,8 @@ Lease Name|Holder|Age
 RuntimeClass Name|Handler|Age
 APIService Name|Service|Available|Age
 EndpointSlice Name|AddressType|Ports|Endpoints|Age
+FlowSchema Name|PriorityLevel|MatchingPrecedence|DistinguisherMethod|Age|MissingPL
+PriorityLevelConfiguration Name|Type|NominalConcurrencyShares|Queues|HandSize|QueueLengthLimit|Age
 NodeMetrics Name|cpu|memory|Window
 PodMetrics Name|cpu|memory|Window
 ";

@@ -17,6 +17,7 @@
 
 mod certificates;
 mod field;
+mod flow_control;
 mod formats;
 mod in_place;
 mod network;
@@ -134,6 +135,7 @@ fn section(name: &str, field: &Field<'_>) {
             workloads::check,
             network::check,
             storage::check,
+            flow_control::check,
             other::check,
         ]
         .iter()

@@ -12,6 +12,7 @@ mod cluster;
 mod cron_jobs;
 mod deployments;
 mod events;
+mod flow_control;
 mod gateways;
 mod in_place;
 mod ingress_nginx;

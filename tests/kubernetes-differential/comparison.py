@@ -27,7 +27,7 @@ CONTENT_TYPES = {
 MASKS = [
     (re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"), "<uid>"),
     (re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ"), "<time>"),
-    (re.compile(r"(?<=generated-)[a-z0-9]{5}"), "<random>"),
+    (re.compile(r"(?:(?<=generated-)|(?<=kube-api-access-))[a-z0-9]{5}"), "<random>"),
 ]
 ALLOCATED = {"resourceVersion", "continue", "clusterIP", "clusterIPs", "nodePort", "healthCheckNodePort"}
 # Gantry derives these annotations and the status of these kinds. The peer runs none of their controllers.
@@ -35,7 +35,7 @@ DERIVED_ANNOTATIONS = {"deployment.kubernetes.io/revision", "autoscaling.alpha.k
 DERIVED_STATUS = {
     "Pod", "Deployment", "ReplicaSet", "ReplicationController", "StatefulSet", "DaemonSet", "Job", "CronJob", "Service", "Ingress",
     "PersistentVolume", "PersistentVolumeClaim", "PodDisruptionBudget", "HorizontalPodAutoscaler", "ResourceQuota", "Scale",
-    "CustomResourceDefinition",
+    "CustomResourceDefinition", "FlowSchema",
 }
 
 Response = collections.namedtuple("Response", "code body warnings")
@@ -107,7 +107,7 @@ def masked(value, key=None):
         value = [masked(item) for item in (sorted(value) if key == "verbs" else value)]
         if key == "managedFields":  # Their order depends on their times.
             value = {"/".join(one.get(part, "") for part in ("manager", "operation", "subresource", "apiVersion")): one for one in value
-                     if one.get("manager") != "kube-apiserver"}
+                     if not re.match("kube-apiserver|api-priority-and-fairness", one.get("manager", ""))}
     elif isinstance(value, dict):
         ignored = DERIVED_ANNOTATIONS | ({"status"} if str(value.get("kind")) in DERIVED_STATUS else set())
         value = {masked(name): masked(item, name) for name, item in value.items() if name not in ignored}
@@ -226,6 +226,10 @@ class Comparison:
     def send(self, label, method, path, body=None, headers=None, view=lambda body: body):
         """Compares the responses to a request, or what `view` selects from successful ones, and returns them."""
         responses = self.prepare(method, path, body, headers)
+        # A controller may have changed the object since `body` read its version.
+        if callable(body) and method == "PUT":
+            responses = [server.send(method, path, body, headers) if response.code == 409 else response
+                         for server, response in zip(self.servers, responses)]
         viewed = [one._replace(body=view(one.body)) if one.code < 400 else one for one in responses]
         self.record(label, *viewed, request=None if callable(body) else body)
         return responses

@@ -158,7 +158,8 @@ impl Input {
             return Err(Status::bad_request("Object 'Kind' is missing"));
         }
         let is_patch = !matches!(self.content, Content::Object | Content::Apply);
-        set_type(object, api_version, kind).map_err(|status| if is_patch { undecodable(status.message) } else { status })?;
+        set_type(object, api_version, kind)
+            .map_err(|status| if is_patch { undecodable(status.message) } else { status })?;
         let unknown = normalize(schema, object).map_err(|status| undecodable(status.message))?;
         let unknown = unknown.iter().map(|path| format!("unknown field {path:?}"));
         let duplicates = self.duplicates.iter().cloned();
@@ -176,9 +177,7 @@ impl Input {
 
 /// As in kube-apiserver, YAML is reported with the line of a repeated field, and any other body with its path.
 fn describe_duplicates(is_yaml: bool, body: &[u8], paths: &[String]) -> Vec<String> {
-    let text = str::from_utf8(body)
-        .ok()
-        .filter(|_| is_yaml && !paths.is_empty());
+    let text = str::from_utf8(body).ok().filter(|_| is_yaml && !paths.is_empty());
     let document = text.and_then(|text| decode::yaml_documents(text).ok()?.pop());
     let describe = |path: &String| match &document {
         Some(document) => {

@@ -212,9 +212,11 @@ async fn check_preconditions(request: &Request, state: &State, old: &Object, new
             Err(Status::invalid(resource, &target.name, &[cause]))
         }
         "" | "0" => Ok(()),
-        version if version.parse::<u64>().is_err() => {
-            Err(Status::new(500, "", format!("metadata.resourceVersion is not a number: {version:.256}")))
-        }
+        version if version.parse::<u64>().is_err() => Err(Status::new(
+            500,
+            "",
+            format!("metadata.resourceVersion is not a number: {version:.256}"),
+        )),
         version if is_latest(request, version, submitted, old, state).await? => Ok(()),
         _ => Err(modified(request, &target.name)),
     }
@@ -284,7 +286,10 @@ fn initialize_metadata(request: &Request, env: &dyn Env, new: &mut Value) -> Res
     }
     let prefix = new.text("metadata.generateName");
     if new.text("metadata.name").is_empty() && !prefix.is_empty() {
-        let name = format!("{prefix:.NAME_PREFIX_MAX$}{}", uid::name_suffix(env.random_below(u64::MAX)));
+        let name = format!(
+            "{prefix:.NAME_PREFIX_MAX$}{}",
+            uid::name_suffix(env.random_below(u64::MAX))
+        );
         new.set("metadata.name", name);
     }
     if new.text("metadata.name").is_empty() && request.resource().built_in_kind() == "LimitRange" {

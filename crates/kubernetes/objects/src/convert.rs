@@ -105,7 +105,10 @@ fn autoscaler_to_v2(object: &mut Value) {
     }
     for (field, list, part) in CPU {
         // The annotation with the current metrics has all of them.
-        if let Some(percent) = object.remove_at(field).filter(|_| part == "target" || !object.has(list)) {
+        if let Some(percent) = object
+            .remove_at(field)
+            .filter(|_| part == "target" || !object.has(list))
+        {
             let mut metric = json!({"type": "Resource", "resource": {"name": "cpu", part: {}}});
             if part == "target" {
                 metric.set("resource.target.type", "Utilization");
@@ -134,7 +137,12 @@ fn autoscaler_to_v1(object: &mut Value) {
     }
     for (path, key) in ANNOTATED {
         if let Some(value) = object.remove_at(path) {
-            set_key(object, "metadata.annotations", key, annotations::encode(path, value).to_string().into());
+            set_key(
+                object,
+                "metadata.annotations",
+                key,
+                annotations::encode(path, value).to_string().into(),
+            );
         }
     }
     object.set_default("status.currentReplicas", 0);

@@ -42,7 +42,9 @@ pub fn empty_lists(resource: &ResourceType, object: &Value) -> Vec<&'static str>
         "Role" | "ClusterRole" => &["rules"],
         "EndpointSlice" => &["endpoints", "ports"],
         "LimitRange" => &["spec.limits"],
-        "HorizontalPodAutoscaler" if resource.version == "v2" => &["spec.behavior.scaleUp.policies", "spec.behavior.scaleDown.policies"],
+        "HorizontalPodAutoscaler" if resource.version == "v2" => {
+            &["spec.behavior.scaleUp.policies", "spec.behavior.scaleDown.policies"]
+        }
         _ => &[],
     };
     let is_empty_list = |path: &&str| object.at(path).as_array().is_some_and(Vec::is_empty);

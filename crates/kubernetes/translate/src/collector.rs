@@ -287,7 +287,10 @@ fn remove_client_finalizers(write: &mut Write<'_>, key: &Key) -> Option<()> {
             of_clients.try_for_each(|finalizer| release(write, resource, finalizer))
         }
         Object::Service(service) if service.deleting => {
-            for replica in state.replicas_of(service.id).filter(|replica| !replica.metadata().finalizers.is_empty()) {
+            for replica in state
+                .replicas_of(service.id)
+                .filter(|replica| !replica.metadata().finalizers.is_empty())
+            {
                 let mut metadata = replica.metadata().clone();
                 metadata.finalizers.clear();
                 let decision = replicas::set_metadata(write.state(), write.env, replica, metadata, true).ok()?;
@@ -325,7 +328,11 @@ fn delete(write: &mut Write<'_>, key: &Key) -> Option<()> {
 fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
     let key = stored.key();
     if let Some(resource) = key.generic_type.as_ref().and_then(document::built_in_type)
-        && let Some(old) = operations::get(write.state(), resource, &ObjectKey::new(&*key.namespace, document::shown_name(resource, &key.name)))
+        && let Some(old) = operations::get(
+            write.state(),
+            resource,
+            &ObjectKey::new(&*key.namespace, document::shown_name(resource, &key.name)),
+        )
     {
         let options = DeleteOptions {
             propagation: Some(Propagation::Background),

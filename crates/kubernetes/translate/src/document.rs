@@ -51,7 +51,8 @@ pub fn key_of(resource: &ResourceType, key: &ObjectKey) -> ResourceKey {
 }
 
 /// The names that can be stored.
-pub(crate) const NAME_RULE: &str = "must have up to 253 letters, digits, '.', '-' or '_', or up to 187 bytes with other characters";
+pub(crate) const NAME_RULE: &str =
+    "must have up to 253 letters, digits, '.', '-' or '_', or up to 187 bytes with other characters";
 
 /// The names of roles, bindings and IP addresses often contain colons, which a native name cannot.
 const ESCAPED_COLON: &str = "__";
@@ -65,7 +66,11 @@ fn allows_colons(resource: &ResourceType) -> bool {
 
 /// Returns whether Kubernetes allows any segment of a path as a name.
 fn allows_any_name(resource: &ResourceType) -> bool {
-    allows_colons(resource) || matches!(resource.built_in_kind(), "CertificateSigningRequest" | "Event" | "PodDisruptionBudget")
+    allows_colons(resource)
+        || matches!(
+            resource.built_in_kind(),
+            "CertificateSigningRequest" | "Event" | "PodDisruptionBudget"
+        )
 }
 
 fn escape(resource: &ResourceType, name: &str) -> String {
@@ -90,7 +95,10 @@ fn with_colons(resource: &ResourceType, name: &str) -> String {
 /// Returns the name of the object that a resource stores. No two native names have the same one.
 pub(crate) fn shown_name(resource: &ResourceType, name: &str) -> String {
     let decode = |text: &str| String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok();
-    let decoded = name.strip_prefix(ENCODED).and_then(decode).filter(|decoded| escape(resource, decoded) == name);
+    let decoded = name
+        .strip_prefix(ENCODED)
+        .and_then(decode)
+        .filter(|decoded| escape(resource, decoded) == name);
     decoded.unwrap_or_else(|| with_colons(resource, name))
 }
 

@@ -23,9 +23,19 @@ impl Handler for FlowControl {
         follow_level(write, put.new)
     }
 
-    fn delete(&self, write: &mut Write<'_>, resource: &ResourceType, old: &Value, options: &DeleteOptions) -> Result<(), Status> {
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
         document::delete(write, resource, old, options)?;
-        if resource.kind == LEVEL { follow_level(write, old) } else { Ok(()) }
+        if resource.kind == LEVEL {
+            follow_level(write, old)
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -93,7 +93,8 @@ impl Handler for Namespaces {
         let deleted = stored.filter(|stored| stored.metadata.deleted_at.is_some());
         let mut awaited = value.strings("spec.finalizers");
         // With no other finalizer, it also stands for the objects of aggregated servers.
-        let is_last = awaited.is_empty() && deleted.is_some_and(|stored| stored.metadata.finalizers.iter().any(|held| held == FINALIZER));
+        let is_last = awaited.is_empty()
+            && deleted.is_some_and(|stored| stored.metadata.finalizers.iter().any(|held| held == FINALIZER));
         if !value.is_true(FIELD_FORCED) && (deleted.is_none() || !is_empty(state, name) || is_last) {
             awaited.insert(0, FINALIZER.to_string());
         }
@@ -322,7 +323,8 @@ pub(crate) fn awaits_client(stored: &Resource) -> bool {
 
 /// Whether the deletion of a stored namespace waits for nothing but the end of its pods.
 pub(crate) fn is_forced(stored: &Resource) -> bool {
-    stored.kind() == Kind::Namespace && document::value_of(ResourceType::named("Namespace"), stored).is_true(FIELD_FORCED)
+    stored.kind() == Kind::Namespace
+        && document::value_of(ResourceType::named("Namespace"), stored).is_true(FIELD_FORCED)
 }
 
 /// Checks that an object can be created in its namespace.

@@ -229,7 +229,9 @@ pub fn check_limits(state: &State, transaction: &mut Transaction) -> Result<(), 
 /// kube-apiserver allocates the address and the node ports of a Service before it finds that the name is in use.
 fn name_in_use(state: &State, resource: &ResourceType, new: &Value) -> Status {
     let key = ObjectKey::of(new);
-    let existing = (resource.built_in_kind() == "Service").then(|| get(state, resource, &key)).flatten();
+    let existing = (resource.built_in_kind() == "Service")
+        .then(|| get(state, resource, &key))
+        .flatten();
     match existing.and_then(|existing| strategy::allocated_twice(&existing.value["spec"], &new["spec"])) {
         Some(cause) => Status::invalid(resource, &key.name, &[cause]),
         None => Status::already_exists(resource, &key.name),

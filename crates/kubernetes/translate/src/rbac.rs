@@ -275,7 +275,9 @@ fn without_empty_name(mut rule: Rule) -> Vec<Rule> {
     unnamed.resources.retain(|resource| !resource.contains('/'));
     // The wildcard includes subresources, such as `pods/exec`, whose creation names an object.
     let may_create = rule.resources.iter().all(|resource| resource != "*");
-    let verbs = [LIST, WATCH, DELETE_COLLECTION].into_iter().chain(may_create.then_some(CREATE));
+    let verbs = [LIST, WATCH, DELETE_COLLECTION]
+        .into_iter()
+        .chain(may_create.then_some(CREATE));
     let verbs = verbs.filter(|verb| rule.verbs.iter().any(|own| own == verb || own == "*"));
     unnamed.verbs = verbs.map(String::from).collect();
     let is_useful = !unnamed.verbs.is_empty() && !unnamed.resources.is_empty();

@@ -46,7 +46,9 @@ pub fn of_provided(namespace: &str, name: &str) -> String {
 #[must_use]
 pub fn name_suffix(number: u64) -> String {
     let base = NAME_ALPHABET.len() as u64;
-    (0..5).map(|position| char::from(NAME_ALPHABET[(number / base.pow(position) % base) as usize])).collect()
+    (0..5)
+        .map(|position| char::from(NAME_ALPHABET[(number / base.pow(position) % base) as usize]))
+        .collect()
 }
 
 /// Returns a number that looks random.

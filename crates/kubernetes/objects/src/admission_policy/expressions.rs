@@ -39,11 +39,14 @@ pub(crate) fn check_expressions(policy: &Value) -> Vec<FieldError> {
     });
     let mut errors = Vec::new();
     for (path, source) in expressions(policy) {
-        let checked = custom::check_condition(source, variables, &mut budget).and_then(|()| match path.rsplit('.').next() {
-            Some("messageExpression") => custom::check_result(source, &typed, "string", &mut budget),
-            Some("expression") if !path.starts_with("spec.variables") => custom::check_result(source, &typed, "bool", &mut budget),
-            _ => Ok(()),
-        });
+        let checked =
+            custom::check_condition(source, variables, &mut budget).and_then(|()| match path.rsplit('.').next() {
+                Some("messageExpression") => custom::check_result(source, &typed, "string", &mut budget),
+                Some("expression") if !path.starts_with("spec.variables") => {
+                    custom::check_result(source, &typed, "bool", &mut budget)
+                }
+                _ => Ok(()),
+            });
         if let Err(error) = checked {
             let detail = format!("compilation failed: {error}");
             errors.push(FieldError::invalid(path, &source.into(), detail));

@@ -12,7 +12,12 @@ const SOURCES: [&str; 5] = ["object", "pods", "resource", "containerResource", "
 /// Converts the value at `path` of an autoscaler to the content of its annotation.
 pub(super) fn encode(path: &str, mut value: Value) -> Value {
     if path == "spec.behavior" {
-        let rules = |direction: &str| RULE_FIELDS.iter().map(|field| (*field, value[direction][field].clone())).collect::<Value>();
+        let rules = |direction: &str| {
+            RULE_FIELDS
+                .iter()
+                .map(|field| (*field, value[direction][field].clone()))
+                .collect::<Value>()
+        };
         let behavior = json!({"scaleUp": rules("scaleUp"), "scaleDown": rules("scaleDown")});
         return with_initials(&behavior, char::to_ascii_uppercase);
     }
@@ -39,8 +44,15 @@ pub(super) fn encode(path: &str, mut value: Value) -> Value {
 pub(super) fn decode(path: &str, mut value: Value) -> Value {
     if path == "spec.behavior" {
         let mut behavior = with_initials(&value, char::to_ascii_lowercase);
-        for rules in behavior.as_object_mut().into_iter().flat_map(|directions| directions.values_mut()) {
-            rules.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, field| !field.is_null()));
+        for rules in behavior
+            .as_object_mut()
+            .into_iter()
+            .flat_map(|directions| directions.values_mut())
+        {
+            rules
+                .as_object_mut()
+                .into_iter()
+                .for_each(|fields| fields.retain(|_, field| !field.is_null()));
         }
         return behavior;
     }
@@ -84,14 +96,25 @@ fn convert_sources(path: &str, metrics: &mut Value, convert: impl Fn(&str, &str,
 
 /// Returns the path of each field of a source in `autoscaling/v2`, with its name in `autoscaling/v1`.
 fn names(source: &str, part: &str) -> Vec<(String, String)> {
-    let selector = if source == "external" { "metricSelector" } else { "selector" };
-    let average = if source == "object" { "averageValue".to_string() } else { format!("{part}AverageValue") };
+    let selector = if source == "external" {
+        "metricSelector"
+    } else {
+        "selector"
+    };
+    let average = if source == "object" {
+        "averageValue".to_string()
+    } else {
+        format!("{part}AverageValue")
+    };
     vec![
         ("describedObject".into(), "target".into()),
         ("name".into(), "name".into()),
         ("metric.name".into(), "metricName".into()),
         (format!("{part}.value"), format!("{part}Value")),
-        (format!("{part}.averageUtilization"), format!("{part}AverageUtilization")),
+        (
+            format!("{part}.averageUtilization"),
+            format!("{part}AverageUtilization"),
+        ),
         (format!("{part}.averageValue"), average),
         ("metric.selector".into(), selector.into()),
         ("container".into(), "container".into()),
@@ -102,10 +125,19 @@ fn names(source: &str, part: &str) -> Vec<(String, String)> {
 fn with_initials(value: &Value, convert: fn(&char) -> char) -> Value {
     let key = |key: &str| {
         let mut letters = key.chars();
-        letters.next().as_ref().map(convert).into_iter().chain(letters).collect::<String>()
+        letters
+            .next()
+            .as_ref()
+            .map(convert)
+            .into_iter()
+            .chain(letters)
+            .collect::<String>()
     };
     match value {
-        Value::Object(fields) => fields.iter().map(|(name, field)| (key(name), with_initials(field, convert))).collect(),
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, field)| (key(name), with_initials(field, convert)))
+            .collect(),
         Value::Array(items) => items.iter().map(|item| with_initials(item, convert)).collect(),
         other => other.clone(),
     }

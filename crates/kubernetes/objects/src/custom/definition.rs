@@ -189,7 +189,11 @@ fn check_versions(definition: &Value) -> Vec<FieldError> {
     }
     let stored = definition.at("status.storedVersions");
     if storage_count > 1 || stored.items("").is_empty() {
-        errors.push(FieldError::invalid("status.storedVersions", stored, "must have the storage version"));
+        errors.push(FieldError::invalid(
+            "status.storedVersions",
+            stored,
+            "must have the storage version",
+        ));
     }
     for (index, name) in definition.items("status.storedVersions").iter().enumerate() {
         if !names.contains(name.text("")) {

@@ -72,7 +72,11 @@ pub(super) fn check(schema: &Value, path: &str, budget: &mut Budget) -> Vec<Fiel
     };
     check.node(schema, path, place);
     check.rule_errors.extend(rules::check_total(path, check.cost));
-    if check.errors.is_empty() { check.rule_errors } else { check.errors }
+    if check.errors.is_empty() {
+        check.rule_errors
+    } else {
+        check.errors
+    }
 }
 
 struct Check<'a> {
@@ -195,7 +199,12 @@ impl Check<'_> {
             }
             ("map", _) if !items.is_object() => {}
             ("map", _) if items["type"] != "object" => {
-                self.invalid(schema, path, "items.type", "must be object if x-kubernetes-list-type is map");
+                self.invalid(
+                    schema,
+                    path,
+                    "items.type",
+                    "must be object if x-kubernetes-list-type is map",
+                );
             }
             ("map", keys) => keys.iter().take(100).for_each(|key| self.list_key(schema, path, key)),
             (_, [_, ..]) => self.invalid(

@@ -113,7 +113,9 @@ pub(super) fn check(schema: Schema<'_>, value: &Value) -> Result<(), (String, St
         (Shape::Scalar, Value::Array(_) | Value::Object(_)) => invalid("expected a scalar".into()),
         (Shape::Scalar, _) => match schema.0.kind {
             Kind::Leaf("string" | "bytes") if !value.is_string() => invalid("expected string".into()),
-            Kind::Leaf("int32" | "int64" | "double") if !value.is_number() => invalid("expected numeric (int or float)".into()),
+            Kind::Leaf("int32" | "int64" | "double") if !value.is_number() => {
+                invalid("expected numeric (int or float)".into())
+            }
             Kind::Leaf("bool") if !value.is_boolean() => invalid("expected boolean".into()),
             _ => Ok(()),
         },

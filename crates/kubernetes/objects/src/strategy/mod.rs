@@ -72,7 +72,9 @@ fn remove_restart_policies(resource: &ResourceType, object: &mut Value) -> Vec<S
         for (index, container) in spec.items_mut(list).iter_mut().enumerate() {
             let is_sidecar = list == "initContainers" && container.text("restartPolicy") == "Always";
             if !is_sidecar && container.remove_at("restartPolicy").is_some() {
-                warnings.push(format!("{path}.{list}[{index}].restartPolicy: is ignored, except for Always in an init container"));
+                warnings.push(format!(
+                    "{path}.{list}[{index}].restartPolicy: is ignored, except for Always in an init container"
+                ));
             }
         }
     }

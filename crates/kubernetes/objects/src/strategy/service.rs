@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::{FieldError, Json};
 use crate::defaults::is_external;
+use crate::{FieldError, Json};
 
 /// Returns whether the Service with this spec uses a field.
 type Uses = fn(&Value) -> bool;
@@ -95,10 +95,19 @@ fn update(old: &Value, spec: &mut Value) {
 #[must_use]
 pub fn allocated_twice(existing: &Value, new: &Value) -> Option<FieldError> {
     if !matches!(new.text("clusterIP"), "" | "None") && new["clusterIP"] == existing["clusterIP"] {
-        return Some(FieldError::invalid("spec.clusterIPs", &new["clusterIPs"], "provided IP is already allocated"));
+        return Some(FieldError::invalid(
+            "spec.clusterIPs",
+            &new["clusterIPs"],
+            "provided IP is already allocated",
+        ));
     }
-    let is_allocated = |port: &Value| !port.is_null() && existing.items("ports").iter().any(|used| used["nodePort"] == *port);
+    let is_allocated =
+        |port: &Value| !port.is_null() && existing.items("ports").iter().any(|used| used["nodePort"] == *port);
     let mut ports = new.items("ports").iter().map(|port| &port["nodePort"]).enumerate();
     let (index, port) = ports.find(|(_, port)| is_allocated(port))?;
-    Some(FieldError::invalid(format!("spec.ports[{index}].nodePort"), port, "provided port is already allocated"))
+    Some(FieldError::invalid(
+        format!("spec.ports[{index}].nodePort"),
+        port,
+        "provided port is already allocated",
+    ))
 }

@@ -16,7 +16,10 @@ const MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 
 /// Node labels that are no longer set, with their replacements.
 const DEPRECATED_LABELS: [(&str, &str); 6] = [
-    ("node-role.kubernetes.io/master", "node-role.kubernetes.io/control-plane"),
+    (
+        "node-role.kubernetes.io/master",
+        "node-role.kubernetes.io/control-plane",
+    ),
     ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
     ("beta.kubernetes.io/os", "kubernetes.io/os"),
     ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
@@ -29,9 +32,18 @@ const DEPRECATED_LABELS: [(&str, &str); 6] = [
 
 /// Prefixes of the deprecated annotations of pods, with the fields that replace them. Only the first still has an effect.
 const REPLACED_ANNOTATIONS: [(&str, &str); 6] = [
-    ("container.apparmor.security.beta.kubernetes.io/", "securityContext.appArmorProfile"),
-    ("container.seccomp.security.alpha.kubernetes.io/", "securityContext.seccompProfile"),
-    ("seccomp.security.alpha.kubernetes.io/pod", "securityContext.seccompProfile"),
+    (
+        "container.apparmor.security.beta.kubernetes.io/",
+        "securityContext.appArmorProfile",
+    ),
+    (
+        "container.seccomp.security.alpha.kubernetes.io/",
+        "securityContext.seccompProfile",
+    ),
+    (
+        "seccomp.security.alpha.kubernetes.io/pod",
+        "securityContext.seccompProfile",
+    ),
     ("scheduler.alpha.kubernetes.io/critical-pod", "priorityClassName"),
     ("security.alpha.kubernetes.io/sysctls", "securityContext.sysctls"),
     ("security.alpha.kubernetes.io/unsafe-sysctls", "securityContext.sysctls"),
@@ -88,7 +100,9 @@ pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> V
             warnings.push("spec.persistentVolumeReclaimPolicy: Recycle is deprecated; use a StorageClass".into());
         }
         "ServiceAccount" if annotations.get(MOUNTABLE_SECRETS).is_some() => {
-            warnings.push(format!("metadata.annotations[{MOUNTABLE_SECRETS}]: is deprecated; use separate namespaces"));
+            warnings.push(format!(
+                "metadata.annotations[{MOUNTABLE_SECRETS}]: is deprecated; use separate namespaces"
+            ));
         }
         _ => {}
     }
@@ -107,10 +121,12 @@ fn replaced_annotations(object: &Value, path: &str) -> Vec<String> {
         let (_, field) = REPLACED_ANNOTATIONS
             .iter()
             .find(|(prefix, _)| key.starts_with(prefix))?;
-        let effect = if *field == REPLACED_ANNOTATIONS[0].1 { "" } else { " and has no effect" };
-        Some(format!(
-            "{path}[{key:.320}]: is deprecated{effect}; use {field}"
-        ))
+        let effect = if *field == REPLACED_ANNOTATIONS[0].1 {
+            ""
+        } else {
+            " and has no effect"
+        };
+        Some(format!("{path}[{key:.320}]: is deprecated{effect}; use {field}"))
     })
     .collect()
 }
@@ -173,10 +189,17 @@ fn affinities(affinity: &Value, warn: &mut impl FnMut(String)) {
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let required = format!("{REQUIRED}.nodeSelectorTerms");
-    for (list, field) in [(required.as_str(), "matchExpressions"), (PREFERRED, "preference.matchExpressions")] {
+    for (list, field) in [
+        (required.as_str(), "matchExpressions"),
+        (PREFERRED, "preference.matchExpressions"),
+    ] {
         for (index, term) in affinity["nodeAffinity"].items(list).iter().enumerate() {
             for (position, expression) in term.items(field).iter().enumerate() {
-                let mut warn = |text: String| warn(format!("affinity.nodeAffinity.{list}[{index}].{field}[{position}].{text}"));
+                let mut warn = |text: String| {
+                    warn(format!(
+                        "affinity.nodeAffinity.{list}[{index}].{field}[{position}].{text}"
+                    ))
+                };
                 if let Some(advice) = deprecation(expression.text("key")) {
                     warn(format!("key: {advice}"));
                 }

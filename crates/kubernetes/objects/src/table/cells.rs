@@ -73,8 +73,14 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
         "PriorityLevelConfiguration" => {
             let limited = row.object.at("spec.limited");
             let queuing = limited.at("limitResponse.queuing");
-            let numbers = [&limited["nominalConcurrencyShares"], &queuing["queues"], &queuing["handSize"], &queuing["queueLengthLimit"]];
-            let [shares, queues, hand, length] = numbers.map(|number| number.as_i64().map_or(Value::from(NONE), Value::from));
+            let numbers = [
+                &limited["nominalConcurrencyShares"],
+                &queuing["queues"],
+                &queuing["handSize"],
+                &queuing["queueLengthLimit"],
+            ];
+            let [shares, queues, hand, length] =
+                numbers.map(|number| number.as_i64().map_or(Value::from(NONE), Value::from));
             json!([name, row.text("spec.type"), shares, queues, hand, length, age])
         }
         "NodeMetrics" | "PodMetrics" => json!([name, usage(row, "cpu"), usage(row, "memory"), row.text("window")]),

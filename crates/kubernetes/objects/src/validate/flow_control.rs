@@ -3,7 +3,17 @@
 use super::field::Field;
 use crate::Json;
 
-const VERBS: [&str; 9] = ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
+const VERBS: [&str; 9] = [
+    "create",
+    "delete",
+    "deletecollection",
+    "get",
+    "list",
+    "patch",
+    "proxy",
+    "update",
+    "watch",
+];
 
 /// The number of bits of a flow's hash from which its queues are selected.
 const HASH_BITS: f64 = 60.0;
@@ -13,7 +23,10 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
     match name {
         "FlowSchema" => {
             let precedence = field.get("spec.matchingPrecedence");
-            precedence.invalid_if(*precedence == 1 && !is_exempt(), "may be 1 only in the schema named exempt");
+            precedence.invalid_if(
+                *precedence == 1 && !is_exempt(),
+                "may be 1 only in the schema named exempt",
+            );
         }
         "FlowRule" => rule(field),
         "FlowSubject" => {
@@ -29,17 +42,25 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
         }
         "PriorityLevelConfiguration" => {
             let kind = field.get("spec.type");
-            kind.invalid_if((*kind == "Exempt") != is_exempt(), "must be Exempt if and only if the name is exempt");
-            field.get("spec.exempt").forbidden_if(*kind == "Limited", "must not be set if the type is Limited");
+            kind.invalid_if(
+                (*kind == "Exempt") != is_exempt(),
+                "must be Exempt if and only if the name is exempt",
+            );
+            field
+                .get("spec.exempt")
+                .forbidden_if(*kind == "Limited", "must not be set if the type is Limited");
             if matches!(kind.text(""), "Exempt" | "Limited") {
                 selected(&field.get("spec.limited"), *kind == "Limited");
             }
         }
         "LimitResponse" if matches!(field.text("type"), "Queue" | "Reject") => {
             selected(&field.get("queuing"), field["type"] == "Queue");
-            let [hand, queues] = ["queuing.handSize", "queuing.queues"].map(|path| field.at(path).as_f64().unwrap_or(0.0));
+            let [hand, queues] =
+                ["queuing.handSize", "queuing.queues"].map(|path| field.at(path).as_f64().unwrap_or(0.0));
             let is_too_large = hand > 0.0 && (hand > queues || hand * queues.log2() > HASH_BITS);
-            field.get("queuing.handSize").invalid_if(is_too_large, "is too large for the number of queues");
+            field
+                .get("queuing.handSize")
+                .invalid_if(is_too_large, "is too large for the number of queues");
         }
         _ => {}
     }
@@ -56,7 +77,9 @@ fn rule(rule: &Field<'_>) {
         rule.required("must have resourceRules or nonResourceRules");
     }
     for inner in rule.each("resourceRules") {
-        inner.get("namespaces").required_if(!inner.is_true("clusterScope"), "unless clusterScope is true");
+        inner
+            .get("namespaces")
+            .required_if(!inner.is_true("clusterScope"), "unless clusterScope is true");
     }
     for inner in rule.each("resourceRules").chain(rule.each("nonResourceRules")) {
         for key in ["verbs", "apiGroups", "resources", "namespaces", "nonResourceURLs"] {
@@ -72,8 +95,12 @@ fn rule(rule: &Field<'_>) {
                     "nonResourceURLs" => {
                         let path = item.text("");
                         let has_inner_wildcard = path.strip_suffix("/*").unwrap_or(path).contains('*');
-                        let is_invalid = !path.starts_with('/') || path.contains(' ') || path.contains("//") || has_inner_wildcard;
-                        item.invalid_if(is_invalid, "must be an absolute path without spaces, and with '*' only as its last segment");
+                        let is_invalid =
+                            !path.starts_with('/') || path.contains(' ') || path.contains("//") || has_inner_wildcard;
+                        item.invalid_if(
+                            is_invalid,
+                            "must be an absolute path without spaces, and with '*' only as its last segment",
+                        );
                     }
                     _ => {}
                 }

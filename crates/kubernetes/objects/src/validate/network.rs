@@ -15,7 +15,11 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             let spec = field.get("spec");
             addresses(&spec);
             // kube-apiserver allocates the addresses before it validates the rest.
-            if spec.items("clusterIPs").iter().all(|address| address == "None" || address.text("").parse::<IpAddr>().is_ok()) {
+            if spec
+                .items("clusterIPs")
+                .iter()
+                .all(|address| address == "None" || address.text("").parse::<IpAddr>().is_ok())
+            {
                 ports(&spec);
                 external_access(&spec);
             }

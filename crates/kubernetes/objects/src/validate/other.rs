@@ -316,7 +316,10 @@ fn webhook(webhook: &Field<'_>) {
     let client = webhook.get("clientConfig");
     let url = webhook.get("clientConfig.url");
     // kube-apiserver reports each of these fields at the path of the other.
-    for (missing, reported) in [("service.name", "service.namespace"), ("service.namespace", "service.name")] {
+    for (missing, reported) in [
+        ("service.name", "service.namespace"),
+        ("service.namespace", "service.name"),
+    ] {
         let field = client.get(missing).reported_at(&client.get(reported));
         field.required_if(client.has("service"), &format!("{missing} is empty"));
     }

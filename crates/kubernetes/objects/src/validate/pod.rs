@@ -52,8 +52,11 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
 fn pod(spec: &Field<'_>) {
     self::spec(spec, &[]);
     for source in spec.each("volumes").flat_map(|volume| volume.each("projected.sources")) {
-        let has_no_account = spec.old.is_some_and(|old| old.has("serviceAccountName")) && !spec.has("serviceAccountName");
-        source.get("serviceAccountToken").forbidden_if(has_no_account, "needs serviceAccountName");
+        let has_no_account =
+            spec.old.is_some_and(|old| old.has("serviceAccountName")) && !spec.has("serviceAccountName");
+        source
+            .get("serviceAccountToken")
+            .forbidden_if(has_no_account, "needs serviceAccountName");
     }
     let Some(old) = spec.old else {
         return spec
@@ -335,7 +338,10 @@ fn resize_policy(policies: &Field<'_>) {
         if !resources.insert(policy.value.text("resourceName")) {
             policy.get("resourceName").reported_at(&policy).duplicate();
         }
-        for (key, values) in [("resourceName", "=cpu,memory"), ("restartPolicy", "=NotRequired,RestartContainer")] {
+        for (key, values) in [
+            ("resourceName", "=cpu,memory"),
+            ("restartPolicy", "=NotRequired,RestartContainer"),
+        ] {
             super::apply(&policy.get(key).reported_at(policies), &["required", values]);
         }
     }

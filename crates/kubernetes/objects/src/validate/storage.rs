@@ -34,7 +34,10 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
         "PersistentVolume" => {
             volume(&field.get("spec"));
             if field.old.is_some_and(|old| old.has("spec.nodeAffinity")) {
-                field.get("spec.nodeAffinity").reported_at(&field.get("nodeAffinity")).immutable();
+                field
+                    .get("spec.nodeAffinity")
+                    .reported_at(&field.get("nodeAffinity"))
+                    .immutable();
             }
         }
         "StorageClass" => class(field),

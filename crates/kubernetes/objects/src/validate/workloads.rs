@@ -37,7 +37,9 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             let mut metrics = field.items("spec.metrics").iter();
             let needs_pods = !metrics.any(|metric| matches!(metric.text("type"), "Object" | "External"));
             if field.integer("spec.minReplicas") == Some(0) && needs_pods {
-                field.get("spec.metrics").forbidden("scaling to zero needs an Object or External metric");
+                field
+                    .get("spec.metrics")
+                    .forbidden("scaling to zero needs an Object or External metric");
             }
             let target = field.get("spec.scaleTargetRef");
             let has_group = target.text("apiVersion").contains('/') || target["kind"] == "ReplicationController";
@@ -150,7 +152,8 @@ fn stateful_set(spec: &Field<'_>) {
         let volume =
             claim.reported_at(&spec.get(&claim.path.replace("spec.volumeClaimTemplates", "template.spec.volumes")));
         super::apply(&name.reported_at(&volume.get("name")), &["required", "label"]);
-        name.reported_at(&volume.get("persistentVolumeClaim.claimName")).required_if(true, "");
+        name.reported_at(&volume.get("persistentVolumeClaim.claimName"))
+            .required_if(true, "");
     }
     let fixed = ["selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"];
     spec.forbidden_if(

@@ -107,9 +107,16 @@ fn an_autoscaler_loses_nothing_when_it_is_read_and_written_as_version_1() {
     let read = convert::from_storage(first, stored.clone());
     assert_eq!(read["spec"]["targetCPUUtilizationPercentage"], 50);
     assert!(!read.has("spec.metrics") && !read.has("spec.behavior"));
-    let annotation = |name: &str| read["metadata"]["annotations"][format!("autoscaling.alpha.kubernetes.io/{name}")].text("");
-    assert_eq!(annotation("metrics"), r#"[{"type":"Resource","resource":{"name":"memory","targetAverageUtilization":50}}]"#);
-    assert!(annotation("behavior").starts_with(r#"{"ScaleUp":{"StabilizationWindowSeconds":0,"SelectPolicy":"Max","Policies":[{"Type""#));
+    let annotation =
+        |name: &str| read["metadata"]["annotations"][format!("autoscaling.alpha.kubernetes.io/{name}")].text("");
+    assert_eq!(
+        annotation("metrics"),
+        r#"[{"type":"Resource","resource":{"name":"memory","targetAverageUtilization":50}}]"#
+    );
+    assert!(
+        annotation("behavior")
+            .starts_with(r#"{"ScaleUp":{"StabilizationWindowSeconds":0,"SelectPolicy":"Max","Policies":[{"Type""#)
+    );
     assert_eq!(convert::to_storage(first, read), stored);
 }
 
@@ -192,8 +199,17 @@ fn selectors_that_match_nothing_and_overlapping_files_get_warnings() {
 fn only_a_sidecar_keeps_its_restart_policy() {
     let container = |name, policy| json!({"name": name, "image": "a", "restartPolicy": policy});
     let spec = json!({"containers": [container("a", "Always")], "initContainers": [container("b", "Never"), container("c", "Always")]});
-    let (pod, errors) = submit(None, json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": spec}));
+    let (pod, errors) = submit(
+        None,
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": spec}),
+    );
     assert_eq!(errors, BTreeSet::new());
-    let containers = pod.items("spec.containers").iter().chain(pod.items("spec.initContainers"));
-    assert_eq!(Vec::from_iter(containers.map(|container| container.text("restartPolicy"))), ["", "", "Always"]);
+    let containers = pod
+        .items("spec.containers")
+        .iter()
+        .chain(pod.items("spec.initContainers"));
+    assert_eq!(
+        Vec::from_iter(containers.map(|container| container.text("restartPolicy"))),
+        ["", "", "Always"]
+    );
 }

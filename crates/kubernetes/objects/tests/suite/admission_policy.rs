@@ -133,7 +133,9 @@ fn invalid_policies_and_bindings_are_rejected() {
         ["spec.variables[2].expression"]
     );
     assert_eq!(
-        fields(policy(&json!({"validations": [{"expression": "object.spec.paused"}, {"expression": "request.dryRun"}]}))),
+        fields(policy(
+            &json!({"validations": [{"expression": "object.spec.paused"}, {"expression": "request.dryRun"}]})
+        )),
         ["spec.validations[0].expression"]
     );
     assert_eq!(

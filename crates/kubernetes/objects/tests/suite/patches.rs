@@ -104,7 +104,12 @@ fn damaged_patches_leave_an_object_that_can_be_patched() {
 fn a_scale_takes_the_replica_count_from_an_updater_and_records_no_time() {
     let resource = ResourceType::named("Deployment");
     let mut deployment = json!({"spec": {"replicas": 1, "paused": true}});
-    managed::update(Schemas::of(resource).root(), None, &mut deployment, &Manager::new(resource, "a", "", 1000));
+    managed::update(
+        Schemas::of(resource).root(),
+        None,
+        &mut deployment,
+        &Manager::new(resource, "a", "", 1000),
+    );
     let unchanged = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": {"replicas": 1}});
     let mut scale = unchanged.clone();
     managed::to_scale(&deployment, "spec.replicas", &mut scale);
@@ -113,6 +118,12 @@ fn a_scale_takes_the_replica_count_from_an_updater_and_records_no_time() {
     let scale = managed::apply(schemas.root(), Some(&scale), &unchanged, &manager, false).unwrap();
     managed::from_scale(&scale, "spec.replicas", &mut deployment);
     let entries = deployment.items("metadata.managedFields").iter();
-    let owners = entries.map(|entry| (entry.text("manager"), entry.has("time"), entry.has("fieldsV1.f:spec.f:replicas")));
+    let owners = entries.map(|entry| {
+        (
+            entry.text("manager"),
+            entry.has("time"),
+            entry.has("fieldsV1.f:spec.f:replicas"),
+        )
+    });
     assert_eq!(Vec::from_iter(owners), [("b", false, true), ("a", true, false)]);
 }

@@ -65,7 +65,11 @@ pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
             object.set_or_omit("metadata.ownerReferences", owners.clone());
             // All types have the same metadata.
             let schemas = Schemas::of(ResourceType::named("ConfigMap"));
-            managed::release_removed(schemas.root(), &json!({"metadata": {"ownerReferences": listed}}), &mut object);
+            managed::release_removed(
+                schemas.root(),
+                &json!({"metadata": {"ownerReferences": listed}}),
+                &mut object,
+            );
             submitted = object["metadata"].take();
         }
         metadata.set_or_omit("ownerReferences", owners);

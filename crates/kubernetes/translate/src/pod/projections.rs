@@ -51,8 +51,16 @@ impl Translation<'_> {
             found.name = source.text("secretName").to_string();
         }
         if Name::long(&found.name).is_err() {
-            self.warn(path, format_args!("no object can have the name {:?}, so it will never be found", found.name));
-            let readable = found.name.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+            self.warn(
+                path,
+                format_args!(
+                    "no object can have the name {:?}, so it will never be found",
+                    found.name
+                ),
+            );
+            let readable = found
+                .name
+                .replace(|character: char| !character.is_ascii_alphanumeric(), "_");
             found.name = format!("invalid-name_{readable:.200}");
         }
         found

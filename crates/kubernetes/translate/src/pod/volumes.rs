@@ -165,7 +165,10 @@ impl Translation<'_> {
             "Memory" => return self.declare(name, true, size.map(ByteSize), None),
             "" => {}
             medium if !medium.starts_with("HugePages") => {
-                self.warn(&format!("{path}.medium"), "is neither empty nor Memory, so the volume is on the node's disk");
+                self.warn(
+                    &format!("{path}.medium"),
+                    "is neither empty nor Memory, so the volume is on the node's disk",
+                );
             }
             _ => {
                 let error = FieldError::unsupported(format!("{path}.medium"), source.at("medium"), &["", "Memory"]);

@@ -12,8 +12,15 @@ fn a_flow_schema_is_stored_with_a_warning_and_follows_its_level() {
     assert_eq!(cluster.get(SCHEMA)["spec"]["matchingPrecedence"], 1000);
     assert_eq!(condition(&cluster.get(SCHEMA), "Dangling"), "True NotFound");
 
-    assert_refused(cluster.try_apply(LEVEL, "spec: {type: Limited}"), 422, "spec.limited: Required");
-    cluster.apply(LEVEL, "spec: {type: Limited, limited: {limitResponse: {type: Queue, queuing: {}}}}");
+    assert_refused(
+        cluster.try_apply(LEVEL, "spec: {type: Limited}"),
+        422,
+        "spec.limited: Required",
+    );
+    cluster.apply(
+        LEVEL,
+        "spec: {type: Limited, limited: {limitResponse: {type: Queue, queuing: {}}}}",
+    );
     assert_eq!(condition(&cluster.get(SCHEMA), "Dangling"), "False Found");
     cluster.delete(LEVEL);
     assert_eq!(condition(&cluster.get(SCHEMA), "Dangling"), "True NotFound");

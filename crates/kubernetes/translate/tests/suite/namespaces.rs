@@ -101,7 +101,10 @@ fn a_namespace_without_its_finalizer_ends_regardless_of_those_of_its_objects() {
         cluster.apply(object, "metadata: {finalizers: [example.com/keep]}");
     }
     cluster.delete("Namespace/shop");
-    assert_eq!(cluster.try_patch("Namespace/shop", "finalize", "spec: {finalizers: null}"), Ok(()));
+    assert_eq!(
+        cluster.try_patch("Namespace/shop", "finalize", "spec: {finalizers: null}"),
+        Ok(())
+    );
     cluster.assert_warned("regardless of their finalizers");
     assert_eq!(cluster.find("Namespace/shop"), None);
     assert_eq!(cluster.state().replicas().count(), 0);

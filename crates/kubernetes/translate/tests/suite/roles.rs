@@ -1,8 +1,8 @@
 //! Aggregated ClusterRoles, and rules for paths.
 
-use gantry_model::resource::{Kind, ResourceKey, Spec};
 use gantry_auth::{Attributes, Authorizer, GROUP_AUTHENTICATED, Principal, Scope};
 use gantry_kube_objects::Json;
+use gantry_model::resource::{Kind, ResourceKey, Spec};
 
 use crate::cluster::{Cluster, assert_refused};
 
@@ -91,6 +91,9 @@ fn a_role_can_have_any_name_and_an_empty_resource_name_grants_no_named_object() 
     let key = ResourceKey::new(Kind::Role, "default", "a__b");
     let stored = &cluster.state().resource(&key).expect("it stores the role a:b").spec;
     let Spec::Role(role) = stored else { panic!("{stored:?}") };
-    let granted = role.rules.iter().map(|rule| format!("{:?} {:?}", rule.verbs, rule.resources));
+    let granted = role
+        .rules
+        .iter()
+        .map(|rule| format!("{:?} {:?}", rule.verbs, rule.resources));
     assert_eq!(Vec::from_iter(granted), [r#"["list"] ["secrets"]"#]);
 }

@@ -190,7 +190,12 @@ pub(crate) fn check_types(source: &str, variables: &[(&str, Type<'_>)], budget: 
 }
 
 /// Checks that an expression that compiles has the type with the name `result`. Its other types are not checked.
-pub(crate) fn check_result(source: &str, variables: &[(&str, Type<'_>)], result: &str, budget: &mut Budget) -> Outcome<()> {
+pub(crate) fn check_result(
+    source: &str,
+    variables: &[(&str, Type<'_>)],
+    result: &str,
+    budget: &mut Budget,
+) -> Outcome<()> {
     type_of(source, variables, budget).map_or(Ok(()), |kind| kind.check_result(result))
 }
 

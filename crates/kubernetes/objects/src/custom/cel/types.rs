@@ -143,7 +143,9 @@ impl<'a> Type<'a> {
         if matches!(self, Self::Named("")) || self.name() == name {
             return Ok(());
         }
-        Err(format!("cel expression must evaluate to a {name}, but has the type {self}"))
+        Err(format!(
+            "cel expression must evaluate to a {name}, but has the type {self}"
+        ))
     }
 
     /// Returns the type of its items, its values or its content.
@@ -219,7 +221,11 @@ impl<'a> Type<'a> {
         let is_unknown = arguments.iter().any(|argument| matches!(argument, Self::Named("")));
         let ambiguous = if is_unknown { Self::UNBOUND } else { Self::DYN };
         let first = results.next()?;
-        Some(results.try_fold(first, |all, next| all.unify(&next)).unwrap_or(ambiguous))
+        Some(
+            results
+                .try_fold(first, |all, next| all.unify(&next))
+                .unwrap_or(ambiguous),
+        )
     }
 }
 

@@ -123,17 +123,17 @@ impl FloatingAnnouncer {
                 report(Vec::new());
             }
             tokio::select! {
-                            changed = self.assigned.changed() => match changed {
-                                // A successor takes over now, before the replicas of a drained holder stop.
-                                Ok(()) => {
-            scan_at = Duration::ZERO;
-            tick_at = Duration::ZERO;
+                changed = self.assigned.changed() => match changed {
+                    // A successor takes over now, before the replicas of a drained holder stop.
+                    Ok(()) => {
+                        scan_at = Duration::ZERO;
+                        tick_at = Duration::ZERO;
+                    }
+                    Err(_) => return,
+                },
+                () = sleep(tick_at.saturating_sub(now())), if !is_idle => {}
+                () = readable(&self.segments) => {}
             }
-                                Err(_) => return,
-                            },
-                            () = sleep(tick_at.saturating_sub(now())), if !is_idle => {}
-                            () = readable(&self.segments) => {}
-                        }
         }
     }
 

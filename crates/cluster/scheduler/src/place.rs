@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use gantry_model::explain::{Explanation, Filter, NodeRejection};
 use gantry_model::id_map::IdMap;
+use gantry_model::object::Slot;
 use gantry_model::spec::{Strategy, VolumeRule};
 use gantry_model::{NodeId, ReplicaId, Timestamp, plural};
 use gantry_state::{Op, State};
@@ -49,6 +50,8 @@ pub struct PlacementReason {
 pub enum ScoringRule {
     /// The replica's target node.
     OnePerNode,
+    /// The node that a client has bound the replica to.
+    Bound,
     /// The best-packed node.
     BestPacked,
     /// The least allocated node.
@@ -71,6 +74,12 @@ impl PlacementReason {
             ScoringRule::OnePerNode => {
                 return Explanation {
                     summary: "placed here: one replica on every eligible node".to_string(),
+                    ..Explanation::default()
+                };
+            }
+            ScoringRule::Bound => {
+                return Explanation {
+                    summary: "placed here: another scheduler has bound it to this node".to_string(),
                     ..Explanation::default()
                 };
             }
@@ -327,7 +336,10 @@ impl SchedulerCache {
             Some((number, None)) => {
                 let mut placed = self.bind(ctx.request, number, ctx, 1)?;
                 if ctx.request.node.is_some() {
-                    placed.why.rule = ScoringRule::OnePerNode;
+                    placed.why.rule = match ctx.request.slot {
+                        Slot::Node(_) => ScoringRule::OnePerNode,
+                        Slot::Index(_) => ScoringRule::Bound,
+                    };
                 }
                 Ok(placed)
             }

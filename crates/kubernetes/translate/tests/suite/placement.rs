@@ -470,6 +470,12 @@ fn the_node_that_another_scheduler_selects_for_a_claim_gets_its_volume() {
     let pod = "spec: {schedulerName: other, volumes: [{name: data, persistentVolumeClaim: {claimName: data}}], \
                containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}]}";
     cluster.apply("Pod/a", pod);
+    cluster.apply("Node/n1", "spec: {taints: [{key: gpu, effect: NoSchedule}]}");
+    cluster.apply(
+        claim,
+        "metadata: {annotations: {volume.kubernetes.io/selected-node: n1}}",
+    );
+    assert_eq!(nodes(&cluster), [""]);
     cluster.apply(
         claim,
         "metadata: {annotations: {volume.kubernetes.io/selected-node: n2}}",

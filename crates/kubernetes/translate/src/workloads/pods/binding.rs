@@ -54,23 +54,30 @@ pub(crate) fn bind_first_consumer(write: &mut Write<'_>, claim: &Value) -> Resul
     let key = ObjectKey::of(claim);
     let volume = volume_of(&key.namespace, &key.name);
     let is_new = !claim.has("spec.volumeName") && state.static_claim(&volume).is_none();
-    let Some(node) = claim.at("metadata.annotations")[SELECTED_NODE]
-        .as_str()
-        .filter(|_| is_new)
-    else {
+    let selected = claim.at("metadata.annotations")[SELECTED_NODE].as_str();
+    let Some(node) = selected.filter(|_| is_new).and_then(|name| state.node_named(name)) else {
         return Ok(());
     };
     let is_waiting = |replica: &&Replica| {
         spec_of(&state, replica).is_some_and(|spec| {
-            replica.awaits_scheduler(spec) && spec.replica_volumes(replica.id, replica.slot).any(|own| own == volume)
+            replica.awaits_scheduler(spec)
+                && spec.replica_volumes(replica.id, replica.slot).any(|own| own == volume)
+                && may_select(node, replica, spec)
         })
     };
     let replicas = services(&state, Some(&key.namespace)).flat_map(|service| state.replicas_of(service.id));
-    let first = replicas.filter(is_waiting).min_by_key(|replica| replica.created_at);
-    match first.zip(state.node_named(node)) {
-        Some((replica, node)) => write.add(in_place::bind(&state, write.env.now(), replica, node.id)),
+    match replicas.filter(is_waiting).min_by_key(|replica| replica.created_at) {
+        Some(replica) => write.add(in_place::bind(&state, write.env.now(), replica, node.id)),
         None => Ok(()),
     }
+}
+
+/// Whether a pod's own rules admit the node. The right to annotate a claim must not override taints and cordons, as that to bind does.
+fn may_select(node: &Node, replica: &Replica, spec: &ServiceSpec) -> bool {
+    let spec = replica.metadata().changes.scheduled(spec);
+    (replica.slot.index().is_some() || replica.slot == Slot::Node(node.id))
+        && node.is_schedulable_for(&spec.placement)
+        && gantry_scheduler::eligible(node, &spec, None).is_ok()
 }
 
 /// Shows the node that a pod is bound to before it is placed, and for another scheduler the node that a DaemonSet's pod is for.

@@ -36,7 +36,9 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Option<Step> {
         }
         let has_name =
             |other: &VolumeRecord| other.node == node.id && other.lost.is_none() && other.name_on_node() == record.name;
-        return (!state.volumes(&record.name).any(has_name)).then_some(Step::Rename);
+        // The key of a volume that goes to a claim of another name no longer shows its name on the node.
+        let mut others = state.volumes(&record.name).chain(state.renamable_volumes());
+        return (!others.any(has_name)).then_some(Step::Rename);
     }
     state.resource(&resource_of(&record.name)?)?;
     let is_moving = state

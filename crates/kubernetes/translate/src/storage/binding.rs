@@ -24,14 +24,14 @@ const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// Returns the submitted volumes and the available provisioned ones, the smallest first.
 pub(crate) fn offered_volumes(state: &State) -> Vec<Value> {
     let mut volumes = document::read_all(state, VOLUME, None);
-    volumes.extend(provisioned::available(state).map(|(_, volume)| volume));
+    volumes.extend(provisioned::available(state));
     volumes.sort_by_cached_key(capacity);
     volumes
 }
 
 /// Returns one of the [`offered_volumes`].
 pub(super) fn offered_volume(state: &State, name: &str) -> Option<Value> {
-    let mut available = provisioned::available(state).map(|(_, volume)| volume);
+    let mut available = provisioned::available(state);
     document::read(state, VOLUME, "", name).or_else(|| available.find(|volume| volume.text("metadata.name") == name))
 }
 
@@ -83,10 +83,14 @@ fn suits(volume: &Value, claim: &Value) -> bool {
                 && (!wanted.is_empty() || is_selected())
         }
     };
+    let is_usable = || match is_provisioned(volume) {
+        true => provisioned::fits_name(volume.text("metadata.name"), claim),
+        false => !policies::has_settings(claim),
+    };
     is_offered
         && (wanted.is_empty() || wanted == volume.text("metadata.name"))
         && !volume.has("metadata.deletionTimestamp")
-        && (is_provisioned(volume) || !policies::has_settings(claim))
+        && is_usable()
         && volume.text(ATTRIBUTES_CLASS) == claim.text(ATTRIBUTES_CLASS)
         && (volume.text("spec.volumeMode") == "Block") == (claim.text("spec.volumeMode") == "Block")
         && capacity(volume) >= amount("storage", claim.at("spec.resources.requests.storage"))
@@ -155,11 +159,7 @@ pub(crate) fn sync_claim(write: &mut Write<'_>, volumes: &[Value], key: &ObjectK
 /// Stores a volume as bound to a claim, and updates the claim for the caller to store.
 pub(super) fn bind(write: &mut Write<'_>, claim: &mut Value, mut volume: Value) -> Result<(), Status> {
     if is_provisioned(&volume) {
-        let record = provisioned::record_named(write.state(), volume.text("metadata.name")).cloned();
-        let record = record.ok_or_else(|| Status::internal("the volume has no record"))?;
-        reclaim::bind(write, claim, &record)?;
-        set_settings(write.state(), claim, None);
-        return Ok(());
+        return provisioned::bind(write, claim, volume.text("metadata.name"));
     }
     for (object, field) in [(&mut *claim, "spec.volumeName"), (&mut volume, "spec.claimRef")] {
         if !object.has(field) {

@@ -1,6 +1,7 @@
 //! Claims, their volumes and the built-in class. See `docs/kubernetes/storage.md`.
 //!
-//! **Invariant:** a new claim gets the data of an earlier one only after a client has changed the `claimRef` of its volume. Out of scope: placement, which follows the native volume.
+//! **Invariant:** a new claim gets the data of an earlier one only after a client has changed the `claimRef` of its volume.
+//! Out of scope: placement, which follows the native volume.
 
 mod binding;
 mod claims;

@@ -1,21 +1,22 @@
 //! The PersistentVolumes of the built-in provisioner: views of native volumes, with what clients have written to them.
 //!
-//! **Invariant:** a volume leaves its claim, and is offered to another, only while no pod mounts it.
+//! **Invariant:** a volume leaves its claim, and is bound to another, only while no pod mounts it.
 //! **Invariant:** its data is deleted only if it is `Released` or lost, and has no finalizer of a client.
 
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission::resources;
 use gantry_leader::volumes::deletion;
-use gantry_model::claim_volumes::{claim_key, claim_of, original_name, released_key};
+use gantry_model::claim_volumes::{claim_key, claim_of, original_name, released_key, volume_of};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::StaticClaim;
+use gantry_model::volume_copy::NAME_BYTES_MAX;
 use gantry_state::{Key, Op, State};
 use serde_json::{Value, json};
 
 use super::reclaim::{self, DELETE, MUTABLE_FIELDS, RETAIN, VOLUME_POLICY as POLICY, volume_name, written_metadata};
 use super::{CLAIM, PROVISIONED_BY, PROVISIONER, VOLUME, VOLUME_FINALIZER, is_in_use, set_settings};
-use crate::{Object, Write, document, status_of, uid};
+use crate::{Object, ObjectKey, Write, document, status_of, uid};
 
 /// Unlike that of a provisioner, the name of a driver must be a DNS name.
 pub(super) const DRIVER: &str = "local.gantry.io";
@@ -90,20 +91,43 @@ fn is_claim_gone(state: &State, reference: &Value) -> bool {
     !wanted.is_empty() && claim.is_none_or(|claim| uid::format(claim.metadata.uid) != wanted)
 }
 
-/// Iterates over the released volumes that a claim can get now, each with its record.
-pub(super) fn available(state: &State) -> impl Iterator<Item = (&VolumeRecord, Value)> {
-    let is_settled = move |record: &&VolumeRecord| {
-        let volume_move = state.move_of(&record.key);
-        record.renamed_from.is_none()
-            && volume_move.is_none_or(|volume_move| volume_move.phase.has_outcome())
-            && !deletion::is_name_mounted(state, record)
-    };
+/// Iterates over the released volumes that a client has made available.
+pub(super) fn available(state: &State) -> impl Iterator<Item = Value> {
     // A volume without a document still refers to its former claim.
     let released = state
         .volumes("")
         .filter(|record| !record.document.0.is_empty() && record.is_released());
-    let views = released.filter_map(move |record| Some((record, view(state, record)?.value)));
-    views.filter(move |(record, volume)| volume.text("status.phase") == "Available" && is_settled(record))
+    let views = released.filter_map(move |record| Some(view(state, record)?.value));
+    views.filter(|volume| volume.text("status.phase") == "Available")
+}
+
+/// Returns whether the directory of the volume `name` can be named after a claim, and released from it.
+pub(super) fn fits_name(name: &str, claim: &Value) -> bool {
+    let key = ObjectKey::of(claim);
+    released_key(&volume_of(&key.namespace, &key.name), name).len() <= NAME_BYTES_MAX
+}
+
+/// Gives an [`available`] volume to a claim. Fails while it is mounted, moved or renamed, or while another leaves the claim's name, so
+/// that no renames wait for each other. It stays on offer meanwhile, which keeps the claim from getting an empty volume.
+pub(super) fn bind(write: &mut Write<'_>, claim: &mut Value, name: &str) -> Result<(), Status> {
+    let state = write.state().clone();
+    let record = record_named(&state, name).ok_or_else(|| Status::internal("the volume has no record"))?;
+    let key = ObjectKey::of(claim);
+    let target = volume_of(&key.namespace, &key.name);
+    let leaves_target = |other: &VolumeRecord| {
+        other.node == record.node && other.lost.is_none() && other.renamed_from.as_ref() == Some(&target)
+    };
+    let volume_move = state.move_of(&record.key);
+    if record.renamed_from.is_some()
+        || volume_move.is_some_and(|volume_move| !volume_move.phase.has_outcome())
+        || deletion::is_name_mounted(&state, record)
+        || state.renamable_volumes().any(leaves_target)
+    {
+        return Err(Status::new(409, "Conflict", format!("the volume {name} is busy")));
+    }
+    reclaim::bind(write, claim, record)?;
+    set_settings(write.state(), claim, None);
+    Ok(())
 }
 
 /// Stores what a client has changed. Without `old`, the volume had been deleted, and is created again for its retained data.

@@ -234,6 +234,33 @@ fn an_available_volume_goes_to_a_claim_of_another_name_whose_pod_fits_its_node()
 }
 
 #[test]
+fn two_claims_swap_their_retained_volumes_while_the_node_is_down() {
+    let mut cluster = Cluster::new();
+    let claim = |name: &str| format!("PersistentVolumeClaim/{name}");
+    let pod = |name: &str| MOUNT.replace("claimName: data", &format!("claimName: {name}"));
+    let volumes = ["a", "b"].map(|name| {
+        cluster.apply(&claim(name), "{}");
+        cluster.apply(&format!("Pod/{name}"), &pod(name));
+        let volume = volume_of(&cluster, name);
+        cluster.apply(&volume, "spec: {persistentVolumeReclaimPolicy: Retain}");
+        cluster.delete(&format!("Pod/{name}"));
+        cluster.delete(&claim(name));
+        volume
+    });
+    cluster.apply(&volumes[0], "spec: {claimRef: {name: b, uid: null}}");
+    cluster.apply(&volumes[1], "spec: {claimRef: {name: a, uid: null}}");
+    cluster.disconnect("n1");
+    for name in ["a", "b"] {
+        cluster.apply(&claim(name), "{}");
+        cluster.apply(&format!("Pod/{name}"), &pod(name));
+    }
+    cluster.reconnect("n1");
+    assert_eq!(["b", "a"].map(|name| volume_of(&cluster, name)), volumes);
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+    assert_eq!(cluster.state().volumes("").count(), 2);
+}
+
+#[test]
 fn a_bound_volume_goes_to_the_claim_that_it_names_when_its_pod_has_exited() {
     let mut cluster = Cluster::new();
     cluster.apply(CLAIM, "{}");

@@ -1,21 +1,21 @@
 // One Kubernetes object as YAML. The text follows the cluster until the user edits it.
 
-import { Manifests, type ManifestReply } from "@proto/manifests_pb";
+import { Manifests } from "@proto/manifests_pb";
 import { Eye, KeyRound, Pencil } from "lucide-react";
-import { useEffect, useRef, useState } from "react";
+import { lazy, Suspense, useEffect, useRef, useState } from "react";
 import { useAllowed } from "@/api/access";
 import { call } from "@/api/client";
 import { useIsStale } from "@/api/connection";
-import { toApiError, type ApiError } from "@/api/errors";
+import { toApiError } from "@/api/errors";
 import { useQuery, type Query } from "@/api/query";
 import { Badge } from "@/components/Badge";
 import { Button } from "@/components/Button";
 import { Card, Page } from "@/components/Page";
-import { Empty, ErrorNotice, Loaded, Notice } from "@/components/States";
+import { Empty, Loaded, Loading } from "@/components/States";
 import { toast } from "@/components/Toasts";
 import { paths, useParam } from "@/paths";
 import { Editor, type EditorHandle } from "../deploy/Editor";
-import { Changes, Diagnostics, summarize } from "../deploy/Results";
+import type { Outcome } from "./Review";
 import { permissionOn, useObjectType } from "./types";
 import "../deploy/deploy.css";
 
@@ -25,6 +25,8 @@ interface Address {
   namespace: string;
   name: string;
 }
+
+const Review = lazy(() => import("./Review"));
 
 const REFRESH_MS = 5_000;
 
@@ -99,13 +101,6 @@ interface WorkspaceProps {
   setEditing: (isEditing: boolean) => void;
 }
 
-/** The response to a dry run or a write of `text`. */
-interface Outcome {
-  text: string;
-  reply?: ManifestReply;
-  error?: ApiError;
-}
-
 const NONE: never[] = [];
 
 function Workspace({ address, query, isLive, canEdit, isEditing, setEditing }: WorkspaceProps) {
@@ -151,7 +146,6 @@ function Workspace({ address, query, isLive, canEdit, isEditing, setEditing }: W
       setBusy(false);
     }
   };
-  const isReviewed = Boolean(outcome?.reply?.ok && summarize(outcome.reply.changes, false));
   return (
     <div className={isEditing ? "fill deploy" : "fill deploy single"}>
       <section className="card tool" aria-label="YAML">
@@ -181,34 +175,15 @@ function Workspace({ address, query, isLive, canEdit, isEditing, setEditing }: W
         </div>
       </section>
       {isEditing && (
-        <section className="card tool" aria-label="Review">
-          <header className="tool-bar">
-            <h2>Review</h2>
-            <div className="row push">
-              <Button variant="primary" busy={busy} disabled={text === original} onClick={() => void send(!isReviewed)}>
-                {isReviewed ? "Save" : "Review changes"}
-              </Button>
-            </div>
-          </header>
-          <div className="review" tabIndex={0} role="group" aria-label="Problems and changes">
-            <div className="verdict" role="status">
-              {outcome && <Verdict {...outcome} />}
-            </div>
-            {outcome?.reply && (
-              <Diagnostics
-                diagnostics={outcome.reply.diagnostics}
-                onReveal={(range) => editor.current?.reveal(range)}
-              />
-            )}
-            {outcome?.reply && <Changes reply={outcome.reply} isApplied={false} />}
-            {!outcome && (
-              <Empty icon={Pencil} title="Edit the text">
-                Nothing changes until you have reviewed and saved it. What others change meanwhile in other fields is
-                kept.
-              </Empty>
-            )}
-          </div>
-        </section>
+        <Suspense fallback={<Loading />}>
+          <Review
+            outcome={outcome}
+            busy={busy}
+            isDirty={isDirty}
+            onSend={(dryRun) => void send(dryRun)}
+            onReveal={(range) => editor.current?.reveal(range)}
+          />
+        </Suspense>
       )}
     </div>
   );
@@ -225,20 +200,5 @@ function Source({ state: given, canEdit }: { state?: string; canEdit: boolean })
       </Badge>
       {!canEdit && <span className="muted">Read-only</span>}
     </>
-  );
-}
-
-function Verdict({ reply, error }: Outcome) {
-  if (error?.transient) {
-    return (
-      <Notice tone="warn" title={error.message}>
-        A save may or may not have been made. Review the changes again to see what remains.
-      </Notice>
-    );
-  }
-  if (error) return <ErrorNotice error={error} />;
-  if (!reply?.ok) return <Notice tone="bad" title="The cluster refuses this change" />;
-  return (
-    <Notice title={summarize(reply.changes, false) ? "The cluster accepts this change" : "This changes nothing"} />
   );
 }

@@ -100,7 +100,7 @@ impl PodNaming {
     pub fn pod_name(&self, replica: ReplicaId, slot: Slot) -> String {
         match (self, slot.index()) {
             (Self::Ordinal { prefix }, Some(ordinal)) => format!("{prefix}-{ordinal}"),
-            (Self::Indexed { prefix }, index) => generated_name::format(prefix, index, replica),
+            (Self::Indexed { prefix }, index) => generated_name::format(prefix, index.map(u64::from), replica),
             (Self::Generated { prefix } | Self::Ordinal { prefix }, _) => generated_name::format(prefix, None, replica),
             (Self::Fixed(name), _) => name.clone(),
         }

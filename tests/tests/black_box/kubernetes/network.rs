@@ -21,6 +21,32 @@ spec:
     spec: {containers: [{name: web, image: 'web:1'}]}
 ";
 
+/// A pod that outlasts its deletion, behind a cluster IP of a further range.
+const LEAVING: &str = "
+apiVersion: networking.k8s.io/v1
+kind: ServiceCIDR
+metadata: {name: more}
+spec: {cidrs: [172.30.0.0/24]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: leaving}
+spec: {clusterIP: 172.30.0.7, publishNotReadyAddresses: true, selector: {app: leaving}, ports: [{port: 80, targetPort: 8080}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: leaving, labels: {app: leaving}}
+spec:
+  terminationGracePeriodSeconds: 600
+  volumes: [{name: config, configMap: {name: web}}]
+  containers:
+    - name: web
+      image: web:1
+      command: [/usr/sbin/nginx, -c, /config/nginx.conf]
+      volumeMounts: [{name: config, mountPath: /config}]
+      lifecycle: {preStop: {exec: {command: [sh, -c, 'touch /stopping; sleep 600']}}}
+";
+
 fn start() -> Option<Kubernetes> {
     let cluster = Kubernetes::start_as(ClusterSpec {
         servers: 1,
@@ -96,6 +122,20 @@ fn check_health_of_nodes(cluster: &Kubernetes) {
     }
 }
 
+fn reach_a_terminating_pod_in_an_added_range(cluster: &Kubernetes) {
+    let _ = cluster.apply(LEAVING).ok();
+    until_client(cluster, "172.30.0.7", "leaving");
+    let _ = cluster.kubectl(&["delete", "pod", "leaving", "--wait=false"]).ok();
+    until("the hook runs", || {
+        let output = cluster.kubectl(&["exec", "leaving", "--", "ls", "/stopping"]);
+        (output.code == 0).then_some(()).ok_or(output.err)
+    });
+    until_client(cluster, "172.30.0.7", "leaving");
+    let _ = cluster
+        .kubectl(&["delete", "pod", "leaving", "--now", "--wait=false"])
+        .ok();
+}
+
 #[test]
 fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     let Some(cluster) = start() else { return };
@@ -127,6 +167,7 @@ fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
 
     follow_a_leader(&cluster);
     check_health_of_nodes(&cluster);
+    reach_a_terminating_pod_in_an_added_range(&cluster);
 
     let web = "podSelector: {matchLabels: {app: web}}";
     let client = "podSelector: {matchLabels: {app: client}}";

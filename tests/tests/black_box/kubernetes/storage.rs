@@ -297,6 +297,16 @@ fn a_new_claim_shares_the_only_node_with_a_retained_volume_that_can_be_bound_aga
         &format!(r#"patch pv {volume} -p {{"spec":{{"claimRef":null}}}}"#),
     );
     assert_eq!(start(), "log\nold\n");
+
+    delete();
+    kubectl(&cluster, "create namespace shop");
+    let reserved = r#"{"spec":{"claimRef":{"namespace":"shop","uid":null}}}"#;
+    kubectl(&cluster, &format!("patch pv {volume} -p {reserved}"));
+    let in_shop = workload.replace("{name: db}", "{name: db, namespace: shop}");
+    let _ = cluster.apply(&in_shop).ok();
+    assert_eq!(start(), "log\n");
+    kubectl(&cluster, "rollout status -n shop statefulset/db");
+    assert_eq!(kubectl(&cluster, "exec -n shop db-0 -- ls /data"), "log\nold\n");
     let events = cluster.gantry(&["events"]).ok();
     assert!(!events.contains("lost its data"), "{events}");
 }

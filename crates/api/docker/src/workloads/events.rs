@@ -160,13 +160,9 @@ mod tests {
         let restarted = changed(|replica| replica.observed.started_at = Some(Timestamp(9)).into());
         let past = |since: u64| {
             let events = workloads(&restarted).history(|event| event.at.0 >= since);
-            Vec::from_iter(
-                events
-                    .into_iter()
-                    .map(|event| format!("{} {}", event.action, event.at.0)),
-            )
+            Vec::from_iter(events.into_iter().map(|event| (event.action, event.at.0)))
         };
-        assert_eq!(past(0), ["create 1", "start 9"]);
-        assert_eq!(past(2), ["start 9"]);
+        assert_eq!(past(0), [("create".to_string(), 1), ("start".to_string(), 9)]);
+        assert_eq!(past(2), [("start".to_string(), 9)]);
     }
 }

@@ -96,7 +96,10 @@ fn a_service_reads_its_namespace_through_the_docker_socket_and_an_admin_can_gran
         (log.matches("started").count() == 2).then_some(()).ok_or(log)
     });
     let (_, past) = request(cluster, "GET /events?since=0&until=0s");
-    assert!(past.contains(r#""Action":"create""#), "{past}");
+    assert!(
+        past.contains(r#""Action":"create""#) && !past.contains("vault"),
+        "{past}"
+    );
     for (line, status) in [
         ("GET /containers/bank-vault-1/json", 404),
         ("GET /containers/shop-web-1/archive?path=/etc", 403),

@@ -138,6 +138,8 @@ fn two_nodes_run_the_same_project_on_networks_of_their_own() {
         &first,
         &format!("network connect --ip 172.28.0.9 --alias db {} my_proj-web-1", &id[..12]),
     );
+    let options = "--detach --name assigned --network back --mac-address 02:00:00:00:00:02";
+    ok(&first, &format!("run {options} busybox sleep 600"));
     cluster.process("agent", "h1").kill();
     cluster.start_agent_with("h1", &["--docker-socket"]);
     until("the restarted agent has its networks", || {
@@ -146,6 +148,10 @@ fn two_nodes_run_the_same_project_on_networks_of_their_own() {
             .then_some(())
             .ok_or(output.err)
     });
+    let client = "run --rm --network back busybox";
+    assert!(ok(&first, &format!("{client} ping -c 1 -W 5 assigned")).contains("from 172.28.0.2:"));
+    assert_ne!(ok(&first, &format!("{client} hostname -i")), "172.28.0.2");
+    ok(&first, "rm --force assigned");
     assert_fails(&first, "network rm back", "has active endpoints: my_proj-web-1");
     ok(&first, "network disconnect back my_proj-web-1");
     assert_eq!(ok(&first, "network prune --force"), "Deleted Networks:\nback");

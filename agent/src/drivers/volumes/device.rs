@@ -23,6 +23,9 @@ use super::{ensure_dir, io_failure, permanent_failure};
 /// Separates the volume name, which cannot contain it, from a sequence number.
 const SEPARATOR: char = '@';
 
+/// The versions that the option `vers=auto` stands for, in the order of `mount.nfs`, which the kubelet runs. The kernel assumes 3.
+const NFS_VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
+
 /// Keeps a file system mounted until dropped.
 #[derive(Debug, PartialEq, Eq)]
 pub struct MountGuard(PathBuf);
@@ -151,9 +154,13 @@ fn mount(name: &str, device: &VolumeDevice, target: &Path) -> Result<(), Failure
         data.retain(|(key, _)| key != "addr");
         data.push(("addr".to_string(), Some(address.to_string())));
     }
-    let context = FsContext::open(&device.kind).map_err(mount_failure)?;
-    let configured = || {
+    let versions = take_nfs_versions(&mut data);
+    let attempt = |version: Option<&str>| {
+        let context = FsContext::open(&device.kind)?;
         context.set("source", &device.device)?;
+        if let Some(version) = version {
+            context.set("vers", version)?;
+        }
         for (key, value) in &data {
             match value {
                 Some(value) => context.set(key, value)?,
@@ -162,9 +169,36 @@ fn mount(name: &str, device: &VolumeDevice, target: &Path) -> Result<(), Failure
         }
         context.mount(options.attributes.set)
     };
-    let mounted = configured().map_err(mount_failure)?;
+    let mounted = negotiate(versions, attempt).map_err(mount_failure)?;
     let target = File::open(target).map_err(|error| io_failure("open", target, &error))?;
     attach(mounted, target).map_err(mount_failure)
+}
+
+/// Removes the option `vers=auto`, and returns the versions to try unless another option names one.
+fn take_nfs_versions(data: &mut Vec<(String, Option<String>)>) -> &'static [&'static str] {
+    let count = data.len();
+    data.retain(|(key, value)| key != "vers" || value.as_deref() != Some("auto"));
+    let names_version = |key: &str| matches!(key, "vers" | "nfsvers" | "v2" | "v3") || key.starts_with("v4");
+    match data.len() == count || data.iter().any(|(key, _)| names_version(key)) {
+        true => &[],
+        false => &NFS_VERSIONS,
+    }
+}
+
+/// Mounts with the first version that works, or without one if there are none. The error is that of a version that the server has.
+fn negotiate<T>(versions: &[&str], attempt: impl Fn(Option<&str>) -> Result<T, Errno>) -> Result<T, Errno> {
+    let mut reported = None;
+    for version in versions.iter().copied() {
+        match attempt(Some(version)) {
+            Err(Errno::EPROTONOSUPPORT | Errno::EINVAL) => {}
+            // Version 3 can have other exports, and another port.
+            Err(error @ (Errno::ENOENT | Errno::EPERM | Errno::EACCES | Errno::ECONNREFUSED)) => {
+                reported = reported.or(Some(error));
+            }
+            result => return result,
+        }
+    }
+    reported.map_or_else(|| attempt(None), Err)
 }
 
 /// Returns the file server, for file systems whose address the kernel needs. As in `mount.nfs` and `mount.cifs`, it is
@@ -214,6 +248,26 @@ mod tests {
             assert_eq!(server(&given, &data), expected, "{given:?}");
         }
         assert_eq!(resolve_host("[::1]").ok(), Some(IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])));
+    }
+
+    #[test]
+    fn the_newest_version_of_the_server_is_used_only_on_request() {
+        let chosen = |options: &str, offered: &[&str]| {
+            let mut data = MountOptions::parse(options.split(',')).data;
+            negotiate(take_nfs_versions(&mut data), |version| match version {
+                None => Ok("default".to_string()),
+                Some(version) if offered.contains(&version) => Ok(version.to_string()),
+                Some("4.1") => Err(Errno::ENOENT),
+                Some("3") => Err(Errno::ECONNREFUSED),
+                Some(_) => Err(Errno::EPROTONOSUPPORT),
+            })
+        };
+        assert_eq!(chosen("vers=auto", &["3", "4.1"]), Ok("4.1".to_string()));
+        assert_eq!(chosen("vers=auto", &["3"]), Ok("3".to_string()));
+        assert_eq!(chosen("vers=auto", &[]), Err(Errno::ENOENT));
+        for options in ["hard", "vers=auto,nfsvers=3"] {
+            assert_eq!(chosen(options, &["4.2"]), Ok("default".to_string()));
+        }
     }
 
     #[test]

@@ -193,7 +193,7 @@ impl Translation<'_> {
             device: Some(Box::new(VolumeDevice {
                 kind: "nfs".to_string(),
                 device: format!(":{}", source.text("path")),
-                options: format!("addr={server}"),
+                options: format!("addr={server},vers=auto"),
             })),
         }
     }

@@ -97,7 +97,7 @@ pub(super) fn settings(namespace: &str, volume: &Value) -> StaticClaim {
 }
 
 fn share(namespace: &str, volume: &Value) -> MountKind {
-    let mut options = vec![format!("addr={}", volume.text("spec.nfs.server"))];
+    let mut options = vec![format!("addr={},vers=auto", volume.text("spec.nfs.server"))];
     options.extend(volume.strings("spec.mountOptions"));
     MountKind::Volume {
         name: None,

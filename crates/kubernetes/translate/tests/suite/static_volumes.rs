@@ -415,7 +415,7 @@ fn a_volume_is_released_after_its_pod_has_exited_and_serves_no_new_claim_until_i
     cluster.apply(CLAIM, CLASSLESS);
     cluster.apply("Pod/a", MOUNT);
     assert!(
-        matches!(mount(&cluster), MountKind::Volume { device: Some(device), .. } if device.options == "addr=files,hard")
+        matches!(mount(&cluster), MountKind::Volume { device: Some(device), .. } if device.options == "addr=files,vers=auto,hard")
     );
     cluster.apply(VOLUME, "spec: {claimRef: {name: other, uid: null}}");
     assert_eq!(phases(&cluster), ["Lost", "Available"]);

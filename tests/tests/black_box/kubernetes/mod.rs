@@ -8,6 +8,7 @@ pub(crate) mod gateways;
 mod k9s;
 mod kubeconfig;
 mod manifests;
+mod nodes;
 mod operator;
 mod webhooks;
 

@@ -1,0 +1,56 @@
+//! Nodes that are created and deleted with kubectl.
+
+use gantry_tests::{ClusterSpec, Kubernetes};
+use serde_json::Value;
+
+const SUBMITTED: &str = "
+apiVersion: v1
+kind: Node
+metadata: {name: h1, labels: {rack: a}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: main, image: 'busybox:1', command: [sleep, '600']}]
+";
+
+#[test]
+fn a_deleted_node_that_is_down_remains_while_its_pod_could_run_twice() {
+    let shape = ClusterSpec {
+        servers: 1,
+        agents: 1,
+        lease_s: 10,
+    };
+    let Some(cluster) = Kubernetes::start_as(shape) else {
+        return;
+    };
+    cluster.import_busybox(&["busybox:1"]);
+    let _ = cluster.apply(SUBMITTED).ok();
+    cluster.until_rolled_out("statefulset/db");
+
+    cluster.start_agent("h1");
+    let is_adopted = |node: &Value| node["spec"]["podCIDR"].is_string() && node["metadata"]["labels"]["rack"] == "a";
+    let _ = cluster.until_get("h1 has the submitted label", &["node", "h1"], is_adopted);
+
+    for node in ["h1", "h2"] {
+        cluster.process("agent", node).kill();
+    }
+    for node in ["node/h1", "node/h2"] {
+        let _ = cluster
+            .kubectl(&["wait", node, "--for=condition=Ready=Unknown", "--timeout=60s"])
+            .ok();
+    }
+    let deletion = cluster.kubectl(&["delete", "node", "h2", "--wait=false"]);
+    assert!(deletion.err.contains("must not run twice"), "{}", deletion.err);
+    // The pass that removes the empty node has seen both deletions.
+    let _ = cluster.kubectl(&["delete", "node", "h1"]).ok();
+    let pod = cluster.get(&["pod", "db-0"]).expect("the pod remains");
+    assert_eq!(pod["spec"]["nodeName"], "h2");
+    assert!(cluster.get(&["node", "h2"]).is_ok());
+}

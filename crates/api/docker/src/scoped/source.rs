@@ -28,6 +28,9 @@ use crate::workloads::{Member, Recent, Workloads};
 /// How long a list serves the requests for its items.
 const REUSE_US: u64 = 1_000_000;
 
+/// How long after a list a stream of events starts at that list. Traefik inspects every container in between.
+const LIST_AGE_US_MAX: u64 = 10_000_000;
+
 /// How long drains wait for a proxy that has stopped polling. Traefik polls every 15 s.
 const HOLD_MAX: Duration = Duration::from_secs(30);
 
@@ -56,6 +59,7 @@ pub(super) fn cluster(backend: &Backend) -> ClusterClient<Channel> {
 /// Returns all containers.
 pub(crate) async fn containers(backend: &Backend) -> Result<Vec<Container>> {
     let workloads = fetch(backend, Need::Current).await?;
+    backend.recent.lock().await.listed = Some((workloads.clone(), System.monotonic_us() + LIST_AGE_US_MAX));
     Ok(workloads
         .members
         .values()
@@ -147,16 +151,19 @@ pub(crate) async fn invalidate(backend: &Backend) {
     backend.recent.lock().await.requested_at_us = None;
 }
 
-/// Returns the past events that `is_past` selects, and the events from now on. These start at a list of a moment ago, because clients list
-/// first and would miss what follows.
+/// Returns the past events that `is_past` selects, and the events from now on. Without past events, these start at a list of a moment ago,
+/// because clients list first and would miss what follows.
 ///
 /// The stream outlasts a failover and an outage of the servers, and then reports what has changed meanwhile.
 pub(crate) async fn events(
     backend: &Backend,
     is_past: Option<impl Fn(&EngineEvent) -> bool>,
 ) -> Result<(Vec<EngineEvent>, BoxStream<'static, Result<EngineEvent>>)> {
-    let need = if is_past.is_some() { Need::Current } else { Need::Recent };
-    let known = fetch(backend, need).await?;
+    let listed = backend.recent.lock().await.listed.clone();
+    let known = match listed {
+        Some((listed, expires_at_us)) if is_past.is_none() && System.monotonic_us() < expires_at_us => listed,
+        Some(_) | None => fetch(backend, Need::Current).await?,
+    };
     let past = is_past.map(|filter| known.history(filter));
     Ok((
         past.unwrap_or_default(),
@@ -247,7 +254,9 @@ fn of_cluster(status: &Status) -> Error {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use futures::TryStreamExt;
     use gantry_model::ApiError;
+    use gantry_model::phase::Desired;
 
     use super::*;
     use crate::testing::FakeApi;
@@ -264,6 +273,25 @@ mod tests {
         assert!(Follower::start(&backend).await.is_err_and(|error| error.status == 429));
         streams.pop();
         assert!(Follower::start(&backend).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn events_start_at_the_last_list_although_an_inspection_has_seen_more() {
+        let is_first = AtomicBool::new(true);
+        let api = FakeApi::default().on("WatchWorkloads", move |_: WatchWorkloadsRequest| {
+            let mut replica = replica(1);
+            if !is_first.swap(false, Ordering::Relaxed) {
+                replica.desired = Desired::Drain;
+            }
+            Ok(vec![message(&[replica])])
+        });
+        let backend = api.backend(Scope::Namespace(name("shop")));
+        containers(&backend).await.unwrap();
+        invalidate(&backend).await;
+        find(&backend, "shop-web-1").await.unwrap();
+        let (_, mut changes) = events(&backend, None::<fn(&EngineEvent) -> bool>).await.unwrap();
+        let first = tokio::time::timeout(Duration::from_secs(10), changes.try_next()).await;
+        assert_eq!(first.unwrap().unwrap().unwrap().action, "health_status: unhealthy");
     }
 
     #[tokio::test]

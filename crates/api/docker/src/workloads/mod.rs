@@ -56,6 +56,8 @@ pub(crate) struct Recent {
     pub(crate) workloads: Option<Arc<Workloads>>,
     /// The monotonic time at which they were requested; `None` if they are known to have changed since.
     pub(crate) requested_at_us: Option<u64>,
+    /// Those of the last list of containers, and the monotonic time until which a stream of events starts at them.
+    pub(crate) listed: Option<(Arc<Workloads>, u64)>,
     /// Whether `hold` began with them.
     pub(crate) is_held: bool,
     /// Keeps the stream open that makes drains wait for a proxy's next poll.

@@ -17,6 +17,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = endpoints! {
     Both "HEAD /_ping" => ping,
     Both "GET /version" => version,
     Both "GET /info" => info,
+    Node "GET /plugins" => plugins,
 };
 
 /// The release of Docker that has this version of the API. Some clients check for a minimum.
@@ -34,6 +35,12 @@ async fn ping(request: Request) -> Result<Response> {
         ("swarm", swarm),
     ];
     Ok((headers, "OK").into_response())
+}
+
+/// Gantry has no plugins.
+async fn plugins(request: Request) -> Result<Response> {
+    request.query.filters(&["capability", "enabled"])?;
+    Ok(response::json(&json!([])))
 }
 
 async fn version(request: Request) -> Result<Response> {

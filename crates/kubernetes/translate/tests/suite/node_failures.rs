@@ -229,3 +229,23 @@ fn a_deleted_node_is_drained_until_it_is_uncordoned() {
     cluster.apply(&node, "spec: {unschedulable: false}");
     assert!(!cluster.get(&node).has("metadata.deletionTimestamp"));
 }
+
+/// Differs: Kubernetes removes the namespace at once, so a pod of the same name can start while the old one still runs.
+#[test]
+fn a_namespace_without_its_finalizer_waits_for_a_pod_that_may_still_run() {
+    for object in ["StatefulSet/shop/a", "Pod/shop/a"] {
+        let mut cluster = Cluster::with_nodes(2);
+        cluster.apply("Namespace/shop", "{}");
+        cluster.apply(object, "metadata: {finalizers: [example.com/keep]}");
+        let id = cluster.state().replicas().find_map(|replica| replica.node);
+        let node = cluster.state().node(id.expect("it is placed")).expect("it exists").name.to_string();
+        cluster.disconnect(&node);
+        cluster.delete("Namespace/shop");
+        assert_eq!(cluster.try_patch("Namespace/shop", "finalize", "spec: {finalizers: null}"), Ok(()));
+        cluster.wait(60);
+        assert!(cluster.find("Namespace/shop").is_some(), "{object}");
+        cluster.reconnect(&node);
+        cluster.wait(5);
+        assert_eq!(cluster.find("Namespace/shop"), None, "{object}");
+    }
+}

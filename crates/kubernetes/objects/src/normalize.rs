@@ -41,6 +41,7 @@ pub fn empty_lists(resource: &ResourceType, object: &Value) -> Vec<&'static str>
     let paths: &[&str] = match resource.built_in_kind() {
         "Role" | "ClusterRole" => &["rules"],
         "EndpointSlice" => &["endpoints", "ports"],
+        "CSINode" => &["spec.drivers"],
         "LimitRange" => &["spec.limits"],
         "HorizontalPodAutoscaler" if resource.version == "v2" => {
             &["spec.behavior.scaleUp.policies", "spec.behavior.scaleDown.policies"]

@@ -15,7 +15,7 @@ mod token_secrets;
 
 use gantry_auth::Principal;
 use gantry_env::Env;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, ResourceType, strategy};
 use gantry_leader::admission::{self, DeleteScope, leftovers, owners, policy, replicas, resources};
 use gantry_leader::tasks::garbage;
 use gantry_model::resource::{Kind, Resource, Spec};
@@ -213,6 +213,13 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
         (storage::VOLUME_FINALIZER, _) => {
             let volume = document::value_of(ResourceType::named("PersistentVolume"), deleted);
             (!storage::has_claim(state, &volume)).then(Vec::new)
+        }
+        (strategy::ATTRIBUTES_FINALIZER, Spec::Generic(_)) if deleted.metadata.namespace.is_none() => {
+            let kinds = ["PersistentVolumeClaim", "PersistentVolume"].into_iter();
+            let mut users = kinds.flat_map(|kind| document::read_all(state, kind, None));
+            users
+                .all(|user| user.text("spec.volumeAttributesClassName") != name.as_str())
+                .then(Vec::new)
         }
         (FINALIZER_CLEANUP, Spec::Generic(generic)) => {
             document::built_in_type(&generic.generic_type)

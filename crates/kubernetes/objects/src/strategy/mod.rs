@@ -15,6 +15,9 @@ use crate::quantity::Quantity;
 use crate::syntax::is_label_value;
 use crate::{Json, ResourceType, convert, custom};
 
+/// Keeps a deleted VolumeAttributesClass while a claim or a volume refers to it.
+pub const ATTRIBUTES_FINALIZER: &str = "kubernetes.io/vac-protection";
+
 /// Prepares an object for creation or, with `old`, for an update of it or of its `status` subresource. Returns warnings for the client.
 ///
 /// `old` must be in the same version as `new`, whose UID, name and creation time are already set.
@@ -43,6 +46,12 @@ pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, 
         ("PersistentVolumeClaim", None) if !new.has("spec.dataSourceRef.namespace") => {
             defaults::copy(new, "spec.dataSourceRef", "spec.dataSource");
             defaults::copy(new, "spec.dataSource", "spec.dataSourceRef");
+        }
+        ("VolumeAttributesClass", None) => {
+            let mut finalizers = new.strings("metadata.finalizers");
+            finalizers.retain(|finalizer| finalizer != ATTRIBUTES_FINALIZER);
+            finalizers.push(ATTRIBUTES_FINALIZER.to_string());
+            new.set("metadata.finalizers", finalizers);
         }
         ("ServiceAccount", _) => {
             for secret in new.items_mut("secrets") {
@@ -94,7 +103,10 @@ fn remove_duplicate_owners(object: &mut Value) -> Option<String> {
 #[must_use]
 pub fn allows_unconditional_update(resource: &ResourceType) -> bool {
     let kind = resource.built_in_kind();
-    !matches!(kind, "" | "PodDisruptionBudget" | "Lease" | "CustomResourceDefinition")
+    let versioned = "APIService CSIDriver CSINode CSIStorageCapacity CustomResourceDefinition Lease PodDisruptionBudget RuntimeClass \
+        VolumeAttachment";
+    !kind.is_empty()
+        && versioned.split(' ').all(|listed| listed != kind)
         && resource.group != "admissionregistration.k8s.io"
 }
 
@@ -216,6 +228,7 @@ fn set_generation(resource: &ResourceType, old: Option<&Value>, new: &mut Value)
         "" | "PriorityClass" => &[],
         "Deployment" => &["spec", "metadata.annotations"],
         "PodTemplate" => &["template"],
+        "CSIDriver" if old.is_some() => &["spec"],
         "EndpointSlice" => &["endpoints", "ports", "metadata.labels"],
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => &["webhooks"],
         "ValidatingAdmissionPolicy" | "ValidatingAdmissionPolicyBinding" => &["spec"],

@@ -14,6 +14,16 @@ const WARNINGS_MAX: usize = 32;
 
 const MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 
+/// The sources of a PersistentVolume that Kubernetes has removed, as it spells them in a warning.
+const REMOVED_SOURCES: [&str; 6] = [
+    "cephfs",
+    "glusterfs",
+    "photonPersistentDisk",
+    "rbd",
+    "scaleIO",
+    "storageOS",
+];
+
 /// Node labels that are no longer set, with their replacements.
 const DEPRECATED_LABELS: [(&str, &str); 6] = [
     (
@@ -105,6 +115,11 @@ pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> V
             ));
         }
         _ => {}
+    }
+    if kind == "PersistentVolume" {
+        let is_set = |source: &&str| new["spec"].has(source) || new["spec"].has(&source.to_lowercase());
+        let removed = REMOVED_SOURCES.into_iter().filter(is_set);
+        warnings.extend(removed.map(|source| format!("spec.{source}: is no longer supported by Kubernetes")));
     }
     if kind.starts_with("PersistentVolume") && annotations.get(STORAGE_CLASS).is_some() {
         warnings.push(format!(

@@ -83,6 +83,40 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
                 numbers.map(|number| number.as_i64().map_or(Value::from(NONE), Value::from));
             json!([name, row.text("spec.type"), shares, queues, hand, length, age])
         }
+        "CSIDriver" => {
+            let spec = row.object.at("spec");
+            let [attaches, has_info, has_capacity, republishes] = [
+                "attachRequired",
+                "podInfoOnMount",
+                "storageCapacity",
+                "requiresRepublish",
+            ]
+            .map(|field| spec.is_true(field));
+            let audiences = row.each("spec.tokenRequests", "audience");
+            let audiences = if spec.has("tokenRequests") {
+                audiences.as_str()
+            } else {
+                UNSET
+            };
+            let modes = spec.strings("volumeLifecycleModes").join(",");
+            json!([
+                name,
+                attaches,
+                has_info,
+                has_capacity,
+                audiences,
+                republishes,
+                modes,
+                age
+            ])
+        }
+        "CSINode" => json!([name, row.count("spec.drivers"), age]),
+        "VolumeAttachment" => {
+            let [attacher, volume, node] =
+                ["spec.attacher", "spec.source.persistentVolumeName", "spec.nodeName"].map(|path| row.text(path));
+            json!([name, attacher, volume, node, row.object.is_true("status.attached"), age])
+        }
+        "VolumeAttributesClass" => json!([name, row.text("driverName"), age]),
         "NodeMetrics" | "PodMetrics" => json!([name, usage(row, "cpu"), usage(row, "memory"), row.text("window")]),
         "CertificateSigningRequest" => signing_request(row),
         "EndpointSlice" => endpoint_slice(row),

@@ -46,6 +46,10 @@ PodDisruptionBudget Name|Min Available|Max Unavailable|Allowed Disruptions:integ
 ClusterRoleBinding Name|Role|Age|+Users|+Groups|+ServiceAccounts
 RoleBinding Name|Role|Age|+Users|+Groups|+ServiceAccounts
 StorageClass Name|Provisioner|ReclaimPolicy|VolumeBindingMode|AllowVolumeExpansion|Age
+CSIDriver Name|AttachRequired:boolean|PodInfoOnMount:boolean|StorageCapacity:boolean|TokenRequests|RequiresRepublish:boolean|Modes|Age
+CSINode Name|Drivers:integer|Age
+VolumeAttachment Name|Attacher|PV|Node|Attached:boolean|Age
+VolumeAttributesClass Name|DriverName|Age
 MutatingWebhookConfiguration Name|Webhooks:integer|Age
 ValidatingWebhookConfiguration Name|Webhooks:integer|Age
 ValidatingAdmissionPolicy Name|Validations:integer|ParamKind|Age
@@ -79,7 +83,11 @@ fn column(text: &str) -> Value {
     let (name, data_type) = text.split_once(':').unwrap_or((text, "string"));
     let priority = u8::from(name.starts_with('+'));
     let name = name.trim_start_matches('+');
-    let format = if name == "Name" { "name" } else { "" };
+    let format = if matches!(name, "Name" | "Attacher") {
+        "name"
+    } else {
+        ""
+    };
     json!({"name": name, "type": data_type, "format": format, "description": "", "priority": priority})
 }
 

@@ -34,6 +34,13 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
         }
         "PriorityClass" => priority_class(field),
         "APIService" => api_service(field),
+        "RuntimeClass" => {
+            let list = field.get("scheduling.tolerations");
+            // kube-apiserver repeats the name of the list in the path.
+            for toleration in list.reported_at(&list.get("tolerations")).each("") {
+                super::section("Toleration", &toleration);
+            }
+        }
         "ResourceQuota" => quota(&field.get("spec")),
         "Limit" => limit(field),
         "Role" | "ClusterRole" => field.each("rules").for_each(|rule| policy_rule(&rule, name == "Role")),
@@ -46,6 +53,12 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
         "NewEvent" => event(field),
         "Webhook" => webhook(field),
         "AdmissionRule" => admission_rule(field),
+        "ValidatingAdmissionPolicy" => {
+            for annotation in field.each("spec.auditAnnotations") {
+                let key = format!("{}/{}", field.text("metadata.name"), annotation.text("key"));
+                annotation.get("key").check_text("qualified", &key);
+            }
+        }
         "AdmissionPolicy" => admission_policy(field),
         "PolicyBinding" => {
             let actions = field.get("validationActions");
@@ -63,6 +76,9 @@ fn api_service(service: &Field<'_>) {
         name.text("") != expected,
         &format!("must be `spec.version+\".\"+spec.group`: {expected:?}"),
     );
+    service
+        .get("spec.group")
+        .required_if(service.text("spec.version") != "v1", "only v1 may have no group");
     let skips = service.get("spec.insecureSkipTLSVerify");
     let has_bundle = service.has("spec.caBundle");
     if service.has("spec.service") {
@@ -348,6 +364,17 @@ fn admission_policy(spec: &Field<'_>) {
             spec.get(list)
                 .required("validations or auditAnnotations must contain at least one item");
         }
+    }
+    if spec.has("paramKind") {
+        let api_version = spec.get("paramKind.apiVersion");
+        let text = api_version.text("");
+        let (group, version) = text.split_once('/').unwrap_or(("", text));
+        if !group.is_empty() {
+            api_version.check_text("subdomain", group);
+        }
+        api_version.check_text("service-name", version);
+        let kind = spec.get("paramKind.kind");
+        kind.check_text("service-name", &kind.text("").to_lowercase());
     }
     for validation in spec.each("validations") {
         let message = validation.get("message");

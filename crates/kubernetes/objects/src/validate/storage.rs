@@ -41,7 +41,32 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             }
         }
         "StorageClass" => class(field),
+        "CSIDriver" => {
+            // kube-apiserver misspells this path.
+            let misspelled = field.get("spec.attachedRequired");
+            field.get("spec.attachRequired").reported_at(&misspelled).immutable();
+            let modes = field.get("spec.volumeLifecycleModes");
+            for mode in modes.each("") {
+                mode.reported_at(&modes).one_of(&["Ephemeral", "Persistent"]);
+            }
+        }
+        "CSINode" => node_drivers(&field.get("spec.drivers")),
         _ => {}
+    }
+}
+
+fn node_drivers(drivers: &Field<'_>) {
+    let registered = drivers.old.map(|old| old.items("")).unwrap_or_default();
+    for driver in drivers.each("") {
+        let is_changed = registered
+            .iter()
+            .any(|old| old["name"] == driver["name"] && old != driver.value);
+        drivers.invalid_if(is_changed, "a registered driver is immutable");
+        let mut keys = BTreeSet::new();
+        for key in driver.items("topologyKeys") {
+            driver.check_text("qualified", key.text(""));
+            driver.invalid_if(!keys.insert(key.text("")), "must not repeat a topology key");
+        }
     }
 }
 

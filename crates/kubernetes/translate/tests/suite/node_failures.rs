@@ -238,10 +238,18 @@ fn a_namespace_without_its_finalizer_waits_for_a_pod_that_may_still_run() {
         cluster.apply("Namespace/shop", "{}");
         cluster.apply(object, "metadata: {finalizers: [example.com/keep]}");
         let id = cluster.state().replicas().find_map(|replica| replica.node);
-        let node = cluster.state().node(id.expect("it is placed")).expect("it exists").name.to_string();
+        let node = cluster
+            .state()
+            .node(id.expect("it is placed"))
+            .expect("it exists")
+            .name
+            .to_string();
         cluster.disconnect(&node);
         cluster.delete("Namespace/shop");
-        assert_eq!(cluster.try_patch("Namespace/shop", "finalize", "spec: {finalizers: null}"), Ok(()));
+        assert_eq!(
+            cluster.try_patch("Namespace/shop", "finalize", "spec: {finalizers: null}"),
+            Ok(())
+        );
         cluster.wait(60);
         assert!(cluster.find("Namespace/shop").is_some(), "{object}");
         cluster.reconnect(&node);

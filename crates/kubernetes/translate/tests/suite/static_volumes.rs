@@ -507,3 +507,21 @@ fn a_volume_without_a_provisioner_is_deleted_only_below_tmp() {
         assert_eq!(phases(&cluster), ["", phase], "{path}, {policy}");
     }
 }
+
+#[test]
+fn a_deleted_attributes_class_remains_while_a_volume_refers_to_it() {
+    const CLASS: &str = "VolumeAttributesClass/fast";
+    let mut cluster = Cluster::new();
+    cluster.apply(CLASS, "{driverName: a, parameters: {a: b}}");
+    cluster.apply(
+        VOLUME,
+        &volume(
+            "1Gi",
+            "csi: {driver: a, volumeHandle: a}, volumeAttributesClassName: fast",
+        ),
+    );
+    cluster.delete(CLASS);
+    assert!(cluster.get(CLASS).has("metadata.deletionTimestamp"));
+    cluster.delete(VOLUME);
+    assert_eq!(cluster.find(CLASS), None);
+}

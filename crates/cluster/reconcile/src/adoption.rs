@@ -234,8 +234,10 @@ fn adopter<'a>(state: &'a State, source: &Service, replica: &Replica) -> Option<
 
 /// Iterates over the single replica of a service, or over the active replicas that its workload has orphaned.
 fn adoptable_replicas<'a>(state: &'a State, source: &Service) -> impl Iterator<Item = &'a Replica> + use<'a> {
-    let has_orphans =
-        source.metadata.single_replica.is_none() && source.is_orphan() && !source.deleting && source.suspension.is_none();
+    let has_orphans = source.metadata.single_replica.is_none()
+        && source.is_orphan()
+        && !source.deleting
+        && source.suspension.is_none();
     let orphans = has_orphans.then(|| state.replicas_of(source.id)).into_iter().flatten();
     orphans
         .filter(|replica| replica.is_active())

@@ -429,6 +429,11 @@ fn explain_replica(state: &State, replica: &Replica) -> Diagnosis {
         reasons.push(replica.observed.message.to_string());
     }
     reasons.extend(relocate::explain(state, replica));
+    for changed in &replica.metadata().changes.images {
+        if !changed.pull.error.is_empty() {
+            reasons.push(format!("lacks its new image {}: {}", changed.image, changed.pull.error));
+        }
+    }
     reasons.extend(last_exit(replica));
     reasons.extend(auxiliary_exit(replica));
     reasons.extend(health(replica));

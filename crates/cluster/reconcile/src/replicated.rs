@@ -1,9 +1,9 @@
 //! Replicated services: slots 1 to n. Scale-in removes the highest slots first, after `renumber` has chosen their replicas.
 
 use gantry_model::object::{Slot, StopCause, StopReason};
-use gantry_model::phase::Desired;
+use gantry_model::phase::{Desired, Phase};
 
-use crate::builder::PlanBuilder;
+use crate::builder::{Disposition, PlanBuilder};
 use crate::plan::DesiredSlots;
 use crate::{job_end, reap, rollout, slot, stateful, surplus, window};
 
@@ -17,6 +17,16 @@ pub(crate) fn reconcile_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlo
         }
     }
     stateful::replace_rejected(builder);
+    stop_expired(builder);
+}
+
+/// Gives up the replicas that a deadline of their own has ended, so that the next plan replaces them. Their template has not failed.
+fn stop_expired(builder: &mut PlanBuilder<'_>) {
+    for replica in builder.replicas() {
+        if replica.observed.phase == Phase::Failed && replica.metadata().changes.deadline.is_some() {
+            builder.terminate(replica, "it has exceeded its deadline", Disposition::Stop);
+        }
+    }
 }
 
 /// Stops the replicas of slots that are no longer desired and deletes their history, except for records that locate

@@ -95,6 +95,18 @@ fn the_image_and_deadline_of_a_workloads_pod_change_until_it_is_replaced() {
 }
 
 #[test]
+fn a_pod_that_exceeds_its_own_deadline_is_replaced() {
+    for workload in ["StatefulSet/db", "Deployment/web", "DaemonSet/agent"] {
+        let mut cluster = Cluster::new();
+        cluster.apply(workload, "{}");
+        let pod = cluster.pod("Ready");
+        cluster.apply(&format!("Pod/{pod}"), "spec: {activeDeadlineSeconds: 1}");
+        cluster.exit(&pod, 143);
+        assert_eq!(cluster.pods(), "1 v1 Ready", "{workload}");
+    }
+}
+
+#[test]
 fn an_added_toleration_places_a_pod_and_keeps_it_on_its_node() {
     for object in ["Pod/db-0", "StatefulSet/db"] {
         let mut cluster = Cluster::new();

@@ -5,7 +5,7 @@ import re
 # A reason, and patterns for the lines that `differential` would print.
 DIFFERENCES = {
     "A malformed number, time, mount option or archive is a client error, where dockerd reports a server error": [
-        r": status 500 400: .*dockerd: (strconv\.|invalid mode|archive/tar)",
+        r": status 500 400: .*dockerd: (strconv\.|invalid mode|invalid volume specification|archive/tar)",
     ],
     "Of several faults in a request, another one is reported": [
         r"^(rename|update|create network): status 40[039] 40[0349]: .*gantry: (No such container|plugin .* not found|.*invalid subnet)",

@@ -453,6 +453,11 @@ impl Actor {
     }
 
     fn on_started(&mut self, launched: Launched) {
+        if let NetworkMode::Own(networks) = &mut self.record.spec.network {
+            for joined in networks {
+                self.context.pin_network(joined, true);
+            }
+        }
         let event = self.record_launch(launched);
         let now = self.now();
         let actions = self.record.step(event, now);

@@ -100,13 +100,10 @@ impl Journal {
     /// Emits what Docker's clients see when a container starts or exits: events for its volumes, and for the network `host` or `none`.
     fn emit_mounts(&self, record: &Record, is_starting: bool, anonymous: &[AnonymousVolume]) {
         let mode = record.spec.network.name();
-        if matches!(mode.as_str(), "host" | "none") {
-            self.emit_network(
-                &mode,
-                None,
-                if is_starting { "connect" } else { "disconnect" },
-                Some(record),
-            );
+        // A container that was disconnected from its last network is not on `none`.
+        if mode == "host" || (mode == "none" && gantry_docker::render::network_mode(&record.spec) == mode) {
+            let action = if is_starting { "connect" } else { "disconnect" };
+            self.emit_network(&mode, None, action, Some(record));
         }
         let mounts = &record.spec.container.mounts;
         let named = mounts.iter().filter_map(|mount| match &mount.kind {

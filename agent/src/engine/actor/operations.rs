@@ -95,11 +95,6 @@ impl Actor {
     }
 
     fn launch(&mut self) {
-        if let NetworkMode::Own(networks) = &mut self.record.spec.network {
-            for joined in networks {
-                self.context.pin_network(joined, true);
-            }
-        }
         let context = Arc::clone(&self.context);
         let record = self.record.clone();
         let image = self.image.take();
@@ -215,7 +210,9 @@ impl Actor {
             Ok(networks) => networks,
             Err(error) => return respond(reply, Err(error)),
         };
-        self.context.pin_network(&mut joined, !self.is_at_rest());
+        let is_pinned = |known: &NetworkMembership| known.network == joined.network && known.local_id.is_some();
+        let has_joined = !self.is_at_rest() || networks.iter().any(is_pinned);
+        self.context.pin_network(&mut joined, has_joined);
         match networks.iter_mut().find(|known| known.network == joined.network) {
             None => networks.push(joined.clone()),
             // As in Docker, the settings that are given replace the old ones.

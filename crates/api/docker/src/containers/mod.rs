@@ -101,12 +101,17 @@ async fn list(request: Request) -> Result<Response> {
     let limit = limit
         .and_then(|limit| usize::try_from(limit).ok())
         .filter(|limit| *limit > 0);
+    let filters = request.query.filters(CONTAINER_KEYS)?;
     let wanted = ListContainersRequest {
         all: request.query.flag("all") || limit.is_some(),
-        filters: request.query.filters(CONTAINER_KEYS)?.pairs(),
+        filters: filters.pairs(),
         sizes: request.query.flag("size"),
     };
-    let containers = fetch(&request, wanted).await?;
+    let named = [filters.get("before"), filters.get("since")].concat().join(" or ");
+    let containers = match fetch(&request, wanted).await {
+        Err(error) if !named.is_empty() => return Err(missing(&named)(error)),
+        containers => containers?,
+    };
     let now = System.now();
     let shown = containers.iter().take(limit.unwrap_or(usize::MAX));
     Ok(response::json(

@@ -173,6 +173,12 @@ pub(crate) fn received(spec: &RunSpec) -> Value {
     parsed.filter(Value::is_object).unwrap_or_default()
 }
 
+/// Returns the network mode with which a container was created.
+#[must_use]
+pub fn network_mode(spec: &RunSpec) -> String {
+    network::mode(spec, &received(spec))
+}
+
 /// Replaces the fields of `shown` with those of `received` that are set. As in Go, the case of a name does not matter.
 fn overlay(shown: &mut Value, received: &Value) {
     let (Some(shown), Some(received)) = (shown.as_object_mut(), received.as_object()) else {

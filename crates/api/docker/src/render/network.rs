@@ -113,17 +113,12 @@ pub(super) fn endpoints(found: &Container, received: &Value, detail: Detail) -> 
         _ => false,
     });
     let joined = found.spec.network.memberships().iter().chain(&predefined);
-    let requested = &received["NetworkingConfig"]["EndpointsConfig"];
-    let shown = joined.map(|joined| {
-        (
-            joined.network.clone(),
-            endpoint(found, joined, &requested[&joined.network], detail),
-        )
-    });
+    let shown = joined.map(|joined| (joined.network.clone(), endpoint(found, joined, received, detail)));
     Value::Object(shown.collect())
 }
 
 fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value, detail: Detail) -> Value {
+    let requested = &received["NetworkingConfig"]["EndpointsConfig"][&joined.network];
     let aliases: Vec<String> = joined.aliases.iter().map(ToString::to_string).collect();
     let mut names = vec![found.name.clone()];
     let short_id = found.spec.docker_config.as_ref().map(|_| found.id.to_short_hex());
@@ -137,11 +132,12 @@ fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value, det
             names.push(name);
         }
     }
-    // As in Docker, an endpoint has no network ID and no names until the container has been started on it.
-    let has_started = found.service.is_some() || found.state.started_at.is_some() || !found.state.error.is_empty();
+    // As in Docker, an endpoint has no network ID until the container has been started on it. One that it was created with has no names either.
+    let has_started = found.service.is_some() || found.state.started_at.is_some();
     let has_joined = joined.local_id.is_some() || (has_started && !joined.is_local);
-    let has_names =
-        has_joined && detail == Detail::Full && !matches!(joined.network.as_str(), BRIDGE | "host" | "none");
+    let is_initial = !requested.is_null() || mode(&found.spec, received) == joined.network;
+    let is_predefined = matches!(joined.network.as_str(), BRIDGE | "host" | "none");
+    let has_names = (has_joined || !is_initial) && detail == Detail::Full && !is_predefined;
     let links = joined
         .links
         .iter()
@@ -150,11 +146,11 @@ fn endpoint(found: &Container, joined: &NetworkMembership, received: &Value, det
         "IPAMConfig": joined.static_address.map(|address| json!({ "IPv4Address": address })),
         "Links": (!joined.links.is_empty()).then(|| links.collect::<Value>()),
         "Aliases": Some(aliases).filter(|aliases| detail == Detail::Full && !aliases.is_empty()),
-        "DriverOpts": received["DriverOpts"],
+        "DriverOpts": requested["DriverOpts"],
         "NetworkID": if has_joined { joined.network_id() } else { String::new() },
         "DNSNames": has_names.then_some(names),
     });
-    overlay(&mut shown, &json!({ "IPAMConfig": received["IPAMConfig"] }));
+    overlay(&mut shown, &json!({ "IPAMConfig": requested["IPAMConfig"] }));
     extend(&mut shown, addresses(found, &joined.network));
     if shown["MacAddress"] == "" {
         overlay(&mut shown, &json!({ "MacAddress": joined.mac_address }));

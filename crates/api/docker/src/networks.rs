@@ -371,20 +371,20 @@ async fn connect(mut request: Request) -> Result<Response> {
 }
 
 async fn disconnect(mut request: Request) -> Result<Response> {
+    let container = member(&mut request).await?.container;
+    let found = find(&request).await;
     let disconnection = DisconnectNetworkRequest {
-        container: member(&mut request).await?.container,
+        container,
         // A stopped container may be on a network that has been removed.
-        network: find(&request)
-            .await
-            .map_or_else(|_| request.name.clone(), |network| network.name),
+        network: found.as_ref().map_or(&request.name, |network| &network.name).clone(),
         // In Docker, this is for the leftovers of a removed container, which a node never has.
         force: false,
     };
-    let disconnected = request.engine().disconnect_network(disconnection).await;
-    disconnected.map_err(Error::internal_instead_of(&[
-        StatusCode::NOT_FOUND,
-        StatusCode::BAD_REQUEST,
-    ]))?;
+    if let Err(status) = request.engine().disconnect_network(disconnection).await {
+        found?;
+        let statuses = &[StatusCode::NOT_FOUND, StatusCode::BAD_REQUEST];
+        return Err(Error::internal_instead_of(statuses)(status));
+    }
     Ok(response::empty(StatusCode::OK))
 }
 

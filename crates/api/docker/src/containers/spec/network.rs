@@ -99,10 +99,10 @@ fn mode(config: &mut Fields<'_>, host: &mut Fields<'_>, spec: &mut RunSpec) -> R
 pub(crate) fn connection(network: String, endpoint: Map<String, Value>) -> Result<NetworkMembership> {
     let warnings = Warnings::default();
     let joined = membership(network, &mut Fields::new(endpoint, &warnings))?;
-    warnings
-        .into_inner()
-        .pop()
-        .map_or(Ok(joined), |warning| Err(Error::invalid(warning)))
+    match warnings.into_inner().pop() {
+        Some(warning) => Err(Error::invalid(warning.trim_end_matches(", and ignored"))),
+        None => Ok(joined),
+    }
 }
 
 fn membership(network: String, endpoint: &mut Fields<'_>) -> Result<NetworkMembership> {

@@ -35,7 +35,7 @@ DERIVED_ANNOTATIONS = {"deployment.kubernetes.io/revision", "autoscaling.alpha.k
 DERIVED_STATUS = {
     "Pod", "Deployment", "ReplicaSet", "ReplicationController", "StatefulSet", "DaemonSet", "Job", "CronJob", "Service", "Ingress",
     "PersistentVolume", "PersistentVolumeClaim", "PodDisruptionBudget", "HorizontalPodAutoscaler", "ResourceQuota", "Scale",
-    "CustomResourceDefinition", "FlowSchema",
+    "CustomResourceDefinition", "FlowSchema", "APIService", "ValidatingAdmissionPolicy",
 }
 
 Response = collections.namedtuple("Response", "code body warnings")
@@ -180,7 +180,8 @@ class Comparison:
             self.prepare("DELETE", path)
             for path in self.to_delete:
                 self.prepare("DELETE", path)
-                self.prepare("merge", path, {"metadata": {"finalizers": None}} if "/persistentvolumes/" in path else {})
+                is_protected = re.search("/(persistentvolumes|volumeattributesclasses)/", path)
+                self.prepare("merge", path, {"metadata": {"finalizers": None}} if is_protected else {})
                 self.wait(path, lambda response: response.code == 404)
             self.namespace, self.to_delete = outer
 

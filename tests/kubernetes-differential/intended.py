@@ -13,6 +13,7 @@ DIFFERENCES = {
         r"ControllerRevision label: code: kubernetes 422, gantry 200 .*data: .*field is immutable",
         r"nodePort = (-1|70000): code: kubernetes 201, gantry 422",
         r"further cause \S+x-kubernetes-validations: kubernetes true.*Internal error",
+        r'PersistentVolume spec.nodeAffinity\S+key removed: further cause nodeAffinity: kubernetes "<absent>"',
     ],
     "kube-apiserver runs without the feature WatchList": [r"further cause sendInitialEvents: "],
     "Only Gantry runs the controllers that write these values": [

@@ -92,8 +92,9 @@ def tables(both):
     def view(table):
         names = [column["name"] for column in table["columnDefinitions"]]
         columns = [{**column, "description": ""} for column in table["columnDefinitions"]]
+        # kube-apiserver sends one cell more than it has columns for an IPAddress.
         rows = [{name: re.sub(r"^(\d+[smhdy])+$|^\d+\.\d+\.\d+\.\d+$|:3\d{4}", "<masked>", cell) if isinstance(cell, str) else cell
-                 for name, cell in zip(names, row["cells"], strict=True)} for row in table["rows"]]
+                 for name, cell in zip(names, row["cells"])} for row in table["rows"]]
         objects = [row["object"] and (row["object"]["kind"], row["object"]["metadata"]["name"]) for row in table["rows"]]
         return {"kind": table["kind"], "columns": columns, "rows": rows, "objects": objects}
 

@@ -4,13 +4,14 @@ import re
 
 # A reason, and patterns for the lines that `differential` would print.
 DIFFERENCES = {
-    "A malformed number, time, mount option or archive is a client error, where dockerd reports a server error": [
-        r": status 500 400: .*dockerd: (strconv\.|invalid mode|invalid volume specification|archive/tar)",
+    "A malformed number, time, filter, mount option or archive is a client error, where dockerd reports a server error": [
+        r": status 500 400: .*dockerd: (strconv\.|invalid filter|invalid mode|invalid volume specification|archive/tar)",
     ],
     "Of several faults in a request, another one is reported": [
         r"^(rename|update|create network): status 40[039] 40[0349]: .*gantry: (No such container|plugin .* not found|.*invalid subnet)",
         r"^create: status 404 400: .*dockerd: No such image",
         r'^list containers: status 400 404: .*"(before|since)":',
+        r"^restart: body\.executable file not found: .*gantry: .*network \S+ not found",
         r"^start: status 40[09] 404: .*gantry: .*network \S+ not found",
     ],
     "Gantry rejects at once what dockerd ignores or rejects later": [

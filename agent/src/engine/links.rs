@@ -77,10 +77,19 @@ pub(super) fn apply(context: &EngineContext, record: &mut Record) -> Result<(), 
             return Err(ApiError::conflict(record.object(), reason).hint("start it first"));
         };
         let container = &mut record.spec.container;
-        container.extra_hosts.push((link.alias.clone(), address.to_string()));
+        container.extra_hosts.push((host_names(link, &target), address.to_string()));
         add_variables(container, &format!("/{}/{}", record.name, link.alias), &target, address);
     }
     Ok(())
+}
+
+/// Returns the names of a link's target in `/etc/hosts`: the alias, its hostname and its name.
+fn host_names(link: &Link, target: &Record) -> String {
+    let names = format!("{} {}", link.alias, target.spec.hostname(target.id));
+    match target.name == link.alias {
+        true => names,
+        false => format!("{names} {}", target.name),
+    }
 }
 
 /// Adds variables such as `DB_PORT_5432_TCP_ADDR` for the link with the path `/CONTAINER/db`.
@@ -121,18 +130,19 @@ pub(super) async fn announce(context: &EngineContext, started: &Record) {
             .links
             .iter()
             .filter(|link| link.container == target && record.lifecycle.has_process());
-        changes.extend(links.map(|link| (record.id, link.alias.clone())));
+        changes.extend(links.map(|link| (record.id, host_names(link, started))));
     }
-    for (id, alias) in changes {
+    for (id, names) in changes {
         let dir = context.store.container(id).join("bundle/files");
-        if let Err(error) = blocking(move || set_host(&dir, &alias, address)).await {
+        if let Err(error) = blocking(move || set_host(&dir, &names, address)).await {
             tracing::warn!(%error, container = %id, "failed to update the address of a link");
         }
     }
 }
 
 /// Rewrites the hosts file among a container's files, in place because it is bind-mounted into the container.
-fn set_host(dir: &std::path::Path, alias: &str, address: Ipv4Addr) -> io::Result<()> {
+fn set_host(dir: &std::path::Path, names: &str, address: Ipv4Addr) -> io::Result<()> {
+    let alias = names.split(' ').next();
     let _guard = REWRITING.lock().unwrap_or_else(PoisonError::into_inner);
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -141,9 +151,9 @@ fn set_host(dir: &std::path::Path, alias: &str, address: Ipv4Addr) -> io::Result
         if text.starts_with(LOOPBACK_HOSTS) {
             let others = text
                 .lines()
-                .filter(|line| line.split_once('\t').is_none_or(|(_, names)| names != alias));
+                .filter(|line| line.split_once('\t').is_none_or(|(_, known)| known.split(' ').next() != alias));
             let others: Vec<&str> = others.collect();
-            fs::write(&path, format!("{}\n{address}\t{alias}\n", others.join("\n")))?;
+            fs::write(&path, format!("{}\n{address}\t{names}\n", others.join("\n")))?;
         }
     }
     Ok(())

@@ -77,7 +77,9 @@ pub(super) fn apply(context: &EngineContext, record: &mut Record) -> Result<(), 
             return Err(ApiError::conflict(record.object(), reason).hint("start it first"));
         };
         let container = &mut record.spec.container;
-        container.extra_hosts.push((host_names(link, &target), address.to_string()));
+        container
+            .extra_hosts
+            .push((host_names(link, &target), address.to_string()));
         add_variables(container, &format!("/{}/{}", record.name, link.alias), &target, address);
     }
     Ok(())
@@ -149,9 +151,10 @@ fn set_host(dir: &std::path::Path, names: &str, address: Ipv4Addr) -> io::Result
         // The container can write to the file.
         let text = io::read_to_string(io::Read::take(fs::File::open(&path)?, HOSTS_BYTES_MAX)).unwrap_or_default();
         if text.starts_with(LOOPBACK_HOSTS) {
-            let others = text
-                .lines()
-                .filter(|line| line.split_once('\t').is_none_or(|(_, known)| known.split(' ').next() != alias));
+            let others = text.lines().filter(|line| {
+                line.split_once('\t')
+                    .is_none_or(|(_, known)| known.split(' ').next() != alias)
+            });
             let others: Vec<&str> = others.collect();
             fs::write(&path, format!("{}\n{address}\t{names}\n", others.join("\n")))?;
         }

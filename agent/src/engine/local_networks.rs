@@ -22,6 +22,12 @@ impl EngineContext {
     /// Creates a local network, which survives a power loss.
     pub(crate) async fn create_network(&self, name: &str, network: LocalNetwork) -> Result<(), ApiError> {
         check_name(name)?;
+        for pool in &network.pools {
+            // `check_new` rejects the others.
+            if pool.subnet.is_assignable() {
+                self.check_unused(name, pool.subnet).await?;
+            }
+        }
         let _guard = self.network_changes.lock().await;
         let mut outcome = Ok(());
         self.shared.dynamic_info.send_if_modified(|dynamic_info| {
@@ -69,8 +75,36 @@ impl EngineContext {
         }
     }
 
+    /// Returns the subnets that the network `bridge` must avoid, although the node has no route to them.
+    pub(crate) fn taken_subnets(&self) -> Vec<Ipv4Net> {
+        let mut subnets = self.cluster_pools();
+        let dynamic_info = self.shared.dynamic_info.borrow();
+        let pools = dynamic_info.local_networks.values().flat_map(|network| &network.pools);
+        subnets.extend(pools.map(|pool| pool.subnet));
+        subnets
+    }
+
+    /// Fails if something else has addresses in the subnet of a new network.
+    async fn check_unused(&self, name: &str, subnet: Ipv4Net) -> Result<(), ApiError> {
+        // If `bridge` has no subnet yet, it gets another one now.
+        let mut avoid = self.taken_subnets();
+        avoid.push(subnet);
+        let bridge = self.bridge.ready(avoid).await?.subnet;
+        let reason = match bridge.overlaps(subnet) {
+            true => Some(format!("it overlaps {bridge}, the subnet of network bridge")),
+            false => self.overlap(subnet),
+        };
+        reason.map_or(Ok(()), |reason| {
+            let error = ApiError::denied(
+                format!("network {name}"),
+                format!("cannot use subnet {subnet}: {reason}"),
+            );
+            Err(error.hint("choose another subnet, or omit it"))
+        })
+    }
+
     /// Returns what else has addresses in a subnet. The route to a container would cut the node off from that.
-    pub(crate) fn overlap(&self, subnet: Ipv4Net) -> Option<String> {
+    pub(super) fn overlap(&self, subnet: Ipv4Net) -> Option<String> {
         if let Some(pool) = self.cluster_pools().iter().find(|pool| pool.overlaps(subnet)) {
             return Some(format!("it overlaps the cluster's address pool {pool}"));
         }

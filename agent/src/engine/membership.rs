@@ -103,18 +103,29 @@ fn usable_pools(context: &EngineContext, joined: &NetworkMembership) -> Result<V
     }
     if let Some(address) = joined.static_address {
         if let Some(reason) = context.overlap(Ipv4Net::new(address, 32)) {
-            return Err(address_refused(joined, address, &reason));
+            return Err(address_refused(joined, address, &reason).hint("create the network again with another subnet"));
         }
-        if !pools.iter().any(|pool| pool.allows(address)) {
-            return Err(address_refused(
-                joined,
-                address,
-                "it is reserved, or in no subnet of the network",
-            ));
+        if let Some(reason) = refusal(&pools, address) {
+            return Err(address_refused(joined, address, &reason));
         }
     }
     pools.retain(|pool| context.overlap(pool.subnet).is_none());
     Ok(pools)
+}
+
+/// Returns why no container may have this address, if that is so.
+fn refusal(pools: &[AddressPool], address: Ipv4Addr) -> Option<String> {
+    let subnets: Vec<String> = pools.iter().map(|pool| pool.subnet.to_string()).collect();
+    Some(match pools.iter().find(|pool| pool.subnet.contains(address)) {
+        None if pools.is_empty() => "the network was created without a subnet".to_string(),
+        None => format!("it is not in {}", subnets.join(" or ")),
+        Some(pool) if pool.allows(address) => return None,
+        Some(pool) if address == pool.gateway => format!("it is the gateway of {}", pool.subnet),
+        Some(pool) if pool.excluded.contains(&address) => {
+            "it is an auxiliary address, or a static address in the cluster".to_string()
+        }
+        Some(pool) => format!("it is the first or the last address of {}", pool.subnet),
+    })
 }
 
 /// Returns the static addresses of a container by network.

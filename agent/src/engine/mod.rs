@@ -131,7 +131,7 @@ impl Engine {
             drop(self.context.reserve_name(record.id, Some(&record.name)));
         }
         if !records.is_empty()
-            && let Err(error) = self.context.bridge.ready(self.context.cluster_pools()).await
+            && let Err(error) = self.context.bridge.ready(self.context.taken_subnets()).await
         {
             tracing::error!(%error, "failed to set up the standalone container network");
         }

@@ -64,7 +64,7 @@ async fn join_bridge(
     joined: &NetworkMembership,
     attachment: Option<Attachment>,
 ) -> Result<Attachment, ApiError> {
-    let avoid = context.cluster_pools();
+    let avoid = context.taken_subnets();
     if let Some(attachment) = &attachment {
         context.bridge.share(record.id, attachment.namespace.clone()).await?;
     }
@@ -153,7 +153,7 @@ async fn publish(
     }
     context
         .bridge
-        .publish(local_ports(to, ports), context.cluster_pools())
+        .publish(local_ports(to, ports), context.taken_subnets())
         .await?;
     context.relays.open(record.id, to, ports);
     Ok(())
@@ -215,7 +215,7 @@ pub(super) fn adopt(context: &EngineContext, record: &Record) {
 
 /// Returns the addresses on which the node serves DNS to containers.
 pub(super) async fn dns_addresses(context: &EngineContext) -> Vec<IpAddr> {
-    let bridge = context.bridge.ready(context.cluster_pools()).await.ok();
+    let bridge = context.bridge.ready(context.taken_subnets()).await.ok();
     let addresses = bridge
         .map(|gateway| gateway.address)
         .into_iter()
@@ -340,7 +340,7 @@ async fn gateway(context: &EngineContext, addresses: &Addresses) -> Option<Ipv4A
         return membership::gateway(context);
     }
     addresses.bridge?;
-    Some(context.bridge.ready(context.cluster_pools()).await.ok()?.address)
+    Some(context.bridge.ready(context.taken_subnets()).await.ok()?.address)
 }
 
 /// Returns the container's interface on each network on which it has an address.
@@ -356,7 +356,7 @@ pub(super) async fn interfaces(context: &EngineContext, record: &Record) -> BTre
             continue;
         };
         let subnet = if joined.is_bridge() {
-            let ready = || context.bridge.ready(context.cluster_pools());
+            let ready = || context.bridge.ready(context.taken_subnets());
             let gateway = context.bridge_gateway.get_or_try_init(ready).await.ok();
             gateway.map(|gateway| (gateway.subnet, gateway.address))
         } else {

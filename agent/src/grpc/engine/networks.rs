@@ -127,7 +127,7 @@ pub(super) async fn resolve(service: &NodeService, spec: &mut RunSpec) {
 async fn with_status(service: &NodeService, mut network: EngineNetwork) -> Result<EngineNetwork, ApiError> {
     let context = service.engine.context();
     let subnet = match network.kind() {
-        Kind::Predefined if network.name == BRIDGE => Some(context.bridge.ready(context.cluster_pools()).await?.subnet),
+        Kind::Predefined if network.name == BRIDGE => Some(context.bridge.ready(context.taken_subnets()).await?.subnet),
         Kind::Predefined | Kind::Unspecified => None,
         Kind::Local | Kind::Cluster => service.shared.cluster_view.load().node.as_ref().map(|node| node.subnet),
     };
@@ -195,14 +195,6 @@ pub(super) async fn create(service: &NodeService, request: EngineNetwork) -> Res
     let context = service.engine.context();
     let pools = request.pools.iter().map(parse_pool).collect::<Result<Vec<_>, _>>();
     let pools = pools.map_err(|reason| ApiError::invalid(object, reason))?;
-    let warn = |pool: &AddressPool| {
-        let reason = context.overlap(pool.subnet)?;
-        Some(format!(
-            "containers get addresses of the node's subnet instead of {}: {reason}",
-            pool.subnet
-        ))
-    };
-    let warnings = pools.iter().filter_map(warn).collect();
     let network = LocalNetwork {
         id: ReplicaId(context.env.random_u64()).to_hex(),
         created_at: service.shared.clock.now(),
@@ -212,8 +204,7 @@ pub(super) async fn create(service: &NodeService, request: EngineNetwork) -> Res
         docker: Value::from_proto(request.docker)?,
     };
     context.create_network(&name, network).await?;
-    let created = inspect(service, &name).await?;
-    Ok(EngineNetwork { warnings, ..created })
+    inspect(service, &name).await
 }
 
 fn parse_pool(pool: &NetworkPool) -> Result<AddressPool, String> {

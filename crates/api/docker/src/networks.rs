@@ -307,11 +307,9 @@ async fn create(mut request: Request) -> Result<Response> {
     };
     let name = body.name;
     match request.engine().create_network(network).await.map_err(Error::from) {
-        Ok(reply) => {
-            let created = reply.into_inner();
-            let warning = [warnings, created.warnings].concat().join("; ");
-            Ok(response::created(&json!({"Id": created.id, "Warning": warning})))
-        }
+        Ok(reply) => Ok(response::created(
+            &json!({"Id": reply.into_inner().id, "Warning": warnings.join("; ")}),
+        )),
         Err(error) if error.status == StatusCode::CONFLICT => Err(Error::new(
             error.status,
             format!("network with name {name} already exists"),

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::{Pods, replica_named, spec_of};
 use crate::storage::SELECTED_NODE;
 use crate::workloads::services;
-use crate::{Handler, ObjectKey, Put, Write};
+use crate::{Handler, ObjectKey, Put, Write, document};
 
 /// Carries out a `Binding` for the pod `key`.
 ///
@@ -27,9 +27,12 @@ pub fn bind(write: &mut Write<'_>, key: &ObjectKey, binding: &Value) -> Result<(
     let pods = ResourceType::named("Pod");
     let target = target_of(key, binding)?;
     let pod = pod_of(&state, key).ok_or_else(|| Status::not_found(pods, &key.name))?;
-    let node = state
-        .node_named(target)
-        .ok_or_else(|| Status::not_found(ResourceType::named("Node"), target))?;
+    let Some(node) = state.node_named(target) else {
+        return Err(match document::read(&state, "Node", "", target) {
+            Some(_) => Status::conflict(pods, &key.name, format!("no agent has joined as node {target}")),
+            None => Status::not_found(ResourceType::named("Node"), target),
+        });
+    };
     let replica = replica_named(&state, &key.namespace, &key.name);
     let is_selected = |replica: &Replica| {
         let has_claims = spec_of(&state, replica)

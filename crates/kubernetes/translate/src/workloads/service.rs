@@ -52,6 +52,9 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     if existing.map_or(is_held, |service| service.deleting) {
         return Ok(());
     }
+    if let Some(orphans) = existing.filter(|service| resource.kind == "StatefulSet" && service.is_orphan()) {
+        check_orphans(&state, resource, object, orphans)?;
+    }
     let name = existing.map_or_else(|| free_name(&state, namespace, stored), |service| service.name.clone());
     let workload = Workload {
         resource,
@@ -275,6 +278,20 @@ fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey, 
     super::services(state, Some(&key.namespace))
         .filter(is_free)
         .find(is_selected)
+}
+
+/// A StatefulSet takes over all orphans that have its names, since it cannot run beside them. It must therefore select each.
+fn check_orphans(state: &State, resource: &ResourceType, set: &Value, orphans: &Service) -> Result<(), Status> {
+    let selector = selector_of(resource, set).unwrap_or(LabelSelector::NOTHING);
+    let mut active = state.replicas_of(orphans.id).filter(|replica| replica.is_active());
+    let Some(replica) = active.find(|replica| !selector.matches(&state.replica_labels(replica))) else {
+        return Ok(());
+    };
+    let name = set.text("metadata.name");
+    let ordinal = replica.slot.index().unwrap_or(0);
+    let why =
+        format!("the name {name}-{ordinal} is taken by a pod that it does not select: delete or relabel that pod");
+    Err(Status::forbidden(resource, name, why))
 }
 
 fn selector_of(resource: &ResourceType, workload: &Value) -> Option<LabelSelector> {

@@ -5,7 +5,7 @@ use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_kube_translate::{DeleteOptions, Propagation};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, condition};
+use crate::cluster::{Cluster, assert_refused, condition};
 
 const WEB: &str = "Deployment/web";
 const SELECTS_WEB: &str =
@@ -299,6 +299,20 @@ fn an_orphaned_rollout_halts_and_a_new_stateful_set_completes_the_pods() {
     assert_eq!(cluster.named_pods(), "db-0 v1 Ready, db-1 v1 Ready");
     cluster.scale("StatefulSet/db", 3);
     assert_eq!(cluster.pods(), "3 v1 Ready");
+}
+
+#[test]
+fn a_stateful_set_takes_over_no_orphan_that_it_does_not_select() {
+    let set = "StatefulSet/db";
+    let mut cluster = Cluster::new();
+    cluster.apply(set, "{}");
+    delete_with(&mut cluster, set, Propagation::Orphan);
+    cluster.apply("Pod/db-0", "metadata: {labels: {app: quarantine}}");
+    assert_refused(cluster.try_apply(set, "{}"), 403, "the name db-0 is taken");
+    assert!(owner_names(&cluster.get("Pod/db-0")).is_empty());
+    cluster.apply("Pod/db-0", "metadata: {labels: {app: db}}");
+    cluster.apply(set, "{}");
+    assert_eq!(owner_names(&cluster.get("Pod/db-0")), ["db"]);
 }
 
 #[test]

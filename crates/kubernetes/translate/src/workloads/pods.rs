@@ -377,6 +377,9 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
             "Pending"
         };
         object.value.set("status.phase", phase);
+        if let Some(service) = service_of(state, resource, &entry.key) {
+            crate::policy::show_defaults(&mut object.value, &service.spec);
+        }
         let class = strategy::qos_class(object.value.at("spec"));
         object.value.set("status.qosClass", class);
         scheduling::show_gates(&mut object.value);

@@ -1,8 +1,10 @@
 //! ResourceQuotas and LimitRanges.
 
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
-use gantry_kube_objects::Json;
+use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_translate::{ObjectKey, operations};
 use gantry_model::{ErrorCode, MilliCpu};
+use gantry_state::{Key, Op, Transaction};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, assert_refused, condition};
@@ -325,6 +327,20 @@ fn every_quota_and_limit_range_needs_the_permission_to_update_the_namespace() {
         cluster.delete(object);
         assert_eq!(cluster.find(object), None);
     }
+}
+
+#[test]
+fn a_pod_shows_its_defaults_before_it_has_a_replica() {
+    let mut cluster = limited(RANGE, "spec: {limits: [{type: Container, max: {cpu: 500m}}]}");
+    cluster.apply("Pod/a", "{}");
+    let mut state = cluster.state().clone();
+    let ops: Vec<Op> = state.replicas().map(|replica| Op::Delete(Key::Replica(replica.id))).collect();
+    state.apply(state.revision() + 1, 0, &Transaction::new(cluster.now(), ops));
+    let pod = operations::get(&state, ResourceType::named("Pod"), &ObjectKey::new("default", "a"));
+    let pod = pod.expect("it exists").value;
+    assert_eq!(pod.text("status.phase"), "Pending");
+    assert_eq!(pod.text("status.qosClass"), "Burstable");
+    assert_eq!(pod.items("spec.containers")[0].text("resources.limits.cpu"), "500m");
 }
 
 #[test]

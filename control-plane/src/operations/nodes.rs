@@ -2,13 +2,13 @@
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
-use gantry_model::object::{Availability, Node, NodeStatus, Replica, Role, VolumeRecord, check_label};
+use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
-use gantry_reconcile::is_exclusive;
+use gantry_reconcile::may_abandon;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use crate::context::Context;
@@ -83,17 +83,13 @@ pub async fn remove(context: &Context, request: &RemoveNodeRequest) -> Result<()
 /// Returns the removal of a deleted node that has no volume, replica, attached container or floating address left; without operations
 /// if there is none. A node that is down cannot stop its replicas, so only those count that must not run twice or have data there.
 pub fn complete_deletion(context: &Context, state: &State) -> Transaction {
-    let may_abandon = |replica: &Replica| {
-        let revision = state.revision_of(replica.service, replica.revision);
-        revision.is_none_or(|revision| !is_exclusive(&revision.spec) && !revision.spec.is_pinned())
-    };
     let is_drained = |node: &&Node| {
         let mut left = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
         match node.status {
             NodeStatus::Ready => {
                 left.next().is_none() && node.facts.attached.is_empty() && node.facts.floating_addresses.is_empty()
             }
-            NodeStatus::Down => left.all(may_abandon),
+            NodeStatus::Down => left.all(|replica| may_abandon(state, replica)),
         }
     };
     let deleted = state.nodes().filter(|node| node.metadata.deleted_at.is_some());

@@ -142,6 +142,14 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
     })
 }
 
+/// Returns whether a replica may be removed with its unreachable node: it has no data there and may run twice, or it has been fenced
+/// and replaced.
+#[must_use]
+pub fn may_abandon(state: &State, replica: &Replica) -> bool {
+    let revision = state.revision_of(replica.service, replica.revision);
+    revision.is_none_or(|revision| !is_exclusive(&revision.spec) && !revision.spec.is_pinned()) || is_superseded(state, replica)
+}
+
 /// Whether the slot has a later replica, which means that a leader has already fenced this one. This does not apply to a replica
 /// without a lease, or if the service has a revision that is not exclusive: under that one, a replica of any revision may have
 /// been created alongside it.

@@ -116,6 +116,7 @@ pub use evacuate::{RemainingReplica, remaining};
 pub use exclusive::is_exclusive;
 pub use explain::{Diagnosis, Target, explain, explain_recent_restart};
 pub use exposure::retain_exposure;
+pub use fence::may_abandon;
 pub use first_consumers::{VolumeOffers, select_nodes};
 pub use host_paths::host_path_warnings;
 pub use invariant::{InvariantViolation, check_invariants};

@@ -156,11 +156,12 @@ impl Handler for Nodes {
         {
             write.warn(match node.status {
                 NodeStatus::Ready => format!(
-                    "node {name} remains until its pods, volumes, floating addresses and containers on cluster networks have left it: \
+                    "node {name} remains until its pods, their volumes, its floating addresses and its containers on cluster networks have \
+                     left it; other standalone containers and their volumes stay on the machine: \
                      `gantry node drain {name}` shows its progress, and `kubectl uncordon {name}` cancels the deletion"
                 ),
                 NodeStatus::Down => format!(
-                    "node {name} is unreachable, and remains while it has volumes or pods that must not run twice: \
+                    "node {name} is unreachable, and remains while it has the volumes of pods, or pods that could run twice: \
                      if the machine is permanently off, run `gantry node rm {name}`"
                 ),
             });

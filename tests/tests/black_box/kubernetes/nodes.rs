@@ -47,7 +47,7 @@ fn a_deleted_node_that_is_down_remains_while_its_pod_could_run_twice() {
             .ok();
     }
     let deletion = cluster.kubectl(&["delete", "node", "h2", "--wait=false"]);
-    assert!(deletion.err.contains("must not run twice"), "{}", deletion.err);
+    assert!(deletion.err.contains("could run twice"), "{}", deletion.err);
     // The pass that removes the empty node has seen both deletions.
     let _ = cluster.kubectl(&["delete", "node", "h1"]).ok();
     let pod = cluster.get(&["pod", "db-0"]).expect("the pod remains");

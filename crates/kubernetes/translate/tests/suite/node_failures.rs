@@ -85,10 +85,17 @@ fn the_pod_of_a_job_fails_with_the_removal_of_its_node() {
 fn a_pod_that_tolerates_no_absence_ends_once_its_node_must_have_stopped_it() {
     let (mut cluster, node) = with_pod("StatefulSet/a", &format!("spec: {{template: {{spec: {{{LEASED}}}}}}}"));
     cluster.disconnect(&node);
+    let may_remove_node = |cluster: &Cluster| {
+        let state = cluster.state();
+        let id = state.node_named(&node).expect("the node exists").id;
+        state.replicas_on(id).all(|replica| gantry_reconcile::may_abandon(state, replica))
+    };
     cluster.wait(30);
     assert_eq!(cluster.pods(), "1 v1 Running");
+    assert!(!may_remove_node(&cluster));
     cluster.wait(5);
     assert_eq!(cluster.pods(), "1 v1 Ready");
+    assert!(may_remove_node(&cluster));
 
     let job = format!("spec: {{backoffLimit: 0, template: {{spec: {{{LEASED}}}}}}}");
     let (mut cluster, node) = with_pod("Job/a", &job);

@@ -124,12 +124,13 @@ pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, Str
         .replicas_of(service.id)
         .filter(|replica| service.deleting && is_unfenced(state, replica));
     let mut nodes = unfenced.filter_map(|replica| state.node(replica.node?));
-    let name = &nodes.find(|node| node.status == NodeStatus::Down)?.name;
+    let node = nodes.find(|node| node.status == NodeStatus::Down)?;
+    let name = &node.name;
+    let has_volumes = service.spec.is_pinned() || state.volumes_pinned_to(node.id).next().is_some();
+    let option = if has_volumes { "--abandon-volumes " } else { "" };
     Some((
         format!("waiting for node {name}, which is down and may still run an exclusive replica"),
-        format!(
-            "reconnect node {name}; if the machine is permanently off, run 'gantry node rm --abandon-volumes {name}'"
-        ),
+        format!("reconnect node {name}; if the machine is permanently off, run 'gantry node rm {option}{name}'"),
     ))
 }
 

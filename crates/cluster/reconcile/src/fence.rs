@@ -147,7 +147,8 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
 #[must_use]
 pub fn may_abandon(state: &State, replica: &Replica) -> bool {
     let revision = state.revision_of(replica.service, replica.revision);
-    revision.is_none_or(|revision| !is_exclusive(&revision.spec) && !revision.spec.is_pinned()) || is_superseded(state, replica)
+    revision.is_none_or(|revision| !is_exclusive(&revision.spec) && !revision.spec.is_pinned())
+        || is_superseded(state, replica)
 }
 
 /// Whether the slot has a later replica, which means that a leader has already fenced this one. This does not apply to a replica
@@ -192,10 +193,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
     if !waits || node.status == NodeStatus::Ready || !replica.holds_resources() {
         return None;
     }
-    let hint = format!(
-        "if the machine is permanently off, run 'gantry node rm --force {}'",
-        node.name
-    );
+    let hint = format!("if the machine is permanently off, run 'gantry node rm {}'", node.name);
     let Some(wait) = wait(state, node, replica) else {
         let reason = format!(
             "it is exclusive and may still be running: node {} does not stop it when disconnected",

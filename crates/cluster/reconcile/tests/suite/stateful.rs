@@ -81,7 +81,7 @@ fn rollout_to_exclusive_pauses_while_old_replica_may_run() {
     world.rounds(5);
     let rollout = world.rollout(id);
     assert!(
-        !rollout.is_running() && rollout.message.contains("gantry node rm --force"),
+        !rollout.is_running() && rollout.message.contains("gantry node rm "),
         "{rollout:?}"
     );
     assert_eq!(world.endpoints(id).len(), 1);

@@ -88,7 +88,9 @@ fn a_pod_that_tolerates_no_absence_ends_once_its_node_must_have_stopped_it() {
     let may_remove_node = |cluster: &Cluster| {
         let state = cluster.state();
         let id = state.node_named(&node).expect("the node exists").id;
-        state.replicas_on(id).all(|replica| gantry_reconcile::may_abandon(state, replica))
+        state
+            .replicas_on(id)
+            .all(|replica| gantry_reconcile::may_abandon(state, replica))
     };
     cluster.wait(30);
     assert_eq!(cluster.pods(), "1 v1 Running");

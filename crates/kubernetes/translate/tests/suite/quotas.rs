@@ -334,7 +334,10 @@ fn a_pod_shows_its_defaults_before_it_has_a_replica() {
     let mut cluster = limited(RANGE, "spec: {limits: [{type: Container, max: {cpu: 500m}}]}");
     cluster.apply("Pod/a", "{}");
     let mut state = cluster.state().clone();
-    let ops: Vec<Op> = state.replicas().map(|replica| Op::Delete(Key::Replica(replica.id))).collect();
+    let ops: Vec<Op> = state
+        .replicas()
+        .map(|replica| Op::Delete(Key::Replica(replica.id)))
+        .collect();
     state.apply(state.revision() + 1, 0, &Transaction::new(cluster.now(), ops));
     let pod = operations::get(&state, ResourceType::named("Pod"), &ObjectKey::new("default", "a"));
     let pod = pod.expect("it exists").value;

@@ -10,7 +10,7 @@ use gantry_netplan::{Plan, TunnelEnd, mapped_ipv6_net};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
-use rtnetlink::packet_route::route::{RouteHeader, RouteProtocol};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::{IpVersion, RouteMessageBuilder};
 
@@ -57,6 +57,26 @@ impl Links {
             .build();
         let added = self.handle.route().add(with_mtu(route, mtu)).replace().execute().await;
         added.context(|| format!("add the tunnel route to {}", end.gateway))
+    }
+
+    /// Removes the routes in the tables of nodes that have left the plan.
+    pub(crate) async fn remove_stale_tunnel_routes(&self, plan: &Plan) -> Result<(), NetworkError> {
+        let tables: BTreeSet<u32> = plan.tunnel_ends().iter().map(TunnelEnd::table).collect();
+        let request = || RouteMessageBuilder::<Ipv4Addr>::new().protocol(PROTOCOL);
+        let mut routes = self.list_routes(request().build()).await?;
+        routes.retain(|route| route.header.protocol == PROTOCOL);
+        for attribute in routes.into_iter().flat_map(|route| route.attributes) {
+            if let RouteAttribute::Table(table) = attribute
+                && !tables.contains(&table)
+            {
+                let route = request().table_id(table).scope(RouteScope::NoWhere).kind(RouteType::Unspec).build();
+                match self.handle.route().del(route).execute().await {
+                    Err(error) if errno(&error) == Some(Errno::ESRCH) => {}
+                    removed => removed.context(|| format!("remove the route in table {table}"))?,
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Sets the rules that select each other node's routing table by its mark.

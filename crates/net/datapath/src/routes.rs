@@ -60,7 +60,10 @@ impl Links {
     /// Lists the routes of the request's family in all tables.
     pub(crate) async fn list_routes(&self, request: RouteMessage) -> Result<Vec<RouteMessage>, NetworkError> {
         let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        routes.context(|| "list routes".to_string())
+        let mut routes = routes.context(|| "list routes".to_string())?;
+        // The kernel also lists each path MTU and redirect that it has cached, as a route to one address.
+        routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));
+        Ok(routes)
     }
 
     async fn ipv4_routes(&self) -> Result<Vec<RouteMessage>, NetworkError> {

@@ -330,6 +330,9 @@ impl Tunnels {
             }
         }
         links.set_tunnel_rules(plan).await?;
+        if applied.link != link.index || applied.transports.keys().any(|end| !transports.contains_key(end)) {
+            links.remove_stale_tunnel_routes(plan).await?;
+        }
         applied.link = link.index;
         applied.transports = transports.clone();
         applied.limits = Arc::clone(limits);

@@ -134,6 +134,43 @@ fn tunnel_works_after_probes_have_arrived_from_an_unknown_node() {
     lab.connect_tunnels();
 }
 
+#[test]
+fn the_table_of_a_removed_node_is_emptied_also_after_a_restart() {
+    let mut lab = Lab::start(4);
+    for (peer, restarts) in [(1, false), (2, true)] {
+        let id = lab.nodes[peer].id;
+        let node = &mut lab.nodes[0];
+        let route = format!("default via 10.128.{}.1 ", peer + 1);
+        assert!(node.machine.ip("route show table all").contains(&route));
+        if restarts {
+            node.restart();
+        }
+        node.network.peers.remove(&id);
+        node.apply();
+        let routes = node.machine.ip("route show table all");
+        assert!(!routes.contains(&route) && routes.contains("default via 10.128.4.1 "), "{routes}");
+    }
+}
+
+#[test]
+fn a_cached_path_mtu_is_no_routed_network() {
+    let lab = Lab::start(1);
+    let node = &lab.nodes[0];
+    lab.outside.command("sysctl -w net.ipv4.ip_forward=1");
+    lab.outside.ip("route add 198.51.100.0/24 dev eth0 mtu 1200");
+    node.machine.ip(&format!("route add 198.51.100.0/24 via {OUTSIDE}"));
+    let socket = node.machine.run(|| async { std::net::UdpSocket::bind("0.0.0.0:0") });
+    let socket = socket.expect("a socket");
+    eventually("the kernel has cached the MTU", || {
+        let _ = socket.send_to(&[0; 1250], "198.51.100.1:9");
+        node.machine.ip("route show cache").contains("198.51.100.1")
+    });
+    let datapath = std::sync::Arc::clone(&node.datapath);
+    let routed = node.machine.run(move || async move { datapath.routed_networks().await });
+    let routed = gantry_model::pools::list(&routed.expect("the routes are listed"));
+    assert!(routed.contains("198.51.100.0/24") && !routed.contains("198.51.100.1"), "{routed}");
+}
+
 /// Connects to the published port of node 1 and reads the replica's greeting.
 fn connect(lab: &Lab) -> std::net::TcpStream {
     let connected = lab.outside.run(|| async {

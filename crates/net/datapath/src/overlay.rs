@@ -69,7 +69,11 @@ impl Links {
             if let RouteAttribute::Table(table) = attribute
                 && !tables.contains(&table)
             {
-                let route = request().table_id(table).scope(RouteScope::NoWhere).kind(RouteType::Unspec).build();
+                let route = request()
+                    .table_id(table)
+                    .scope(RouteScope::NoWhere)
+                    .kind(RouteType::Unspec)
+                    .build();
                 match self.handle.route().del(route).execute().await {
                     Err(error) if errno(&error) == Some(Errno::ESRCH) => {}
                     removed => removed.context(|| format!("remove the route in table {table}"))?,

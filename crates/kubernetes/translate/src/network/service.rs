@@ -320,6 +320,11 @@ fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String
     {
         return Err("provided IP is already allocated".to_string());
     }
+    if state.claimants_of_vip(address.into()).next().is_none()
+        && let Some(name) = super::service_cidrs::deleted_for(state, address)
+    {
+        return Err(format!("its ServiceCIDR {name:?} is being deleted"));
+    }
     Ok(())
 }
 

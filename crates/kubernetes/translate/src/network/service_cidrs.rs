@@ -3,6 +3,7 @@
 //! **Invariant:** a pool is removed only with the ServiceCIDR that it was added for, and no virtual IP is left outside the pools.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::pools::PoolChanges;
@@ -37,6 +38,21 @@ fn submitted(state: &State) -> Vec<Value> {
     let mut all = document::read_all(state, KIND, None);
     all.retain(|cidr| cidr.has("spec"));
     all
+}
+
+fn is_protected(cidr: &Value) -> bool {
+    cidr.items("metadata.finalizers")
+        .iter()
+        .any(|finalizer| finalizer == CIDR_FINALIZER)
+}
+
+/// Returns the name of the deleted ServiceCIDR whose pool has an address.
+pub(super) fn deleted_for(state: &State, address: Ipv4Addr) -> Option<String> {
+    let found = submitted(state).into_iter().find(|cidr| {
+        let added = parse_ranges(cidr, FIELD_SETTINGS);
+        cidr.has("metadata.deletionTimestamp") && pools::containing(&added, address).is_some()
+    });
+    found.map(|cidr| cidr.text("metadata.name").to_string())
 }
 
 /// Returns the pools that were added for no ServiceCIDR, by the names of their views.
@@ -129,6 +145,15 @@ impl Handler for ServiceCidrs {
             cidr.set("metadata.finalizers", finalizers);
         } else if known.has("spec") {
             cidr.set(FIELD_SETTINGS, known.at(FIELD_SETTINGS).clone());
+            // Without its ServiceCIDR, the pool would give out addresses again.
+            if is_protected(&known) && !is_protected(&cidr) {
+                write.warn(format!(
+                    "the finalizer {CIDR_FINALIZER} remains until no Service has an address in the range"
+                ));
+                let mut finalizers = cidr.strings("metadata.finalizers");
+                finalizers.push(CIDR_FINALIZER.to_string());
+                cidr.set("metadata.finalizers", finalizers);
+            }
         } else {
             cidr.remove_at("spec");
         }

@@ -42,7 +42,12 @@ fn a_service_cidr_is_a_pool_until_its_last_address_is_free_or_in_another() {
         condition(&cluster.get("ServiceCIDR/wide"), "Ready"),
         "False Terminating"
     );
-    assert_refused(cluster.try_apply("Service/c", &at("172.30.0.8")), 422, "being deleted");
+    cluster.apply("ServiceCIDR/wide", "metadata: {finalizers: null}");
+    cluster.assert_warned("remains until");
+    cluster.apply("Service/a", "metadata: {labels: {a: b}}");
+    for text in ["spec.clusterIPs", r#"ServiceCIDR "wide" is being deleted"#] {
+        assert_refused(cluster.try_apply("Service/c", &at("172.30.0.8")), 422, text);
+    }
     assert_eq!(pools(&cluster), "172.30.0.0/16");
     cluster.delete("Service/a");
     assert_eq!(cluster.names("ServiceCIDR"), ["kubernetes", "part"]);

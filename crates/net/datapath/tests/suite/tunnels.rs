@@ -148,7 +148,10 @@ fn the_table_of_a_removed_node_is_emptied_also_after_a_restart() {
         node.network.peers.remove(&id);
         node.apply();
         let routes = node.machine.ip("route show table all");
-        assert!(!routes.contains(&route) && routes.contains("default via 10.128.4.1 "), "{routes}");
+        assert!(
+            !routes.contains(&route) && routes.contains("default via 10.128.4.1 "),
+            "{routes}"
+        );
     }
 }
 
@@ -166,9 +169,14 @@ fn a_cached_path_mtu_is_no_routed_network() {
         node.machine.ip("route show cache").contains("198.51.100.1")
     });
     let datapath = std::sync::Arc::clone(&node.datapath);
-    let routed = node.machine.run(move || async move { datapath.routed_networks().await });
+    let routed = node
+        .machine
+        .run(move || async move { datapath.routed_networks().await });
     let routed = gantry_model::pools::list(&routed.expect("the routes are listed"));
-    assert!(routed.contains("198.51.100.0/24") && !routed.contains("198.51.100.1"), "{routed}");
+    assert!(
+        routed.contains("198.51.100.0/24") && !routed.contains("198.51.100.1"),
+        "{routed}"
+    );
 }
 
 /// Connects to the published port of node 1 and reads the replica's greeting.

@@ -86,6 +86,7 @@ fn key_of(context: &EngineContext, network: &str) -> String {
 
 /// Returns the pools of a local network that overlap nothing else. The leader checks a static address on a cluster network.
 fn usable_pools(context: &EngineContext, joined: &NetworkMembership) -> Result<Vec<AddressPool>, ApiError> {
+    check_pinned(&context.shared.dynamic_info.borrow(), joined)?;
     let pools_of =
         |dynamic_info: &NodeDynamicInfo| Some(dynamic_info.local_networks.get(&joined.network)?.pools.clone());
     let Some(mut pools) = pools_of(&context.shared.dynamic_info.borrow()) else {

@@ -114,7 +114,7 @@ impl<'a> Fields<'a> {
 impl Drop for Fields<'_> {
     fn drop(&mut self) {
         for (name, _) in self.unread.iter().filter(|(_, value)| is_set(value)) {
-            self.warn(name, "not supported, and ignored");
+            self.warn(name, "not supported, so it cannot take effect");
         }
     }
 }

@@ -114,8 +114,8 @@ fn settings_are_carried_out_and_shown_as_received() {
 fn what_is_not_carried_out_is_a_warning_or_an_error() {
     let warned = creation(json!({ "Shell": ["sh"], "HostConfig": { "Future": { "On": true } } }));
     let expected = [
-        "HostConfig.Future: not supported, and ignored",
-        "Shell: not supported, and ignored",
+        "HostConfig.Future: not supported, so it cannot take effect",
+        "Shell: not supported, so it cannot take effect",
     ];
     assert_eq!(warned.unwrap().warnings, expected);
     for host in [

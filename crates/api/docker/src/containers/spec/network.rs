@@ -100,7 +100,7 @@ pub(crate) fn connection(network: String, endpoint: Map<String, Value>) -> Resul
     let warnings = Warnings::default();
     let joined = membership(network, &mut Fields::new(endpoint, &warnings))?;
     match warnings.into_inner().pop() {
-        Some(warning) => Err(Error::invalid(warning.trim_end_matches(", and ignored"))),
+        Some(warning) => Err(Error::invalid(warning)),
         None => Ok(joined),
     }
 }

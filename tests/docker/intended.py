@@ -11,6 +11,7 @@ DIFFERENCES = {
         r"^(rename|update|create network): status 40[039] 40[0349]: .*gantry: (No such container|plugin .* not found|.*invalid subnet)",
         r"^create: status 404 400: .*dockerd: No such image",
         r'^list containers: status 400 404: .*"(before|since)":',
+        r"^disconnect: status 500 404: .*gantry: network \S+ not found",
         r"^restart: body\.executable file not found: .*gantry: .*network \S+ not found",
         r"^start: status 40[09] 404: .*gantry: .*network \S+ not found",
     ],

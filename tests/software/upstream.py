@@ -9,6 +9,7 @@ from lab import CACHE, run
 
 DIRECTORY = CACHE / "software"
 COMMITS = {
+    "docker/docker-py": "5ad5327fba623897ee9a527d7eee1b01703e0726",
     "patroni/patroni": "de6b22c800a4e5edb351482f0bf64415271003f6",
     "prometheus-community/helm-charts": "cf408a290aec489277a94450bb3511432477a53a",
     "jupyterhub/zero-to-jupyterhub-k8s": "48ea50e34daddde55d76e30df6ecd47e4abd4d8e",

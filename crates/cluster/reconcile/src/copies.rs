@@ -344,9 +344,31 @@ pub fn dispute_and_copies(state: &State, record: &VolumeRecord) -> Option<(Strin
         Verdict::Disputed(reason) => reason,
     };
     let copies = of(state, record);
-    Some(match copies.is_empty() {
-        true => (format!("{reason}, and no other copy is known"), String::new()),
-        false => (reason.to_string(), format!("; the copies are {}", list(&copies))),
+    let listed = (!copies.is_empty()).then(|| format!("; the copies are {}", list(&copies)));
+    let reason = match later_claim(state, record) {
+        Some(claim) => format!(
+            "it was bound to {claim} after the cluster's backup (that claim gets the data if you create it without a volumeName)"
+        ),
+        None if copies.is_empty() => format!("{reason}, and no other copy is known"),
+        None => reason.to_string(),
+    };
+    Some((reason, listed.unwrap_or_default()))
+}
+
+/// Describes the other claim under whose name a node has the record's volume. It names nothing of another namespace.
+fn later_claim(state: &State, record: &VolumeRecord) -> Option<String> {
+    let (own_namespace, _) = claim_of(&record.name)?;
+    let uid = record.lineages.get(&record.name)?.uid;
+    let renamed = state.nodes().flat_map(Located::on).find(|located| {
+        located.copy.kind == CopyKind::Current
+            && located.copy.lineage.uid == uid
+            && located.name != record.name
+            && located.name == original_name(located.name)
+    })?;
+    let (namespace, name) = claim_of(renamed.name)?;
+    Some(match namespace == own_namespace {
+        true => format!("the claim {name:?}"),
+        false => "a claim of another namespace".to_string(),
     })
 }
 

@@ -113,6 +113,7 @@ impl State {
                 lineages: Default::default(),
                 requested_size: None,
                 is_missing: false,
+                is_policy_lost: false,
                 renamed_from: None,
                 created_at: None,
                 document: Default::default(),

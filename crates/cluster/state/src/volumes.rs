@@ -58,6 +58,7 @@ impl VolumeClaim {
             lineages: BTreeMap::new(),
             requested_size: None,
             is_missing: false,
+            is_policy_lost: false,
             renamed_from: None,
             created_at: None,
             document: Default::default(),
@@ -303,6 +304,7 @@ impl State {
         if let Some(old) = &kept {
             record.created_at = old.created_at.or(record.created_at);
             record.document.clone_from(&old.document);
+            record.is_policy_lost = old.is_policy_lost;
         }
         record.backup = kept.and_then(|old| old.backup);
         // Other services may still be pinned by a shared record.

@@ -311,6 +311,86 @@ fn a_new_claim_shares_the_only_node_with_a_retained_volume_that_can_be_bound_aga
     assert!(!events.contains("lost its data"), "{events}");
 }
 
+/// Starts a pod on a new claim of the same name, which asks for `volume` unless that is empty. Returns the claim's volume.
+fn start_with_claim(cluster: &Kubernetes, name: &str, volume: &str) -> String {
+    let manifest = "---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: NAME},
+  spec: {volumeName: 'VOLUME', accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: NAME}, spec: {terminationGracePeriodSeconds: 1,
+  containers: [{name: main, image: 'busybox:1', command: [sleep, '600'], volumeMounts: [{name: data, mountPath: /data}]}],
+  volumes: [{name: data, persistentVolumeClaim: {claimName: NAME}}]}}";
+    let _ = cluster
+        .apply(&manifest.replace("NAME", name).replace("VOLUME", volume))
+        .ok();
+    kubectl(cluster, &format!("wait --for=condition=Ready --timeout=60s pod/{name}"));
+    kubectl(cluster, &format!("get pvc {name} -o jsonpath={{.spec.volumeName}}"))
+}
+
+fn set_policy(cluster: &Kubernetes, volume: &str, policy: &str) {
+    let patch = format!(r#"{{"spec":{{"persistentVolumeReclaimPolicy":"{policy}"}}}}"#);
+    kubectl(cluster, &format!("patch pv {volume} -p {patch}"));
+}
+
+fn rebind(cluster: &Kubernetes, volume: &str, claim: &str) {
+    kubectl(
+        cluster,
+        &format!(r#"patch pv {volume} -p {{"spec":{{"claimRef":null}}}}"#),
+    );
+    start_with_claim(cluster, claim, volume);
+}
+
+#[test]
+fn a_restore_retains_the_volumes_that_were_bound_again_after_the_backup() {
+    let Some(cluster) = Kubernetes::start(1) else { return };
+    let [moved, rescued, replaced, renamed] = ["moved", "rescued", "replaced", "renamed"].map(|name| {
+        let volume = start_with_claim(&cluster, name, "");
+        shell(&cluster, name, &format!("touch /data/{name}"));
+        volume
+    });
+    kubectl(&cluster, "delete pvc rescued --wait=false");
+    let backup = cluster.back_up();
+    for volume in [&moved, &rescued, &renamed] {
+        set_policy(&cluster, volume, "Retain");
+    }
+    let delete = "delete pod,pvc rescued replaced moved renamed --ignore-not-found";
+    kubectl(&cluster, delete);
+    rebind(&cluster, &moved, "replaced");
+    rebind(&cluster, &rescued, "rescued");
+    rebind(&cluster, &renamed, "later");
+    kubectl(&cluster, "delete pod later");
+
+    cluster.restore(&backup);
+    let _ = cluster.gantry(&["cluster", "resume"]);
+    let policy_of = |volume: &str| {
+        kubectl(
+            &cluster,
+            &format!("get pv {volume} -o jsonpath={{.spec.persistentVolumeReclaimPolicy}}"),
+        )
+    };
+    assert_eq!(policy_of(&replaced), "Retain");
+    for message in [
+        "policy of 4 PersistentVolumes to Retain",
+        "it was bound to the claim \"later\"",
+    ] {
+        gantry_tests::until(message, || {
+            let events = cluster.gantry(&["events"]).ok();
+            events.contains(message).then_some(()).ok_or(events)
+        });
+    }
+    let recovered = start_with_claim(&cluster, "later", "");
+    assert_eq!(shell(&cluster, "later", "ls /data"), "renamed\n");
+    assert_eq!(policy_of(&recovered), "Retain");
+    set_policy(&cluster, &recovered, "Delete");
+    assert_eq!(policy_of(&recovered), "Delete");
+
+    kubectl(&cluster, delete);
+    for (volume, claim, file) in [(&replaced, "first", "moved\n"), (&rescued, "second", "rescued\n")] {
+        rebind(&cluster, volume, claim);
+        assert_eq!(shell(&cluster, claim, "ls /data"), file);
+    }
+}
+
 #[test]
 fn a_budget_holds_up_the_eviction_and_the_drain_of_a_pod_with_a_claim() {
     let Some(cluster) = Kubernetes::start(2) else { return };

@@ -17,7 +17,7 @@ use gantry_reconcile::moves::MoveGroup;
 use gantry_scheduler::meets_constraints;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
-use super::writes;
+use super::{reclaim_policy, writes};
 use crate::record_once;
 use crate::volumes::deletion;
 use crate::writes::unchanged;
@@ -120,6 +120,7 @@ pub(super) fn reconcile(
         records.find_map(|record| create_record(state, now, record))
     });
     recorded
+        .or_else(|| reclaim_policy::retain_unknown(state, now))
         .or_else(|| {
             state
                 .volumes("")
@@ -191,7 +192,8 @@ fn resolve(
             adoption.replaced.clear();
             Some(writes::create(state, adoption))
         }
-        Verdict::Disputed(reason) => {
+        Verdict::Disputed(_) => {
+            let (reason, _) = copies::dispute_and_copies(state, record)?;
             let message = format!(
                 "no replica starts on it, because {reason}: `{}` lists the copies",
                 copies::list_command(record)

@@ -7,6 +7,7 @@
 pub(crate) mod adoption;
 mod drain;
 mod phases;
+mod reclaim_policy;
 mod recovery;
 pub(crate) mod standby;
 pub(crate) mod writes;

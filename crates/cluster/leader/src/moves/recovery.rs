@@ -9,7 +9,7 @@ use gantry_model::{ByteSize, Name, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies;
 use gantry_state::{NewEvent, Op, State, Transaction};
 
-use super::writes;
+use super::{reclaim_policy, writes};
 use crate::volumes::deletion;
 
 const INTERRUPTED: &str = "it was interrupted by a recovery of the cluster";
@@ -42,6 +42,7 @@ pub fn suspend_volumes(state: &State, now: Timestamp) -> Vec<Op> {
             message,
         )));
     }
+    ops.extend(reclaim_policy::retain_all(state));
     for mut node in state.nodes().cloned() {
         node.facts.volume_moves.clear();
         node.facts.is_outdated = true;

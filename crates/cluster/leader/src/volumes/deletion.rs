@@ -16,7 +16,7 @@ use crate::writes::unchanged;
 /// The next step of a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The node is down, or replicas are still stopping.
+    /// The node is down or has not reported since a recovery, or replicas are still stopping.
     Wait,
     /// The node must remove the data.
     Remove,
@@ -46,6 +46,8 @@ pub fn release(
         },
         deleted_at: record.deleted_at.or(is_deleted.then_some(now)),
         requested_size: Some(size),
+        // The PersistentVolume of a released volume has its own policy.
+        is_policy_lost: false,
         // Only a recovery of the deleted volume puts it in force again.
         backup: record.backup.clone().filter(|_| is_deleted),
         ..record.clone()
@@ -66,7 +68,7 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
     let Some(node) = state.node(record.node).filter(|_| record.lost.is_none()) else {
         return Step::Finish;
     };
-    if record.renamed_from.is_some() {
+    if record.renamed_from.is_some() || (record.is_released() && node.facts.is_outdated) {
         return Step::Wait;
     }
     if record.is_released() && has_namesake(node, record) {

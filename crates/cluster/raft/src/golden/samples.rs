@@ -403,6 +403,7 @@ pub fn objects() -> Vec<Object> {
         Object::Volume(Box::new(record::<VolumeRecord>(json!({
             "key": "shop_data", "kind": LocalKind::Named, "name": "shop_data", "node": NODE, "user": qualified(),
             "pinned": true, "used": true, "lineages": { "shop_data": lineage }, "is_missing": true, "renamed_from": "shop_old",
+            "is_policy_lost": true,
             "backup": {
                 "since": AT, "succeeded_at": AT, "failed_at": AT, "failure": "the disk is full", "is_overdue": true,
                 "policy": { "to": "/srv/backups", "secret": "restic" }, "namespace": "shop", "obstacle": "new_volume",

@@ -51,6 +51,9 @@ pub struct VolumeRecord {
     /// Whether the node lacked such a copy after a recovery of the cluster. Its users wait until it is found or given up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missing: bool,
+    /// Whether a recovery may have lost the reclaim policy of this volume of a Kubernetes claim. It is `Retain` until a user sets another.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_policy_lost: bool,
     /// The name that the volume has until its node has renamed it. Meanwhile it is not mounted, moved, backed up or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renamed_from: Option<String>,

@@ -87,7 +87,17 @@ pub(super) fn explain(state: &State, claim: &Value) -> (Reason, String) {
         true => format!("{SUBMIT}; or remove the mountOptions of the class, which {PROVISIONER} does not support"),
         false => SUBMIT.to_string(),
     };
+    let has_recovered_data = || {
+        let name = volume_of(claim.text("metadata.namespace"), claim.text("metadata.name"));
+        gantry_reconcile::copies::unverified(state).any(|located| located.name == name)
+    };
     match class_name(claim) {
+        _ if !volume.is_empty() && has_recovered_data() => (
+            Reason::FailedBinding,
+            format!(
+                "the recovery of the cluster has lost its binding to volume {volume:?}, but a node has its data: create the claim again without a volumeName"
+            ),
+        ),
         _ if !volume.is_empty() => (
             Reason::FailedBinding,
             format!(

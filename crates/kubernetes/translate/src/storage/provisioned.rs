@@ -189,7 +189,11 @@ pub(super) fn put(
     } else if is_changed("spec.claimRef") && write.state().is_mounted(record) {
         write.warn("the volume leaves its claim when the pods that mount it have exited");
     }
-    reclaim::store(write, record, &metadata)?;
+    let record = VolumeRecord {
+        is_policy_lost: false,
+        ..record.clone()
+    };
+    reclaim::store(write, &record, &metadata)?;
     claim.set(reclaim::POLICY, new.text(POLICY));
     document::put(write, ResourceType::named(CLAIM), &claim)
 }

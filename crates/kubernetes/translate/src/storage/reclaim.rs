@@ -45,7 +45,10 @@ pub(super) const VOLUME_ID: &str = "status.volumeId";
 
 /// Returns the reclaim policy of a stored claim. Its class may have been created after it.
 pub(super) fn policy(state: &State, claim: &Value) -> &'static str {
+    let key = ObjectKey::of(claim);
+    let record = state.volume(&volume_of(&key.namespace, &key.name));
     let is_retained = match claim.at(POLICY).as_str() {
+        _ if record.is_some_and(|record| record.is_policy_lost) => true,
         Some(policy) => policy == RETAIN,
         None => class_of(state, claim).text("reclaimPolicy") == RETAIN,
     };

@@ -177,14 +177,17 @@ impl HostPorts {
         pool.and_then(|pool| pool.address(1)).map(IpAddr::V4) == Some(address)
     }
 
-    /// Returns the server of the agent's session, which moves to another server when one fails; `None` if the node has no pod.
+    /// Returns the server of the agent's session, which moves to another server when one fails; `None` if the node knows no pod
+    /// and no Kubernetes Service.
     fn api_server(&self, shared: &Shared, network: &NodeNetwork) -> Option<std::net::SocketAddrV4> {
         let has_pod = shared
             .cluster_view
             .load()
             .running()
             .any(|replica| replica.spec.behavior.pod_network_member);
+        let mut frontends = network.services.values();
         if !has_pod
+            && !frontends.any(|frontend| frontend.networks.contains_key(POD_NETWORK))
             && !network
                 .replicas
                 .values()

@@ -1,6 +1,6 @@
-//! Nodes that are created and deleted with kubectl.
+//! Nodes that are created and deleted with kubectl, or that have no pods.
 
-use gantry_tests::{ClusterSpec, Kubernetes};
+use gantry_tests::{ClusterSpec, Kubernetes, until};
 use serde_json::Value;
 
 const SUBMITTED: &str = "
@@ -53,4 +53,41 @@ fn a_deleted_node_that_is_down_remains_while_its_pod_could_run_twice() {
     let pod = cluster.get(&["pod", "db-0"]).expect("the pod remains");
     assert_eq!(pod["spec"]["nodeName"], "h2");
     assert!(cluster.get(&["node", "h2"]).is_ok());
+}
+
+const WEB: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: web, labels: {app: web}}
+spec:
+  nodeName: h2
+  containers: [{name: main, image: 'busybox:1', command: [httpd, -f, -h, /etc]}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {selector: {app: web}, ports: [{port: 80}]}
+";
+
+#[test]
+fn a_node_without_pods_reaches_cluster_ips_unless_a_policy_forbids_it() {
+    let Some(cluster) = Kubernetes::start(2) else { return };
+    let _ = cluster.apply(WEB).ok();
+    let address = |service| {
+        cluster
+            .kubectl(&["get", "service", service, "-ojsonpath={.spec.clusterIP}"])
+            .ok()
+    };
+    let until_response = |url: &str, expected: &str| {
+        until(url, || {
+            let page = cluster.lab.exec("h3", &["curl", "-sSkm2", "--noproxy", "*", url]);
+            (page.out.trim() == expected).then_some(()).ok_or(page.out + &page.err)
+        });
+    };
+    let web = format!("http://{}/hostname", address("web"));
+    until_response(&web, "web");
+    until_response(&format!("https://{}/livez", address("kubernetes")), "ok");
+    let deny = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: deny}\nspec: {podSelector: {}}";
+    let _ = cluster.apply(deny).ok();
+    until_response(&web, "");
 }

@@ -181,7 +181,14 @@ fn hostname(spec: &ServiceSpec, replica: &Replica, node: &Node) -> Option<String
 pub fn is_routed_everywhere(state: &State, frontend: Frontend<'_>) -> bool {
     let is_policed_everywhere =
         |service: &Service| may_be_policed(service) && state.frontends_selecting(service.id).into_iter().any(publishes);
+    // As with kube-proxy, the processes of a node reach a cluster IP even if the node has no pod.
+    let has_cluster_ip = frontend.owner().is_none()
+        && frontend
+            .networks
+            .get(POD_NETWORK)
+            .is_some_and(|network| network.vip.is_some());
     frontend.is_gateway
+        || has_cluster_ip
         || publishes(frontend)
         || frontend.traffic.health_check_port.is_some()
         || ingress::has_rules(state, frontend)

@@ -11,6 +11,7 @@ pub mod aggregated;
 pub mod checks;
 mod claims;
 mod ephemeral;
+mod pods;
 mod token_secrets;
 
 use gantry_auth::Principal;
@@ -114,6 +115,11 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
     }
     for key in workloads::expired_revisions(state) {
         batch.add(|write| delete(write, &key));
+    }
+    for key in pods::on_missing_nodes(state, env.now()) {
+        batch.add(|write| {
+            delete(write, &key).filter(|()| ask(Check::deletion(state, &key, pods::COLLECTOR)) == Verdict::Passed)
+        });
     }
     for service in state.services().filter(|service| service.metadata.has_stale_budgets) {
         batch.add(|write| update_budgets(write, service.id));

@@ -211,6 +211,8 @@ fn entry(state: &State, event: &Event, replica: Option<&Replica>) -> Option<Entr
     // The events of a pod's containers and of a workload's controller are more specific.
     let is_replaced = match event.kind {
         EventKind::Preparing | EventKind::Starting => true,
+        // The scheduler that has bound the pod reports that itself.
+        EventKind::Assigned => current.is_some_and(|current| current.metadata().changes.node.is_some()),
         EventKind::Running => current.is_some(),
         EventKind::Stopped => current.is_some_and(|current| forced_stop(current).is_none()),
         EventKind::Created

@@ -266,3 +266,37 @@ fn a_namespace_without_its_finalizer_waits_for_a_pod_that_may_still_run() {
         assert_eq!(cluster.find("Namespace/shop"), None, "{object}");
     }
 }
+
+#[test]
+fn a_pod_is_deleted_if_the_node_that_it_names_does_not_appear() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Node/submitted", "{}");
+    for node in ["missing", "n1", "n2", "submitted"] {
+        cluster.apply(&format!("Pod/on-{node}"), &format!("spec: {{nodeName: {node}}}"));
+    }
+    cluster.wait(30);
+    assert_eq!(cluster.names("Pod").len(), 4);
+    cluster.join(2);
+    cluster.wait(15);
+    assert_eq!(cluster.names("Pod"), ["on-n1", "on-n2", "on-submitted"]);
+    cluster.delete("Node/submitted");
+    cluster.drain("n1");
+    cluster.remove_node("n1");
+    cluster.wait(45);
+    assert_eq!(cluster.names("Pod"), ["on-n2"]);
+}
+
+#[test]
+fn only_the_scheduler_of_a_pod_reports_its_placement() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/own", "{}");
+    cluster.apply("Pod/other", "spec: {schedulerName: other}");
+    assert_eq!(cluster.bind("Pod/other", "n1"), Ok(()));
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+    let events = cluster.list("Event");
+    let scheduled = events.iter().filter(|event| event.text("reason") == "Scheduled");
+    assert_eq!(
+        Vec::from_iter(scheduled.map(|event| event.text("involvedObject.name"))),
+        ["own"]
+    );
+}

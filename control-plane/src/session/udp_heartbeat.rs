@@ -70,6 +70,8 @@ pub struct HeartbeatSource {
     renewed_ms: AtomicU64,
     /// Arrival time of the latest heartbeat, in milliseconds on the monotonic clock.
     received_at: AtomicU64,
+    /// The last revision of the state in which the node was found ready, so that an idle leader looks no node up.
+    ready_in: AtomicU64,
     is_active: AtomicBool,
     /// Notified when [`HeartbeatSource::is_active`] changes.
     pub changed: Notify,
@@ -91,9 +93,10 @@ impl HeartbeatSource {
     /// relies on them. `timing` is that of `state`.
     fn renew(&self, sent_ms: u64, (state, timing): (&State, Timing), leases: &mut Leases, now: DurationMs) -> bool {
         let is_renewed = timing == self.timing
-            && state.is_ready(self.node)
+            && (self.ready_in.load(Ordering::Relaxed) == state.revision() || state.is_ready(self.node))
             && leases.extend_by(self.node, self.session, now + timing.lease);
         if is_renewed {
+            self.ready_in.store(state.revision(), Ordering::Relaxed);
             self.renewed_ms.store(sent_ms, Ordering::Relaxed);
         }
         is_renewed
@@ -143,6 +146,7 @@ impl UdpHeartbeats {
             newest_ms: AtomicU64::new(0),
             renewed_ms: AtomicU64::new(0),
             received_at: AtomicU64::new(0),
+            ready_in: AtomicU64::new(u64::MAX),
             is_active: AtomicBool::new(false),
             changed: Notify::new(),
         });

@@ -5,7 +5,7 @@
 //! **Invariant:** a placement that leaves recorded data behind records a `warning` event.
 //! Out of scope: where a replica may be placed (`reconcile`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -107,6 +107,14 @@ impl State {
         let range = (name.to_string(), ServiceId(0))..=(name.to_string(), ServiceId(u64::MAX));
         let users = self.indexes.volume_users.range(range);
         users.filter_map(|(_, id)| self.service(*id).filter(|service| !service.deleting))
+    }
+
+    /// The services that mount a volume or a file share, or have a revision with data of its own, in order of id.
+    pub fn services_with_data(&self) -> impl Iterator<Item = &Service> {
+        let users = self.indexes.volume_users.iter().map(|(_, id)| *id);
+        let of_revisions = self.indexes.revisions_with_data.iter().map(|(id, _)| *id);
+        let ids: BTreeSet<ServiceId> = users.chain(of_revisions).collect();
+        ids.into_iter().filter_map(|id| self.service(id))
     }
 
     /// The records of the host paths that hold writable directories of a project, including those of deleted services.

@@ -19,7 +19,7 @@ use crate::{DeleteOptions, ObjectKey, document, operations, storage, uid};
 /// Fills the batch with the claims that the pods of StatefulSets lack, and with what their retention policies require.
 pub(super) fn manage(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -> Verdict) {
     let sets = state
-        .services()
+        .services_with_data()
         .filter(|service| service.spec.stateful.is_some() && !service.deleting && service.spec.has_local_data());
     for service in sets {
         let namespace = service.namespace.as_str();
@@ -65,7 +65,7 @@ pub(super) fn bind(state: &State, batch: &mut Batch<'_>) {
         });
     }
     for service in state
-        .services()
+        .services_with_data()
         .filter(|service| storage::has_outdated_shares(state, service))
     {
         batch.add(|write| storage::update_shares(write, service).ok());

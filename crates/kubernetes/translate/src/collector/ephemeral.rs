@@ -32,7 +32,7 @@ pub(super) fn manage(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -
             }
         }
     }
-    for service in state.services().filter(|service| !service.deleting) {
+    for service in state.services_with_data().filter(|service| !service.deleting) {
         for revision in state
             .revisions_of(service.id)
             .filter(|revision| revision.spec.has_ephemeral_volumes())

@@ -37,6 +37,7 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
         .iter()
         .filter_map(|reported| warning(state, node, reported));
     ops.extend(warnings.take(WARNINGS_MAX));
+    state.prefetch_replicas(&mut statuses.items.iter().map(|status| ReplicaId(status.replica)));
     for status in &statuses.items {
         let id = ReplicaId(status.replica);
         let status_report = match status.decode_observed() {

@@ -294,7 +294,12 @@ impl State {
 
     /// The replicas placed on a node in order of id, including terminated ones.
     pub fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = &Replica> {
-        self.indexes.replicas_on(node).filter_map(|id| self.replica(id))
+        self.objects.replicas_with(self.indexes.replicas_on(node))
+    }
+
+    /// Reads replicas into the CPU cache, which makes the lookups that follow faster if they are of many services of a large cluster.
+    pub fn prefetch_replicas(&self, ids: &mut dyn Iterator<Item = ReplicaId>) {
+        self.objects.replicas_with(ids).for_each(drop);
     }
 
     /// The replicas that are draining or were asked to relocate. They are few, and a new leader must find them.

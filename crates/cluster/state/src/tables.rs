@@ -159,11 +159,19 @@ impl Tables {
     /// otherwise stall on memory once per replica.
     pub(crate) fn prefetch(&self, id: ReplicaId) {
         let leaf = self.replicas.leaf_of(id.locality_key()).iter();
-        let touch = |stored: &Stored| {
-            Arc::strong_count(&stored.object) as u64
-                ^ replica(stored).map_or(0, |replica| replica.service.0 ^ replica.created_at.0)
-        };
-        std::hint::black_box(leaf.fold(0, |all, (_, stored)| all ^ touch(stored)));
+        touch(leaf.map(|(_, stored)| stored));
+    }
+
+    /// The replicas with these ids that exist, in the same order.
+    pub(crate) fn replicas_with(&self, ids: impl Iterator<Item = ReplicaId>) -> impl Iterator<Item = &Replica> {
+        let mut keys = ids.map(ReplicaId::locality_key).fuse().peekable();
+        let batches = std::iter::from_fn(move || {
+            keys.peek()?;
+            let batch = self.replicas.get_many(std::array::from_fn(|_| keys.next()));
+            touch(batch.into_iter().flatten());
+            Some(batch)
+        });
+        batches.flatten().filter_map(|stored| replica(stored?))
     }
 
     /// All replicas.
@@ -208,4 +216,13 @@ impl Tables {
 
 fn replica(stored: &Stored) -> Option<&Replica> {
     stored.object.as_replica()
+}
+
+/// Reads replicas into the CPU cache.
+fn touch<'a>(replicas: impl Iterator<Item = &'a Stored>) {
+    let read = |stored: &Stored| {
+        Arc::strong_count(&stored.object) as u64
+            ^ replica(stored).map_or(0, |replica| replica.service.0 ^ replica.created_at.0)
+    };
+    std::hint::black_box(replicas.fold(0, |all, stored| all ^ read(stored)));
 }

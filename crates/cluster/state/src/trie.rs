@@ -8,6 +8,7 @@
 //! branches.
 
 use std::fmt;
+use std::hint::black_box;
 use std::sync::Arc;
 
 const BITS: u32 = 4;
@@ -15,6 +16,9 @@ const FANOUT: usize = 1 << BITS;
 
 /// Longer lists are split. At this size, the replicas of most services fit in one list.
 const LIST_MAX: usize = 64;
+
+/// The number of keys that [`Trie::get_many`] looks up together: about as many cache misses as a core can have outstanding.
+const BATCH: usize = 16;
 
 /// A persistent burst trie with `u64` keys.
 #[derive(Clone)]
@@ -74,6 +78,31 @@ impl<V> Trie<V> {
                 }
             }
         }
+    }
+
+    /// Like [`Self::get`] for each key. A lookup in a large trie waits for memory at every level, so this descends for all keys
+    /// together, and the waits overlap (group prefetching; Chen, Ailamaki, Gibbons, Mowry 2004).
+    pub(crate) fn get_many(&self, keys: [Option<u64>; BATCH]) -> [Option<&V>; BATCH] {
+        let mut nodes = keys.map(|key| key.map(|key| (&self.0, key)));
+        for depth in 0.. {
+            let is_branch = |(node, _): &&(&TrieNode<V>, u64)| matches!(node, TrieNode::Branch(_));
+            // Counting reads every node before any jump depends on one.
+            if black_box(nodes.iter().flatten().filter(is_branch).count()) == 0 {
+                break;
+            }
+            for (node, key) in nodes.iter_mut().flatten() {
+                if let TrieNode::Branch(children) = node {
+                    *node = &children[child_index(*key, depth)];
+                }
+            }
+        }
+        let lists = nodes.map(|node| match node? {
+            (TrieNode::List(list), key) => Some((list.as_slice(), key)),
+            (TrieNode::Empty | TrieNode::Branch(_), _) => None,
+        });
+        let entries = lists.iter().flatten().flat_map(|(list, _)| list.iter().step_by(2));
+        black_box(entries.fold(0, |all, (key, _)| all ^ key));
+        lists.map(|list| list.and_then(|(list, key)| Some(&list[search(list, key).ok()?].1)))
     }
 
     /// All entries in order of key.
@@ -252,6 +281,9 @@ mod tests {
             let first = bound.min(other);
             let last = bound.max(other);
             for (trie, tree) in snapshots {
+                let mut wanted = [first, last].into_iter().chain(tree.keys().copied().step_by(30));
+                let keys = std::array::from_fn(|_| wanted.next());
+                prop_assert_eq!(trie.get_many(keys), keys.map(|key| tree.get(&key?)));
                 prop_assert!(trie.range(first, last).map(|(key, value)| (key, value)).eq(tree.range(first..=last)));
                 prop_assert!(trie.iter().copied().eq(tree));
             }

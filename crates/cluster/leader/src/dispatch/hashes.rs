@@ -6,7 +6,6 @@
 
 use gantry_model::NodeId;
 use gantry_model::assignment::AssignmentKey;
-use gantry_model::object::Replica;
 use gantry_state::State;
 
 use super::assignment_cache::SharedAssignments;
@@ -28,9 +27,7 @@ pub fn assignment_hashes(
     if ingress::runs_on(state, node) {
         others = shared.ingress.keys(state);
     }
-    // Collected first, so that the CPU overlaps the cache misses of the lookups.
-    let replicas: Vec<&Replica> = state.replicas_on(node).collect();
-    for replica in &replicas {
+    for replica in state.replicas_on(node) {
         let Some(revision) = shared.revision_summary(state, replica.service, replica.revision) else {
             continue;
         };

@@ -143,6 +143,10 @@ impl NodeSet {
             .unwrap_or_default();
         let mut change = Vec::new();
         let mut remove = Vec::new();
+        state.prefetch_replicas(&mut keys.iter().filter_map(|key| {
+            let AssignmentKey::Replica(id) = key else { return None };
+            Some(*id)
+        }));
         for key in keys {
             match assignment(state, shared, self.node, &self.networks, &key) {
                 Some(hashed) => match self.sent.put(&hashed) {

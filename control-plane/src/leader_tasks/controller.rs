@@ -32,8 +32,8 @@ const ID_BATCH_SIZE: usize = 64;
 /// While agents resume their sessions, the first pass over settled services waits 1 ms for each node beyond this many.
 const POSTPONE_NODES_MIN: usize = 100;
 
-/// Upper bound of that delay.
-const POSTPONE_MAX: DurationMs = DurationMs::secs(3);
+/// Upper bound of that delay: the time in which 5,000 nodes resume their sessions on two cores (`tests/bench/scale`).
+const POSTPONE_MAX: DurationMs = DurationMs::secs(5);
 
 /// The interval over which changes are counted, and for which a busy controller collects the starts of replicas.
 const LOAD_INTERVAL: DurationMs = DurationMs(500);

@@ -369,20 +369,23 @@ fn a_restore_retains_the_volumes_that_were_bound_again_after_the_backup() {
         )
     };
     assert_eq!(policy_of(&replaced), "Retain");
-    for message in [
-        "policy of 4 PersistentVolumes to Retain",
-        "it was bound to the claim \"later\"",
-    ] {
+    let until_event = |message: &str| {
         gantry_tests::until(message, || {
             let events = cluster.gantry(&["events"]).ok();
             events.contains(message).then_some(()).ok_or(events)
         });
-    }
+    };
+    until_event("policy of 4 PersistentVolumes to Retain");
+    until_event("it was bound to the claim \"later\"");
     let recovered = start_with_claim(&cluster, "later", "");
     assert_eq!(shell(&cluster, "later", "ls /data"), "renamed\n");
     assert_eq!(policy_of(&recovered), "Retain");
-    set_policy(&cluster, &recovered, "Delete");
-    assert_eq!(policy_of(&recovered), "Delete");
+    until_event("the recovery has lost its policy");
+    gantry_tests::until("the reconciled volume takes another policy", || {
+        set_policy(&cluster, &recovered, "Delete");
+        let policy = policy_of(&recovered);
+        (policy == "Delete").then_some(()).ok_or(policy)
+    });
 
     kubectl(&cluster, delete);
     for (volume, claim, file) in [(&replaced, "first", "moved\n"), (&rescued, "second", "rescued\n")] {

@@ -37,10 +37,6 @@ pub(super) fn retain_unknown(state: &State, now: Timestamp) -> Option<Transactio
     let mut current = copies::unverified(state).filter(|located| located.copy.kind == CopyKind::Current);
     current.find_map(|located| {
         let record = state.volume(located.name)?;
-        let known = record.lineages.get(located.name);
-        if known.is_some_and(|known| known.uid == located.copy.lineage.uid) {
-            return None;
-        }
         let put = retain(record)?;
         let object = ObjectRef::volume(&record.user.namespace, &record.key);
         let message = format!("has the reclaim policy Retain, because the recovery has lost its policy; {REMEDY}");

@@ -47,8 +47,14 @@ pub(super) const VOLUME_ID: &str = "status.volumeId";
 pub(super) fn policy(state: &State, claim: &Value) -> &'static str {
     let key = ObjectKey::of(claim);
     let record = state.volume(&volume_of(&key.namespace, &key.name));
+    // A pod can be placed on such a volume before the leader has marked its policy as lost.
+    let is_unverified = |record: &VolumeRecord| {
+        state
+            .node(record.node)
+            .is_some_and(|node| node.facts.unverified_copies.contains(&record.name))
+    };
     let is_retained = match claim.at(POLICY).as_str() {
-        _ if record.is_some_and(|record| record.is_policy_lost) => true,
+        _ if record.is_some_and(|record| record.is_policy_lost || is_unverified(record)) => true,
         Some(policy) => policy == RETAIN,
         None => class_of(state, claim).text("reclaimPolicy") == RETAIN,
     };

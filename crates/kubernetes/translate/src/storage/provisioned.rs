@@ -195,6 +195,9 @@ pub(super) fn put(
     };
     reclaim::store(write, &record, &metadata)?;
     claim.set(reclaim::POLICY, new.text(POLICY));
+    if reclaim::policy(write.state(), &claim) != new.text(POLICY) {
+        write.warn("the reclaim policy stays Retain: set it again once the recovery has reconciled this volume");
+    }
     document::put(write, ResourceType::named(CLAIM), &claim)
 }
 

@@ -12,7 +12,6 @@ use gantry_dialer::AddressPolicy;
 use gantry_env::{Env, System};
 use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
-use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{LABEL_INGRESS, NodeCondition, PortConflict};
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_model::system_ports::pod_port;
@@ -100,7 +99,7 @@ impl HostPorts {
         {
             self.check(shared, network).await;
         }
-        self.host.api_server = self.api_server(shared, network);
+        self.host.api_server = self.api_server(shared);
         self.host.runs_ingress = runs_ingress(shared);
         let mut network = Arc::clone(network);
         if network.host != self.host {
@@ -128,7 +127,7 @@ impl HostPorts {
                 .collect(),
             control: self.custom_control_addresses(shared),
             runs_ingress: runs_ingress(shared),
-            api_server: self.api_server(shared, network),
+            api_server: self.api_server(shared),
             routed_networks: shared.dynamic_info.borrow().routed_networks.clone(),
         };
         let conflicts: BTreeSet<PortConflict> = claims
@@ -177,24 +176,8 @@ impl HostPorts {
         pool.and_then(|pool| pool.address(1)).map(IpAddr::V4) == Some(address)
     }
 
-    /// Returns the server of the agent's session, which moves to another server when one fails; `None` if the node knows no pod
-    /// and no Kubernetes Service.
-    fn api_server(&self, shared: &Shared, network: &NodeNetwork) -> Option<std::net::SocketAddrV4> {
-        let has_pod = shared
-            .cluster_view
-            .load()
-            .running()
-            .any(|replica| replica.spec.behavior.pod_network_member);
-        let mut frontends = network.services.values();
-        if !has_pod
-            && !frontends.any(|frontend| frontend.networks.contains_key(POD_NETWORK))
-            && !network
-                .replicas
-                .values()
-                .any(|replica| replica.networks.contains(POD_NETWORK))
-        {
-            return None;
-        }
+    /// Returns the server of the agent's session, which moves to another server when one fails.
+    fn api_server(&self, shared: &Shared) -> Option<std::net::SocketAddrV4> {
         let known = || {
             self.control
                 .as_ref()?

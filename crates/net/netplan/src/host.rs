@@ -45,7 +45,7 @@ pub struct Host {
     pub runs_ingress: bool,
     /// Addresses of servers and agents with a non-default port. An unspecified address stands for every address of this node.
     pub control: BTreeSet<SocketAddr>,
-    /// The server that the API address leads to. `None` on a node that knows no pod and no Kubernetes Service.
+    /// The server that the API address leads to. `None` on a node that knows no IPv4 address of a server.
     pub api_server: Option<SocketAddrV4>,
     /// The destinations of the machine's own routes.
     pub routed_networks: Vec<Ipv4Net>,

@@ -41,7 +41,7 @@ pub struct Zone {
     pub names: OrdMap<(String, String), Vec<ZoneEntry>>,
     /// The hostnames of replicas, by name, network and service.
     pub hostnames: OrdMap<(String, String, ServiceId), HostEntry>,
-    /// The address from which pods on the host network send their queries, if the node has pods.
+    /// The address from which the node and its pods on the host network send their queries.
     pub pod_gateway: Option<Ipv4Addr>,
     /// The owners of cluster addresses, for reverse lookups.
     pub owners: AddressOwners,

@@ -72,7 +72,6 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
 #[test]
 fn a_node_without_pods_reaches_cluster_ips_unless_a_policy_forbids_it() {
     let Some(cluster) = Kubernetes::start(2) else { return };
-    let _ = cluster.apply(WEB).ok();
     let address = |service| {
         cluster
             .kubectl(&["get", "service", service, "-ojsonpath={.spec.clusterIP}"])
@@ -84,9 +83,10 @@ fn a_node_without_pods_reaches_cluster_ips_unless_a_policy_forbids_it() {
             (page.out.trim() == expected).then_some(()).ok_or(page.out + &page.err)
         });
     };
+    until_response(&format!("https://{}/livez", address("kubernetes")), "ok");
+    let _ = cluster.apply(WEB).ok();
     let web = format!("http://{}/hostname", address("web"));
     until_response(&web, "web");
-    until_response(&format!("https://{}/livez", address("kubernetes")), "ok");
     let deny = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: deny}\nspec: {podSelector: {}}";
     let _ = cluster.apply(deny).ok();
     until_response(&web, "");

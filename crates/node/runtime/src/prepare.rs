@@ -94,7 +94,7 @@ impl RootRecord {
             } => Some(BindRecord {
                 source: path.clone(),
                 target: mount.target.clone(),
-                is_read_only: mount.recursive_attributes.set & READ_ONLY != 0,
+                is_read_only: (mount.recursive_attributes.set | mount.attributes.set) & READ_ONLY != 0,
                 subpath: subpath.clone(),
             }),
             MountSource::Bind { .. } | MountSource::FileSystem { .. } => None,

@@ -57,7 +57,7 @@ pub(crate) fn ephemeral_container(
     container.shared_mounts.extend(reused.shared_mounts.into_inner());
     container.spec.mounts.extend(reused.spec.mounts);
     container.spec.image_mounts = reused.spec.image_mounts;
-    container.spec.non_recursive_read_only = non_recursive_read_only(source).into();
+    container.spec.non_recursive_read_only = non_recursive_read_only(source, &container).into();
     let mut volumes = translation.spec.template.volumes.into_inner();
     volumes.retain(|volume| container.shared_mounts.iter().any(|mount| mount.volume == volume.name));
     let first = running.first();

@@ -257,18 +257,19 @@ fn an_inline_csi_volume_names_its_driver() {
 }
 
 #[test]
-fn submounts_stay_writable_only_on_request() {
+fn submounts_become_read_only_only_on_request() {
     let mount = |path: &str, mode: Option<&str>| json!({"name": "host", "mountPath": path, "readOnly": true, "recursiveReadOnly": mode});
     let mounts = [
         mount("/a", None),
         mount("/b", Some("Disabled")),
         mount("/c", Some("Enabled")),
+        mount("/d", Some("IfPossible")),
     ];
     let spec = valid(json!({
         "volumes": [{"name": "host", "hostPath": {"path": "/srv"}}],
         "containers": [{"name": "a", "volumeMounts": mounts}],
     }));
-    assert_eq!(*spec.template.first().spec.non_recursive_read_only, ["/b"]);
+    assert_eq!(*spec.template.first().spec.non_recursive_read_only, ["/a", "/b"]);
 }
 
 #[test]

@@ -37,7 +37,6 @@ enum Source {
 impl Translation<'_> {
     pub(super) fn mounts(&mut self, path: &str, source: &Value, container: &mut Container) {
         let mounts = source.items("volumeMounts");
-        container.spec.non_recursive_read_only = non_recursive_read_only(source).into();
         for (index, mount) in mounts.iter().enumerate() {
             let path = format!("{path}.volumeMounts[{index}]");
             let Some((volume, is_read_only)) = self.volume(&path, mount) else {
@@ -48,6 +47,7 @@ impl Translation<'_> {
             }
             add_mount(mount, volume, is_read_only, container);
         }
+        container.spec.non_recursive_read_only = non_recursive_read_only(source, container).into();
         let is_free = |target: &str| {
             let mut targets = mounts.iter().map(|mount| absolute(mount.text("mountPath")));
             targets.all(|used| used.trim_end_matches('/') != target)
@@ -223,11 +223,18 @@ pub(super) fn unused_mount(name: &str) -> Value {
     json!({"name": name, "mountPath": format!("{UNUSED_TARGET_PREFIX}{name}")})
 }
 
-/// Returns the targets of the mounts of a container that leave their submounts writable. Only an explicit `Disabled` does.
-pub(super) fn non_recursive_read_only(container: &Value) -> Vec<String> {
+/// Returns the targets of a container's read-only mounts that leave their submounts writable. `native` has its translated mounts.
+pub(super) fn non_recursive_read_only(container: &Value, native: &Container) -> Vec<String> {
+    let is_read_only = |target: &String| {
+        let mut mounts = native.spec.mounts.iter();
+        mounts.any(|mount| mount.target == *target && mount.read_only)
+    };
     let mounts = container.items("volumeMounts").iter();
-    let disabled = mounts.filter(|mount| mount.text("recursiveReadOnly") == "Disabled");
-    disabled.map(|mount| absolute(mount.text("mountPath"))).collect()
+    let disabled = mounts.filter(|mount| matches!(mount.text("recursiveReadOnly"), "" | "Disabled"));
+    disabled
+        .map(|mount| absolute(mount.text("mountPath")))
+        .filter(is_read_only)
+        .collect()
 }
 
 fn add_mount(mount: &Value, source: Source, is_read_only: bool, container: &mut Container) {

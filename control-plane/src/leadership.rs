@@ -167,7 +167,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     handle.spawn(renew_certificates(context.clone(), handle.clone()));
     handle.spawn(collect_garbage(context.clone()));
     handle.spawn(complete_deletions(context.clone()));
-    handle.spawn(complete_node_writes(context.clone()));
+    handle.spawn(complete_node_writes(context.clone(), handle.clone()));
     handle.spawn(crate::kubernetes::check_api_services(context.clone()));
     handle.spawn(crate::kubernetes::poll_autoscalers(context.clone()));
     handle.spawn(crate::kubernetes::control_gateways(context.clone(), term));

@@ -8,6 +8,7 @@ use gantry_raft::Topic;
 use gantry_state::{State, Table};
 
 use crate::context::Context;
+use crate::leader_state::TermHandle;
 use crate::operations::nodes::complete_deletion;
 use crate::watch_engine::Follower;
 
@@ -15,12 +16,13 @@ use crate::watch_engine::Follower;
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Takes the next step whenever a node changes, and periodically while one is being deleted.
-pub async fn complete_node_writes(context: Arc<Context>) {
+pub async fn complete_node_writes(context: Arc<Context>, term: Arc<TermHandle>) {
     let mut follower = Follower::new(&context, &[Topic::Table(Table::Node)]);
+    let expired_for = |node| context.env.monotonic() - term.leases().granted_until(node);
     let step = |state: &State| {
         let adoption = adopt_submitted(state, context.env.now());
         match adoption.ops.is_empty() {
-            true => complete_deletion(&context, state),
+            true => complete_deletion(&context, state, expired_for),
             false => adoption,
         }
     };

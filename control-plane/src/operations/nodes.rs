@@ -4,7 +4,7 @@ use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
 use gantry_model::volume_copy::CopyKind;
-use gantry_model::{ApiError, ObjectRef};
+use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
@@ -82,14 +82,15 @@ pub async fn remove(context: &Context, request: &RemoveNodeRequest) -> Result<()
 
 /// Returns the removal of a deleted node that has no volume, replica, attached container or floating address left; without operations
 /// if there is none. A node that is down cannot stop its replicas, so only those count that must not run twice or have data there.
-pub fn complete_deletion(context: &Context, state: &State) -> Transaction {
+/// `expired_for` returns the time since the lease of a node expired, or zero.
+pub fn complete_deletion(context: &Context, state: &State, expired_for: impl Fn(NodeId) -> DurationMs) -> Transaction {
     let is_drained = |node: &&Node| {
         let mut left = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
         match node.status {
             NodeStatus::Ready => {
                 left.next().is_none() && node.facts.attached.is_empty() && node.facts.floating_addresses.is_empty()
             }
-            NodeStatus::Down => left.all(|replica| may_abandon(state, replica)),
+            NodeStatus::Down => left.all(|replica| may_abandon(state, node, replica, expired_for(node.id))),
         }
     };
     let deleted = state.nodes().filter(|node| node.metadata.deleted_at.is_some());

@@ -11,13 +11,16 @@ use crate::builder::{Disposition, PlanBuilder};
 use crate::placement_status::{node_is_live, taint_eviction};
 
 /// Carries out the `NoExecute` taints that are due, and requeues the service for the others. The successor of a pinned replica waits for
-/// its node. Returns whether the service is now being deleted, as a single replica is once it is preempted, evicted by a taint or lost.
+/// its node. Returns whether the service is now being deleted, as a single replica is once it is preempted, evicted by a taint or by the
+/// deletion of its node, or lost.
 pub(crate) fn evict(builder: &mut PlanBuilder<'_>) -> bool {
     let is_single = builder.service.metadata.single_replica.is_some();
     for replica in builder.replicas() {
         let reason = match replica.desired_reason.cause() {
             Some(StopCause::Preempted | StopCause::Tainted) => Some(replica.desired_reason.clone()),
-            _ => loss(builder, replica).or_else(|| evict_tainted(builder, replica)),
+            _ => loss(builder, replica)
+                .or_else(|| evict_tainted(builder, replica))
+                .or_else(|| is_single.then(|| evict_from_deleted_node(builder, replica))?),
         };
         if let Some(reason) = reason.filter(|_| is_single) {
             builder.record(EventKind::Deleting, reason.to_string());
@@ -55,6 +58,18 @@ fn evict_tainted(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<Sto
     if !cannot_move || !node_is_live(builder.view, replica) || !builder.may_disrupt(replica, Disruption::Eviction) {
         return None;
     }
+    builder.retire(replica, &reason, Disposition::Stop);
+    Some(reason)
+}
+
+/// Stops a single replica if its node is being deleted, and returns the reason. Its pod cannot change its node.
+fn evict_from_deleted_node(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
+    let node = builder.view.state.node(replica.node.filter(|_| replica.is_active())?)?;
+    let is_deleted = node.metadata.deleted_at.is_some() && node_is_live(builder.view, replica);
+    if !is_deleted || !builder.may_disrupt(replica, Disruption::Eviction) {
+        return None;
+    }
+    let reason = StopReason::new(StopCause::Evicted, format!("node {} is deleted", node.name));
     builder.retire(replica, &reason, Disposition::Stop);
     Some(reason)
 }

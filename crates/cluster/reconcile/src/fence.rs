@@ -142,12 +142,14 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
     })
 }
 
-/// Returns whether a replica may be removed with its unreachable node: it has no data there and may run twice, or it has been fenced
-/// and replaced.
+/// Returns whether a replica may be removed with its unreachable node, whose lease expired `expired_for` ago: it has no data there, and
+/// may run twice or is guaranteed to have stopped, or it has been fenced and replaced.
 #[must_use]
-pub fn may_abandon(state: &State, replica: &Replica) -> bool {
+pub fn may_abandon(state: &State, node: &Node, replica: &Replica, expired_for: DurationMs) -> bool {
+    let is_fenced =
+        replica.desired >= Desired::Stop && wait(state, node, replica).is_some_and(|wait| wait <= expired_for);
     let revision = state.revision_of(replica.service, replica.revision);
-    revision.is_none_or(|revision| !is_exclusive(&revision.spec) && !revision.spec.is_pinned())
+    revision.is_none_or(|revision| (is_fenced || !is_exclusive(&revision.spec)) && !revision.spec.is_pinned())
         || is_superseded(state, replica)
 }
 

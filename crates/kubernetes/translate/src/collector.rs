@@ -116,10 +116,9 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
     for key in workloads::expired_revisions(state) {
         batch.add(|write| delete(write, &key));
     }
-    for key in pods::on_missing_nodes(state, env.now()) {
-        batch.add(|write| {
-            delete(write, &key).filter(|()| ask(Check::deletion(state, &key, pods::COLLECTOR)) == Verdict::Passed)
-        });
+    for replica in pods::on_missing_nodes(state, env.now()) {
+        let check = || ask(Check::deletion(state, &Key::Replica(replica.id), pods::COLLECTOR));
+        batch.add(|write| pods::delete(write, replica).filter(|()| check() == Verdict::Passed));
     }
     for service in state.services().filter(|service| service.metadata.has_stale_budgets) {
         batch.add(|write| update_budgets(write, service.id));

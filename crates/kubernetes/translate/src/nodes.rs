@@ -166,6 +166,9 @@ impl Handler for Nodes {
                 ),
             });
         }
+        if let Some(pods) = pods_on(write.state(), &node) {
+            write.warn(format!("node {name} still has {pods}"));
+        }
         if node.metadata.deleted_at.is_some() {
             return Ok(());
         }
@@ -173,6 +176,24 @@ impl Handler for Nodes {
         node.metadata.deleted_at = Some(write.env.now());
         write.depend_on(Key::Node(node.id));
         write.add_ops(vec![Op::put(node)])
+    }
+}
+
+/// Names the first pods that may still run on a node; `None` if there is none.
+fn pods_on(state: &State, node: &Node) -> Option<String> {
+    const LISTED_MAX: usize = 10;
+    let mut left = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
+    let name = |replica: &Replica| {
+        format!(
+            "{}/{}",
+            replica.namespace,
+            crate::workloads::pods::name_of(state, replica)
+        )
+    };
+    let listed = Vec::from_iter(left.by_ref().take(LISTED_MAX).map(name)).join(", ");
+    match left.count() {
+        0 => (!listed.is_empty()).then_some(listed),
+        more => Some(format!("{listed} and {more} more")),
     }
 }
 

@@ -628,6 +628,7 @@ fn changed_node(change: &Change) -> Option<NodeId> {
         (Some(Object::Node(before)), Some(Object::Node(after))) => {
             let differs = before.status != after.status
                 || before.availability != after.availability
+                || before.metadata.deleted_at != after.metadata.deleted_at
                 || before.labels != after.labels
                 || before.facts != after.facts;
             differs.then_some(after.id)

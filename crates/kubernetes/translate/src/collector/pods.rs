@@ -1,12 +1,14 @@
-//! Finds the submitted pods whose `nodeName` is that of no Node.
+//! Deletes the pods whose `nodeName` is that of no Node.
 
-use gantry_kube_objects::Json;
-use gantry_model::object::Service;
-use gantry_model::{DurationMs, Timestamp};
-use gantry_state::{Key, State};
+use gantry_kube_objects::{Json, ResourceType};
+use gantry_model::event::EventKind;
+use gantry_model::object::{Replica, Service};
+use gantry_model::{DurationMs, ObjectRef, Timestamp};
+use gantry_state::{NewEvent, Op, State};
 
 use crate::appearance::identity;
-use crate::{document, workloads};
+use crate::workloads::{self, pods};
+use crate::{DeleteOptions, ObjectKey, Write, document, operations};
 
 /// The service account in `kube-system` that deletes such pods in Kubernetes.
 pub(super) const COLLECTOR: &str = "pod-garbage-collector";
@@ -14,30 +16,52 @@ pub(super) const COLLECTOR: &str = "pod-garbage-collector";
 /// How long a pod waits for its node to appear (`quarantineTime` of the pod garbage collector in Kubernetes 1.34).
 const NODE_TIMEOUT: DurationMs = DurationMs::secs(40);
 
-/// Iterates over the documents of the pods that have waited for [`NODE_TIMEOUT`].
-pub(super) fn on_missing_nodes(state: &State, now: Timestamp) -> impl Iterator<Item = Key> {
-    let is_waiting = move |service: &&Service| {
-        // Every pod with a node name ignores cordons, so few templates are parsed.
-        service.metadata.managed_by.is_some()
-            && identity(service).0 == "Pod"
-            && service.spec.placement.ignores_cordon
-            && state
-                .replicas_of(service.id)
-                .all(|replica| replica.node.and_then(|id| state.node(id)).is_none())
-            && now.since(waiting_since(state, service)) >= NODE_TIMEOUT
+/// Iterates over the replicas of the pods that have waited for [`NODE_TIMEOUT`].
+pub(super) fn on_missing_nodes(state: &State, now: Timestamp) -> impl Iterator<Item = &Replica> {
+    // Every pod with a node name ignores cordons, so few templates are parsed.
+    let may_name_node = |service: &&Service| {
+        service.spec.placement.ignores_cordon && !service.deleting && identity(service).0 != "DaemonSet"
     };
-    state.services().filter(is_waiting).filter_map(|service| {
-        let pod = workloads::pod_template(&service.spec)?;
+    // After a recovery, the node may have to join again.
+    let recovered_at = state.recovery().map(|recovery| recovery.at).unwrap_or_default();
+    state
+        .services()
+        .filter(may_name_node)
+        .flat_map(|service| state.replicas_of(service.id))
+        .filter(|replica| replica.is_active() && replica.node.is_none())
+        .filter(move |replica| now.since(replica.created_at.max(recovered_at)) >= NODE_TIMEOUT)
+        .filter(|replica| names_missing_node(state, replica))
+}
+
+fn names_missing_node(state: &State, replica: &Replica) -> bool {
+    let template = pods::spec_of(state, replica).and_then(workloads::pod_template);
+    template.is_some_and(|pod| {
         let node = pod.text("spec.nodeName");
-        let exists = state.node_named(node).is_some() || document::read(state, "Node", "", node).is_some();
-        let key = service.managing_owner_key().filter(|_| !node.is_empty() && !exists)?;
-        Some(Key::Resource(key))
+        !node.is_empty() && state.node_named(node).is_none() && document::read(state, "Node", "", node).is_none()
     })
 }
 
-/// Returns when a pod was created or has left its node. After a recovery, its node may have to join again.
-fn waiting_since(state: &State, service: &Service) -> Timestamp {
-    let created = state.replicas_of(service.id).map(|replica| replica.created_at);
-    let recovered = state.recovery().map(|recovery| recovery.at);
-    created.chain(recovered).fold(service.created_at, Timestamp::max)
+/// Deletes the pod of a replica as a client would, and records why.
+pub(super) fn delete(write: &mut Write<'_>, replica: &Replica) -> Option<()> {
+    let resource = ResourceType::named("Pod");
+    let name = pods::name_of(write.state(), replica);
+    let pod = operations::get(
+        write.state(),
+        resource,
+        &ObjectKey::new(replica.namespace.as_str(), &*name),
+    )?
+    .value;
+    if pod.has("metadata.deletionTimestamp") {
+        return None;
+    }
+    let node = pod.text("spec.nodeName");
+    let event = NewEvent::new(
+        ObjectRef::service(&replica.namespace, &replica.service_name),
+        EventKind::Warning,
+        format!("pod {name} is deleted, because its node {node} does not exist: join that node, or change nodeName"),
+    );
+    write.add_ops(vec![Op::Record(event)]).ok()?;
+    operations::handler_of(resource)
+        .delete(write, resource, &pod, &DeleteOptions::default())
+        .ok()
 }

@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::Json;
 use gantry_kube_translate::{DeleteOptions, leases, nodes};
-use gantry_model::Timestamp;
+use gantry_model::{DurationMs, Timestamp};
 
 use crate::cluster::{Cluster, assert_refused, condition};
 
@@ -21,6 +21,15 @@ fn with_pod(object: &str, yaml: &str) -> (Cluster, String) {
     assert_eq!(cluster.pods(), "1 v1 Ready");
     let node = cluster.list("Pod")[0].text("spec.nodeName").to_string();
     (cluster, node)
+}
+
+/// Returns whether the deletion of a node completes, `seconds` after its lease has expired.
+fn may_remove(cluster: &Cluster, node: &str, seconds: u64) -> bool {
+    let state = cluster.state();
+    let node = state.node_named(node).expect("the node exists");
+    state
+        .replicas_on(node.id)
+        .all(|replica| gantry_reconcile::may_abandon(state, node, replica, DurationMs::secs(seconds)))
 }
 
 fn running(cluster: &Cluster) -> usize {
@@ -85,19 +94,12 @@ fn the_pod_of_a_job_fails_with_the_removal_of_its_node() {
 fn a_pod_that_tolerates_no_absence_ends_once_its_node_must_have_stopped_it() {
     let (mut cluster, node) = with_pod("StatefulSet/a", &format!("spec: {{template: {{spec: {{{LEASED}}}}}}}"));
     cluster.disconnect(&node);
-    let may_remove_node = |cluster: &Cluster| {
-        let state = cluster.state();
-        let id = state.node_named(&node).expect("the node exists").id;
-        state
-            .replicas_on(id)
-            .all(|replica| gantry_reconcile::may_abandon(state, replica))
-    };
     cluster.wait(30);
     assert_eq!(cluster.pods(), "1 v1 Running");
-    assert!(!may_remove_node(&cluster));
+    assert!(!may_remove(&cluster, &node, 30));
     cluster.wait(5);
     assert_eq!(cluster.pods(), "1 v1 Ready");
-    assert!(may_remove_node(&cluster));
+    assert!(may_remove(&cluster, &node, 0));
 
     let job = format!("spec: {{backoffLimit: 0, template: {{spec: {{{LEASED}}}}}}}");
     let (mut cluster, node) = with_pod("Job/a", &job);
@@ -105,6 +107,62 @@ fn a_pod_that_tolerates_no_absence_ends_once_its_node_must_have_stopped_it() {
     cluster.wait(35);
     assert_eq!(condition(&cluster.get("Job/a"), "Failed"), "True BackoffLimitExceeded");
     assert_eq!(cluster.state().replicas().count(), 1);
+    assert!(may_remove(&cluster, &node, 35));
+}
+
+#[test]
+fn a_job_that_has_ended_holds_its_node_while_its_pod_may_run() {
+    for (tolerations, is_fenced) in [(LEASED, true), ("", false)] {
+        let job = format!("spec: {{activeDeadlineSeconds: 5, template: {{spec: {{{tolerations}}}}}}}");
+        let (mut cluster, node) = with_pod("Job/a", &job);
+        cluster.disconnect(&node);
+        cluster.wait(10);
+        assert!(!may_remove(&cluster, &node, 10));
+        cluster.wait(30);
+        assert_eq!(may_remove(&cluster, &node, 40), is_fenced);
+    }
+}
+
+#[test]
+fn a_submitted_pod_is_deleted_with_a_node_that_responds() {
+    for yaml in [
+        "{}",
+        "spec: {restartPolicy: Never}",
+        &format!("spec: {{{MOUNT}, {VOLUME}}}"),
+    ] {
+        let (mut cluster, node) = with_pod("Pod/a", yaml);
+        cluster.delete(&format!("Node/{node}"));
+        cluster.assert_warned("still has default/a");
+        cluster.wait(5);
+        assert_eq!(cluster.pods(), "", "{yaml}");
+        assert!(cluster.find(CLAIM).is_some());
+    }
+}
+
+#[test]
+fn the_pod_of_a_workload_that_names_a_missing_node_is_replaced() {
+    for object in ["Deployment/a", "StatefulSet/a", "Job/a"] {
+        let mut cluster = Cluster::new();
+        cluster.apply(object, "spec: {template: {spec: {nodeName: n2}}}");
+        let uids =
+            |cluster: &Cluster| Vec::from_iter(cluster.list("Pod").iter().map(|pod| pod.at("metadata.uid").clone()));
+        let first = uids(&cluster);
+        cluster.wait(35);
+        assert_eq!(uids(&cluster), first, "{object}");
+        cluster.wait(25);
+        assert_eq!(cluster.pods(), "1 v1 Pending", "{object}");
+        assert_ne!(uids(&cluster), first, "{object}");
+        let events = cluster.list("Event");
+        assert!(
+            events
+                .iter()
+                .any(|event| event.text("message").contains("node n2 does not exist")),
+            "{object}"
+        );
+        cluster.join(2);
+        cluster.wait(2);
+        assert_eq!(cluster.pods(), "1 v1 Ready", "{object}");
+    }
 }
 
 /// Differs: Kubernetes replaces the pod, although it may still run.

@@ -186,7 +186,7 @@ impl State {
             self.create(new, at, &mut explanations, &mut changes);
         }
         if let Some(actor) = actor {
-            self.history.set_actor(events_before, actor);
+            Arc::make_mut(&mut self.history).set_actor(events_before, actor);
         }
         self.record_scaling(&changes, at);
         self.archive_replaced(&changes, at);
@@ -294,7 +294,7 @@ impl State {
             Op::RemoveImageLocation { digest, node } => self.remove_image_location(digest, *node, changes),
             Op::MarkNodeDown { node, ready_since } => self.mark_node_down(*node, *ready_since, at, changes),
             Op::Record(event) => self.record(event.clone(), at),
-            Op::Audit(record) => self.audit.append(record),
+            Op::Audit(record) => Arc::make_mut(&mut self.audit).append(record),
         }
     }
 
@@ -449,7 +449,7 @@ impl State {
         let replica = Arc::new(Object::Replica(replica));
         self.store(key, replica.clone(), changes);
         let stored = replica.clone();
-        self.history.record(at, Entry::Transition { replica, node });
+        Arc::make_mut(&mut self.history).record(at, Entry::Transition { replica, node });
         if let Object::Replica(replica) = stored.as_ref() {
             self.track_volumes(replica, at, changes);
         }
@@ -491,7 +491,7 @@ impl State {
     }
 
     pub(crate) fn record(&mut self, event: NewEvent, at: Timestamp) {
-        self.history.record(at, Entry::Event(Arc::new(event)));
+        Arc::make_mut(&mut self.history).record(at, Entry::Event(Arc::new(event)));
     }
 }
 

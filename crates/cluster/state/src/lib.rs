@@ -79,9 +79,9 @@ pub struct State {
     /// Index of the last entry applied.
     revision: u64,
     objects: Tables,
-    history: History,
+    history: Arc<History>,
     archive: Archive,
-    audit: AuditLog,
-    /// Shared as a whole, because a request clones the state several times and each index has a reference count.
+    audit: Arc<AuditLog>,
+    /// Shared as a whole, like both logs, because a request clones the state several times and each collection has a reference count.
     indexes: Arc<Indexes>,
 }

@@ -77,9 +77,9 @@ impl<'de> Deserialize<'de> for State {
         }
         let mut state = Self {
             revision: snapshot.revision,
-            history: History::from_events(snapshot.events, snapshot.events_recorded),
+            history: History::from_events(snapshot.events, snapshot.events_recorded).into(),
             archive: Archive::from_versions(snapshot.archive),
-            audit: AuditLog::from_records(snapshot.audit, snapshot.audit_recorded),
+            audit: AuditLog::from_records(snapshot.audit, snapshot.audit_recorded).into(),
             ..Self::default()
         };
         let mut interner = ExplanationInterner::default();

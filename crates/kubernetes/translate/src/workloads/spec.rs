@@ -208,6 +208,7 @@ impl Workload<'_> {
         let update = update_config("Pod", settings, &spec);
         spec.update = update.clone().into();
         spec.rollback = update.into();
+        crate::policy::configure(write, self.namespace.as_str(), ("Pod", self.name()), &mut spec);
         Ok(spec)
     }
 }

@@ -75,7 +75,7 @@ impl<'a> JobResults<'a> {
 /// Whether the replica was asked to stop by someone other than its job.
 fn is_interrupted(replica: &Replica) -> bool {
     let reason = &replica.desired_reason;
-    replica.node.is_some() && (reason.is_disruption() || reason.is(StopCause::Deleted))
+    reason.is_disruption() || reason.is(StopCause::Deleted)
 }
 
 /// Whether a replica of a job has done its work.
@@ -104,6 +104,7 @@ pub fn has_failed(spec: &ServiceSpec, replica: &Replica) -> bool {
         Phase::Lost => true,
         phase if replica.desired == Desired::Run => phase == Phase::Stopped,
         Phase::Stopped => is_interrupted(replica) && !has_succeeded(spec, replica),
+        _ if replica.node.is_none() => is_interrupted(replica),
         // A node that is down reports no exit.
         _ => is_interrupted(replica) && (!spec.job.awaits_exit || replica.desired_reason.is(StopCause::NodeDown)),
     }

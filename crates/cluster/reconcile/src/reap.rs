@@ -63,13 +63,13 @@ fn counts_as_failure(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     limited && builder.service.is_current(replica.revision) && (is_counted() || replica.observed.restarts > 0)
 }
 
-/// Deletes replicas that no agent will report on: those never placed, and those whose node was removed.
+/// Deletes replicas that no agent will report on: those never placed, unless their job counts them, and those whose node was removed.
 pub(crate) fn reap_orphans(builder: &mut PlanBuilder<'_>) {
     for replica in builder.replicas() {
         let is_gone = |node| builder.view.state.node(node).is_none();
         let never_placed = replica.node.is_none() && replica.desired > Desired::Run;
         let node_gone = replica.desired == Desired::Remove && replica.node.is_some_and(is_gone);
-        if never_placed || node_gone {
+        if (never_placed && !counts_as_failure(builder, replica)) || node_gone {
             builder.delete_replica(replica);
         }
     }

@@ -61,7 +61,12 @@ pub(super) fn delete(write: &mut Write<'_>, replica: &Replica) -> Option<()> {
         format!("pod {name} is deleted, because its node {node} does not exist: join that node, or change nodeName"),
     );
     write.add_ops(vec![Op::Record(event)]).ok()?;
+    // For the failure policy of a Job, this is a disruption.
+    let options = DeleteOptions {
+        is_eviction: true,
+        ..DeleteOptions::default()
+    };
     operations::handler_of(resource)
-        .delete(write, resource, &pod, &DeleteOptions::default())
+        .delete(write, resource, &pod, &options)
         .ok()
 }

@@ -117,10 +117,8 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
             .hint("drain it and stop its agent first, or use --force"));
     }
     let abandoned = abandoned_volumes(state, node, request)?;
-    let mut ops: Vec<Op> = state
-        .replicas_on(node.id)
-        .map(|replica| Op::Delete(Key::Replica(replica.id)))
-        .collect();
+    // The records of its replicas stay, or a job would repeat the work that it has done there. The reconciler marks them as lost.
+    let mut ops = Vec::new();
     let held = state.images().filter(|image| image.nodes.contains(&node.id));
     ops.extend(held.map(|image| Op::RemoveImageLocation {
         digest: image.digest.clone(),
@@ -143,10 +141,7 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
 fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) -> Result<Option<NewEvent>, ApiError> {
     /// Keeps the message within the size of a gRPC status.
     const LISTED_MAX: usize = 30;
-    let mut volumes: Vec<String> = state
-        .volumes_pinned_to(node.id)
-        .map(|pinned| pinned.describe())
-        .collect();
+    let mut volumes: Vec<String> = state.volumes_holding(node).map(|pinned| pinned.describe()).collect();
     let rivals = Located::on(node).filter(|located| {
         located.is_unverified() && located.copy.kind != CopyKind::Deleted && !located.copy.user.is_empty()
     });

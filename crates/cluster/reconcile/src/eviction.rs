@@ -4,7 +4,7 @@
 
 use gantry_model::event::EventKind;
 use gantry_model::object::{Replica, StopCause, StopReason};
-use gantry_model::phase::Phase;
+use gantry_model::phase::{Desired, Phase};
 
 use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
@@ -40,7 +40,11 @@ fn loss(builder: &PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
     if replica.is_stopped_by_node() && builder.service.managing_owner().is_none() {
         return Some(replica.observed.message.to_string().into());
     }
-    let is_removed = replica.observed.phase == Phase::Lost && builder.view.state.node(replica.node?).is_none();
+    let has_ended = replica.observed.phase == Phase::Lost || replica.desired == Desired::Run;
+    let is_removed = has_ended && builder.view.state.node(replica.node?).is_none();
+    if is_removed && replica.desired == Desired::Run {
+        return Some("its node was removed".into());
+    }
     (is_removed || replica.desired_reason.is(StopCause::NodeDown)).then(|| replica.desired_reason.clone())
 }
 
@@ -64,9 +68,13 @@ fn evict_tainted(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<Sto
 
 /// Stops a single replica if its node is being deleted, and returns the reason. Its pod cannot change its node.
 fn evict_from_deleted_node(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
-    let node = builder.view.state.node(replica.node.filter(|_| replica.is_active())?)?;
+    let node = builder
+        .view
+        .state
+        .node(replica.node.filter(|_| replica.desired == Desired::Run)?)?;
+    let is_latest = builder.slot(replica.slot).last()?.id == replica.id;
     let is_deleted = node.metadata.deleted_at.is_some() && node_is_live(builder.view, replica);
-    if !is_deleted || !builder.may_disrupt(replica, Disruption::Eviction) {
+    if !is_deleted || !is_latest || !builder.may_disrupt(replica, Disruption::Eviction) {
         return None;
     }
     let reason = StopReason::new(StopCause::Evicted, format!("node {} is deleted", node.name));

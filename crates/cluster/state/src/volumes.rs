@@ -141,6 +141,20 @@ impl State {
         lasting.filter(is_needed)
     }
 
+    /// The data that prevents the removal of a node. A Node that is being deleted keeps the host paths that no replica will need
+    /// elsewhere: they cannot be moved, and remain on its machine.
+    pub fn volumes_holding<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a VolumeRecord> {
+        let is_left_behind = move |record: &VolumeRecord| {
+            let is_per_node = |service: &&Service| service.spec.mode.slots().is_none();
+            node.metadata.deleted_at.is_some()
+                && record.kind == LocalKind::Bind
+                && record.directory.is_none()
+                && self.users_of(record).iter().all(is_per_node)
+        };
+        self.volumes_pinned_to(node.id)
+            .filter(move |record| !is_left_behind(record))
+    }
+
     /// The data that a replica with `spec` uses in a slot of the service, each key once.
     #[must_use]
     pub fn volume_claims(&self, service: &Service, spec: &ServiceSpec, slot: Slot) -> Vec<VolumeClaim> {

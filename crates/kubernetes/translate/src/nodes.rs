@@ -15,7 +15,7 @@ use gantry_model::object::{
 };
 use gantry_model::resource::Kind;
 use gantry_model::spec::{Taint, TaintEffect};
-use gantry_model::{ByteSize, MilliCpu, ObjectRef, Timestamp};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, ObjectRef, Timestamp};
 use gantry_state::{Change, Key, NewEvent, Object as Record, Op, State, Table, Transaction};
 use serde_json::{Value, json};
 
@@ -158,7 +158,7 @@ impl Handler for Nodes {
                 NodeStatus::Ready => format!(
                     "node {name} remains until its pods, their volumes, its floating addresses and its containers on cluster networks have \
                      left it; other standalone containers and their volumes stay on the machine: \
-                     `gantry node drain {name}` shows its progress, and `kubectl uncordon {name}` cancels the deletion"
+                     `gantry node drain --wait {name}` shows its progress, and `kubectl uncordon {name}` cancels the deletion"
                 ),
                 NodeStatus::Down => format!(
                     "node {name} is unreachable, and remains while it has the volumes of pods, or pods that could run twice: \
@@ -166,31 +166,36 @@ impl Handler for Nodes {
                 ),
             });
         }
-        if let Some(pods) = pods_on(write.state(), &node) {
-            write.warn(format!("node {name} still has {pods}"));
-        }
-        if node.metadata.deleted_at.is_some() {
-            return Ok(());
-        }
+        let is_repeated = node.metadata.deleted_at.is_some();
         node.set_availability(Availability::Drain);
         node.metadata.deleted_at = Some(write.env.now());
+        if let Some(left) = remainder(write.state(), &node) {
+            write.warn(format!("node {name} still has {left}"));
+        }
+        if is_repeated {
+            return Ok(());
+        }
         write.depend_on(Key::Node(node.id));
         write.add_ops(vec![Op::put(node)])
     }
 }
 
-/// Names the first pods that may still run on a node; `None` if there is none.
-fn pods_on(state: &State, node: &Node) -> Option<String> {
+/// Names the first pods and volumes that the deletion of a node may wait for; `None` if there is none.
+fn remainder(state: &State, node: &Node) -> Option<String> {
     const LISTED_MAX: usize = 10;
-    let mut left = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
     let name = |replica: &Replica| {
-        format!(
-            "{}/{}",
-            replica.namespace,
-            crate::workloads::pods::name_of(state, replica)
-        )
+        let budget = gantry_reconcile::eviction_blocker(state, replica).map(|why| format!(" ({why})"));
+        let name = crate::workloads::pods::name_of(state, replica);
+        format!("pod {}/{name}{}", replica.namespace, budget.unwrap_or_default())
     };
-    let listed = Vec::from_iter(left.by_ref().take(LISTED_MAX).map(name)).join(", ");
+    let is_awaited = |replica: &&Replica| {
+        replica.holds_resources()
+            && (node.status == NodeStatus::Ready
+                || !gantry_reconcile::may_abandon(state, node, replica, DurationMs::ZERO))
+    };
+    let pods = state.replicas_on(node.id).filter(is_awaited).map(name);
+    let mut left = pods.chain(state.volumes_holding(node).map(|record| record.describe()));
+    let listed = Vec::from_iter(left.by_ref().take(LISTED_MAX)).join(", ");
     match left.count() {
         0 => (!listed.is_empty()).then_some(listed),
         more => Some(format!("{listed} and {more} more")),

@@ -91,3 +91,50 @@ fn a_node_without_pods_reaches_cluster_ips_unless_a_policy_forbids_it() {
     let _ = cluster.apply(deny).ok();
     until_response(&web, "");
 }
+
+/// The first index completes, and the second keeps running.
+const JOB: &str = "
+apiVersion: batch/v1
+kind: Job
+metadata: {name: steps}
+spec:
+  completions: 2
+  completionMode: Indexed
+  template:
+    spec:
+      restartPolicy: Never
+      terminationGracePeriodSeconds: 1
+      containers: [{name: main, image: 'busybox:1', command: [sh, -c, 'sleep ${JOB_COMPLETION_INDEX}000']}]
+";
+
+const HOST_PATH: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: writer}
+spec:
+  terminationGracePeriodSeconds: 1
+  volumes: [{name: host, hostPath: {path: /srv}}]
+  containers: [{name: main, image: 'busybox:1', command: [sleep, '600'], volumeMounts: [{name: host, mountPath: /host}]}]
+";
+
+#[test]
+fn a_job_repeats_nothing_that_it_has_done_on_a_deleted_node() {
+    let Some(cluster) = Kubernetes::start(1) else { return };
+    let _ = cluster.apply(JOB).ok();
+    let is_halfway = |job: &Value| job["status"]["succeeded"] == 1 && job["status"]["ready"] == 1;
+    let _ = cluster.until_get("the second index runs", &["job", "steps"], is_halfway);
+    let _ = cluster.kubectl(&["delete", "node", "h2", "--timeout=60s"]).ok();
+    let job = cluster.get(&["job", "steps"]).expect("the job exists");
+    assert_eq!(job["status"]["completedIndexes"], "0", "{job}");
+    assert_eq!(job["status"]["failed"], 1, "{job}");
+
+    cluster.start_agent("h1");
+    let _ = cluster.until_get("h1 has joined", &["node", "h1"], |_| true);
+    cluster.import_busybox(&["busybox:1"]);
+    let _ = cluster.apply(HOST_PATH).ok();
+    let _ = cluster
+        .kubectl(&["wait", "pod/writer", "--for=condition=Ready", "--timeout=60s"])
+        .ok();
+    // A host path that no pod needs any more does not keep its node.
+    let _ = cluster.kubectl(&["delete", "node", "h1", "--timeout=60s"]).ok();
+}

@@ -461,9 +461,7 @@ fn remove_node(view: &State, now: Timestamp, id: gantry_model::NodeId) -> Result
     if view.node(id).is_none() {
         return Err(ApiError::not_found(format!("node {id}"), "not found"));
     }
-    let replicas = view.replicas_on(id).map(|replica| Op::Delete(Key::Replica(replica.id)));
-    let mut ops: Vec<Op> = replicas.collect();
-    ops.push(Op::Delete(key.clone()));
+    let ops = vec![Op::Delete(key.clone())];
     let modified = view.modified(&key);
     Ok(Transaction::new(now, ops).requiring(Precondition::Unchanged { key, modified }))
 }

@@ -1,7 +1,7 @@
 //! Nodes that are unreachable, removed or tainted.
 
 use gantry_kube_objects::Json;
-use gantry_kube_translate::{DeleteOptions, leases, nodes};
+use gantry_kube_translate::{DeleteOptions, Propagation, leases, nodes};
 use gantry_model::{DurationMs, Timestamp};
 
 use crate::cluster::{Cluster, assert_refused, condition};
@@ -132,7 +132,7 @@ fn a_submitted_pod_is_deleted_with_a_node_that_responds() {
     ] {
         let (mut cluster, node) = with_pod("Pod/a", yaml);
         cluster.delete(&format!("Node/{node}"));
-        cluster.assert_warned("still has default/a");
+        cluster.assert_warned("still has pod default/a");
         cluster.wait(5);
         assert_eq!(cluster.pods(), "", "{yaml}");
         assert!(cluster.find(CLAIM).is_some());
@@ -357,4 +357,62 @@ fn only_the_scheduler_of_a_pod_reports_its_placement() {
         Vec::from_iter(scheduled.map(|event| event.text("involvedObject.name"))),
         ["own"]
     );
+}
+
+#[test]
+fn a_budget_that_is_older_than_a_submitted_pod_holds_up_the_deletion_of_its_node() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        "PodDisruptionBudget/a",
+        "spec: {minAvailable: 1, selector: {matchLabels: {app: a}}}",
+    );
+    cluster.apply("Pod/a", "metadata: {labels: {app: a}}");
+    cluster.join(2);
+    cluster.delete("Node/n1");
+    cluster.assert_warned("pod default/a (its disruption budget");
+    cluster.wait(60);
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    cluster.delete("PodDisruptionBudget/a");
+    cluster.wait(5);
+    assert_eq!(cluster.pods(), "");
+}
+
+#[test]
+fn a_submitted_pod_that_has_completed_goes_with_its_node() {
+    for is_native in [false, true] {
+        let (mut cluster, node) = with_pod("Pod/a", "spec: {restartPolicy: Never}");
+        cluster.exit("a", 0);
+        match is_native {
+            true => cluster.remove_node(&node),
+            false => cluster.delete(&format!("Node/{node}")),
+        }
+        cluster.wait(5);
+        assert_eq!(cluster.pods(), "");
+    }
+}
+
+#[test]
+fn a_job_counts_a_pod_that_is_deleted_before_it_has_a_node() {
+    let ignoring = "podFailurePolicy: {rules: [{action: Ignore, onPodConditions: [{type: DisruptionTarget}]}]}";
+    for (policy, failed, outcome) in [("", 2, "True BackoffLimitExceeded"), (ignoring, 1, "")] {
+        let mut cluster = Cluster::new();
+        cluster.apply(
+            "Job/a",
+            &format!("spec: {{backoffLimit: 1, template: {{spec: {{nodeName: n2}}}}, {policy}}}"),
+        );
+        cluster.delete(&format!("Pod/{}", cluster.pod("Pending")));
+        assert_eq!(cluster.pods(), "1 v1 Pending");
+        cluster.wait(100);
+        let job = cluster.get("Job/a");
+        assert_eq!(
+            (job.integer("status.failed"), condition(&job, "Failed").as_str()),
+            (Some(failed), outcome)
+        );
+        let options = DeleteOptions {
+            propagation: Some(Propagation::Background),
+            ..DeleteOptions::default()
+        };
+        assert_eq!(cluster.try_delete("Job/a", options), Ok(()));
+        assert_eq!(cluster.state().replicas().count(), 0);
+    }
 }

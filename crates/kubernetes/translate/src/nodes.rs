@@ -377,6 +377,8 @@ fn status(node: &Node) -> Value {
             {"type": "Hostname", "address": node.name},
         ],
         "daemonEndpoints": {"kubeletEndpoint": {"Port": facts.kubelet_port.unwrap_or(0)}},
+        "runtimeHandlers": [{"name": "", "features": {"recursiveReadOnlyMounts": true, "userNamespaces": true}}],
+        "features": {"supplementalGroupsPolicy": true},
         "nodeInfo": {
             "machineID": "", "systemUUID": "", "bootID": "", "osImage": "", "kubeProxyVersion": "",
             "kernelVersion": facts.kernel,

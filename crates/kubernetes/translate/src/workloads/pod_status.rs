@@ -107,6 +107,36 @@ pub(super) fn set_generation(status: &mut Value, generation: i64) {
     }
 }
 
+/// Adds the mounts in the spec of a pod to the statuses of its containers. Every node supports recursive read-only mounts.
+pub(super) fn show_mounts(status: &mut Value, spec: &Value) {
+    let status_of = |mount: &Value| {
+        let mut shown = json!({"name": mount.at("name"), "mountPath": mount.at("mountPath")});
+        if mount.is_true("readOnly") {
+            let is_recursive = matches!(mount.text("recursiveReadOnly"), "Enabled" | "IfPossible");
+            shown.set("readOnly", true);
+            shown.set("recursiveReadOnly", if is_recursive { "Enabled" } else { "Disabled" });
+        }
+        shown
+    };
+    for (statuses, containers) in [
+        ("initContainerStatuses", "initContainers"),
+        ("containerStatuses", "containers"),
+        ("ephemeralContainerStatuses", "ephemeralContainers"),
+    ] {
+        for shown in status.items_mut(statuses) {
+            let own = spec
+                .items(containers)
+                .iter()
+                .filter(|container| container.at("name") == shown.at("name"));
+            let mounts: Value = own
+                .flat_map(|container| container.items("volumeMounts"))
+                .map(status_of)
+                .collect();
+            shown.set_or_omit("volumeMounts", mounts);
+        }
+    }
+}
+
 fn qos_class(spec: &ServiceSpec) -> &'static str {
     let own = spec.template.resources.as_deref();
     let containers = spec.template.all().filter(|_| own.is_none());

@@ -424,6 +424,7 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
         in_place::show_sizes(&mut status, spec_of(state, replica)?, replica, node);
         pod_status::set_generation(&mut status, object.value.integer("metadata.generation").unwrap_or(1));
     }
+    pod_status::show_mounts(&mut status, object.value.at("spec"));
     object.value.set("status", status);
     metadata::show_status(&mut object.value, replica, replica.awaits_scheduler(&spec));
     scheduling::show_disruption(&mut object.value, replica);

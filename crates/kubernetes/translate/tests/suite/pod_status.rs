@@ -324,3 +324,21 @@ fn a_pod_that_its_node_evicts_has_failed_even_if_it_exits_with_zero() {
     let shown = ["phase", "reason", "message"].map(|key| status.text(key));
     assert_eq!(shown, ["Failed", "Evicted", "the disk is full"]);
 }
+
+#[test]
+fn the_status_of_a_container_says_whether_its_read_only_mounts_are_recursive() {
+    let mounts = "{name: v, mountPath: /a}, {name: v, mountPath: /b, readOnly: true}, \
+                  {name: v, mountPath: /c, readOnly: true, recursiveReadOnly: IfPossible}";
+    let pod = format!(
+        "spec: {{volumes: [{{name: v, emptyDir: {{}}}}], containers: [{{name: main, volumeMounts: [{mounts}]}}]}}"
+    );
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", &pod);
+    cluster.apply("Deployment/b", &format!("spec: {{template: {{{pod}}}}}"));
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+    for pod in cluster.list("Pod") {
+        let mounts = pod["status"]["containerStatuses"][0].items("volumeMounts").iter();
+        let modes = Vec::from_iter(mounts.map(|mount| (mount.text("mountPath"), mount.text("recursiveReadOnly"))));
+        assert_eq!(modes[..3], [("/a", ""), ("/b", "Disabled"), ("/c", "Enabled")]);
+    }
+}

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::{Pods, is_visible, prototype_of, spec_of, view};
 use crate::handler::Encoder;
+use crate::workloads::pod_status;
 use crate::{Entry, Handler};
 
 /// Room for the fields of a running pod with one container that are not shared.
@@ -20,6 +21,8 @@ const OWN_BYTES: usize = 1536;
 struct Shared {
     metadata: String,
     spec: String,
+    /// The same spec, which the status repeats in part.
+    decoded_spec: Value,
 }
 
 pub(super) fn encoder(state: &State) -> Encoder<'_> {
@@ -33,7 +36,9 @@ pub(super) fn encoder(state: &State) -> Encoder<'_> {
         }
         let shared = revisions.entry((replica.service, replica.revision));
         let shared = shared.or_insert_with(|| Shared::of(state, replica)).as_ref()?;
-        let json = shared.merge(&view(state, replica, &entry.key.name, Value::Null)?.versioned())?;
+        let mut own = view(state, replica, &entry.key.name, Value::Null)?.versioned();
+        pod_status::show_mounts(own.at_mut("status"), &shared.decoded_spec);
+        let json = shared.merge(&own)?;
         debug_assert_eq!(serde_json::from_slice(&json).ok(), rendered(state, entry));
         Some(json)
     })
@@ -47,6 +52,7 @@ impl Shared {
         (prototype.has("spec.containers") && !prototype.has("spec.nodeName")).then(|| Self {
             metadata: prototype.at("metadata").to_string(),
             spec: prototype.at("spec").to_string(),
+            decoded_spec: prototype.at_mut("spec").take(),
         })
     }
 

@@ -28,10 +28,17 @@ pub fn agent_error(status: &Status) -> ApiError {
 
 /// Returns the node of a replica, unless it is down.
 pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Node, ApiError> {
-    let node = replica.node.and_then(|id| state.node(id)).ok_or_else(|| {
+    let id = replica.node.ok_or_else(|| {
         ApiError::unavailable(replica.object(), "has not been placed on a node")
             .hint(format!("run `gantry explain {}` for details", replica.id))
     })?;
+    let removed = || {
+        ApiError::not_found(
+            replica.object(),
+            "its node was removed, along with its containers and logs",
+        )
+    };
+    let node = state.node(id).ok_or_else(removed)?;
     if node.status == NodeStatus::Down {
         return Err(ApiError::unavailable(
             replica.object(),

@@ -120,7 +120,13 @@ impl Selection {
             let further = further.map(|container| (container.name.as_str(), container.name.as_str()));
             for (name, container) in std::iter::once((owner.name.as_str(), "")).chain(further) {
                 if wanted.contains(name) || (wanted.is_empty() && !service.spec.is_one_off()) {
-                    sources.extend(state.replicas_of(service.id).map(|replica| (replica, container)));
+                    let has_log = |replica: &&Replica| replica.node.is_some_and(|id| state.node(id).is_some());
+                    sources.extend(
+                        state
+                            .replicas_of(service.id)
+                            .filter(has_log)
+                            .map(|replica| (replica, container)),
+                    );
                 }
             }
         }

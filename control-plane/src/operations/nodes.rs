@@ -8,7 +8,7 @@ use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
-use gantry_reconcile::may_abandon;
+use gantry_reconcile::{may_abandon, remove_node};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use crate::context::Context;
@@ -117,7 +117,6 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
             .hint("drain it and stop its agent first, or use --force"));
     }
     let abandoned = abandoned_volumes(state, node, request)?;
-    // The records of its replicas stay, or a job would repeat the work that it has done there. The reconciler marks them as lost.
     let mut ops = Vec::new();
     let held = state.images().filter(|image| image.nodes.contains(&node.id));
     ops.extend(held.map(|image| Op::RemoveImageLocation {
@@ -125,7 +124,7 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
         node: node.id,
     }));
     ops.extend(abandoned.map(Op::Record));
-    ops.push(Op::Delete(Key::Node(node.id)));
+    ops.extend(remove_node(state, node.id));
     ops.push(Op::Record(NewEvent::new(
         ObjectRef::node(&node.name),
         EventKind::Removed,

@@ -220,3 +220,28 @@ fn a_volume_deleted_while_its_node_is_down_is_removed_when_the_node_returns() {
         }
     });
 }
+
+#[test]
+fn a_completed_service_runs_again_only_if_its_volume_is_abandoned() {
+    let cluster = start(SHAPE);
+    let _ = cluster.gantry(&["node", "drain", "h3"]).ok();
+    let services = "  once: {<<: *base, restart: 'no', command: ['true']}
+  seed: {<<: *base, restart: 'no', volumes: ['data:/data'], command: [sh, -c, 'echo start > /data/log']}
+  db:
+    <<: *base
+    volumes: ['data:/data']
+    depends_on: {once: &done {condition: service_completed_successfully}, seed: *done}
+";
+    let _ = apply(&cluster, services);
+    let _ = cluster.gantry(&["node", "activate", "h3"]).ok();
+    let _ = cluster
+        .gantry(&["node", "rm", "--force", "--abandon-volumes", "h2"])
+        .ok();
+    until_starts(&cluster, "db.1", 2);
+    let error = cluster.gantry(&["logs", "once"]).fails_with(1);
+    assert!(error.contains("its node was removed"), "{error}");
+    let manifest = cluster.dir().join("shop.yaml");
+    let _ = cluster
+        .gantry(&["compose", "-f", &manifest.to_string_lossy(), "up", "once"])
+        .ok();
+}

@@ -60,6 +60,7 @@ mod move_group;
 pub mod moves;
 mod name_allocator;
 mod names;
+mod node_removal;
 mod orphans;
 mod overlap;
 mod peak_usage;
@@ -122,6 +123,7 @@ pub use host_paths::host_path_warnings;
 pub use invariant::{InvariantViolation, check_invariants};
 pub use job_results::{JobResults, has_failed};
 pub use names::replica_name;
+pub use node_removal::remove_node;
 pub use peak_usage::{live_specs, peak_total, replicas_max, sum_over_services};
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
 pub use resource_quotas::{

@@ -247,7 +247,9 @@ impl State {
         }
     }
 
-    pub(crate) fn users_of(&self, record: &VolumeRecord) -> Vec<&Service> {
+    /// The services that use the data, without those that are being deleted.
+    #[must_use]
+    pub fn users_of(&self, record: &VolumeRecord) -> Vec<&Service> {
         let last = self.service_named(&record.user.namespace, &record.user.name);
         let users = self.volume_users(&record.key).chain(last);
         users.filter(|service| !service.deleting).collect()

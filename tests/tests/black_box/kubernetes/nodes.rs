@@ -127,6 +127,8 @@ fn a_job_repeats_nothing_that_it_has_done_on_a_deleted_node() {
     let job = cluster.get(&["job", "steps"]).expect("the job exists");
     assert_eq!(job["status"]["completedIndexes"], "0", "{job}");
     assert_eq!(job["status"]["failed"], 1, "{job}");
+    let pods = cluster.kubectl(&["get", "pods", "-oname"]).ok();
+    assert!(!pods.contains("steps-0"), "{pods}");
 
     cluster.start_agent("h1");
     let _ = cluster.until_get("h1 has joined", &["node", "h1"], |_| true);

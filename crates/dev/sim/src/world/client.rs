@@ -461,7 +461,7 @@ fn remove_node(view: &State, now: Timestamp, id: gantry_model::NodeId) -> Result
     if view.node(id).is_none() {
         return Err(ApiError::not_found(format!("node {id}"), "not found"));
     }
-    let ops = vec![Op::Delete(key.clone())];
+    let ops = gantry_reconcile::remove_node(view, id);
     let modified = view.modified(&key);
     Ok(Transaction::new(now, ops).requiring(Precondition::Unchanged { key, modified }))
 }

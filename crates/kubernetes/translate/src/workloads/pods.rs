@@ -144,7 +144,11 @@ pub fn is_visible(state: &State, replica: &Replica) -> bool {
         _ if service.deleting && outlives_service(state, service, replica) => true,
         _ if replica.desired > Desired::Run || service.deleting => replica.holds_resources(),
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => true,
-        Phase::Completed | Phase::Failed | Phase::Rejected => service.is_current(replica.revision),
+        Phase::Completed | Phase::Failed | Phase::Rejected => {
+            // A Job still counts the pods that have gone with their node.
+            let has_node = replica.node.is_none_or(|id| state.node(id).is_some());
+            service.is_current(replica.revision) && (has_node || service.metadata.single_replica.is_some())
+        }
         Phase::Stopped | Phase::Lost => false,
     }
 }
@@ -264,6 +268,7 @@ impl Handler for Pods {
             (Some(Record::Node(old)), Some(Record::Node(new))) if old.status != new.status => {
                 after.replicas_on(new.id).collect()
             }
+            (Some(Record::Node(old)), None) => after.replicas_on(old.id).collect(),
             _ => return document::entry_of(resource, &change.key).into_iter().collect(),
         };
         replicas

@@ -3,7 +3,7 @@
 use gantry_env::Env;
 use gantry_leader::{NodeInfo, register};
 use gantry_model::object::{Availability, Node};
-use gantry_state::{Key, Op, Transaction};
+use gantry_state::{Op, Transaction};
 
 use super::Cluster;
 
@@ -42,8 +42,8 @@ impl Cluster {
     }
 
     pub fn remove_node(&mut self, name: &str) {
-        let removal = Op::Delete(Key::Node(self.node(name).id));
-        self.commit(&Transaction::new(self.env.now(), vec![removal]));
+        let removal = gantry_reconcile::remove_node(self.state(), self.node(name).id);
+        self.commit(&Transaction::new(self.env.now(), removal));
         self.settle();
     }
 }

@@ -110,7 +110,6 @@ struct Driver {
     usage_task: Option<JoinHandle<()>>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "only one event exists at a time, on the stack")]
 enum Event {
     Feed(Option<Update>),
     Reports(Option<Vec<Op>>),

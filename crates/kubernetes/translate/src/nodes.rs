@@ -19,6 +19,7 @@ use gantry_model::{ByteSize, DurationMs, MilliCpu, ObjectRef, Timestamp};
 use gantry_state::{Change, Key, NewEvent, Object as Record, Op, State, Table, Transaction};
 use serde_json::{Value, json};
 
+use crate::tolerations::TAINT_UNSCHEDULABLE;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
 /// The version of Kubernetes whose API is served.
@@ -30,9 +31,6 @@ const EFFECTS: [(TaintEffect, &str, &str); 3] = [
     (TaintEffect::NoSchedule, "NoSchedule", "no_schedule"),
     (TaintEffect::NoExecute, "NoExecute", "no_execute"),
 ];
-
-/// The taint of a cordoned node.
-pub(crate) const TAINT_UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
 /// The conditions that an agent reports, each with its type and its taint.
 const CONDITIONS: [(NodeCondition, &str, &str); 4] = [

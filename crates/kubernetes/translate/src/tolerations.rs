@@ -3,6 +3,9 @@
 use gantry_kube_objects::Json;
 use serde_json::{Value, json};
 
+/// The taint of a cordoned node.
+pub(crate) const TAINT_UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
+
 /// The taints of a node that has failed.
 const FAILURE_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::Input;
 use crate::Write;
 use crate::node_terms::{self, attribute};
-use crate::{nodes, priority};
+use crate::priority;
 
 /// The placement of one template.
 struct Rules<'a> {
@@ -151,7 +151,7 @@ impl Rules<'_> {
             });
         }
         let cordon = Taint {
-            key: nodes::TAINT_UNSCHEDULABLE.to_string(),
+            key: crate::tolerations::TAINT_UNSCHEDULABLE.to_string(),
             value: String::new(),
             effect: TaintEffect::NoSchedule,
         };

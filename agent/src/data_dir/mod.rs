@@ -7,7 +7,7 @@
 //! | `identity/` | key and certificate, and the files of `membership` |
 //! | `servers.json` | last known server addresses |
 //! | `set.json` | the last assignment set, without replicas and secrets |
-//! | `replicas/ID/record.json` | spec, lifecycle state and image metadata of a replica (see `versions`) |
+//! | `replicas/ID/record.json` | spec, lifecycle state and image metadata of a replica |
 //! | `replicas/ID/boot.json` | for a container that may complete, the boot in which it was last started |
 //! | `replicas/ID/…` | bundle, log and anonymous volumes (owned by the drivers) |
 //! | `retained-logs/` | logs of removed replicas (see `retained_logs`) |
@@ -19,7 +19,6 @@
 
 pub(crate) mod retained_logs;
 pub(crate) mod trash;
-mod versions;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -217,8 +216,7 @@ impl Disk {
     pub fn save_record(&self, record: &Record) -> Result<(), ApiError> {
         let dir = self.replica(record.item.id);
         create_private_dir(&dir).map_err(|error| io_error("create", &dir, &error))?;
-        let path = dir.join("record.json");
-        versions::save(&path, record).map_err(|error| io_error("write", &path, &error))
+        write(&dir.join("record.json"), record)
     }
 
     /// Records that a container is started in this boot.
@@ -300,8 +298,7 @@ impl Disk {
     /// # Errors
     /// Fails if the record is corrupt or unreadable.
     pub fn record(&self, id: ReplicaId) -> Result<Option<Record>, ApiError> {
-        let path = self.replica(id).join("record.json");
-        versions::load(&path).map_err(|error| io_error("read", &path, &error))
+        read(&self.replica(id).join("record.json"))
     }
 
     /// Loads the record of a replica by its ID or name, each optionally after `NAMESPACE/`.

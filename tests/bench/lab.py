@@ -159,10 +159,13 @@ def alive(pid):
 
 
 def memory(pids):
-    """Resident and proportional memory in MiB, summed over the processes."""
+    """Resident and proportional memory in MiB, summed over the processes that have not exited."""
     total = {"Rss": 0, "Pss": 0}
     for pid in pids:
-        text = pathlib.Path(f"/proc/{pid}/smaps_rollup").read_text()
+        try:
+            text = pathlib.Path(f"/proc/{pid}/smaps_rollup").read_text()
+        except (FileNotFoundError, ProcessLookupError):
+            continue
         for field in total:
             total[field] += int(re.search(rf"^{field}:\s+(\d+)", text, re.MULTILINE)[1])
     return total["Rss"] / 1024, total["Pss"] / 1024

@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use gantry_model::object::{Node, Replica, Rollout, RolloutState, Slot};
 use gantry_model::spec::{Mode, UpdateOrder};
 
+use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::job_results::JobResults;
 use crate::job_slot::{job_verdict, occupies};
@@ -100,7 +101,11 @@ pub(crate) fn stop_misplaced(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlot
         }
         match placement_status(builder, replica) {
             PlacementStatus::Valid => {}
-            PlacementStatus::MustMigrate(reason) => builder.retire(replica, &reason, Disposition::Stop),
+            PlacementStatus::MustMigrate(reason) => {
+                if builder.may_disrupt(replica, Disruption::Eviction) {
+                    builder.retire(replica, &reason, Disposition::Stop);
+                }
+            }
             PlacementStatus::Unreachable(reason) if elsewhere && !builder.is_pinned(replica.slot, replica.revision) => {
                 builder.terminate(replica, &reason, Disposition::Stop)
             }

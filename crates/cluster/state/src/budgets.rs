@@ -2,10 +2,11 @@
 //!
 //! Out of scope: which disruptions a budget applies to (`reconcile` and `scheduler`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::ServiceId;
 use gantry_model::object::{Replica, Service, Slot};
+use gantry_model::phase::Phase;
 use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{Mode, SharedBudget};
 
@@ -40,22 +41,24 @@ impl State {
             let selector = selector_of(budget);
             let mut status = SharedBudgetStatus::default();
             for member in self.services_in(&service.namespace) {
-                let Mode::Replicated { replicas } = member.spec.mode else {
-                    continue;
-                };
                 let mut budgets = member.spec.placement.shared_budgets.iter();
                 if member.deleting || !budgets.any(|other| other.name == budget.name) {
                     continue;
                 }
+                let wanted = match member.spec.mode {
+                    Mode::Replicated { .. } => self.selected_slots(member, &selector),
+                    Mode::ReplicatedJob { .. } if member.job.ended.is_none() => self.started_slots(member, &selector),
+                    Mode::ReplicatedJob { .. } | Mode::Global | Mode::GlobalJob => continue,
+                };
                 let is_desired = |slot: &Slot| member.spec.position_of(*slot).is_some();
                 let serving = self.replicas_of(member.id).filter(|replica| serves(replica));
                 let serving = serving.filter(|replica| selector.matches(&self.replica_labels(replica)));
                 let serving: BTreeSet<Slot> = serving.map(|replica| replica.slot).filter(is_desired).collect();
                 status.members.insert(member.id);
-                status.wanted = status.wanted.saturating_add(self.selected_slots(member, &selector));
+                status.wanted = status.wanted.saturating_add(wanted);
                 status.serving = status
                     .serving
-                    .saturating_add(u32::try_from(serving.len()).unwrap_or(replicas));
+                    .saturating_add(u32::try_from(serving.len()).unwrap_or(wanted));
             }
             status.required = budget.required(status.wanted);
             status
@@ -81,6 +84,19 @@ impl State {
         } else {
             exceptions
         }
+    }
+
+    /// The number of slots of a job whose latest replica matches a selector, and is active or awaits its successor after a disruption.
+    fn started_slots(&self, job: &Service, selector: &LabelSelector) -> u32 {
+        let mut replicas: Vec<&Replica> = self.replicas_of(job.id).collect();
+        replicas.sort_unstable_by_key(|replica| (replica.created_at, replica.id));
+        let mut latest = BTreeMap::new();
+        latest.extend(replicas.into_iter().map(|replica| (replica.slot, replica)));
+        let started = latest.into_values().filter(|replica| {
+            let is_disrupted = replica.desired_reason.is_disruption() && replica.observed.phase != Phase::Completed;
+            (replica.is_active() || is_disrupted) && selector.matches(&self.replica_labels(replica))
+        });
+        u32::try_from(started.count()).unwrap_or(u32::MAX)
     }
 
     /// The replicas of a service whose labels are not from one of its templates, because they were relabeled or adopted.

@@ -123,7 +123,20 @@ fn a_job_repeats_nothing_that_it_has_done_on_a_deleted_node() {
     let _ = cluster.apply(JOB).ok();
     let is_halfway = |job: &Value| job["status"]["succeeded"] == 1 && job["status"]["ready"] == 1;
     let _ = cluster.until_get("the second index runs", &["job", "steps"], is_halfway);
-    let _ = cluster.kubectl(&["delete", "node", "h2", "--timeout=60s"]).ok();
+    let budget = [
+        "create",
+        "pdb",
+        "steps",
+        "--selector=job-name=steps",
+        "--max-unavailable=0",
+    ];
+    let _ = cluster.kubectl(&budget).ok();
+    let error = cluster.kubectl(&["delete", "node", "h2", "--timeout=3s"]).fails_with(1);
+    assert!(error.contains("its disruption budget allows 0 of 1"), "{error}");
+    let _ = cluster.kubectl(&["delete", "pdb", "steps"]).ok();
+    let _ = cluster
+        .kubectl(&["wait", "node/h2", "--for=delete", "--timeout=60s"])
+        .ok();
     let job = cluster.get(&["job", "steps"]).expect("the job exists");
     assert_eq!(job["status"]["completedIndexes"], "0", "{job}");
     assert_eq!(job["status"]["failed"], 1, "{job}");

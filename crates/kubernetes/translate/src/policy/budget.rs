@@ -1,5 +1,7 @@
 //! PodDisruptionBudgets. Each is a shared budget of the services that it selects. An eviction checks its status, which also counts
-//! DaemonSets and Jobs.
+//! DaemonSets.
+
+use std::sync::Arc;
 
 use gantry_kube_objects::json::parse_time;
 use gantry_kube_objects::selector::LabelSelector;
@@ -8,7 +10,7 @@ use gantry_model::object::{Replica, Service};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Amount, Mode, ServiceSpec, SharedBudget};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
-use gantry_state::{Key, Op, State};
+use gantry_state::{Key, Object, Op, State};
 use serde_json::{Value, json};
 
 use super::{active, count, services};
@@ -27,6 +29,28 @@ pub(super) fn configure(state: &State, namespace: &str, service: Option<ServiceI
     let mut budgets = active(state, KIND, namespace);
     budgets.retain(|budget| selects_any(state, &selector(budget), service, spec));
     spec.placement.shared_budgets = budgets.iter().map(to_native).collect();
+}
+
+/// Updates the shared budgets of a job that has not ended. Unlike an update of its spec, this also works for the run of a cron job, and
+/// does not make a cron job skip a run that is due.
+pub(super) fn reconfigure_job(write: &mut Write<'_>, job: &Service) -> Result<(), Status> {
+    if job.spec.source.is_empty() || job.job.ended.is_some() {
+        return Ok(());
+    }
+    let mut changed = job.clone();
+    let spec = Arc::make_mut(&mut changed.spec);
+    configure(write.state(), job.namespace.as_str(), Some(job.id), spec);
+    if changed.spec == job.spec {
+        return Ok(());
+    }
+    let mut ops = Vec::new();
+    if let Some(mut revision) = write.state().revision_of(job.id, job.revision).cloned() {
+        revision.spec = Arc::clone(&changed.spec);
+        ops.push(Op::put(Object::Revision(revision)));
+    }
+    ops.push(Op::put(changed));
+    write.depend_on(Key::Service(job.id));
+    write.add_ops(ops)
 }
 
 /// Derives the budget of updates from the shared ones. With autoscaling, it is the one that holds at the minimum.

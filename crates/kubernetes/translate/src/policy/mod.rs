@@ -108,7 +108,7 @@ fn carry_out(write: &mut Write<'_>, former: &Value) -> Result<(), Status> {
 
 /// Sets the autoscaling and the disruption budget in the spec of a workload.
 pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&str, &str), spec: &mut ServiceSpec) {
-    if !matches!(spec.mode, Mode::Replicated { .. }) {
+    if matches!(spec.mode, Mode::Global | Mode::GlobalJob) {
         return;
     }
     let service = appearance::service_of(
@@ -130,6 +130,9 @@ pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&
 pub fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), Status> {
     let state = write.state().clone();
     let service = state.service(id).filter(|service| !service.deleting);
+    if let Some(job) = service.filter(|service| service.spec.mode.is_job()) {
+        return budget::reconfigure_job(write, job);
+    }
     let Some((service, owner)) = service.and_then(|service| Some((service, service.managing_owner()?))) else {
         return Ok(());
     };

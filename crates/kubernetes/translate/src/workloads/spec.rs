@@ -28,11 +28,14 @@ pub(super) struct Workload<'a> {
 impl Workload<'_> {
     /// Returns the spec of the service.
     pub(super) fn translate(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
-        match self.resource.kind.as_str() {
-            "Pod" => self.pod(write),
-            "Job" | "CronJob" => self.translate_job(write),
-            _ => self.controller(write),
-        }
+        let kind = self.resource.kind.as_str();
+        let mut spec = match kind {
+            "Pod" => self.pod(write)?,
+            "Job" | "CronJob" => self.translate_job(write)?,
+            _ => self.controller(write)?,
+        };
+        crate::policy::configure(write, self.namespace.as_str(), (kind, self.name()), &mut spec);
+        Ok(spec)
     }
 
     pub(super) fn name(&self) -> &str {
@@ -114,7 +117,6 @@ impl Workload<'_> {
         let update = update_config(kind, settings, &spec);
         spec.update = update.clone().into();
         spec.rollback = update.into();
-        crate::policy::configure(write, self.namespace.as_str(), (kind, self.name()), &mut spec);
         let kept = number(settings, "revisionHistoryLimit").unwrap_or(0).saturating_add(1);
         spec.revisions_kept = NonZeroU8::new(u8::try_from(kept).unwrap_or(u8::MAX));
         match paused {
@@ -208,7 +210,6 @@ impl Workload<'_> {
         let update = update_config("Pod", settings, &spec);
         spec.update = update.clone().into();
         spec.rollback = update.into();
-        crate::policy::configure(write, self.namespace.as_str(), ("Pod", self.name()), &mut spec);
         Ok(spec)
     }
 }

@@ -2,6 +2,7 @@
 
 use gantry_kube_objects::Json;
 use gantry_kube_translate::{DeleteOptions, Propagation, leases, nodes};
+use gantry_model::object::Replica;
 use gantry_model::{DurationMs, Timestamp};
 
 use crate::cluster::{Cluster, assert_refused, condition};
@@ -414,5 +415,66 @@ fn a_job_counts_a_pod_that_is_deleted_before_it_has_a_node() {
         };
         assert_eq!(cluster.try_delete("Job/a", options), Ok(()));
         assert_eq!(cluster.state().replicas().count(), 0);
+    }
+}
+
+#[test]
+fn a_budget_of_any_age_holds_up_the_drain_of_a_pod_that_runs_to_completion() {
+    const LABELS: &str = "metadata: {labels: {app: a}}";
+    let job = format!("spec: {{template: {{{LABELS}}}}}");
+    let cron_job = format!("spec: {{schedule: '* * * * *', concurrencyPolicy: Forbid, jobTemplate: {{{job}}}}}");
+    let objects = [
+        ("Pod/a", format!("{{{LABELS}, spec: {{restartPolicy: Never}}}}")),
+        ("Pod/a", format!("{{{LABELS}, spec: {{restartPolicy: OnFailure}}}}")),
+        ("Job/a", job),
+        ("CronJob/a", cron_job),
+    ];
+    for ((object, yaml), position) in objects
+        .iter()
+        .flat_map(|object| [0, 1, 2].map(|position| (object, position)))
+    {
+        let mut cluster = Cluster::new();
+        let protect = |cluster: &mut Cluster, step| {
+            if step == position {
+                let budget = "spec: {minAvailable: 1, selector: {matchLabels: {app: a}}}";
+                cluster.apply("PodDisruptionBudget/a", budget);
+            }
+        };
+        protect(&mut cluster, 0);
+        cluster.apply(object, yaml);
+        protect(&mut cluster, 1);
+        cluster.skip(60);
+        let replica = cluster.state().replicas().next().expect("the pod exists").id;
+        let runs = |cluster: &Cluster| cluster.state().replica(replica).is_some_and(Replica::is_ready);
+        protect(&mut cluster, 2);
+        cluster.join(2);
+        cluster.drain("n1");
+        cluster.wait(20);
+        assert!(runs(&cluster), "{object}: {yaml}, {position}");
+        cluster.delete("Node/n1");
+        cluster.assert_warned("(its disruption budget allows 0 of 1 replica");
+        assert!(runs(&cluster), "{object}: {yaml}, {position}");
+        cluster.delete("PodDisruptionBudget/a");
+        cluster.wait(5);
+        assert!(!runs(&cluster), "{object}: {yaml}, {position}");
+    }
+}
+
+#[test]
+fn a_drain_takes_only_as_many_pods_of_a_job_as_its_budget_allows() {
+    for limit in ["minAvailable: 2", "maxUnavailable: 1"] {
+        let mut cluster = Cluster::new();
+        let job = "spec: {completions: 9, parallelism: 3, template: {metadata: {labels: {app: a}}}}";
+        cluster.apply("Job/a", job);
+        let budget = format!("spec: {{{limit}, selector: {{matchLabels: {{app: a}}}}}}");
+        cluster.apply("PodDisruptionBudget/a", &budget);
+        cluster.drain("n1");
+        cluster.wait(60);
+        assert_eq!(running(&cluster), 2, "{limit}: {}", cluster.pods());
+        cluster.join(2);
+        cluster.wait(120);
+        let drained = cluster.state().node_named("n1").expect("the node exists").id;
+        assert!(!cluster.state().replicas_on(drained).any(Replica::holds_resources));
+        assert_eq!(running(&cluster), 3, "{limit}: {}", cluster.pods());
     }
 }

@@ -86,11 +86,20 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
         }
     };
     sources.retain(|(replica, _)| replica.node.is_some());
+    let lost = split_off_lost(&state, &mut sources);
+    if let Some((replica, _)) = lost
+        .first()
+        .filter(|_| sources.is_empty() && !request.replica.is_empty())
+    {
+        // Fails with the reason.
+        node_of(&state, replica)?;
+    }
     let omitted = limit::split_off(&mut sources, limit::of(&request)).len();
-    let notice = (omitted > 0).then(|| Ok::<_, Status>(limit::exceeded(&request, omitted)));
+    let exceeded = (omitted > 0).then(|| limit::exceeded(&request, omitted));
+    let notices: Vec<Result<LogRecord, Status>> = lost_warning(&lost).into_iter().chain(exceeded).map(Ok).collect();
     let connections = Connections::new(context);
     let (_, opened) = open_sources(&connections, &state, sources, &request).await;
-    Ok(Box::pin(merge(opened)?.chain(stream::iter(notice))))
+    Ok(Box::pin(merge(opened)?.chain(stream::iter(notices))))
 }
 
 /// A replica and the name of one of its containers, which is empty for the first.
@@ -120,18 +129,25 @@ impl Selection {
             let further = further.map(|container| (container.name.as_str(), container.name.as_str()));
             for (name, container) in std::iter::once((owner.name.as_str(), "")).chain(further) {
                 if wanted.contains(name) || (wanted.is_empty() && !service.spec.is_one_off()) {
-                    let has_log = |replica: &&Replica| replica.node.is_some_and(|id| state.node(id).is_some());
-                    sources.extend(
-                        state
-                            .replicas_of(service.id)
-                            .filter(has_log)
-                            .map(|replica| (replica, container)),
-                    );
+                    sources.extend(state.replicas_of(service.id).map(|replica| (replica, container)));
                 }
             }
         }
         sources
     }
+}
+
+/// Takes the sources whose nodes were removed.
+fn split_off_lost<'a>(state: &State, sources: &mut Vec<Source<'a>>) -> Vec<Source<'a>> {
+    let is_lost = |(replica, _): &mut Source<'_>| replica.node.is_some_and(|id| state.node(id).is_none());
+    sources.extract_if(.., is_lost).collect()
+}
+
+/// Returns one warning for all such sources, if there is any.
+fn lost_warning(lost: &[Source<'_>]) -> Option<LogRecord> {
+    let services: BTreeSet<&str> = lost.iter().map(|(replica, _)| replica.service_name.as_str()).collect();
+    let services = Vec::from_iter(services).join(", ");
+    (!lost.is_empty()).then(|| warning(format!("logs of {services} are missing from nodes that were removed")))
 }
 
 fn suggest_removed(mut error: ApiError) -> ApiError {
@@ -175,7 +191,7 @@ async fn removed(
 type Opened = Result<ResponseStream<LogRecord>, Box<OpenFailure>>;
 
 struct OpenFailure {
-    /// The name of the node; empty if it was removed.
+    /// The name of the node.
     node: String,
     error: ApiError,
 }
@@ -187,7 +203,7 @@ impl OpenFailure {
             self.error.code,
             ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Exhausted
         );
-        (is_missing && !self.node.is_empty()).then(|| LogRecord {
+        is_missing.then(|| LogRecord {
             node: self.node.clone(),
             ..warning(format!(
                 "logs from node {} are missing: {}",
@@ -406,8 +422,7 @@ async fn open(
         ..request.clone()
     };
     let node = node_of(state, replica).map_err(|error| {
-        let node = replica.node.and_then(|id| state.node(id));
-        let node = node.map(|node| node.name.clone()).unwrap_or_default();
+        let node = replica.node.map(|id| state.node_name(id)).unwrap_or_default();
         Box::new(OpenFailure { node, error })
     })?;
     let records = open_on(connections, node, agent_request).await?;
@@ -588,6 +603,11 @@ impl LogFollower {
         let mut sources = self.selection.sources(state, &self.request);
         sources.retain(|(replica, _)| replica.node.is_some() && replica.observed.phase >= Phase::Running);
         sources.retain(|source| !self.opened.contains(&key(source)));
+        let lost = split_off_lost(state, &mut sources);
+        self.opened.extend(lost.iter().map(key));
+        if let Some(notice) = lost_warning(&lost) {
+            self.streams.push(Box::pin(stream::iter([Ok::<_, Status>(notice)])));
+        }
         let omitted = limit::split_off(&mut sources, room);
         // The log of a terminated replica is not opened later, when its lines would be out of order.
         self.opened

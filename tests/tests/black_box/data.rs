@@ -241,7 +241,24 @@ fn a_completed_service_runs_again_only_if_its_volume_is_abandoned() {
     let error = cluster.gantry(&["logs", "once"]).fails_with(1);
     assert!(error.contains("its node was removed"), "{error}");
     let manifest = cluster.dir().join("shop.yaml");
+    let logs = cluster.gantry(&["compose", "-f", &manifest.to_string_lossy(), "logs"]);
+    assert!(logs.err.contains("logs of once are missing"), "{logs:?}");
     let _ = cluster
         .gantry(&["compose", "-f", &manifest.to_string_lossy(), "up", "once"])
         .ok();
+}
+
+#[test]
+fn a_service_that_has_failed_does_not_run_again_when_its_node_is_removed() {
+    let cluster = start(SHAPE);
+    let _ = cluster.gantry(&["node", "drain", "h3"]).ok();
+    let services = "  once: {<<: *base, restart: 'no', command: ['false']}\n  web: {<<: *base}\n";
+    let _ = submit(&cluster, &["apply"], services).ok();
+    until_output(&cluster, &["ps", "-a", "once", "-o", "json"], "\"failed\"");
+    assert_eq!(host(&cluster, "web"), "h2");
+    let _ = cluster.gantry(&["node", "activate", "h3"]).ok();
+    let _ = cluster.gantry(&["node", "rm", "--force", "h2"]).ok();
+    assert_eq!(host(&cluster, "web"), "h3");
+    let error = cluster.gantry(&["logs", "once"]).fails_with(1);
+    assert!(error.contains("its node was removed"), "{error}");
 }

@@ -13,7 +13,7 @@ use gantry_model::spec::{LocalKind, anonymous_service_prefix, anonymous_volume};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, DurationMs, MoveId, Timestamp};
 use gantry_reconcile::copies;
-use gantry_state::{Key, Op};
+use gantry_state::Op;
 
 use super::disk::{Directories, Directory};
 use super::machine::{ANONYMOUS_TARGET, Power};
@@ -376,8 +376,7 @@ impl World {
                 .flat_map(|record| self.writes_of(record)),
         );
         self.oracle.give_up(abandoned, Waiver::Skipped);
-        let replicas = self.state.replicas_on(id).map(|replica| Key::Replica(replica.id));
-        self.write(replicas.chain([Key::Node(id)]).map(Op::Delete).collect());
+        self.write(gantry_reconcile::remove_node(&self.state, id));
         Some(())
     }
 }

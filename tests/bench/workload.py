@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import pathlib
 
 
 def realm(version):
@@ -18,9 +17,14 @@ def command(version, port=80):
 def processes(versions):
     """Returns how many replicas of each version are in the process table."""
     lines = []
-    for path in pathlib.Path("/proc").glob("[0-9]*/cmdline"):
+    # This is polled on the cores of the measured system. With pathlib, it took a sixth of all CPU time while Gantry scaled.
+    for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):
-            lines.append(path.read_bytes())
+            descriptor = os.open(f"/proc/{pid}/cmdline", os.O_RDONLY)
+            try:
+                lines.append(os.read(descriptor, 4096))
+            finally:
+                os.close(descriptor)
     endings = [f"\0-r\0{realm(version)}\0".encode() for version in versions]
     return [sum(line.endswith(ending) for line in lines) for ending in endings]
 

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use gantry_model::object::{NodeStatus, Replica, Service, Slot};
+use gantry_model::phase::Phase;
 use gantry_model::spec::UpdateOrder;
 use gantry_model::{NodeId, ServiceId, plural};
 use gantry_state::{Op, SharedBudgetStatus, State};
@@ -112,6 +113,19 @@ pub(crate) fn shared(state: &State, service: &Service) -> Vec<SharedBudgetStatus
     state.shared_budgets(service, &|replica| serves(state, replica))
 }
 
+/// Whether a budget keeps a running replica of a job although it is not ready, as `IfHealthyBudget` does in Kubernetes. A replica is not
+/// ready from the exit of its first container until it has completed, and an eviction in that time would count as a failure.
+pub(crate) fn protects_unready(state: &State, service: &Service, replica: &Replica) -> bool {
+    service.spec.mode.is_job()
+        && replica.is_active()
+        && replica.observed.phase == Phase::Running
+        && !replica.is_ready()
+        && !state.is_outside_shared_budgets(service, replica)
+        && shared(state, service)
+            .iter()
+            .any(|status| status.serving < status.required)
+}
+
 /// Returns a budget of the service that forbids stopping all of `replicas`, which may belong to any services.
 pub(crate) fn exceeded_by(state: &State, service: &Service, replicas: &[&Replica]) -> Option<Budget> {
     let is_exceeded = |budget: Budget, members: &BTreeSet<ServiceId>| {
@@ -176,8 +190,10 @@ pub fn drain_blocker(state: &State, service: &Service, nodes: &[NodeId]) -> Opti
 pub fn eviction_blocker(state: &State, replica: &Replica) -> Option<String> {
     let is_other_serving =
         |other: &Replica| other.slot == replica.slot && other.id != replica.id && serves(state, other);
-    if !serves(state, replica) || state.replicas_of(replica.service).any(is_other_serving) {
+    let service = state.service(replica.service)?;
+    let is_counted = serves(state, replica) || protects_unready(state, service, replica);
+    if !is_counted || state.replicas_of(replica.service).any(is_other_serving) {
         return None;
     }
-    Budget::of(state, state.service(replica.service)?)?.exhausted()
+    Budget::of(state, service)?.exhausted()
 }

@@ -340,7 +340,8 @@ impl<'a> PlanBuilder<'a> {
         let is_other_serving =
             |other: &&&Replica| other.id != replica.id && budget::serves(state, other) && !self.is_retired(other);
         let others = self.slot(replica.slot).iter();
-        if !budget::serves(state, replica) || self.is_retired(replica) || others.filter(is_other_serving).count() > 0 {
+        let is_counted = budget::serves(state, replica) || budget::protects_unready(state, self.service, replica);
+        if !is_counted || self.is_retired(replica) || others.filter(is_other_serving).count() > 0 {
             return true;
         }
         if disruption == Disruption::Eviction && state.is_outside_shared_budgets(self.service, replica) {

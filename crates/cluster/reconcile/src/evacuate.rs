@@ -99,7 +99,15 @@ fn waits_for(state: &State, replica: &Replica) -> (String, String) {
         ),
         Some(next) if next.desired == Desired::Run => (successor(state, next), hint(next)),
         Some(_) | None => match (Budget::of(state, service).and_then(Budget::exhausted), replica.slot) {
-            (Some(budget), _) => (budget, hint(replica)),
+            (Some(budget), _) if service.spec.mode.is_job() => {
+                let hint =
+                    "wait until it has completed, or give its PodDisruptionBudget a lower number as minAvailable";
+                (budget, hint.to_string())
+            }
+            (Some(budget), _) => (
+                budget,
+                format!("see 'gantry explain {}/{}'", service.namespace, service.name),
+            ),
             (None, Slot::Index(_)) => ("waiting for its successor".to_string(), hint(replica)),
             (None, Slot::Node(node)) if global::is_still_draining(state, node) => (
                 "it is global and stops after the other replicas".to_string(),

@@ -2,13 +2,12 @@
 //!
 //! Out of scope: which disruptions a budget applies to (`reconcile` and `scheduler`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use gantry_model::ServiceId;
 use gantry_model::object::{Replica, Service, Slot};
-use gantry_model::phase::Phase;
 use gantry_model::resource::LabelSelector;
-use gantry_model::spec::{Mode, SharedBudget};
+use gantry_model::spec::{Amount, Mode, SharedBudget};
 
 use crate::State;
 
@@ -35,20 +34,31 @@ impl SharedBudgetStatus {
 
 impl State {
     /// The status of each shared budget of a service. For each budget, it reads the namespace's services and the members' replicas.
+    ///
+    /// Nothing states how many replicas of a job should run. So, as in Kubernetes 1.34, a budget that is relative to that number allows no
+    /// disruption of a job. For other services, such a budget leaves the jobs out.
     #[must_use]
     pub fn shared_budgets(&self, service: &Service, serves: &dyn Fn(&Replica) -> bool) -> Vec<SharedBudgetStatus> {
         let status_of = |budget: &SharedBudget| {
             let selector = selector_of(budget);
             let mut status = SharedBudgetStatus::default();
+            let is_relative =
+                budget.max_unavailable.is_some() || !matches!(budget.min_available, Some(Amount::Count(_)));
+            let is_job = service.spec.mode.is_job();
             for member in self.services_in(&service.namespace) {
                 let mut budgets = member.spec.placement.shared_budgets.iter();
                 if member.deleting || !budgets.any(|other| other.name == budget.name) {
                     continue;
                 }
                 let wanted = match member.spec.mode {
+                    mode if is_relative && mode.is_job() != is_job => continue,
                     Mode::Replicated { .. } => self.selected_slots(member, &selector),
-                    Mode::ReplicatedJob { .. } if member.job.ended.is_none() => self.started_slots(member, &selector),
-                    Mode::ReplicatedJob { .. } | Mode::Global | Mode::GlobalJob => continue,
+                    Mode::ReplicatedJob { .. } => {
+                        let active = self.replicas_of(member.id).filter(|replica| replica.is_active());
+                        let selected = active.filter(|replica| selector.matches(&self.replica_labels(replica)));
+                        u32::try_from(selected.count()).unwrap_or(u32::MAX)
+                    }
+                    Mode::Global | Mode::GlobalJob => continue,
                 };
                 let is_desired = |slot: &Slot| member.spec.position_of(*slot).is_some();
                 let serving = self.replicas_of(member.id).filter(|replica| serves(replica));
@@ -60,7 +70,11 @@ impl State {
                     .serving
                     .saturating_add(u32::try_from(serving.len()).unwrap_or(wanted));
             }
-            status.required = budget.required(status.wanted);
+            status.required = if is_relative && is_job {
+                status.wanted
+            } else {
+                budget.required(status.wanted)
+            };
             status
         };
         service.spec.placement.shared_budgets.iter().map(status_of).collect()
@@ -84,19 +98,6 @@ impl State {
         } else {
             exceptions
         }
-    }
-
-    /// The number of slots of a job whose latest replica matches a selector, and is active or awaits its successor after a disruption.
-    fn started_slots(&self, job: &Service, selector: &LabelSelector) -> u32 {
-        let mut replicas: Vec<&Replica> = self.replicas_of(job.id).collect();
-        replicas.sort_unstable_by_key(|replica| (replica.created_at, replica.id));
-        let mut latest = BTreeMap::new();
-        latest.extend(replicas.into_iter().map(|replica| (replica.slot, replica)));
-        let started = latest.into_values().filter(|replica| {
-            let is_disrupted = replica.desired_reason.is_disruption() && replica.observed.phase != Phase::Completed;
-            (replica.is_active() || is_disrupted) && selector.matches(&self.replica_labels(replica))
-        });
-        u32::try_from(started.count()).unwrap_or(u32::MAX)
     }
 
     /// The replicas of a service whose labels are not from one of its templates, because they were relabeled or adopted.

@@ -153,3 +153,31 @@ fn a_job_repeats_nothing_that_it_has_done_on_a_deleted_node() {
     // A host path that no pod needs any more does not keep its node.
     let _ = cluster.kubectl(&["delete", "node", "h1", "--timeout=60s"]).ok();
 }
+
+#[test]
+fn a_job_succeeds_while_a_drain_waits_for_it() {
+    let Some(cluster) = Kubernetes::start(1) else { return };
+    let job = JOB.replace("completions: 2", "completions: 1\n  backoffLimit: 0");
+    let job = job.replace(
+        "sleep ${JOB_COMPLETION_INDEX}000",
+        "until [ -e /done ]; do sleep 0.1; done; sleep 1; echo done",
+    );
+    let _ = cluster.apply(&job).ok();
+    let _ = cluster.until_get("it runs", &["job", "steps"], |job| job["status"]["ready"] == 1);
+    let _ = cluster
+        .kubectl(&[
+            "create",
+            "pdb",
+            "steps",
+            "--selector=job-name=steps",
+            "--min-available=1",
+        ])
+        .ok();
+    let drain = cluster.gantry(&["node", "drain", "h2", "--timeout", "1s"]);
+    assert!(drain.err.contains("its disruption budget"), "{drain:?}");
+    // The container may exit before the command's status is read.
+    let _ = cluster.kubectl(&["exec", "job/steps", "--", "touch", "/done"]);
+    let job = cluster.until_get("it has ended", &["job", "steps"], |job| job["status"]["succeeded"] == 1);
+    assert_eq!(job["status"]["failed"], Value::Null, "{job}");
+    assert_eq!(cluster.kubectl(&["logs", "job/steps"]).ok().trim(), "done");
+}

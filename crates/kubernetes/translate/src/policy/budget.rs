@@ -79,15 +79,24 @@ pub(super) fn stored_status(budget: &Value) -> Value {
     status
 }
 
+/// Whether a budget refers to the counts that workloads want. Nothing states that count for a Job, or for pods without a workload.
+fn is_relative(budget: &Value) -> bool {
+    budget.has("spec.maxUnavailable") || budget.at("spec.minAvailable").is_string()
+}
+
+fn is_job(service: &Service) -> bool {
+    service.spec.mode.is_job() && service.metadata.single_replica.is_none()
+}
+
 pub(super) fn status(state: &State, budget: &Value) -> Value {
-    // These refer to the counts that workloads want. Nothing states how many pods without one there should be.
-    let is_relative = budget.has("spec.maxUnavailable") || budget.at("spec.minAvailable").is_string();
+    let is_relative = is_relative(budget);
     let mut expected = 0_u32;
     let mut healthy = 0_u32;
     let selector = selector(budget);
     let is_selected = |service: &&Service| {
         !service.deleting
             && service.spec.cron.is_none()
+            && (!is_relative || !is_job(service))
             && selects_any(state, &selector, Some(service.id), &service.spec)
     };
     for service in services(state, budget.text("metadata.namespace")).filter(is_selected) {
@@ -172,8 +181,15 @@ pub(crate) fn eviction_blocker(
     let [allowed, current, desired] =
         ["disruptionsAllowed", "currentHealthy", "desiredHealthy"].map(|field| status.integer(field).unwrap_or(0));
     let is_always_allowed = budget.text("spec.unhealthyPodEvictionPolicy") == "AlwaysAllow";
-    if !is_healthy(&state, replica) && (is_always_allowed || (current >= desired && desired > 0)) {
+    let is_uncounted = is_relative(budget) && service.is_some_and(is_job);
+    if !is_healthy(&state, replica) && (is_always_allowed || (current >= desired && desired > 0 && !is_uncounted)) {
         return Ok(None);
+    }
+    if is_uncounted {
+        let name = budget.text("metadata.name");
+        return Ok(Some(format!(
+            "The disruption budget {name} allows no eviction from a Job unless minAvailable is a number"
+        )));
     }
     let is_announced = |(pod, since): &(String, String)| {
         parse_time(since).is_some_and(|since| write.env.now().since(Timestamp(since)) < DISRUPTION_TIMEOUT)

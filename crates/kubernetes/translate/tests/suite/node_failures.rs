@@ -460,21 +460,69 @@ fn a_budget_of_any_age_holds_up_the_drain_of_a_pod_that_runs_to_completion() {
     }
 }
 
+/// Returns a cluster of one node with three pods of a Job under a budget.
+fn with_budgeted_job(limit: &str) -> Cluster {
+    let mut cluster = Cluster::new();
+    let job = "spec: {completions: 9, parallelism: 3, template: {metadata: {labels: {app: a}}}}";
+    cluster.apply("Job/a", job);
+    let budget = format!("spec: {{{limit}, selector: {{matchLabels: {{app: a}}}}}}");
+    cluster.apply("PodDisruptionBudget/a", &budget);
+    cluster
+}
+
+/// The numbers of allowed disruptions are those of Kubernetes 1.34.3.
 #[test]
 fn a_drain_takes_only_as_many_pods_of_a_job_as_its_budget_allows() {
-    for limit in ["minAvailable: 2", "maxUnavailable: 1"] {
-        let mut cluster = Cluster::new();
-        let job = "spec: {completions: 9, parallelism: 3, template: {metadata: {labels: {app: a}}}}";
-        cluster.apply("Job/a", job);
-        let budget = format!("spec: {{{limit}, selector: {{matchLabels: {{app: a}}}}}}");
-        cluster.apply("PodDisruptionBudget/a", &budget);
+    for (limit, allowed) in [
+        ("minAvailable: 1", 2),
+        ("maxUnavailable: 1", 0),
+        ("minAvailable: 0%", 0),
+    ] {
+        let mut cluster = with_budgeted_job(limit);
+        let status = cluster.get("PodDisruptionBudget/a")["status"].take();
+        assert_eq!(status["disruptionsAllowed"], allowed, "{limit}");
         cluster.drain("n1");
         cluster.wait(60);
-        assert_eq!(running(&cluster), 2, "{limit}: {}", cluster.pods());
-        cluster.join(2);
-        cluster.wait(120);
-        let drained = cluster.state().node_named("n1").expect("the node exists").id;
-        assert!(!cluster.state().replicas_on(drained).any(Replica::holds_resources));
-        assert_eq!(running(&cluster), 3, "{limit}: {}", cluster.pods());
+        assert_eq!(running(&cluster), 3 - allowed, "{limit}: {}", cluster.pods());
+        assert_eq!(cluster.evict(&cluster.pod("Ready")), Err(429), "{limit}");
     }
+}
+
+#[test]
+fn a_drain_continues_once_the_successors_of_a_job_are_ready() {
+    let mut cluster = with_budgeted_job("minAvailable: 2");
+    cluster.join(2);
+    cluster.drain("n1");
+    cluster.wait(180);
+    let drained = cluster.state().node_named("n1").expect("the node exists").id;
+    assert!(!cluster.state().replicas_on(drained).any(Replica::holds_resources));
+    assert_eq!(running(&cluster), 3, "{}", cluster.pods());
+}
+
+#[test]
+fn a_pod_that_a_drain_waits_for_is_not_evicted_while_it_completes() {
+    for limit in ["minAvailable: 3", "maxUnavailable: 0"] {
+        let mut cluster = with_budgeted_job(limit);
+        cluster.drain("n1");
+        let pod = cluster.pod("Ready");
+        cluster.set_ready(&pod, false);
+        cluster.wait(5);
+        assert_eq!(running(&cluster), 3, "{limit}");
+        cluster.exit(&pod, 0);
+        assert_eq!(cluster.get(&format!("Pod/{pod}")).text("status.phase"), "Succeeded");
+        assert_eq!(cluster.get("Job/a").integer("status.failed"), None);
+    }
+}
+
+#[test]
+fn a_relative_budget_keeps_pods_that_do_not_restart_and_lets_a_workload_beside_them_move() {
+    let mut cluster = with_budgeted_job("maxUnavailable: 1");
+    for pod in ["Pod/b", "Pod/c"] {
+        cluster.apply(pod, "{metadata: {labels: {app: a}}, spec: {restartPolicy: Never}}");
+    }
+    let set = "spec: {selector: {matchLabels: {app: a}}, template: {metadata: {labels: {app: a}}}}";
+    cluster.apply("StatefulSet/d", set);
+    cluster.drain("n1");
+    cluster.wait(30);
+    assert_eq!((running(&cluster), cluster.pod("Pending").as_str()), (5, "d-0"));
 }

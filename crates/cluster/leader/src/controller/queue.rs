@@ -147,7 +147,7 @@ impl Work {
                 self.dirty.extend(std::mem::take(&mut self.unschedulable));
             }
             has_placements |= changes_counts(change);
-            if changes_labels(change) {
+            if changes_labels(change) || (!self.unschedulable.is_empty() && may_relax_budget(state, change)) {
                 self.dirty.extend(std::mem::take(&mut self.unschedulable));
             }
             if let Some(node) = changed_node(change) {
@@ -617,6 +617,23 @@ fn changes_labels(change: &Change) -> bool {
         (before, Some(Object::Resource(after))) if after.kind() == gantry_model::resource::Kind::Namespace => {
             let before = before.and_then(Object::as_resource);
             before.is_none_or(|before| before.metadata.labels != after.metadata.labels)
+        }
+        _ => false,
+    }
+}
+
+/// Whether a disruption budget may now allow a preemption: it has changed, or one more of its replicas serves.
+fn may_relax_budget(state: &State, change: &Change) -> bool {
+    let has_budget = |service: &Service| {
+        let placement = &service.spec.placement;
+        placement.max_unavailable.is_some() || !placement.shared_budgets.is_empty()
+    };
+    match (change.before.as_deref(), change.after.as_deref()) {
+        (Some(Object::Service(before)), Some(Object::Service(after))) => {
+            has_budget(before) && (before.spec.mode != after.spec.mode || before.spec.placement != after.spec.placement)
+        }
+        (Some(Object::Replica(before)), Some(Object::Replica(after))) => {
+            !before.is_endpoint() && after.is_endpoint() && state.service(after.service).is_some_and(has_budget)
         }
         _ => false,
     }

@@ -59,6 +59,32 @@ fn a_pod_of_higher_priority_preempts_the_one_of_the_lowest() {
 }
 
 #[test]
+fn a_preemption_happens_once_a_budget_allows_it() {
+    for is_deleted in [true, false] {
+        let mut cluster = Cluster::new();
+        cluster.apply("PriorityClass/high", "value: 10");
+        let budget = "spec: {minAvailable: 1, selector: {matchLabels: {app: a}}}";
+        cluster.apply("PodDisruptionBudget/a", budget);
+        let large = "containers: [{name: main, resources: {requests: {cpu: 3}}}]";
+        cluster.apply(
+            "Pod/a",
+            &format!("{{metadata: {{labels: {{app: a}}}}, spec: {{{large}}}}}"),
+        );
+        cluster.apply("Pod/b", "metadata: {labels: {app: a}}");
+        cluster.set_ready("b", false);
+        cluster.apply("Pod/c", &format!("spec: {{priorityClassName: high, {large}}}"));
+        cluster.wait(5);
+        assert_eq!(cluster.pod("Pending"), "c");
+        match is_deleted {
+            true => cluster.delete("PodDisruptionBudget/a"),
+            false => cluster.set_ready("b", true),
+        }
+        cluster.wait(5);
+        assert!(cluster.named_pods().ends_with("c v1 Ready"), "{is_deleted}");
+    }
+}
+
+#[test]
 fn a_daemon_set_keeps_one_pod_on_each_node() {
     let mut cluster = Cluster::with_nodes(3);
     cluster.apply(AGENT, "{}");

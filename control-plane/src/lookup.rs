@@ -88,6 +88,11 @@ pub fn node<'a>(state: &'a State, name: &str) -> Result<&'a Node, ApiError> {
     match (matches.next(), matches.next()) {
         (Some(node), None) => Ok(node),
         (Some(_), Some(_)) => Err(ApiError::invalid(object, "matches the IDs of multiple nodes")),
+        // The records of jobs and of replicas that have ended outlast their node.
+        (None, _) if name.parse().is_ok_and(|id| state.replicas_on(id).next().is_some()) => Err(ApiError::not_found(
+            object,
+            "was removed, along with its containers and logs",
+        )),
         (None, _) => Err(ApiError::not_found(object, "not found").hint("run `gantry node ls` to list nodes")),
     }
 }

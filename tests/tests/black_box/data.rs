@@ -259,6 +259,8 @@ fn a_service_that_has_failed_does_not_run_again_when_its_node_is_removed() {
     let _ = cluster.gantry(&["node", "activate", "h3"]).ok();
     let _ = cluster.gantry(&["node", "rm", "--force", "h2"]).ok();
     assert_eq!(host(&cluster, "web"), "h3");
-    let error = cluster.gantry(&["logs", "once"]).fails_with(1);
-    assert!(error.contains("its node was removed"), "{error}");
+    for command in ["logs", "inspect"] {
+        let error = cluster.gantry(&[command, "shop/once.1"]).fails_with(1);
+        assert!(error.contains("was removed, along with its containers"), "{error}");
+    }
 }

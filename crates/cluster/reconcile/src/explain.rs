@@ -562,6 +562,9 @@ fn has_failed_init(state: &State, replica: &Replica) -> bool {
 
 /// Refers to the logs of the container that has failed or is not ready.
 fn logs_hint(state: &State, replica: &Replica) -> String {
+    if replica.node.is_some_and(|node| state.node(node).is_none()) {
+        return "its logs were removed with its node; run it again to get new ones".to_string();
+    }
     let observed = &replica.observed;
     let awaited = observed
         .containers

@@ -14,7 +14,7 @@ use gantry_state::{Key, Object, Op, State};
 use serde_json::{Value, json};
 
 use super::{active, count, services};
-use crate::{ObjectKey, Write, document};
+use crate::{ObjectKey, Write, appearance, document, status_of};
 
 const KIND: &str = "PodDisruptionBudget";
 
@@ -32,7 +32,7 @@ pub(super) fn configure(state: &State, namespace: &str, service: Option<ServiceI
 }
 
 /// Updates the shared budgets of a job that has not ended. Unlike an update of its spec, this also works for the run of a cron job, and
-/// does not make a cron job skip a run that is due.
+/// does not make a cron job skip a run that is due. Fails if too many budgets select the job.
 pub(super) fn reconfigure_job(write: &mut Write<'_>, job: &Service) -> Result<(), Status> {
     if job.spec.source.is_empty() || job.job.ended.is_some() {
         return Ok(());
@@ -43,6 +43,14 @@ pub(super) fn reconfigure_job(write: &mut Write<'_>, job: &Service) -> Result<()
     if changed.spec == job.spec {
         return Ok(());
     }
+    changed.spec.validate().map_err(|violations| {
+        let (kind, name, _) = appearance::identity(job);
+        status_of(
+            ResourceType::named(kind),
+            name.as_str(),
+            &violations.into_error(job.object()),
+        )
+    })?;
     let mut ops = Vec::new();
     if let Some(mut revision) = write.state().revision_of(job.id, job.revision).cloned() {
         revision.spec = Arc::clone(&changed.spec);

@@ -491,8 +491,10 @@ fn a_drain_takes_only_as_many_pods_of_a_job_as_its_budget_allows() {
 #[test]
 fn a_drain_continues_once_the_successors_of_a_job_are_ready() {
     let mut cluster = with_budgeted_job("minAvailable: 2");
-    cluster.join(2);
     cluster.drain("n1");
+    cluster.wait(30);
+    assert_eq!(running(&cluster), 2, "{}", cluster.pods());
+    cluster.join(2);
     cluster.wait(180);
     let drained = cluster.state().node_named("n1").expect("the node exists").id;
     assert!(!cluster.state().replicas_on(drained).any(Replica::holds_resources));
@@ -525,4 +527,14 @@ fn a_relative_budget_keeps_pods_that_do_not_restart_and_lets_a_workload_beside_t
     cluster.drain("n1");
     cluster.wait(30);
     assert_eq!((running(&cluster), cluster.pod("Pending").as_str()), (5, "d-0"));
+}
+
+#[test]
+fn a_budget_beyond_the_limit_of_a_job_is_refused() {
+    let mut cluster = with_budgeted_job("minAvailable: 1");
+    let budget = "spec: {minAvailable: 1, selector: {matchLabels: {app: a}}}";
+    for number in 1..gantry_model::limits::RULES_MAX {
+        cluster.apply(&format!("PodDisruptionBudget/b{number}"), budget);
+    }
+    assert_refused(cluster.try_apply("PodDisruptionBudget/last", budget), 422, "budgets");
 }

@@ -130,9 +130,6 @@ pub fn decode_append(request: proto::AppendRequest) -> Result<AppendRequest, Dec
 pub fn encode_appended(response: AppendResponse) -> Option<append_reply::Outcome> {
     match response {
         AppendResponse::Success => Some(append_reply::Outcome::Success(Empty {})),
-        AppendResponse::PartialSuccess(matched) => Some(append_reply::Outcome::Partial(append_reply::Partial {
-            matched: matched.map(encode_id),
-        })),
         AppendResponse::Conflict => Some(append_reply::Outcome::Conflict(Empty {})),
         AppendResponse::HigherVote(vote) => encode_vote(&vote).map(append_reply::Outcome::HigherVote),
     }
@@ -141,7 +138,6 @@ pub fn encode_appended(response: AppendResponse) -> Option<append_reply::Outcome
 pub fn decode_appended(outcome: Option<append_reply::Outcome>) -> Result<AppendResponse, DecodeError> {
     Ok(match required("outcome", outcome)? {
         append_reply::Outcome::Success(_) => AppendResponse::Success,
-        append_reply::Outcome::Partial(partial) => AppendResponse::PartialSuccess(partial.matched.map(decode_id)),
         append_reply::Outcome::Conflict(_) => AppendResponse::Conflict,
         append_reply::Outcome::HigherVote(vote) => AppendResponse::HigherVote(decode_vote(Some(vote))?),
     })
@@ -153,7 +149,7 @@ pub fn encode_vote_request(to: ServerId, request: &VoteRequest) -> proto::VoteRe
         to: to.0,
         vote: encode_vote(&request.vote),
         last: request.last_log_id.map(encode_id),
-        leadership_transfer: request.leadership_transfer,
+        transfer_from: request.leadership_transfer_from.as_ref().and_then(encode_vote),
         pre_vote: false,
     }
 }
@@ -162,7 +158,7 @@ pub fn decode_vote_request(request: &proto::VoteRequest) -> Result<VoteRequest, 
     Ok(VoteRequest {
         vote: decode_vote(request.vote)?,
         last_log_id: request.last.map(decode_id),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer_from: request.transfer_from.map(|vote| decode_vote(Some(vote))).transpose()?,
     })
 }
 

@@ -165,6 +165,20 @@ impl Instant for RaftInstant {
     fn now() -> Self {
         read(|clock| clock.at(real_now()))
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        Some(Self {
+            slowed: self.slowed.checked_add(duration)?,
+            real: self.real.checked_add(duration)?,
+        })
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        Some(Self {
+            slowed: self.slowed.checked_sub(duration)?,
+            real: self.real.checked_sub(duration)?,
+        })
+    }
 }
 
 impl Add<Duration> for RaftInstant {

@@ -7,8 +7,6 @@
 //! elects no other leader. A lease that the cluster's election timeout lengthens may outlast that time on servers that have not
 //! applied the setting, which `ClusterConfig::inherited_lease` allows for.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gantry_model::ServerId;
@@ -69,32 +67,23 @@ pub async fn follow(mut metrics: WatchReceiverOf<TypeConfig, Metrics>, published
     }
 }
 
-/// Runs once per heartbeat interval, until Raft stops.
-///
-/// It stops openraft's timer, which ticks five times as often, while that has nothing to do: on a follower that has accepted an append
-/// in this interval and so set `has_leader_contact`, and on an idle leader, whose heartbeats it sends instead. An election is never
-/// due that soon after an append.
-///
-/// It also sends the heartbeats while Raft's clock is slowed, since the clocks of the followers may not be, and lets the clock return
-/// to its speed after an election.
-pub async fn pace(raft: Raft<TypeConfig, StateMachine>, heartbeat_ms: u64, has_leader_contact: Arc<AtomicBool>) {
+/// Sends the heartbeats while Raft's clock is slowed, since the clocks of the followers may not be, and lets the clock return to its
+/// speed after an election. Runs until Raft stops.
+pub async fn pace(raft: Raft<TypeConfig, StateMachine>, heartbeat_ms: u64) {
     let metrics = raft.metrics();
-    let mut last_index = None;
     loop {
         tokio::time::sleep(Duration::from_millis(heartbeat_ms)).await;
-        let (leads, has_leader, index) = {
+        if !clock::is_slowed() {
+            continue;
+        }
+        let (leads, has_leader) = {
             let metrics = metrics.borrow_watched();
-            let leads = metrics.state == ServerState::Leader;
-            (leads, metrics.current_leader.is_some(), metrics.last_log_index)
+            (metrics.state == ServerState::Leader, metrics.current_leader.is_some())
         };
-        let is_idle = std::mem::replace(&mut last_index, index) == index;
-        let follows = has_leader_contact.swap(false, Ordering::Relaxed);
-        raft.runtime_config().tick(if leads { !is_idle } else { !follows });
-        let is_slowed = clock::is_slowed();
-        if is_slowed && has_leader {
+        if has_leader {
             clock::relax();
         }
-        if leads && (is_idle || is_slowed) && raft.trigger().heartbeat().await.is_err() {
+        if leads && raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }

@@ -17,8 +17,7 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -27,7 +26,7 @@ use crate::commit_coalescer::{LINGER, coalesce_commits};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::transport::{Peer, Transport, TransportError};
 use crate::types::{ServerAddress, TypeConfig, Vote};
-use crate::wire::{Request, Response, SNAPSHOT_CHUNK_BYTES, SnapshotHeader};
+use crate::wire::{AppendResponse, Request, Response, SNAPSHOT_CHUNK_BYTES, SnapshotHeader};
 
 /// Chunks of a snapshot read ahead of the network.
 const SNAPSHOT_CHUNKS_AHEAD: usize = 4;
@@ -38,7 +37,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a vote request; the follower first writes the vote to disk.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
-type AppendResults<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type AppendResults<'a> = BoxStream<'a, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// Creates one [`PeerClient`] per server and purpose.
 #[derive(Clone)]
@@ -99,16 +98,26 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let timeout = if request.entries.is_empty() {
             option.hard_ttl()
         } else {
             APPEND_TIMEOUT
         };
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let Response::Append(response) = self.request(Request::Append(request), timeout).await? else {
             return Err(unexpected_response());
         };
-        Ok(response)
+        Ok(match response {
+            AppendResponse::Success => Ok(last),
+            // Without a hint, the leader finds the last common entry by binary search.
+            AppendResponse::Conflict => Err(AppendError::Conflict {
+                log_id: previous.ok_or_else(unexpected_response)?,
+                hint: None,
+            }),
+            AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 
     fn stream_append<'s, S>(

@@ -93,7 +93,7 @@ impl Options {
             purge_batch_size: PURGE_ENTRIES_MIN.min(self.snapshot_every),
             max_payload_entries: APPEND_ENTRIES_MAX,
             install_snapshot_timeout: SNAPSHOT_TRANSFER_MS_MAX,
-            backoff: BACKOFF.to_string(),
+            backoff: Some(BACKOFF.to_string()),
             ..Config::default()
         }
         .validate()

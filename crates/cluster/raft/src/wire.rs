@@ -26,7 +26,15 @@ pub type Membership = openraft::Membership<u64, ServerAddress>;
 /// Entries or a heartbeat of the leader.
 pub type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
 /// The response to an [`AppendRequest`].
-pub type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AppendResponse {
+    /// All entries are on the disk.
+    Success,
+    /// The log does not contain the entry that precedes them.
+    Conflict,
+    /// The server has this newer vote.
+    HigherVote(Vote),
+}
 /// A candidate's request for a vote or a pre-vote.
 pub type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 /// The response to a [`VoteRequest`].

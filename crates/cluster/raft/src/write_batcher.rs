@@ -13,6 +13,7 @@ use gantry_env::{Env, System};
 use gantry_state::Outcome;
 use openraft::Raft;
 use openraft::errors::ClientWriteError;
+use openraft::raft::WriteOption;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -66,7 +67,7 @@ pub async fn run(raft: Raft<TypeConfig, StateMachine>, mut writes: mpsc::Receive
 /// Hands a batch to Raft, and returns the future that answers its writers.
 async fn submit(raft: &Raft<TypeConfig, StateMachine>, batch: Vec<Write>) -> BoxFuture<'static, ()> {
     let (proposals, responders): (Vec<Proposal>, Vec<Responder>) = batch.into_iter().unzip();
-    let submitted = raft.client_write_many(proposals).await;
+    let submitted = raft.client_write_many(proposals, WriteOption::default()).await;
     let responding = async move {
         // Once Raft has stopped, the remaining responders are dropped.
         let Ok(mut results) = submitted else { return };

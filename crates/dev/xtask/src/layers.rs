@@ -7,7 +7,6 @@ use crate::sources::Source;
 /// Each group with the groups that it may depend on, besides itself.
 const GROUPS: &[(&str, &[&str])] = &[
     ("core", &[]),
-    ("third-party", &[]),
     ("formats", &["core"]),
     ("cluster", &["core"]),
     ("api", &["core", "formats", "node"]),

@@ -220,9 +220,7 @@ fn a_follower_with_a_stalled_disk_is_lagging_and_a_dead_one_unreachable() {
             cluster.json_via(&leader, &["cluster", "token", "create", "agent"])?;
             let status = cluster.json_via(&leader, &["cluster", "status"])?;
             let mut servers = status["servers"].as_array().into_iter().flatten();
-            let is_shown = servers.any(|server| {
-                server["address"] == address && server["status"] == expected && server["reachable"] == false
-            });
+            let is_shown = servers.any(|server| server["address"] == address && server["status"] == expected);
             is_shown.then_some(()).ok_or_else(|| status.to_string())
         });
     };

@@ -10,7 +10,7 @@ mod read;
 mod serve;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -71,8 +71,6 @@ pub struct Inner {
     close_handle: Mutex<CloseHandle>,
     /// Number of appends received from a leader.
     pub appends_received: AtomicU64,
-    /// Set by each append that renews the lease of the current leader, and cleared by [`pace`].
-    pub has_leader_contact: Arc<AtomicBool>,
     /// The index whose commit a follower may be waiting for, because it received a response from a state that includes
     /// it.
     pub awaited_index: watch::Sender<u64>,
@@ -141,10 +139,7 @@ impl Replicated {
         };
         let (published, leadership) = watch::channel(Leadership::default());
         runtime.handle().spawn(follow(raft.metrics(), published));
-        let has_leader_contact = Arc::<AtomicBool>::default();
-        runtime
-            .handle()
-            .spawn(pace(raft.clone(), options.heartbeat_ms, has_leader_contact.clone()));
+        runtime.handle().spawn(pace(raft.clone(), options.heartbeat_ms));
         let (writes, queued) = mpsc::channel(WRITES_MAX);
         runtime.handle().spawn(write_batcher::run(raft.clone(), queued));
         let inner = Inner {
@@ -161,7 +156,6 @@ impl Replicated {
             cache,
             database,
             appends_received: AtomicU64::default(),
-            has_leader_contact,
             read_batcher: ReadIndexBatcher::default(),
             caught_up_in: AtomicU64::default(),
             writes,

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use gantry_model::ServerId;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendError;
 
 use crate::replicated::Inner;
 use crate::replicated::leader::LeaderRequest;
 use crate::replicated::read::ReadIndex;
 use crate::snapshot::{Snapshot, SnapshotFile};
-use crate::wire::{Attempt, Request, Response, SnapshotHeader, Vote};
+use crate::wire::{AppendResponse, Attempt, Request, Response, SnapshotHeader, Vote};
 use crate::{HandleError, Replicated};
 
 impl Replicated {
@@ -32,11 +32,11 @@ impl Replicated {
         Ok(match request {
             Request::Append(request) => {
                 inner.appends_received.fetch_add(1, Ordering::Relaxed);
-                let response = raft.append_entries(request).await.map_err(stopped)?;
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    inner.has_leader_contact.store(true, Ordering::Relaxed);
-                }
-                Response::Append(response)
+                Response::Append(match raft.append_entries(request).await.map_err(stopped)? {
+                    Ok(_) => AppendResponse::Success,
+                    Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+                    Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+                })
             }
             Request::Vote(request) => Response::Vote(raft.vote(request).await.map_err(stopped)?),
             Request::PreVote(request) => Response::Vote(raft.pre_vote(request).await.map_err(stopped)?),

@@ -20,7 +20,8 @@ POLICY = pathlib.Path("/usr/sbin/policy-rc.d")
 # dockerd uses fixed paths in /run and /etc, so each host gets private mounts there. The lab's /run/gantry mount is preserved.
 ISOLATE = """
 mkdir -p /var/lib/gantry/kept /etc/docker && mount --bind /run/gantry /var/lib/gantry/kept &&
-mount -t tmpfs tmpfs /run && mkdir /run/gantry /run/lock && mount --move /var/lib/gantry/kept /run/gantry &&
+mount -t tmpfs tmpfs /run && mkdir /run/gantry /run/lock && mount --bind /var/lib/gantry/kept /run/gantry &&
+umount /var/lib/gantry/kept &&
 mount -t tmpfs tmpfs /etc/docker
 """
 

@@ -1,6 +1,6 @@
 //! Servers and agents on the hosts of a lab.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use std::process::Stdio;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{CommandOutput, Lab, Process, busybox_rootfs, until};
+use crate::{CommandOutput, FileSystem, Lab, Process, busybox_rootfs, until};
 
 /// Timeout for test commands, so that a hung command fails its test instead of blocking the suite.
 pub(crate) const COMMAND_SECONDS_MAX: &str = "120";
@@ -35,7 +35,10 @@ pub struct Cluster {
     /// The binary that commands and new servers and agents run.
     binary: RefCell<String>,
     processes: RefCell<BTreeMap<String, Process>>,
+    /// The additional options with which the agent of each host was last started.
+    agent_options: RefCell<BTreeMap<String, Vec<String>>>,
     tokens: RefCell<BTreeMap<&'static str, String>>,
+    commands_use_host_clock: Cell<bool>,
 }
 
 /// Returns the path of the binary under test.
@@ -55,6 +58,15 @@ impl Cluster {
     #[must_use]
     pub fn start(shape: ClusterSpec) -> Self {
         Self::start_on(Lab::up(shape.servers + shape.agents), shape)
+    }
+
+    /// Starts a cluster whose hosts have disks of their own; see [`Lab::up_with_disks`].
+    ///
+    /// # Panics
+    /// Panics if it does not become ready.
+    #[must_use]
+    pub fn start_on_disks(shape: ClusterSpec, file_system: FileSystem) -> Self {
+        Self::start_on(Lab::up_with_disks(shape.servers + shape.agents, file_system), shape)
     }
 
     /// Starts a cluster on an existing lab.
@@ -106,7 +118,9 @@ impl Cluster {
             shape,
             dir: TempDir::new().expect("temporary directory"),
             processes: RefCell::default(),
+            agent_options: RefCell::default(),
             tokens: RefCell::default(),
+            commands_use_host_clock: Cell::new(false),
         }
     }
 
@@ -261,6 +275,44 @@ impl Cluster {
         ];
         let process = self.lab.spawn(host, "agent.log", &[&command[..], options].concat());
         self.processes.borrow_mut().insert(format!("agent {host}"), process);
+        let options = options.iter().map(ToString::to_string).collect();
+        self.agent_options.borrow_mut().insert(host.to_string(), options);
+    }
+
+    /// Boots a host after [`Lab::cut_power`], and starts the daemons that it has run, an agent with its last options.
+    pub fn power_on(&self, host: &str) {
+        self.lab.power_on(host);
+        self.start_daemons(host);
+    }
+
+    /// Restarts the daemons of a host with a wall clock that [`Lab::set_clock_offset`] can step. It keeps an offset that is already set.
+    pub fn fake_clock(&self, host: &str) {
+        if self.lab.clock_wrapper(host).is_none() {
+            self.lab.set_clock_offset(host, 0);
+        }
+        for role in ["server", "agent"] {
+            if let Some(process) = self.processes.borrow().get(&format!("{role} {host}")) {
+                process.kill();
+            }
+        }
+        self.start_daemons(host);
+    }
+
+    /// Gives later `gantry` commands the wall clock of their host too, instead of the real one.
+    pub fn fake_clock_of_commands(&self) {
+        self.commands_use_host_clock.set(true);
+    }
+
+    fn start_daemons(&self, host: &str) {
+        let has_server = self.processes.borrow().contains_key(&format!("server {host}"));
+        if has_server {
+            self.start_server(host);
+        }
+        let agent_options = self.agent_options.borrow().get(host).cloned();
+        if let Some(options) = agent_options {
+            let options: Vec<&str> = options.iter().map(String::as_str).collect();
+            self.start_agent_with(host, &options);
+        }
     }
 
     /// Returns the `server` or `agent` process on a host.
@@ -294,6 +346,10 @@ impl Cluster {
     pub fn command(&self, host: &str, arguments: &[&str]) -> std::process::Command {
         let mut command = self.lab.command(host);
         let context = format!("GANTRY_CONTEXT={}", self.context().display());
+        let clock = self
+            .lab
+            .clock_wrapper(host)
+            .filter(|_| self.commands_use_host_clock.get());
         command
             .args([
                 "timeout",
@@ -306,6 +362,7 @@ impl Cluster {
                 "GANTRY_SERVER",
                 &context,
             ])
+            .args(clock)
             .arg(&*self.binary.borrow())
             .args(arguments);
         command

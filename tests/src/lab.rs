@@ -142,7 +142,12 @@ impl Lab {
         format!("10.77.0.{}", host.trim_start_matches('h'))
     }
 
-    fn run(&self, arguments: &[&str]) -> CommandOutput {
+    /// Runs a command of `deploy/lab` on this lab.
+    ///
+    /// # Panics
+    /// Panics if the script cannot be started.
+    #[must_use]
+    pub fn run(&self, arguments: &[&str]) -> CommandOutput {
         let output = Command::new(script())
             .arg(&self.name)
             .args(arguments)
@@ -159,12 +164,18 @@ impl Lab {
     }
 
     /// Returns a command that runs on a host, for further configuration. This is `deploy/lab exec` without the cost of a shell.
+    /// The command fails if the host's power has been cut.
     ///
     /// # Panics
     /// Panics if the lab has no such host.
     #[must_use]
     pub fn command(&self, host: &str) -> Command {
-        let init = std::fs::read_to_string(self.dir(host).join("pid")).expect("the lab has the host");
+        assert!(self.dir(host).exists(), "the lab has no host {host}");
+        let Ok(init) = std::fs::read_to_string(self.dir(host).join("pid")) else {
+            let mut command = Command::new("sh");
+            command.args(["-c", "echo \"lab: host $0 is off\" >&2; exit 255", host]);
+            return command;
+        };
         let mut command = Command::new("nsenter");
         command.args(["-t", init.trim(), "-m", "-u", "-p", "-i", "-n"]);
         if self.dir(host).join("booted").exists() {
@@ -199,6 +210,12 @@ impl Lab {
     /// Powers a host off and boots it with systemd and sshd. It then has a root file system of its own, which persists between boots.
     pub fn boot(&self, host: &str) {
         let _ = self.run(&["boot", host]).ok();
+    }
+
+    /// Returns whether a host's init process is running.
+    #[must_use]
+    pub fn is_on(&self, host: &str) -> bool {
+        self.run(&["pid", host]).code == 0
     }
 
     /// Returns the path on this machine of a booted host's root directory. `/usr` and `/etc` are not visible there.

@@ -9,6 +9,7 @@
 //! `SKIP: reason`, to standard error and returns.
 
 mod cluster;
+mod damage;
 mod debian;
 mod docker;
 mod image;
@@ -16,6 +17,7 @@ mod inspect;
 mod kubernetes;
 mod lab;
 mod load;
+mod machine_faults;
 mod netem;
 mod random;
 mod release;
@@ -24,6 +26,7 @@ mod shared;
 mod wait;
 
 pub use cluster::{Cluster, ClusterSpec, binary};
+pub use damage::Damage;
 pub use debian::Debian;
 pub use docker::{Docker, DockerCli};
 pub use image::{busybox_rootfs, postgres_rootfs, program_rootfs, programs_rootfs, web_rootfs};
@@ -31,6 +34,7 @@ pub use inspect::Container;
 pub use kubernetes::Kubernetes;
 pub use lab::{CommandOutput, Lab, Process};
 pub use load::{Load, LoadStats, Stream, under_load};
+pub use machine_faults::FileSystem;
 pub use netem::{NetworkConditions, NetworkEmulator};
 pub use random::Random;
 pub use release::ReleaseKey;

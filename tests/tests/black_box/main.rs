@@ -18,6 +18,7 @@ mod dockerfiles;
 mod docs;
 mod end_to_end;
 mod failover;
+mod faults;
 mod firewalls;
 mod frontends;
 mod gallery;

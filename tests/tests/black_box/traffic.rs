@@ -7,7 +7,6 @@
 mod floating;
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use gantry_tests::{
@@ -487,55 +486,6 @@ fn killed_leader_drops_no_requests() {
     });
 }
 
-/// A process's wall clock, faked with `libfaketime`. All other clocks, including the machine's, are unaffected.
-struct WallClock(PathBuf);
-
-impl WallClock {
-    fn of(cluster: &Cluster, host: &str) -> Self {
-        // The library names its files in /dev/shm by PID, and PIDs collide across hosts.
-        let _ = cluster
-            .lab
-            .exec(host, &["mount", "-t", "tmpfs", "shm", "/dev/shm"])
-            .ok();
-        let clock = Self(cluster.dir().join(format!("clock-{host}")));
-        clock.set("+0");
-        clock
-    }
-
-    fn set(&self, offset: &str) {
-        let next = self.0.with_extension("next");
-        std::fs::write(&next, offset).expect("write clock offset");
-        std::fs::rename(next, &self.0).expect("replace clock offset");
-    }
-
-    fn variables(&self) -> [String; 5] {
-        [
-            &format!(
-                "LD_PRELOAD=/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
-                std::env::consts::ARCH
-            ),
-            &format!("FAKETIME_TIMESTAMP_FILE={}", self.0.display()),
-            "FAKETIME_CACHE_DURATION=1",
-            "FAKETIME_DONT_FAKE_MONOTONIC=1",
-            "FAKETIME_FORCE_MONOTONIC_FIX=0",
-        ]
-        .map(str::to_string)
-    }
-
-    /// Returns a wrapper script that runs Gantry with this clock.
-    fn program(&self) -> String {
-        let path = self.0.with_extension("sh");
-        let script = format!(
-            "#!/bin/sh\nexec env {} {} \"$@\"\n",
-            self.variables().join(" "),
-            binary()
-        );
-        std::fs::write(&path, script).expect("write wrapper script");
-        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("make script executable");
-        path.to_string_lossy().into_owned()
-    }
-}
-
 /// Starts a site whose nodes are separated by a router, so their traffic is encrypted.
 fn start_encrypted() -> Site {
     let lab = Lab::up_with(SHAPE.servers + SHAPE.agents, &["--routed"]);
@@ -568,24 +518,19 @@ fn agent_restarts_and_clock_jumps_drop_no_encrypted_requests() {
     let site = start_encrypted();
     let cluster = &site.cluster;
     let hosts = site.cluster.agents();
-    let clocks: Vec<WallClock> = hosts.iter().map(|host| WallClock::of(cluster, host)).collect();
     site.assert_no_drops("agents of encrypting nodes are killed, then an update", || {
-        for (host, clock) in hosts.iter().zip(&clocks) {
-            cluster.process("agent", host).kill();
-            cluster.start_agent_from(host, &clock.program());
-        }
+        hosts.iter().for_each(|host| cluster.fake_clock(host));
         site.apply(ManifestVars { version: "2", ..FIRST });
     });
     let clients = site.ids("client");
     site.assert_no_drops("node clocks jump by days in both directions before an update", || {
-        clocks
-            .iter()
-            .zip(["-3d", "+3d"])
-            .for_each(|(clock, offset)| clock.set(offset));
+        for (host, days) in hosts.iter().zip([-3, 3]) {
+            cluster.lab.set_clock_offset(host, days * 86_400);
+        }
         site.apply(ManifestVars { version: "3", ..FIRST });
     });
     site.assert_no_drops("node clocks jump back before an update", || {
-        clocks.iter().for_each(|clock| clock.set("+0"));
+        hosts.iter().for_each(|host| cluster.lab.set_clock_offset(host, 0));
         site.apply(ManifestVars { version: "4", ..FIRST });
     });
     assert_eq!(site.ids("client"), clients, "no node was marked down");
@@ -597,10 +542,8 @@ fn key_rotation_drops_no_encrypted_requests() {
     let cluster = &site.cluster;
     let clients = site.ids("client");
     site.assert_no_drops("the leader's clock jumps past the key lifetime", || {
-        let clock = WallClock::of(cluster, "h1");
-        clock.set("+25h");
-        cluster.process("server", "h1").kill();
-        cluster.start_server_with("h1", &clock.variables().each_ref().map(String::as_str));
+        cluster.lab.set_clock_offset("h1", 25 * 3600);
+        cluster.fake_clock("h1");
         until_routed_via(cluster, "gantry0w");
         site.apply(ManifestVars { version: "2", ..FIRST });
     });

@@ -1,9 +1,8 @@
 //! Follows `docs/operations/repair.md` and `timing.md`.
 
-use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 
-use gantry_tests::{Cluster, ClusterSpec, binary, until};
+use gantry_tests::{Cluster, ClusterSpec, until};
 use serde_json::Value;
 
 const SERVER_DIR: &str = "/var/lib/gantry/server";
@@ -33,30 +32,16 @@ fn until_writable(cluster: &Cluster) {
     });
 }
 
-/// Returns a script that runs Gantry with its wall clock shifted.
-fn shifted(cluster: &Cluster, offset: &str) -> String {
-    for host in cluster.servers().into_iter().chain(cluster.agents()) {
-        // The library names its files in /dev/shm by PID, and PIDs collide across hosts.
-        shell(cluster, &host, "mount -t tmpfs shm /dev/shm");
-    }
-    let script = format!(
-        "#!/bin/sh\nexec env LD_PRELOAD=/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1 FAKETIME={offset} \
-         FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0 {} \"$@\"\n",
-        std::env::consts::ARCH,
-        binary()
-    );
-    let path = cluster.manifest("shifted.sh", &script);
-    std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("the script can be made executable");
-    path
-}
-
-/// Stops every member of a cluster whose agent is on `h3`, and starts them from another binary.
-fn restart_all(cluster: &Cluster, binary: &str) {
+/// Stops every member of a cluster whose agent is on `h3`, and starts them with their wall clocks ahead by `days`.
+fn restart_all(cluster: &Cluster, days: i64) {
     cluster.process("agent", "h3").kill();
     for host in cluster.servers() {
         cluster.process("server", &host).kill();
     }
-    cluster.use_binary(binary);
+    for host in ["h1", "h2", "h3"] {
+        cluster.lab.set_clock_offset(host, days * 86_400);
+    }
+    cluster.fake_clock_of_commands();
     for host in cluster.servers() {
         cluster.start_server(&host);
     }
@@ -86,7 +71,7 @@ fn members_return_with_certificates_that_have_expired_or_are_not_valid_yet() {
     let before = node_ids();
     let first = certificate();
 
-    restart_all(&cluster, &shifted(&cluster, "+100d"));
+    restart_all(&cluster, 100);
     until_logged(&cluster, "h3", "agent.log", "it keeps its ID and volumes");
     cluster.until_nodes_ready(0);
     cluster.process("agent", "h3").kill();
@@ -95,7 +80,7 @@ fn members_return_with_certificates_that_have_expired_or_are_not_valid_yet() {
     until_replaced(first);
 
     let second = certificate();
-    restart_all(&cluster, &binary());
+    restart_all(&cluster, 0);
     until_replaced(second);
     assert_eq!(node_ids(), before);
 }

@@ -1,0 +1,3 @@
+//! Real faults of power, disks and clocks: the cluster recovers by itself, and reports no health that it has not seen.
+
+mod lab;

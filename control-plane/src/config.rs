@@ -1,6 +1,7 @@
 //! Server configuration.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use gantry_model::DurationMs;
@@ -40,6 +41,8 @@ pub struct ServerConfig {
     pub remote_upgrade: RemoteUpgrade,
     /// The schedule of this server's backups.
     pub backups: Option<BackupSchedule>,
+    /// Log entries between two Raft snapshots, instead of the default.
+    pub snapshot_entries: Option<NonZeroU64>,
     /// Make this server the only member of its cluster before it starts.
     pub force_new_cluster: bool,
     /// The files of the web console.

@@ -93,12 +93,16 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let channels = Channels::new(credentials.clone());
     let agent_runtime =
         AgentRuntime::start().map_err(|error| ApiError::exhausted("agent runtime", error.to_string()))?;
-    let options = Options {
+    let mut options = Options {
         versions: config.versions,
         keys,
         has_run,
         ..Options::new(server, config.advertise.clone(), &raft_dir)
     };
+    if let Some(entries) = config.snapshot_entries {
+        options.snapshot_every = entries.get();
+        options.keep_entries = options.keep_entries.min(entries.get());
+    }
     let fence = Fence::open(&config.data_dir, server)?;
     restore::force_new_cluster(&config, &options, &channels, env.now()).await?;
     let peer_builds = Arc::<PeerBuilds>::default();

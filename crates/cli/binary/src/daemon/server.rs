@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -40,6 +40,10 @@ pub struct ServerArgs {
     /// After the permanent loss of a majority, make this server the only member and revoke the others; acts only once
     #[arg(long)]
     force_new_cluster: bool,
+    /// Log entries between two Raft snapshots
+    // For tests, which would otherwise need 20,000 writes to see one.
+    #[arg(long, value_name = "COUNT", env = "GANTRY_SNAPSHOT_ENTRIES", hide = true)]
+    snapshot_entries: Option<NonZeroU64>,
     #[command(flatten)]
     backups: ScheduleArgs,
     #[command(flatten)]
@@ -100,6 +104,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
         data_dir: args.data_dir,
         listen: args.listen,
         backups: args.backups.into_schedule(),
+        snapshot_entries: args.snapshot_entries,
         force_new_cluster: args.force_new_cluster,
         console: gantry_console_assets::FILES,
         manifest_trial: Some(gantry_upgrade::RUNNING_BINARY.into()),

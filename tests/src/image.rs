@@ -1,10 +1,26 @@
 //! Small test images built from this machine's static BusyBox, nginx or any other program.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Size of the page that test web servers send slowly.
 const SLOW_BYTES: usize = 64 * 1024;
+
+/// Creates the database if there is none, in a way that survives a power cut, and runs a server that trusts every client. A power cut can
+/// also leave an empty lock file, which PostgreSQL refuses.
+const START_POSTGRES: &str = "#!/bin/sh -e
+if [ ! -d /data/db ]; then
+    rm -rf /data/new
+    INSTALLATION/bin/initdb --auth trust --no-locale --no-sync --data-checksums --wal-segsize 1 /data/new
+    echo 'host all all all trust' >>/data/new/pg_hba.conf
+    sync -f /data
+    mv /data/new /data/db
+    sync /data
+fi
+[ -s /data/db/postmaster.pid ] || rm -f /data/db/postmaster.pid
+exec INSTALLATION/bin/postgres -D /data/db -h '*' -k '' -c shared_buffers=16MB -c max_wal_size=16MB
+";
 
 /// Creates a root file system with BusyBox and its applets in `dir`, and returns its tar.
 ///
@@ -72,8 +88,17 @@ pub fn web_rootfs(dir: &Path, load: &Path) -> PathBuf {
     tar
 }
 
+/// Returns the installation directory of this machine's PostgreSQL server, if it has one.
+#[must_use]
+pub fn postgres_installation() -> Option<PathBuf> {
+    let versions = std::fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
+    versions
+        .map(|entry| entry.path())
+        .find(|dir| dir.join("bin/pg_amcheck").exists())
+}
+
 /// Creates a root file system in `dir` with BusyBox, the PostgreSQL server that is installed in `installation`, and `/data` for the
-/// user `web`. Returns its tar.
+/// user `web`, who starts the server with `/start-postgres`. Returns its tar.
 ///
 /// # Panics
 /// Panics if the installation is incomplete.
@@ -101,6 +126,10 @@ pub fn postgres_rootfs(dir: &Path, installation: &Path) -> PathBuf {
         std::fs::create_dir_all(root.join(part)).expect("create rootfs directory");
     }
     std::os::unix::fs::chown(root.join("data"), Some(1000), Some(1000)).expect("tests run as root");
+    let start = root.join("start-postgres");
+    let script = START_POSTGRES.replace("INSTALLATION", &installation.to_string_lossy());
+    std::fs::write(&start, script).expect("write file");
+    std::fs::set_permissions(&start, PermissionsExt::from_mode(0o755)).expect("make script executable");
     let tar = dir.join("postgres.tar");
     pack(&root, &tar);
     tar

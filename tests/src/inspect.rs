@@ -134,6 +134,14 @@ impl Cluster {
         self.agents().into_iter().flat_map(on).collect()
     }
 
+    /// Prints the cluster's own view of its members, replicas and volumes, for a failed test.
+    pub fn print_state(&self) {
+        for line in ["cluster status", "node ls", "ps -a", "volume ls", "events --since 5m"] {
+            let output = self.run_line(line);
+            eprintln!("--- gantry {line} ---\n{}{}", output.out, output.err);
+        }
+    }
+
     /// Requests `/` from a host's published port, from the first host.
     ///
     /// # Errors

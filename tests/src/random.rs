@@ -1,4 +1,15 @@
-//! Seeded choices for generated tests.
+//! Seeded choices for generated tests, and the variables that set their seeds and sizes.
+
+/// Returns the number in an environment variable, if that is set.
+///
+/// # Panics
+/// Panics if it is not a number.
+#[must_use]
+pub fn setting(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    let number = text.parse();
+    Some(number.unwrap_or_else(|_| panic!("invalid {variable} '{text}': expected a number")))
+}
 
 /// SplitMix64, so that a seed makes the same choices everywhere.
 #[derive(Debug)]

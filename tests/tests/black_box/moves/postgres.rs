@@ -1,7 +1,7 @@
 //! PostgreSQL under `pgbench` is drained repeatedly, with a fault at a random step of each move, and survives random sequences of
 //! operator commands and restores of the cluster.
 //!
-//! Not covered: loss of unflushed data. The kernel outlives the killed processes and keeps their writes.
+//! The killed processes keep their page cache; [`crate::power`] covers the loss of unflushed data.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Stopwatch, postgres_rootfs, until, within};
+use gantry_tests::{Cluster, ClusterSpec, Stopwatch, postgres_installation, postgres_rootfs, until, within};
 
 use super::recovery::{back_up, restore, run, switch_off, until_done};
 use super::{SHAPE, volumes_dir};
@@ -25,15 +25,7 @@ services:
   db:
     image: postgres:v1
     user: web
-    command:
-      - sh
-      - -ec
-      - |
-        if [ ! -d /data/db ]; then
-          POSTGRES/bin/initdb --auth trust --no-locale --data-checksums --wal-segsize 1 /data/db
-          echo 'host all all all trust' >>/data/db/pg_hba.conf
-        fi
-        exec POSTGRES/bin/postgres -D /data/db -h '*' -k '' -c shared_buffers=16MB -c max_wal_size=16MB
+    command: [/start-postgres]
     ports: ["5432:5432"]
     volumes: ["data:/data"]
     stop_signal: SIGINT
@@ -64,10 +56,7 @@ impl Bank {
         let _ = cluster
             .gantry(&["image", "import", &tar.to_string_lossy(), "postgres:v1"])
             .ok();
-        let path = cluster.manifest(
-            "bank.yaml",
-            &MANIFEST.replace("POSTGRES", &installation.to_string_lossy()),
-        );
+        let path = cluster.manifest("bank.yaml", MANIFEST);
         let _ = cluster
             .gantry(&["apply", "-f", &path, "--wait", "--timeout", "100s"])
             .ok();
@@ -239,7 +228,7 @@ fn random(below: usize) -> usize {
 #[test]
 #[ignore = "takes several minutes; GANTRY_MOVE_ROUNDS sets the number of drains"]
 fn postgres_loses_no_row_in_drains_with_faults() {
-    let Some(installation) = installation() else {
+    let Some(installation) = postgres_installation() else {
         return eprintln!("SKIP: PostgreSQL is not installed");
     };
     let bank = Bank::start(installation);
@@ -261,7 +250,7 @@ fn postgres_loses_no_row_in_drains_with_faults() {
 #[test]
 #[ignore = "takes several minutes"]
 fn postgres_loses_no_row_in_deletions_moves_and_restores_of_any_age() {
-    let Some(installation) = installation() else {
+    let Some(installation) = postgres_installation() else {
         return eprintln!("SKIP: PostgreSQL is not installed");
     };
     let bank = Bank::start(installation);
@@ -272,11 +261,4 @@ fn postgres_loses_no_row_in_deletions_moves_and_restores_of_any_age() {
         bank.assert_no_row_is_lost();
     }
     assert_eq!(bank.run("pg_amcheck", &["--install-missing", "--heapallindexed"]), "");
-}
-
-fn installation() -> Option<PathBuf> {
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    versions
-        .map(|entry| entry.path())
-        .find(|dir| dir.join("bin/pg_amcheck").exists())
 }

@@ -1,18 +1,19 @@
-//! Power loss: servers killed at random moments lose no acknowledged write.
-//!
-//! Not covered: loss of unflushed data. The kernel outlives these servers and keeps their writes.
+//! Power cuts, which lose what was not flushed: the servers lose no acknowledged write, and the whole cluster needs no operator.
 //!
 //! `GANTRY_POWER_ROUNDS` and `GANTRY_POWER_ROUNDS_3` set the number of rounds for one and three servers.
 
+mod campaign;
+mod site;
+mod writers;
+
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Process, Stopwatch, until};
+use gantry_tests::{Cluster, ClusterSpec, FileSystem, Random, Stopwatch, machine_ms, setting, until};
 
-/// The servers are killed within this time after a round's first acknowledged write.
+/// The power is cut within this time after a round's first acknowledged write.
 /// A write takes about a tenth of it.
-const KILL_WITHIN_MS: u64 = 500;
+const CUT_WITHIN_MS: usize = 500;
 
 /// The writer's view of one key.
 #[derive(Debug, Default, Clone, Copy)]
@@ -25,36 +26,29 @@ struct KeyState {
 
 #[test]
 fn one_server_loses_no_acknowledged_write() {
-    lose_power(1, rounds("GANTRY_POWER_ROUNDS", 10));
+    lose_power(1, FileSystem::Ext4, setting("GANTRY_POWER_ROUNDS").unwrap_or(6));
 }
 
 #[test]
 fn three_servers_lose_no_acknowledged_write() {
-    lose_power(3, rounds("GANTRY_POWER_ROUNDS_3", 4));
+    lose_power(3, FileSystem::Xfs, setting("GANTRY_POWER_ROUNDS_3").unwrap_or(4));
 }
 
-fn rounds(variable: &str, default: usize) -> usize {
-    std::env::var(variable)
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(default)
-}
-
-fn lose_power(servers: usize, rounds: usize) {
-    let cluster = Cluster::start(ClusterSpec {
+fn lose_power(servers: usize, file_system: FileSystem, rounds: u64) {
+    let shape = ClusterSpec {
         servers,
         agents: 1,
         lease_s: 20,
-    });
+    };
+    let cluster = Cluster::start_on_disks(shape, file_system);
+    let lab = &cluster.lab;
+    let hosts = cluster.servers();
+    let victims: Vec<&str> = hosts.iter().map(String::as_str).collect();
+    let mut random = Random(machine_ms());
     let node = cluster.agents().remove(0);
     let mut keys: BTreeMap<String, KeyState> = BTreeMap::new();
     let watch = Stopwatch::start();
     for round in 1..=rounds {
-        let victims: Vec<Process> = cluster
-            .servers()
-            .iter()
-            .map(|host| cluster.process("server", host))
-            .collect();
         let written = keys.entry(format!("round{round}")).or_default();
         let mut write = || {
             written.sent += 1;
@@ -67,18 +61,16 @@ fn lose_power(servers: usize, rounds: usize) {
             Ok(())
         };
         until("a write is acknowledged", &mut write);
-        let moment = Duration::from_millis(random() % KILL_WITHIN_MS);
-        let power = std::thread::spawn(move || {
-            std::thread::sleep(moment);
-            victims.iter().for_each(|victim| victim.signal("KILL"));
-            victims.iter().for_each(|victim| victim.kill());
+        let moment = Duration::from_millis(random.below(CUT_WITHIN_MS) as u64);
+        std::thread::scope(|scope| {
+            let power = scope.spawn(|| {
+                std::thread::sleep(moment);
+                lab.cut_power(&victims);
+            });
+            while !power.is_finished() && write().is_ok() {}
         });
-        while !power.is_finished() {
-            let _ = write();
-        }
-        power.join().expect("the servers can be killed");
-        for host in cluster.servers() {
-            cluster.start_server(&host);
+        for host in &hosts {
+            cluster.power_on(host);
         }
         let labels = until("the servers respond again", || {
             cluster
@@ -98,12 +90,4 @@ fn lose_power(servers: usize, rounds: usize) {
     println!(
         "FIGURE lost power: {servers} server(s), {rounds} rounds in {ms} ms, {acknowledged} acknowledged writes, none lost"
     );
-}
-
-/// Returns a random number from the kernel.
-fn random() -> u64 {
-    let mut bytes = [0; 8];
-    let mut source = std::fs::File::open("/dev/urandom").expect("open /dev/urandom");
-    source.read_exact(&mut bytes).expect("read random bytes");
-    u64::from_ne_bytes(bytes)
 }

@@ -2,26 +2,15 @@
 
 use std::time::Duration;
 
-use gantry_tests::{Cluster, Lab, Random, until};
+use gantry_tests::{Cluster, Random, until};
 
 use super::workload::check_ready;
 use super::{BINARY, SHAPE, processes};
 
-/// What remains of a reboot once a host's processes are dead: only its disk survives.
-const REBOOT: &str = r#"
-findmnt -rn -o TARGET | grep ^/run/gantry/ | sort -r | xargs -r umount -l
-rm -rf /run/gantry/*
-nft flush ruleset
-for link in $(ls /sys/class/net); do
-    case $link in lo | eth0) ;; *) ip link del "$link" || true ;; esac
-done
-cat /proc/sys/kernel/random/uuid >/run/gantry/boot_id
-umount /proc/sys/kernel/random/boot_id 2>/dev/null || true
-mount --bind /run/gantry/boot_id /proc/sys/kernel/random/boot_id
-"#;
 /// Timeout for a command that goes through all members. An upgrade sends the unoptimized binary to each.
 const PROCEDURE_SECONDS_MAX: &str = "600";
-const FILLER: &str = "/var/lib/gantry/filler";
+/// The steps of a wall clock, in seconds.
+const CLOCK_STEPS: [i64; 4] = [-86_400, -90, 90, 86_400];
 const SERVER_DIR: &str = "/var/lib/gantry/server";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,21 +19,29 @@ pub enum Fault {
     KillDatabase,
     StopDaemon,
     Partition,
-    Reboot,
+    PowerCut,
+    PowerCutOfAll,
     FullDisk,
+    ReadOnlyDisk,
+    ServerRollback,
+    ClockStep,
     Upgrade,
     CaRotation,
     BackupAndRestore,
 }
 
 impl Fault {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 13] = [
         Self::KillDaemon,
         Self::KillDatabase,
         Self::StopDaemon,
         Self::Partition,
-        Self::Reboot,
+        Self::PowerCut,
+        Self::PowerCutOfAll,
         Self::FullDisk,
+        Self::ReadOnlyDisk,
+        Self::ServerRollback,
+        Self::ClockStep,
         Self::Upgrade,
         Self::CaRotation,
         Self::BackupAndRestore,
@@ -52,19 +49,32 @@ impl Fault {
 
     /// Whether it restarts every server, which would hide a leak.
     pub const fn restarts_all(self) -> bool {
-        matches!(self, Self::Upgrade | Self::BackupAndRestore)
+        matches!(self, Self::PowerCutOfAll | Self::Upgrade | Self::BackupAndRestore)
     }
 
     /// Whether the web service must serve every request. The other faults take a node, or its agent, away for longer than its lease.
     pub const fn drops_no_request(self) -> bool {
-        !matches!(self, Self::StopDaemon | Self::Partition | Self::Reboot | Self::FullDisk)
+        !matches!(
+            self,
+            Self::StopDaemon
+                | Self::Partition
+                | Self::PowerCut
+                | Self::PowerCutOfAll
+                | Self::FullDisk
+                | Self::ReadOnlyDisk
+        )
     }
 
     /// Injects the fault and ends it. Returns its description, and the error of a procedure that failed. Nothing on the `spared` hosts is
     /// restarted.
     pub fn inject(self, cluster: &Cluster, random: &mut Random, spared: &[&str]) -> (String, Option<String>) {
-        let mut hosts = [cluster.servers(), cluster.agents()].concat();
-        if matches!(self, Self::KillDaemon | Self::Reboot | Self::FullDisk) {
+        let members = [cluster.servers(), cluster.agents()].concat();
+        let mut hosts = if self == Self::ServerRollback {
+            cluster.servers()
+        } else {
+            members.clone()
+        };
+        if !matches!(self, Self::StopDaemon | Self::Partition | Self::ClockStep) {
             hosts.retain(|host| !spared.contains(&host.as_str()));
         }
         let host = random.pick(&hosts);
@@ -88,6 +98,7 @@ impl Fault {
         };
         let description = match self {
             Self::KillDatabase | Self::Upgrade | Self::CaRotation | Self::BackupAndRestore => format!("{self:?}"),
+            Self::PowerCutOfAll => format!("{self:?} for {length:?}"),
             _ => format!("{self:?} of {role} {host} for {length:?}"),
         };
         println!("injecting {description}");
@@ -113,19 +124,46 @@ impl Fault {
                 std::thread::sleep(length);
                 lab.heal_partition();
             }
-            Self::Reboot => {
-                lab.disconnect(&host);
-                power_off(lab, &host);
+            Self::PowerCut | Self::PowerCutOfAll => {
+                let victims = if self == Self::PowerCut {
+                    vec![host.clone()]
+                } else {
+                    members
+                };
+                lab.cut_power(&victims.iter().map(String::as_str).collect::<Vec<_>>());
                 std::thread::sleep(length);
-                lab.reconnect(&host);
-                restart();
+                victims.iter().for_each(|victim| cluster.power_on(victim));
+            }
+            Self::ReadOnlyDisk => {
+                lab.make_disk_read_only(&host);
+                write_to_servers(cluster);
+                std::thread::sleep(length);
+                // Only mounting the file system again ends this fault.
+                lab.cut_power(&[&host]);
+                cluster.power_on(&host);
+            }
+            Self::ServerRollback => {
+                lab.snapshot_disk(&host);
+                write_to_servers(cluster);
+                std::thread::sleep(length);
+                lab.cut_power(&[&host]);
+                lab.roll_back_disk(&host);
+                cluster.power_on(&host);
+            }
+            Self::ClockStep => {
+                let step = random.pick(&CLOCK_STEPS);
+                println!("  by {step} s");
+                lab.set_clock_offset(&host, step);
+                // The daemons see a step only after a moment.
+                std::thread::sleep(length + Duration::from_secs(2));
+                write_to_servers(cluster);
+                lab.set_clock_offset(&host, 0);
             }
             Self::FullDisk => {
-                let _ = lab.exec(&host, &["sh", "-c", "cat /dev/zero >$0", FILLER]);
-                // An idle server writes nothing. The command fails if its server exits.
-                let _ = cluster.gantry(&["cluster", "token", "create", "agent", "--ttl", "1m"]);
+                lab.fill_disk(&host);
+                write_to_servers(cluster);
                 std::thread::sleep(length);
-                let _ = lab.exec(&host, &["rm", FILLER]).ok();
+                lab.free_disk(&host);
                 // A server exits if it cannot write its log, and its supervisor restarts it.
                 until(&format!("{host} is ready"), || {
                     if role == "server" && !cluster.process(role, &host).is_alive() {
@@ -159,24 +197,9 @@ fn run_procedure(cluster: &Cluster, arguments: &[&str]) -> Option<String> {
     (output.code != 0).then(|| format!("exit code {}: {}{}", output.code, output.out, output.err))
 }
 
-fn power_off(lab: &Lab, host: &str) {
-    until("the host's processes are dead", || {
-        let all = processes::of_host(lab, host);
-        // The host's init restarts its `sleep 1000`.
-        let alive: Vec<_> = all
-            .into_iter()
-            .filter(|process| process.is_alive() && processes::read(*process, "cmdline") != "sleep\x001000\x00")
-            .collect();
-        // Stopped first, so that none records the death of another.
-        alive.iter().for_each(|process| process.signal("STOP"));
-        alive.iter().for_each(|process| process.signal("KILL"));
-        if alive.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("{alive:?}"))
-        }
-    });
-    let _ = lab.exec(host, &["sh", "-ec", REBOOT]).ok();
+/// An idle server writes nothing. The command fails if its server exits.
+fn write_to_servers(cluster: &Cluster) {
+    let _ = cluster.gantry(&["cluster", "token", "create", "agent", "--ttl", "1m"]);
 }
 
 /// Takes a backup, destroys all servers with their data, and restores them.

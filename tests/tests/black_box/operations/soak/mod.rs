@@ -1,6 +1,6 @@
 //! The soak test of `docs/operations/soak-test.md`: PostgreSQL and a web service run while faults come at random.
 //!
-//! `GANTRY_SOAK_SECONDS` sets the duration and `GANTRY_SOAK_SEED` the sequence of faults.
+//! `GANTRY_SOAK_SECONDS` sets the duration, of which each file system gets half, and `GANTRY_SOAK_SEED` the sequence of faults.
 
 mod faults;
 mod processes;
@@ -10,7 +10,10 @@ mod workload;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Lab, Load, Random, ReleaseKey, Stopwatch, binary, machine_ms};
+use gantry_tests::{
+    Cluster, ClusterSpec, FileSystem, Lab, Load, Random, ReleaseKey, Stopwatch, binary, machine_ms,
+    postgres_installation, setting,
+};
 
 use faults::Fault;
 use processes::InstanceWatch;
@@ -52,19 +55,30 @@ struct Soak<'a> {
 }
 
 #[test]
-#[ignore = "long: runs for 30 minutes"]
-fn random_faults_lose_no_row_duplicate_no_instance_and_leak_nothing() {
-    let Some(postgres) = workload::find_postgres() else {
+#[ignore = "long: runs for 15 minutes"]
+fn random_faults_on_ext4_lose_no_row_duplicate_no_instance_and_leak_nothing() {
+    run(FileSystem::Ext4);
+}
+
+#[test]
+#[ignore = "long: runs for 15 minutes"]
+fn random_faults_on_xfs_lose_no_row_duplicate_no_instance_and_leak_nothing() {
+    run(FileSystem::Xfs);
+}
+
+fn run(file_system: FileSystem) {
+    let Some(postgres) = postgres_installation() else {
         eprintln!("SKIP: PostgreSQL is not installed");
         return;
     };
-    let duration = Duration::from_secs(setting("GANTRY_SOAK_SECONDS").unwrap_or(30 * 60));
+    let seconds = setting("GANTRY_SOAK_SECONDS").unwrap_or(30 * 60);
+    let duration = Duration::from_secs(seconds) / FileSystem::ALL.len() as u32;
     let seed = setting("GANTRY_SOAK_SEED").unwrap_or_else(machine_ms);
     println!(
-        "FIGURE soak: GANTRY_SOAK_SEED={seed} GANTRY_SOAK_SECONDS={}",
-        duration.as_secs()
+        "FIGURE soak: {}, GANTRY_SOAK_SEED={seed} GANTRY_SOAK_SECONDS={seconds}",
+        file_system.name()
     );
-    let cluster = start();
+    let cluster = start(file_system);
     let _diagnosis = Diagnosis(&cluster);
     let mut soak = Soak {
         cluster: &cluster,
@@ -91,26 +105,13 @@ fn random_faults_lose_no_row_duplicate_no_instance_and_leak_nothing() {
     soak.finish(watch.elapsed());
 }
 
-fn setting(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(
-        text.parse()
-            .unwrap_or_else(|_| panic!("invalid {variable} '{text}': expected a number")),
-    )
-}
-
-fn start() -> Cluster {
-    let lab = Lab::up(SHAPE.servers + SHAPE.agents + 1);
+fn start(file_system: FileSystem) -> Cluster {
+    let lab = Lab::up_with_disks(SHAPE.servers + SHAPE.agents + 1, file_system);
     let key = ReleaseKey::generate(&lab.dir("h1"), "release");
     let public_key = std::fs::read_to_string(&key.public).expect("the key is readable");
     for index in 1..=SHAPE.servers + SHAPE.agents {
         let host = format!("h{index}");
-        let _ = lab
-            .exec(
-                &host,
-                &["mount", "-t", "tmpfs", "-o", "size=512m", "disk", "/var/lib/gantry"],
-            )
-            .ok();
+        lab.set_clock_offset(&host, 0);
         let _ = lab.exec(&host, &["cp", &binary(), BINARY]).ok();
         let keys = lab.write(&host, "release.pub", &public_key);
         let script = format!("#!/bin/sh\nGANTRY_RELEASE_KEYS={keys} exec {BINARY} \"$@\"\n");
@@ -128,10 +129,7 @@ struct Diagnosis<'a>(&'a Cluster);
 impl Drop for Diagnosis<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for command in ["cluster status", "node ls", "ps -a", "events --since 5m"] {
-                let output = self.0.gantry(&command.split(' ').collect::<Vec<_>>());
-                eprintln!("--- gantry {command} ---\n{}{}", output.out, output.err);
-            }
+            self.0.print_state();
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use gantry_tests::{Cluster, CommandOutput, Lab, Load, Stream, postgres_rootfs, until, web_rootfs};
 
@@ -18,17 +18,7 @@ services:
   db:
     image: postgres:v1
     user: web
-    command:
-      - sh
-      - -ec
-      - |
-        if [ ! -d /data/db ]; then
-          rm -rf /data/new
-          POSTGRES/bin/initdb --auth trust --no-locale --wal-segsize 1 /data/new
-          echo 'host all all all trust' >>/data/new/pg_hba.conf
-          mv /data/new /data/db
-        fi
-        exec POSTGRES/bin/postgres -D /data/db -h '*' -k '' -c shared_buffers=16MB -c max_wal_size=16MB
+    command: [/start-postgres]
     ports: ["5432:5432"]
     volumes: ["data:/data"]
     stop_signal: SIGINT
@@ -69,14 +59,6 @@ while :; do
 done
 "#;
 
-/// Returns the installation directory of a PostgreSQL server.
-pub fn find_postgres() -> Option<PathBuf> {
-    let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
-    versions
-        .map(|entry| entry.path())
-        .find(|dir| dir.join("bin/postgres").exists())
-}
-
 /// Asks the server or agent on a host whether it is connected to a leader.
 pub fn check_ready(cluster: &Cluster, host: &str) -> Result<(), String> {
     let is_server = cluster.servers().iter().any(|server| server == host);
@@ -101,7 +83,7 @@ impl<'a> Workload<'a> {
                 .gantry(&["image", "import", &tar.to_string_lossy(), reference])
                 .ok();
         }
-        let path = cluster.manifest("soak.yaml", &MANIFEST.replace("POSTGRES", &postgres.to_string_lossy()));
+        let path = cluster.manifest("soak.yaml", MANIFEST);
         let _ = cluster
             .gantry(&["apply", "-f", &path, "--wait", "--timeout", "100s"])
             .ok();

@@ -228,13 +228,12 @@ impl Disk {
         write_atomic(&path, text.as_bytes(), options).map_err(|error| io_error("write", &path, &error))
     }
 
-    /// Returns whether the host is known to have rebooted since [`Self::save_boot`].
+    /// Returns whether the host has rebooted since [`Self::save_boot`]. A damaged file counts as a reboot, which is what tears it.
     pub(crate) fn has_rebooted_since_start(&self, container: ReplicaId) -> bool {
-        let saved = read::<String>(&self.replica(container).join("boot.json"));
-        saved
-            .ok()
-            .flatten()
-            .is_some_and(|boot| boot != boot_id().unwrap_or_default())
+        match read::<String>(&self.replica(container).join("boot.json")) {
+            Ok(saved) => saved.is_some_and(|boot| boot != boot_id().unwrap_or_default()),
+            Err(_) => true,
+        }
     }
 
     /// Removes a replica's directory and its contents. Succeeds if it does not exist.

@@ -105,13 +105,11 @@ pub enum HandleError {
         /// The underlying error.
         source: io::Error,
     },
-    /// A record in the bundle could not be parsed.
-    #[error("failed to parse record {path}: {source}")]
+    /// A record in the bundle is missing or damaged.
+    #[error("{path} is missing or damaged: restart the container to rebuild it")]
     Record {
         /// The record file.
         path: PathBuf,
-        /// The underlying error.
-        source: serde_json::Error,
     },
     /// Communication with the shim failed.
     #[error("failed to {action} through the shim of {path}: {source}")]

@@ -1,4 +1,7 @@
 //! Controls a container launched by this or an earlier process: state, signals, waiting and deletion.
+//!
+//! **Invariant:** only a shim that responds shows that a container runs. The bundle's records are not synced, apart from the exit, so a
+//! damaged one counts as missing. A container of an earlier boot that has recorded no exit is not found, whatever its other files say.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -12,7 +15,7 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::Timestamp;
 use gantry_model::phase::Exit;
 use gantry_shim::wire::{MESSAGE_LENGTH_MAX, Request, Response};
-use gantry_shim::{EXIT_FILE, ExitRecord, SOCKET_FILE, STATE_FILE, StateRecord};
+use gantry_shim::{EXIT_FILE, ExitRecord, SOCKET_FILE, STATE_FILE};
 use gantry_sys::{Errno, socket};
 use nix::fcntl::{OFlag, open};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -30,7 +33,18 @@ pub(crate) const CONTAINER_FILE: &str = "container.json";
 pub(crate) struct ContainerRecord {
     pub(crate) id: String,
     pub(crate) cgroup_parent: String,
+    /// The boot in which the bundle was last prepared.
+    pub(crate) boot: String,
 }
+
+/// Returns the ID of the current boot; empty if the kernel has none.
+pub(crate) fn current_boot() -> &'static str {
+    static BOOT: OnceLock<String> = OnceLock::new();
+    BOOT.get_or_init(|| gantry_sys::boot_id().unwrap_or_default())
+}
+
+/// How long a shim may take to record the exit of a container that was killed.
+const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Exit code recorded for a container whose shim was killed. Its real status is unknown, and it is killed as a result.
 const CODE_SHIM_LOST: i32 = 128 + nix::libc::SIGKILL;
@@ -59,6 +73,7 @@ pub enum State {
 pub struct Handle {
     pub(crate) bundle: PathBuf,
     pub(crate) group: Group,
+    is_of_earlier_boot: bool,
     /// A connection that closes when the container exits. `None` if it had already exited.
     watch: Option<OwnedFd>,
     /// The result of [`Handle::pidfd`].
@@ -66,12 +81,16 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Adopts the running or exited container in `bundle`, regardless of which process launched it.
+    /// Adopts the running or exited container in `bundle`, regardless of which process launched it. A container that has lost
+    /// its record is killed, because it cannot be controlled without the name of its cgroup.
     ///
     /// # Errors
-    /// [`HandleError::NotFound`] if no container was ever launched there.
+    /// [`HandleError::NotFound`] if no container was ever launched there, or its record is lost.
     pub fn open(bundle: &Path, layout: &Layout) -> Result<Self, HandleError> {
-        let record: ContainerRecord = require_record(bundle, CONTAINER_FILE)?;
+        let Some(record) = read_record::<ContainerRecord>(bundle, CONTAINER_FILE)? else {
+            kill_through_shim(bundle).map_err(|source| shim_error("kill the container", bundle, source))?;
+            return Err(not_found(bundle));
+        };
         let group = Group::at(layout, &record.cgroup_parent, &record.id);
         let watch = match dial(bundle) {
             Ok(connection) => Some(connection),
@@ -81,6 +100,7 @@ impl Handle {
         Ok(Self {
             bundle: bundle.to_path_buf(),
             group,
+            is_of_earlier_boot: record.boot != current_boot(),
             watch,
             pidfd: OnceLock::new(),
         })
@@ -97,7 +117,7 @@ impl Handle {
     /// Returns the container's state. If its shim was killed, kills the container and records an exit by SIGKILL.
     ///
     /// # Errors
-    /// Fails if the records cannot be read or written.
+    /// [`HandleError::NotFound`] if it was never started, or has ended with an earlier boot. Also fails if the records cannot be read.
     pub fn state(&self) -> Result<State, HandleError> {
         if let Some(exit) = self.recorded_exit()? {
             return Ok(State::Exited(exit));
@@ -151,13 +171,16 @@ impl Handle {
         if let Some(exit) = self.recorded_exit()? {
             return Ok(exit);
         }
-        require_record::<StateRecord>(&self.bundle, STATE_FILE)?;
-        self.group.kill_all()?;
+        if self.is_of_earlier_boot {
+            return Err(not_found(&self.bundle));
+        }
         let path = self.bundle.join(STATE_FILE);
         // The exit time is unknown, so use the time when the state record was last written.
-        let started = fs::metadata(&path)
-            .and_then(|found| found.modified())
-            .map_err(HandleError::io("stat", &path))?;
+        let started = match fs::metadata(&path).and_then(|found| found.modified()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(not_found(&self.bundle)),
+            started => started.map_err(HandleError::io("stat", &path))?,
+        };
+        self.group.kill_all()?;
         let since_epoch = started.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         let at_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(0);
         let record = ExitRecord {
@@ -170,12 +193,9 @@ impl Handle {
         // Every waiter wakes when the shim dies, and each of them writes the record.
         let options = WriteOptions::PUBLIC.unsynced().concurrent();
         let written = text.and_then(|text| write_atomic(&path, &text, options));
-        // The next call derives the same record, so a full disk must not keep the container from being deleted.
-        if let Err(source) = written
-            && !matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-        {
-            let action = "write";
-            return Err(HandleError::Io { action, path, source });
+        // The next call derives the same record, so a disk that cannot be written must not hide the exit.
+        if let Err(error) = written {
+            tracing::warn!(%error, path = %path.display(), "failed to record the exit of a container");
         }
         Ok(Exit {
             code: record.code,
@@ -291,8 +311,7 @@ impl Handle {
         self.group.kill_all()?;
         if let Some(watch) = &self.watch {
             // The shim writes the exit record into the bundle before it exits.
-            readable_within(watch, Duration::from_secs(10))
-                .map_err(|source| shim_error("wait", &self.bundle, source))?;
+            readable_within(watch, SHIM_EXIT_TIMEOUT).map_err(|source| shim_error("wait", &self.bundle, source))?;
         }
         self.group.remove()?;
         if take(&self.bundle) {
@@ -387,6 +406,26 @@ pub(crate) fn has_live_shim(bundle: &Path) -> bool {
     dial(bundle).is_ok() && !bundle.join(EXIT_FILE).exists()
 }
 
+/// Kills the container of the bundle's shim, if there is one, and waits for the shim to finish.
+fn kill_through_shim(bundle: &Path) -> io::Result<()> {
+    let (Ok(watch), Ok(connection)) = (dial(bundle), dial(bundle)) else {
+        return Ok(());
+    };
+    tracing::warn!(path = %bundle.join(CONTAINER_FILE).display(), "killing a container that has lost its record");
+    // A shim that has exited in the meantime has closed `watch` too.
+    let _ = send(&connection, &Request::Signal(nix::libc::SIGKILL));
+    match readable_within(watch, SHIM_EXIT_TIMEOUT)? {
+        true => Ok(()),
+        false => Err(ErrorKind::TimedOut.into()),
+    }
+}
+
+pub(crate) fn not_found(bundle: &Path) -> HandleError {
+    HandleError::NotFound {
+        path: bundle.to_path_buf(),
+    }
+}
+
 pub(crate) fn readable_within(fd: impl AsFd, timeout: Duration) -> io::Result<bool> {
     let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
     let mut polled = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
@@ -397,6 +436,7 @@ pub(crate) fn readable_within(fd: impl AsFd, timeout: Duration) -> io::Result<bo
     }
 }
 
+/// Reads a record. Returns `None` if it is missing or damaged.
 pub(crate) fn read_record<T: serde::de::DeserializeOwned>(bundle: &Path, name: &str) -> Result<Option<T>, HandleError> {
     let path = bundle.join(name);
     let text = match fs::read(&path) {
@@ -404,9 +444,11 @@ pub(crate) fn read_record<T: serde::de::DeserializeOwned>(bundle: &Path, name: &
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(HandleError::io("read", &path)(source)),
     };
-    serde_json::from_slice(&text)
-        .map(Some)
-        .map_err(|source| HandleError::Record { path, source })
+    let parsed = serde_json::from_slice(&text);
+    if let Err(error) = &parsed {
+        tracing::warn!(%error, path = %path.display(), "ignoring a damaged record of a container");
+    }
+    Ok(parsed.ok())
 }
 
 /// Removes the container record last, so that [`Handle::open`] can resume an interrupted deletion.
@@ -423,7 +465,7 @@ fn remove_bundle(bundle: &Path, record: &Path) -> io::Result<()> {
 
 /// Reads a record that every container has.
 pub(crate) fn require_record<T: serde::de::DeserializeOwned>(bundle: &Path, name: &str) -> Result<T, HandleError> {
-    read_record(bundle, name)?.ok_or_else(|| HandleError::NotFound {
-        path: bundle.to_path_buf(),
+    read_record(bundle, name)?.ok_or_else(|| HandleError::Record {
+        path: bundle.join(name),
     })
 }

@@ -22,7 +22,7 @@ use gantry_shim::{EXIT_FILE, STATE_FILE};
 use gantry_sys::mount::attribute::READ_ONLY;
 use serde::{Deserialize, Serialize};
 
-use crate::handle::{CONTAINER_FILE, ContainerRecord, has_live_shim};
+use crate::handle::{CONTAINER_FILE, ContainerRecord, current_boot, has_live_shim};
 use crate::{LaunchError, LaunchInput, devices, mounts, namespaces, paths, process, sysctl, termination};
 
 /// Bundle file with the main process's plan.
@@ -288,6 +288,7 @@ fn create_root(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result<R
     let record = ContainerRecord {
         id: input.id.clone(),
         cgroup_parent: input.enclosing_cgroup(),
+        boot: current_boot().to_string(),
     };
     write_record(bundle, CONTAINER_FILE, &record)?;
     Ok(RootPlan {

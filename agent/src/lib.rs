@@ -198,6 +198,7 @@ impl Agent {
             facts: capacity::gather(&config)?,
         };
         node_info.facts.kubelet_port = kubelet.local_addr().ok().map(|address| address.port());
+        node_info.facts.agent_run = format!("{:016x}", System.random_u64());
         tracing::info!(node = %member.id, name = node_info.name, address = node_info.address, "starting agent");
         let credentials = Credentials::new(member.identity)?;
         membership::load_revocations(&disk, credentials.revocations());
@@ -545,6 +546,9 @@ impl Agent {
                 scans::monitor_routes(shared),
                 scans::monitor_shipped_files(service.diagnostics.data_dir.clone(), &shared.dynamic_info),
                 pressure.run(),
+                grpc::monitor_layers(&service),
+                node::health::monitor_disk(shared),
+                node::health::monitor_faults(shared),
                 service.diagnostics.probes.monitor(),
                 bridge.monitor_host_ports(),
                 bridge.repair_drift(),

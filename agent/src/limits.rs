@@ -34,6 +34,25 @@ pub const HOST_PORTS_POLL_INTERVAL: DurationMs = DurationMs(1_000);
 /// Interval between checks of shipped files for modifications.
 pub const DISK_POLL_INTERVAL: DurationMs = DurationMs(1_000);
 
+/// Interval at which the agent checks that its disk accepts writes, and reports the operations that keep failing.
+pub const HEALTH_POLL_INTERVAL: DurationMs = DurationMs(1_000);
+/// Interval at which that check writes and syncs a file although nothing has failed. It is all that an idle node writes.
+pub const DISK_WRITE_INTERVAL: DurationMs = DurationMs(60_000);
+/// A save that takes this long causes such a write at the next check.
+pub const DISK_SLOW_SAVE: DurationMs = DurationMs(1_000);
+/// A disk that takes this long for that write counts as unwritable.
+pub const DISK_HANG_TIMEOUT: DurationMs = DurationMs(7_000);
+const _: () = assert!(
+    DISK_SLOW_SAVE.0 + HEALTH_POLL_INTERVAL.0 + DISK_HANG_TIMEOUT.0 < 10_000,
+    "a disk that hangs is reported within ten seconds"
+);
+/// Consecutive writes after which a disk counts as writable again, so that the condition of an almost full one does not flap.
+pub const DISK_RECOVERY_WRITES: u32 = 5;
+/// Maximum number of failing operations that a node reports.
+pub const FAULTS_REPORTED_MAX: usize = 16;
+/// Interval at which the unpacked layers that are in use are read and checked, beginning with the start of the agent.
+pub const LAYER_CHECK_INTERVAL: DurationMs = DurationMs::secs(7 * 24 * 3600);
+
 /// Interval between checks of the available disk space, memory and process IDs.
 pub const PRESSURE_POLL_INTERVAL: DurationMs = DurationMs(1_000);
 /// Minimum interval between saves of the assignment set, which is only needed if the agent starts while no server is
@@ -154,6 +173,8 @@ pub const NAME_SYNC_DELAY: DurationMs = DurationMs(2_000);
 pub const NAME_SYNC_RETRY: DurationMs = DurationMs(60_000);
 /// Interval between disk space checks. Images are garbage collected only when space is low.
 pub const GC_INTERVAL: DurationMs = DurationMs(300_000);
+/// Delay before a garbage collection that has failed is repeated.
+pub const GC_RETRY: DurationMs = DurationMs(3_000);
 
 /// Interval between usage samples of autoscaled replicas. The leader evaluates them at the same interval.
 pub const USAGE_INTERVAL: DurationMs = DurationMs(5_000);

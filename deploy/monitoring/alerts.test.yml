@@ -204,7 +204,15 @@ tests:
       - { series: 'gantry_node_condition{node="n1",condition="disk_pressure"}', values: 1x10 }
       - { series: 'gantry_node_condition{node="n2",condition="port_in_use"}', values: 1x10 }
       - { series: 'gantry_node_condition{node="n3",condition="network_unavailable"}', values: 1x10 }
+      - { series: 'gantry_node_condition{node="n4",condition="disk_unwritable"}', values: 1x10 }
     alert_rule_test:
+      - alertname: GantryNodeFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, node: n4, condition: disk_unwritable }
+            exp_annotations:
+              summary: "Node n4 reports disk_unwritable."
+              description: "`gantry explain NODE` gives the cause and the remedy."
       - { alertname: GantryNodeNetworkUnavailable, eval_time: 4m }
       - alertname: GantryNodeNetworkUnavailable
         eval_time: 6m

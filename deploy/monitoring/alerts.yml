@@ -118,6 +118,13 @@ groups:
         annotations:
           summary: "The replicas of node {{ $labels.node }} cannot use the cluster network."
           description: "It gets no new replicas. Run `gantry doctor`."
+      - alert: GantryNodeFailing
+        expr: max by (node, condition) (gantry_node_condition{condition=~"disk_unwritable|operation_failing"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.node }} reports {{ $labels.condition }}."
+          description: "`gantry explain NODE` gives the cause and the remedy."
       - alert: GantryDiskAlmostFull
         expr: gantry_data_dir_available_bytes / gantry_data_dir_size_bytes < 0.1
         for: 10m

@@ -4,16 +4,17 @@
 
 use std::sync::Arc;
 
-use gantry_lifecycle::{Attempt, Check, ContainerEvent, HookKind, Operation, RecoveredContainer};
+use gantry_lifecycle::{Attempt, Check, ContainerEvent, EXIT_UNKNOWN, HookKind, Operation, RecoveredContainer};
 use gantry_model::container::HealthResult;
 use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, HealthTest, ProbeAction};
-use gantry_model::{ApiError, DurationMs, ReplicaId, signal};
+use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, signal};
 
 use crate::container::probe;
 use crate::data_dir::ImageMetadata;
 use crate::drivers::Runtime;
 use crate::host::clock::Clock;
+use crate::host::faults::{self, Attempts};
 use crate::limits::{FROZEN_CHECK_RETRIES, RELEASE_ATTEMPTS, RELEASE_RETRY, WORKER_RECOVERY_WAIT};
 
 /// One attempt of a container.
@@ -37,6 +38,8 @@ impl Process {
         let attempt = self.attempt;
         let sent = match operation {
             Operation::Wait => {
+                // Its exit ends the attempts to kill it.
+                let _kills = Attempts::new(kill_action(id));
                 let exit = self.wait().await;
                 return Some(ContainerEvent::Exited { attempt, exit });
             }
@@ -53,7 +56,14 @@ impl Process {
                 return Some(ContainerEvent::HooksFinished { attempt, kind, error });
             }
             Operation::Signal { signal, thaw } => self.signal(signal.unwrap_or(self.stop_signal), thaw).await,
-            Operation::Kill => self.runtime.kill(id).await,
+            Operation::Kill => {
+                match self.runtime.kill(id).await {
+                    // It is gone, so no later attempt would clear the failure.
+                    Err(error) if error.code == ErrorCode::NotFound => {}
+                    killed => faults::record(&kill_action(id), &killed),
+                }
+                return None;
+            }
         };
         if let Err(error) = sent {
             tracing::warn!(%error, container = %id, "failed to signal container");
@@ -70,12 +80,19 @@ impl Process {
     }
 
     async fn wait(&self) -> Exit {
+        let attempts = Attempts::new(format!("wait for container {}", self.id));
         loop {
             match self.runtime.wait(self.id).await {
                 Ok(exit) => return exit,
-                Err(error) => {
-                    tracing::error!(%error, container = %self.id, "failed to wait for container, retrying")
+                // Its records are lost, and no shim responds.
+                Err(error) if error.code == ErrorCode::NotFound => {
+                    return Exit {
+                        code: EXIT_UNKNOWN,
+                        oom_killed: false,
+                        at: self.clock.now(),
+                    };
                 }
+                Err(error) => attempts.failed(&error.reason),
             }
             tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
         }
@@ -121,6 +138,10 @@ impl Process {
     }
 }
 
+fn kill_action(container: ReplicaId) -> String {
+    format!("kill container {container}")
+}
+
 /// Returns the command of a health check. The shell form runs in the image's shell, as in Docker.
 fn health_command(test: HealthTest, shell: &[String]) -> Vec<String> {
     match test {
@@ -137,12 +158,21 @@ pub(crate) fn stop_signal(spec: &ContainerSpec, image: &ImageMetadata) -> i32 {
     name.and_then(signal::number).unwrap_or(nix::libc::SIGTERM)
 }
 
-/// Looks up a container, retrying until the lookup succeeds.
-pub(crate) async fn find(runtime: &dyn Runtime, id: ReplicaId, attempt: Attempt) -> RecoveredContainer {
+/// Looks up a container, retrying until the lookup succeeds. Calls `on_failure` for each attempt that does not.
+pub(crate) async fn find(
+    runtime: &dyn Runtime,
+    id: ReplicaId,
+    attempt: Attempt,
+    mut on_failure: impl FnMut(&ApiError),
+) -> RecoveredContainer {
+    let attempts = Attempts::new(format!("look up container {id}"));
     loop {
         match runtime.find(id, attempt).await {
             Ok(found) => return found,
-            Err(error) => tracing::error!(%error, container = %id, "failed to look up container, retrying"),
+            Err(error) => {
+                attempts.failed(&error.reason);
+                on_failure(&error);
+            }
         }
         tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
     }

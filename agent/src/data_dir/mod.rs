@@ -1,4 +1,4 @@
-//! The agent's persistent state. All writes are atomic.
+//! The agent's persistent state. All writes are atomic, and records have a checksum. `docs/design/agent-files.md` lists every file.
 //!
 //! | path | contents |
 //! |---|---|
@@ -17,6 +17,7 @@
 //!
 //! Secrets are stored only in `run_dir`, readable only by the owner. They survive an agent restart but not a reboot.
 
+pub(crate) mod probe;
 pub(crate) mod retained_logs;
 pub(crate) mod trash;
 
@@ -28,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use gantry_env::{WriteOptions, write_atomic};
+use gantry_env::{WriteOptions, read_checksummed, write_atomic, write_checksummed};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Machine;
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
@@ -41,8 +42,10 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::data_dir::probe::WriteProbe;
 use crate::data_dir::retained_logs::RetainedLogs;
 use crate::data_dir::trash::Trash;
+use crate::host::faults;
 
 const VERSIONS_FILE: &str = "CLUSTER_VERSIONS";
 
@@ -65,6 +68,7 @@ pub struct Disk {
     saving_servers: Mutex<()>,
     /// The namespace and service of the records that [`Self::records_of`] has seen. They never change.
     services: Mutex<BTreeMap<ReplicaId, (Name, Name)>>,
+    pub(crate) probe: WriteProbe,
     _lock: Flock<File>,
 }
 
@@ -151,13 +155,16 @@ impl Disk {
         create_private_dir(run_dir).map_err(|error| io_error("create", run_dir, &error))?;
         let lock = lock(&data_dir.join("LOCK"))?;
         if recorded != Some(versions) {
-            write_bytes(&data_dir.join(VERSIONS_FILE), format!("{versions}\n").as_bytes())?;
+            let path = data_dir.join(VERSIONS_FILE);
+            let written = write_atomic(&path, format!("{versions}\n").as_bytes(), WriteOptions::PRIVATE);
+            written.map_err(|error| io_error("write", &path, &error))?;
         }
         let disk = Self {
             data_dir: data_dir.to_path_buf(),
             run_dir: run_dir.to_path_buf(),
             saving_servers: Mutex::default(),
             services: Mutex::default(),
+            probe: WriteProbe::new(data_dir),
             _lock: lock,
         };
         let replicas = disk.data_dir.join("replicas");
@@ -198,7 +205,8 @@ impl Disk {
     /// When the mark cannot be written.
     pub fn mark_deleted(&self, volume: &str) -> Result<(), ApiError> {
         let directory = self.data_dir.join("deleted-volumes");
-        let marked = create_private_dir(&directory).and_then(|()| fs::write(directory.join(volume), ""));
+        let marked = create_private_dir(&directory)
+            .and_then(|()| write_atomic(&directory.join(volume), b"", WriteOptions::PRIVATE));
         marked.map_err(|error| io_error("write to", &directory, &error))
     }
 
@@ -223,9 +231,7 @@ impl Disk {
     pub(crate) fn save_boot(&self, container: ReplicaId, options: WriteOptions) -> Result<(), ApiError> {
         let dir = self.replica(container);
         create_private_dir(&dir).map_err(|error| io_error("create", &dir, &error))?;
-        let path = dir.join("boot.json");
-        let text = serde_json::json!(boot_id().unwrap_or_default()).to_string();
-        write_atomic(&path, text.as_bytes(), options).map_err(|error| io_error("write", &path, &error))
+        write_with(&dir.join("boot.json"), &boot_id().unwrap_or_default(), options)
     }
 
     /// Returns whether the host has rebooted since [`Self::save_boot`]. A damaged file counts as a reboot, which is what tears it.
@@ -248,7 +254,7 @@ impl Disk {
         gantry_sys::tree::remove_if_exists(&dir).map_err(|error| io_error("remove", &dir, &error))
     }
 
-    /// Loads all records. A corrupt record is skipped with a warning; its replica is either reassigned or cleaned up as
+    /// Loads all records. A corrupt record is skipped with a warning; its replica is either replaced or cleaned up as
     /// a leftover.
     ///
     /// # Errors
@@ -282,6 +288,20 @@ impl Disk {
             }
         }
         Ok(records)
+    }
+
+    /// Returns the replicas that an earlier agent has worked on, but that are not among `records`, each with the path of its lost record.
+    pub(crate) fn lost_records(&self, records: &[Record]) -> BTreeMap<ReplicaId, PathBuf> {
+        let mut lost = BTreeMap::new();
+        for id in self.replicas().unwrap_or_default() {
+            let dir = self.replica(id);
+            let record = dir.join("record.json");
+            // A directory with neither is from an interrupted first save.
+            if records.iter().all(|known| known.item.id != id) && (record.exists() || dir.join("bundle").exists()) {
+                lost.insert(id, record);
+            }
+        }
+        lost
     }
 
     fn valid_record(&self, id: ReplicaId) -> Option<Record> {
@@ -349,13 +369,7 @@ impl Disk {
     #[must_use]
     pub fn load_set(&self) -> Vec<Assignment> {
         let files = [self.data_dir.join("set.json"), self.run_dir.join("secrets.json")];
-        let load = |path: PathBuf| match read::<Vec<Assignment>>(&path) {
-            Ok(items) => items.unwrap_or_default(),
-            Err(error) => {
-                tracing::warn!(%error, "ignoring corrupt saved assignment set");
-                Vec::new()
-            }
-        };
+        let load = |path: PathBuf| read_disposable::<Vec<Assignment>>(&path).unwrap_or_default();
         files.into_iter().flat_map(load).collect()
     }
 
@@ -391,10 +405,20 @@ impl Disk {
     /// Loads the last known server addresses.
     #[must_use]
     pub fn load_servers(&self) -> Vec<String> {
-        read(&self.data_dir.join("servers.json"))
-            .ok()
-            .flatten()
-            .unwrap_or_default()
+        read_disposable(&self.data_dir.join("servers.json")).unwrap_or_default()
+    }
+
+    /// Replaces lost server addresses with the configured ones. Fails if there are none.
+    pub(crate) fn restore_servers(&self, configured: &[String]) -> Result<(), ApiError> {
+        if configured.is_empty() {
+            let reason = format!("{} is missing or damaged", self.data_dir.join("servers.json").display());
+            return Err(ApiError::invalid("agent", reason).hint("start the agent with --join HOST:PORT"));
+        }
+        // The agent must start on a full disk.
+        if let Err(error) = self.save_servers(|| configured.to_vec()) {
+            tracing::warn!(%error, "failed to save the server addresses");
+        }
+        Ok(())
     }
 }
 
@@ -407,6 +431,7 @@ pub(crate) fn io_error(action: &str, path: &Path, error: &io::Error) -> ApiError
     let hint = match code {
         ErrorCode::Exhausted => "free some space on its file system",
         ErrorCode::Denied => "run the agent as root",
+        _ if error.kind() == io::ErrorKind::ReadOnlyFilesystem => "see `dmesg` for why the file system is read-only",
         _ => "",
     };
     ApiError::new(code, "agent", format!("failed to {action} {}: {error}", path.display())).hint(hint)
@@ -454,41 +479,63 @@ fn lock(path: &Path) -> Result<Flock<File>, ApiError> {
 fn read_versions(data_dir: &Path, supported: VersionRange) -> Result<Option<VersionRange>, ApiError> {
     let path = data_dir.join(VERSIONS_FILE);
     let object = format!("data directory {}", data_dir.display());
+    let repair = format!(
+        "if this build of gantry wrote the directory, write {supported} to {}",
+        path.display()
+    );
+    // A missing or changed file looks like that of another build, whose remedy discards the directory.
+    let with_repair = |error: ApiError| {
+        let hint = format!("{repair}; otherwise: {}", error.hint);
+        error.hint(hint)
+    };
     if !path.exists() {
         if DATA_FILES.iter().any(|name| data_dir.join(name).exists()) {
-            return Err(supported.unversioned_error(object));
+            return Err(with_repair(supported.unversioned_error(object)));
         }
         return Ok(None);
     }
     let text = fs::read_to_string(&path).map_err(|error| io_error("read", &path, &error))?;
     let recorded: VersionRange = text.trim().parse().map_err(|_| {
         let reason = format!("{} is corrupt: invalid version '{}'", path.display(), text.trim());
-        ApiError::internal("agent", reason).hint(format!(
-            "if this build of gantry wrote the directory, write {supported} to the file"
-        ))
+        ApiError::internal("agent", reason).hint(repair.as_str())
     })?;
     let nearest = supported.max.clamp(recorded.min, recorded.max);
-    supported.check_stored(object, nearest)?;
+    supported.check_stored(object, nearest).map_err(with_repair)?;
     Ok(Some(recorded))
 }
 
+/// Durably writes a record.
 pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<(), ApiError> {
+    write_with(path, value, WriteOptions::PRIVATE)
+}
+
+pub(crate) fn write_with(path: &Path, value: &impl Serialize, options: WriteOptions) -> Result<(), ApiError> {
     let bytes = serde_json::to_vec(value).expect("model types have string keys and infallible serializers");
-    write_bytes(path, &bytes)
+    write_checksummed(path, &bytes, options).map_err(|error| io_error("write", path, &error))
 }
 
-fn write_bytes(path: &Path, bytes: &[u8]) -> Result<(), ApiError> {
-    write_atomic(path, bytes, WriteOptions::PRIVATE).map_err(|error| io_error("write", path, &error))
-}
-
+/// Reads a record, if it exists. Fails if it is damaged.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ApiError> {
-    let bytes = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        bytes => bytes.map_err(|error| io_error("read", path, &error))?,
-    };
-    serde_json::from_slice(&bytes)
-        .map(Some)
-        .map_err(|error| ApiError::internal("agent", format!("{} is corrupt: {error}", path.display())))
+    match read_checksummed(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        record => record.map(Some).map_err(|error| io_error("read", path, &error)),
+    }
+}
+
+/// Reads a record that the agent rebuilds. A damaged one is logged, and counts as missing.
+pub(crate) fn read_disposable<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    read(path).unwrap_or_else(|error| {
+        tracing::warn!(%error, "ignoring a file that will be rebuilt");
+        None
+    })
+}
+
+/// Reads a record that the agent cannot rebuild. A damaged one becomes a condition of the node, with `remedy`.
+pub(crate) fn read_durable<T: DeserializeOwned>(path: &Path, remedy: &str) -> Result<Option<T>, ApiError> {
+    read(path).map_err(|error| {
+        faults::record_damage(path, &error.reason, remedy);
+        error.hint(remedy)
+    })
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use gantry_env::{read_checksummed, with_checksum};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -65,7 +66,7 @@ impl RetainedLogs {
                 continue;
             }
             let moved = fs::create_dir_all(&dir)
-                .and_then(|()| fs::write(dir.join(RECORD_FILE), serde_json::to_vec(&record)?))
+                .and_then(|()| fs::write(dir.join(RECORD_FILE), with_checksum(&serde_json::to_vec(&record)?)))
                 .and_then(|()| fs::rename(&log, dir.join(format!("{}.log", container.name))));
             if let Err(error) = moved {
                 tracing::warn!(%error, replica = %item.id, "failed to retain the log of a removed replica");
@@ -111,7 +112,7 @@ impl RetainedLogs {
 }
 
 fn record(dir: &Path) -> Option<RemovedReplica> {
-    serde_json::from_slice(&fs::read(dir.join(RECORD_FILE)).ok()?).ok()
+    serde_json::from_slice(&read_checksummed(&dir.join(RECORD_FILE)).ok()?).ok()
 }
 
 fn children(dir: &Path) -> Vec<PathBuf> {

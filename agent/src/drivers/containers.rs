@@ -80,7 +80,7 @@ impl Containers {
     pub(crate) async fn open(config: &AgentConfig) -> Result<Self, ApiError> {
         let dir = config.data_dir.join("shim");
         let internal_error = |error: &dyn std::fmt::Display| ApiError::internal("agent", error.to_string());
-        let shim = blocking(move || gantry_runtime::install_shim(&dir))
+        let shim = blocking(move || gantry_runtime::install_verified_shim(&dir))
             .await
             .map_err(|error| internal_error(&error))?;
         let layout = blocking(Layout::detect).await.map_err(|error| internal_error(&error))?;

@@ -17,6 +17,8 @@ use gantry_rpc::task;
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
+use crate::host::faults::{self, Attempts};
+
 /// The DNS port (RFC 1035, 4.2).
 pub(crate) const DNS_PORT: u16 = 53;
 
@@ -154,8 +156,9 @@ impl DnsProcess {
                 () = self.replaced.notified() => continue,
                 () = process.exited() => {}
                 () = tokio::time::sleep(LIVENESS_INTERVAL) => {
-                    if !process.is_responsive().await {
-                        self.recover().await;
+                    match process.is_responsive().await {
+                        true => faults::clear(&self.restart_action()),
+                        false => self.recover().await,
                     }
                     continue;
                 }
@@ -172,13 +175,16 @@ impl DnsProcess {
     async fn recover(&self) {
         let mut state = self.state.lock().await;
         state.applied = None;
-        if let Err(error) = self.reconcile(&mut state).await {
-            tracing::error!(%error, "failed to replace the unresponsive DNS process, retrying");
-        }
+        faults::record(&self.restart_action(), &self.reconcile(&mut state).await);
+    }
+
+    fn restart_action(&self) -> String {
+        format!("restart the DNS process of {}", self.launcher.socket.display())
     }
 
     /// Returns once a process runs. A process that has exited after a handover already has a successor.
     async fn restart(&self, backoff: &mut Backoff) {
+        let attempts = Attempts::new(self.restart_action());
         loop {
             let delay = backoff.next_delay(&System);
             tokio::time::sleep(delay).await;
@@ -188,7 +194,7 @@ impl DnsProcess {
             }
             match self.reconcile(&mut state).await {
                 Ok(()) => return tracing::warn!("the DNS process had exited and was restarted"),
-                Err(error) => tracing::error!(%error, "failed to restart the DNS process, retrying"),
+                Err(error) => attempts.failed(&error),
             }
         }
     }

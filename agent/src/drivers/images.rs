@@ -331,6 +331,32 @@ impl NodeImages {
         })
     }
 
+    /// Unpacks a stored image. If that fails because blobs are damaged or missing, fetches them again.
+    async fn unpack_or_repair(&self, digest: Digest, reference: &str) -> Result<ReadyImage, ApiError> {
+        let unpack = move |store: &Store| -> Result<ReadyImage, ImageError> {
+            Ok(ReadyImage {
+                digest,
+                layers: store.unpack(digest)?,
+                config: store.config(digest)?,
+            })
+        };
+        let error = match self.with_store(unpack).await {
+            Ok(ready) => return Ok(ready),
+            Err(error @ ImageError::Io { .. }) => return Err(error.into()),
+            Err(error) => ApiError::from(error),
+        };
+        let is_full = error.code == ErrorCode::Exhausted;
+        if is_full || !self.with_store(move |store| store.drop_damaged_blobs(digest)).await? {
+            return Err(error);
+        }
+        if let Err(fetching) = self.fetch(digest, reference).await {
+            let reason = format!("{}, and fetching it again failed: {}", error.reason, fetching.reason);
+            let lost = ApiError::unavailable(error.object, reason);
+            return Err(lost.hint("add the image again with `gantry image pull`, `load` or `import`"));
+        }
+        Ok(self.with_store(unpack).await?)
+    }
+
     async fn locate(&self, request: LocateImageRequest) -> Result<LocateImageReply, ApiError> {
         let located = self.servers.call(Idempotency::Idempotent, |channel| {
             let request = request.clone();
@@ -534,14 +560,8 @@ impl Images for NodeImages {
             let checked = self.check_pinned(&parsed, digest).await;
             checked.map_err(|error| failure(reference, error))?;
         }
-        let ready = self.with_store(move |store| -> Result<ReadyImage, ImageError> {
-            Ok(ReadyImage {
-                digest,
-                layers: store.unpack(digest)?,
-                config: store.config(digest)?,
-            })
-        });
-        ready.await.map_err(|error| failure(reference, error.into()))
+        let ready = self.unpack_or_repair(digest, reference).await;
+        ready.map_err(|error| failure(reference, error))
     }
 
     async fn pull_at_start(&self, replica: ReplicaId, container: &Container) -> Result<String, String> {

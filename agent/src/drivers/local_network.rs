@@ -16,6 +16,7 @@ use tokio::time::MissedTickBehavior;
 use super::Bridge;
 use crate::drivers::dns::DnsProcess;
 use crate::host::blocking;
+use crate::host::faults::{self, Attempts};
 use crate::limits::{DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL};
 
 /// The bridge network of standalone containers.
@@ -74,10 +75,12 @@ impl Bridge for LocalBridge {
                 drift = self.network.wait_for_drift() => drift,
                 _ = full_checks.tick() => Drift::ALL,
             };
+            let attempts = Attempts::new("repair the standalone container network".to_string());
             while let Err(error) = self.network.repair(drift).await {
-                tracing::warn!(error = %ApiError::from(error), "failed to repair the standalone container network, retrying");
+                attempts.failed(&ApiError::from(error));
                 tokio::time::sleep(retry.next_delay(&System)).await;
             }
+            drop(attempts);
             retry.reset();
             tokio::time::sleep(DATAPATH_REPAIR_PAUSE.to_std()).await;
         }
@@ -115,9 +118,8 @@ impl Bridge for LocalBridge {
 
     async fn monitor_host_ports(&self) {
         loop {
-            if let Err(error) = self.network.protect_host_ports().await {
-                tracing::warn!(error = %ApiError::from(error), "failed to protect the ports of host programs");
-            }
+            let protected = self.network.protect_host_ports().await.map_err(ApiError::from);
+            faults::record("protect the ports of host programs", &protected);
             tokio::time::sleep(HOST_PORTS_POLL_INTERVAL.to_std()).await;
         }
     }

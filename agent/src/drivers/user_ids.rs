@@ -7,8 +7,11 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use gantry_env::{WriteOptions, write_checksummed};
 use gantry_model::spec::UserNamespace;
 use gantry_runtime::UserIds;
+
+use crate::data_dir;
 
 /// First allocatable ID: above regular users and `/etc/subuid` ranges, and below the end of systemd's default range for
 /// machines (`UIDRangeMax`, 1,879,048,191).
@@ -53,7 +56,12 @@ impl UserRanges {
         }
         let first = find_gap(&taken, count).ok_or_else(|| io::Error::other("no user ID range is available"))?;
         fs::create_dir_all(dir)?;
-        fs::write(dir.join(FILE), format!("{first} {count}\n"))?;
+        // With another range, the container would no longer own the files in its writable layer.
+        write_checksummed(
+            &dir.join(FILE),
+            &serde_json::to_vec(&(first, count))?,
+            WriteOptions::PRIVATE,
+        )?;
         taken.insert(first, count);
         Ok(Some(UserIds { first, count }))
     }
@@ -70,12 +78,8 @@ impl UserRanges {
 }
 
 fn read(dir: &Path) -> Option<UserIds> {
-    let text = fs::read_to_string(dir.join(FILE)).ok()?;
-    let (first, count) = text.trim().split_once(' ')?;
-    Some(UserIds {
-        first: first.parse().ok()?,
-        count: count.parse().ok()?,
-    })
+    let (first, count) = data_dir::read_disposable(&dir.join(FILE))?;
+    Some(UserIds { first, count })
 }
 
 /// Returns the start of the first gap that is large enough.

@@ -15,6 +15,7 @@ pub(crate) mod gate;
 pub(crate) mod image;
 pub(crate) mod metadata;
 pub(crate) mod quota;
+mod settings;
 pub(crate) mod shipped;
 #[cfg(test)]
 mod tests;
@@ -370,12 +371,12 @@ impl LocalVolumes {
 
     fn sync_device(&self, dir: &Path, device: Option<&VolumeDevice>) -> Result<Option<VolumeDevice>, Failure> {
         let _guard = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = device_of(dir);
-        if device.is_none() || known.as_ref() == device {
-            return Ok(known);
+        let known = settings::device(dir);
+        let Some(device) = device else { return known };
+        if !known.is_ok_and(|known| known.as_ref() == Some(device)) {
+            settings::write_device(dir, device)?;
         }
-        write(&dir.join(DEVICE), &device)?;
-        Ok(device.cloned())
+        Ok(Some(device.clone()))
     }
 
     /// Returns the directory with the files of a named volume, which may not exist yet.
@@ -415,9 +416,7 @@ impl LocalVolumes {
             let path = dir.join("_data");
             let metadata = entry.metadata().ok()?;
             let created_at = metadata.created().or_else(|_| metadata.modified()).ok()?;
-            let labels = fs::read(dir.join(LABELS)).ok();
-            let labels = labels.and_then(|text| serde_json::from_slice(&text).ok());
-            let labels = copies::labels(&dir, &name).or(labels);
+            let labels = copies::labels(&dir, &name).or_else(|| settings::labels(&dir));
             let is_generated =
                 is_generated_name(&name) || (Digest::from_hex(&name).is_some() && dir.join(TARGET).exists());
             Some(NamedVolume {
@@ -425,7 +424,7 @@ impl LocalVolumes {
                 size: sizes.then(|| gantry_sys::tree::size_bytes(&path)),
                 anonymous: is_generated && labels.is_none(),
                 labels: labels.unwrap_or_default(),
-                device: device_of(&dir),
+                device: settings::device(&dir).ok().flatten(),
                 was_used_by_service: dir.join(USED).exists(),
                 path,
                 name,
@@ -450,9 +449,9 @@ impl LocalVolumes {
         }
         ensure_dir(dir.join("_data"))?;
         if !labels.is_empty() {
-            write(&dir.join(LABELS), labels)?;
+            settings::write_labels(&dir, labels)?;
         }
-        device.map_or(Ok(()), |device| write(&dir.join(DEVICE), device))?;
+        device.map_or(Ok(()), |device| settings::write_device(&dir, device))?;
         Ok(true)
     }
 
@@ -579,11 +578,11 @@ pub(crate) fn name_of(mount: &ReadyMount) -> Option<String> {
 
 /// Sets the label `key` to a namespace on the volume with this data directory, unless it already has labels.
 pub(crate) fn label(data: &Path, key: &str, namespace: &Name) -> Result<(), Failure> {
-    let path = data.with_file_name(LABELS);
-    if path.exists() {
+    let dir = data.parent().unwrap_or(data);
+    if dir.join(LABELS).exists() {
         return Ok(());
     }
-    write(&path, &BTreeMap::from([(key, namespace.as_str())]))
+    settings::write_labels(dir, &BTreeMap::from([(key.to_string(), namespace.to_string())]))
 }
 
 /// Returns the on-node names of the volumes that a container's spec mounts by name.
@@ -636,6 +635,7 @@ fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
     }
 }
 
+/// Writes a disposable file, which every start writes again.
 fn write(path: &Path, value: &impl serde::Serialize) -> Result<(), Failure> {
     let text = serde_json::to_vec(value).unwrap_or_default();
     fs::write(path, text).map_err(|error| io_failure("write", path, &error))
@@ -644,11 +644,6 @@ fn write(path: &Path, value: &impl serde::Serialize) -> Result<(), Failure> {
 fn timestamp(time: SystemTime) -> Timestamp {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     Timestamp(u64::try_from(since).unwrap_or(u64::MAX))
-}
-
-fn device_of(dir: &Path) -> Option<VolumeDevice> {
-    let text = fs::read(dir.join(DEVICE)).ok()?;
-    serde_json::from_slice(&text).ok()
 }
 
 /// Creates a missing directory with the mode of a new volume, whatever the umask is.

@@ -138,8 +138,20 @@ impl Engine {
         for record in records.into_iter().filter_map(|(_, record)| record) {
             self.spawn(record, None, true).await;
         }
-        self.remove_leftovers(corrupt.into_iter().map(|(id, _)| id).collect(), &known)
-            .await;
+        let unrecorded = corrupt.into_iter().map(|(id, _)| id);
+        let (damaged, left): (Vec<_>, Vec<_>) = unrecorded.partition(|id| self.context.store.was_synced(*id));
+        for id in damaged {
+            self.stop_damaged(id).await;
+        }
+        self.remove_leftovers(left, &known).await;
+    }
+
+    /// Stops a container whose record is lost, because its address may be allocated again. Its files stay for the operator.
+    async fn stop_damaged(&self, id: ReplicaId) {
+        let killed = self.context.runtime.kill(id).await;
+        if let Err(error) = killed.and(self.context.bridge.detach(id).await) {
+            tracing::warn!(%error, container = %id, "failed to stop a container that has lost its record");
+        }
     }
 
     /// Removes containers without a record and namespaces without a container. Both result from an interrupted create

@@ -5,6 +5,8 @@
 //!
 //! The record written before a start matters only until the next reboot. It has its own file so that starts never wait
 //! for the disk: after a power loss that file may be corrupt, but the main record is intact.
+//!
+//! **Invariant:** a container without a readable record is removed only if that record was never synced, or its removal had begun.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -12,17 +14,21 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use gantry_env::{WriteOptions, sync_dir, write_atomic};
+use gantry_env::{WriteOptions, read_checksummed, sync_dir, write_checksummed};
 use gantry_model::container::network_id;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 
 use super::record::Record;
+use crate::data_dir;
+use crate::host::faults;
 use crate::node::report::LocalNetwork;
 
 /// The main record.
 const RECORD: &str = "record.json";
 /// The record as of the beginning of a start.
 const STARTING: &str = "starting.json";
+/// An empty file that exists while the main record is durable. It distinguishes a damaged record from one that a power loss has torn.
+const SYNCED: &str = "synced";
 
 /// Stores container records.
 #[derive(Debug, Clone)]
@@ -62,6 +68,7 @@ impl RecordStore {
         let path = dir.join(RECORD);
         let fsync = || -> io::Result<()> {
             File::open(&path)?.sync_data()?;
+            File::create(dir.join(SYNCED))?;
             sync_dir(&dir)
         };
         ignore_not_found(fsync()).map_err(|error| io_error("sync", &path, &error))
@@ -74,7 +81,13 @@ impl RecordStore {
 
     /// Saves the record of a container that is being removed. If a power loss corrupts it, the next agent completes the removal.
     pub(crate) fn save_unsynced(&self, record: &Record) -> Result<(), ApiError> {
+        data_dir::delete(&self.container(record.id).join(SYNCED))?;
         self.write(record, RECORD, false)
+    }
+
+    /// Returns whether the container's record was durable, so that its loss is not the result of a power loss or a removal.
+    pub(crate) fn was_synced(&self, id: ReplicaId) -> bool {
+        self.container(id).join(SYNCED).exists()
     }
 
     /// Saves the record of a start that is about to happen, for the next agent in case this one is killed.
@@ -90,12 +103,13 @@ impl RecordStore {
         } else {
             WriteOptions::PRIVATE.unsynced()
         };
-        ignore_not_found(write_atomic(&path, &text, options)).map_err(|error| io_error("write", &path, &error))
+        ignore_not_found(write_checksummed(&path, &text, options)).map_err(|error| io_error("write", &path, &error))
     }
 
     /// Removes a container's directory. Succeeds if it does not exist.
     pub(crate) fn remove(&self, id: ReplicaId) -> Result<(), ApiError> {
         let dir = self.container(id);
+        data_dir::delete(&dir.join(SYNCED))?;
         ignore_not_found(gantry_sys::tree::remove_all(&dir)).map_err(|error| io_error("remove", &dir, &error))
     }
 
@@ -108,7 +122,7 @@ impl RecordStore {
         let dir = self.network_dir();
         let save = || -> io::Result<()> {
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-            write_atomic(
+            write_checksummed(
                 &dir.join(network_id(name)),
                 &serde_json::to_vec(&(name, network))?,
                 WriteOptions::PRIVATE,
@@ -117,21 +131,20 @@ impl RecordStore {
         save().map_err(|error| io_error("write to", &dir, &error))
     }
 
-    /// Removes a local network. A power loss may bring it back.
+    /// Durably removes a local network.
     pub(crate) fn remove_network(&self, name: &str) -> Result<(), ApiError> {
         let path = self.network_dir().join(network_id(name));
-        ignore_not_found(fs::remove_file(&path)).map_err(|error| io_error("remove", &path, &error))
+        let removed = fs::remove_file(&path).and_then(|()| sync_dir(&self.network_dir()));
+        ignore_not_found(removed).map_err(|error| io_error("remove", &path, &error))
     }
 
     /// Returns the readable local networks by name.
     pub(crate) fn load_networks(&self) -> BTreeMap<String, LocalNetwork> {
         let load = |entry: fs::DirEntry| {
-            let path = entry.path();
-            let read = || -> io::Result<(String, LocalNetwork)> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
-            let network = read()
-                .inspect_err(|error| tracing::error!(%error, path = %path.display(), "failed to read a local network"));
             // An interrupted write leaves a temporary file.
-            network.ok().filter(|(name, _)| path.ends_with(network_id(name)))
+            let path = Some(entry.path()).filter(|path| path.extension().is_none())?;
+            let remedy = "restore the file and restart the agent, or delete it and create the network again";
+            data_dir::read_durable::<(String, LocalNetwork)>(&path, remedy).ok()?
         };
         fs::read_dir(self.network_dir())
             .into_iter()
@@ -151,7 +164,7 @@ impl RecordStore {
             let record = match read(&dir.join(RECORD), id) {
                 Ok(record) => Some(record),
                 Err(error) => {
-                    tracing::error!(%error, dir = %dir.display(), "failed to read container record");
+                    self.report_lost_record(id, &error);
                     None
                 }
             };
@@ -162,10 +175,26 @@ impl RecordStore {
         found.sort_by_key(|(id, _)| *id);
         Ok(found)
     }
+
+    fn report_lost_record(&self, id: ReplicaId, error: &io::Error) {
+        let dir = self.container(id);
+        let cause = format!("failed to read {}: {error}", dir.join(RECORD).display());
+        if !self.was_synced(id) {
+            return tracing::warn!("{cause}");
+        }
+        let marker = dir.join(SYNCED);
+        let remedy = format!(
+            "restore the file and restart the agent; to remove the container instead, copy what you need from {}, delete {} and \
+             restart the agent",
+            dir.join("bundle/upper").display(),
+            marker.display()
+        );
+        faults::record_damage(&marker, &cause, &remedy);
+    }
 }
 
 fn read(path: &Path, id: ReplicaId) -> io::Result<Record> {
-    let record: Record = serde_json::from_slice(&fs::read(path)?)?;
+    let record: Record = serde_json::from_slice(&read_checksummed(path)?)?;
     let id_matches = record.id == id;
     id_matches
         .then_some(record)

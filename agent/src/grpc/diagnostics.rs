@@ -18,6 +18,7 @@ use gantry_rpc::{Channels, Credentials, Remote, ServerPool};
 use crate::network::probes::NetworkProbes;
 use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
+use crate::node::health;
 
 /// How many other agents an agent connects to. Each takes its successors in the order of IDs, so every agent is also a target.
 const PEERS_PROBED_MAX: usize = 4;
@@ -71,6 +72,7 @@ impl Diagnostics {
             lacks_kernel_wireguard: is_auto && !shared.drivers.network.tunnels().is_in_kernel,
             firewall_problems: problems.firewall,
             data_path,
+            write_error: health::write_error(shared).unwrap_or_default(),
             ..common
         }
     }

@@ -21,6 +21,7 @@ impl NodeService {
         let with_used = move |store: &Store| {
             let mut used = of_replicas(&shared, store)?;
             used.extend(containers);
+            store.recover_images(used.iter().copied());
             operation(store, used)
         };
         self.images.with_store(with_used).await

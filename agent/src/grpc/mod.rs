@@ -51,8 +51,8 @@ use crate::drivers::containers::Containers;
 use crate::drivers::images::NodeImages;
 use crate::drivers::volumes::LocalVolumes;
 use crate::engine::{ContainerHandle, Engine};
-use crate::host::blocking;
-use crate::limits::{GC_INTERVAL, LOG_EXPIRY_INTERVAL};
+use crate::host::{blocking, faults};
+use crate::limits::{GC_INTERVAL, GC_RETRY, LAYER_CHECK_INTERVAL, LOG_EXPIRY_INTERVAL};
 use crate::moves::Moves;
 use crate::node::context::Shared;
 use crate::usage::Recorder;
@@ -237,17 +237,40 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
         }
         if collect_at <= now {
             collect_at = now.after(GC_INTERVAL);
-            if let Err(error) = engine::images::collect(service).await {
-                tracing::warn!(%error, "failed to garbage collect images");
-            }
-            if let Err(error) = blobs::expire_uploads(service).await {
-                tracing::warn!(%error, "failed to remove abandoned uploads");
+            let collected = engine::images::collect(service).await;
+            faults::record("garbage collect images", &collected);
+            let expired = blobs::expire_uploads(service).await;
+            faults::record("remove abandoned uploads", &expired);
+            // The condition of the node ends only with a success.
+            if collected.is_err() || expired.is_err() {
+                collect_at = now.after(GC_RETRY);
             }
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = service.shared.clock.sleep_until(Some(expire_at.min(collect_at))) => {}
         }
+    }
+}
+
+/// Reports the damaged layers of the images that are in use. Never returns.
+pub(crate) async fn monitor_layers(service: &NodeService) {
+    const REMEDY: &str = "stop the containers and replicas that use the layer, and run `gantry image verify --repair`";
+    loop {
+        let checked = service.with_used_images(|store, used| {
+            for (dir, finding) in store.damaged_layers(&used)? {
+                faults::record_damage(&dir, &format!("{} is damaged: {finding}", dir.display()), REMEDY);
+            }
+            Ok(())
+        });
+        let checked = checked.await;
+        faults::record("check the layers of images", &checked);
+        let delay = if checked.is_ok() {
+            LAYER_CHECK_INTERVAL
+        } else {
+            GC_INTERVAL
+        };
+        tokio::time::sleep(delay.to_std()).await;
     }
 }
 

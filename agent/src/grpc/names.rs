@@ -10,17 +10,18 @@ use tokio_util::sync::CancellationToken;
 
 use super::NodeService;
 use super::engine::images;
-use crate::host::blocking;
+use crate::host::{blocking, faults};
 use crate::limits::{NAME_SYNC_DELAY, NAME_SYNC_RETRY};
 
 /// Synchronizes names until shutdown. `sessions` changes with each new session.
 pub(crate) async fn sync(service: &NodeService, mut sessions: watch::Receiver<u64>, shutdown: &CancellationToken) {
     let mut inventory = service.images.inventory();
     let mut delay = NAME_SYNC_DELAY;
+    let mut has_failed = false;
     loop {
         let clock = &service.shared.clock;
         let has_unsynced = service.images.has_unsynced_names();
-        let at = has_unsynced.then(|| clock.now().after(delay));
+        let at = (has_unsynced || has_failed).then(|| clock.now().after(delay));
         let next = tokio::select! {
             () = shutdown.cancelled() => return,
             opened = sessions.changed() => match opened {
@@ -38,15 +39,14 @@ pub(crate) async fn sync(service: &NodeService, mut sessions: watch::Receiver<u6
             () = clock.sleep_until(at) => NAME_SYNC_RETRY,
         };
         let synced = shutdown.run_until_cancelled(sync_once(service)).await;
+        let Some(synced) = synced else { return };
+        faults::record_call("synchronize image names", &synced);
         delay = match synced {
-            Some(Ok(())) => next,
-            Some(Err(error)) => {
-                tracing::debug!(%error, "failed to synchronize image names");
-                // Doubles with each failure, except that a new session starts over.
-                next.min(delay + delay)
-            }
-            None => return,
+            Ok(()) => next,
+            // Doubles with each failure, except that a new session starts over.
+            Err(_) => next.min(delay + delay),
         };
+        has_failed = synced.is_err();
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod capacity;
 mod chunk_reader;
 pub(crate) mod clock;
 pub(crate) mod descriptor;
+pub(crate) mod faults;
 pub(crate) mod interfaces;
 pub(crate) mod resolv_conf;
 pub(crate) mod socket_file;

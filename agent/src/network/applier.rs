@@ -14,6 +14,7 @@ use gantry_model::{DurationMs, Timestamp};
 use gantry_netplan::{NodeNetwork, Plan};
 use tokio::sync::watch;
 
+use crate::host::faults;
 use crate::limits::{
     DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL, INGRESS_RESTART,
     INGRESS_RESUME_DELAY, INGRESS_STABLE_PERIOD, REKEY_CHECK,
@@ -200,6 +201,7 @@ impl Datapath {
             self.health_checks.update(network, done.is_ok());
         }
         let now = self.shared.clock.now();
+        faults::record("apply the node network", &done);
         match done {
             Ok(()) => {
                 self.retry_at = None;
@@ -210,10 +212,7 @@ impl Datapath {
                 let settled = self.shared.drivers.network.settled();
                 self.settling.push_back(settled.map(move |()| set).boxed());
             }
-            Err(error) => {
-                tracing::error!(%error, "failed to apply the node network, retrying");
-                self.retry_at = Some(next_attempt(&mut self.retry, now));
-            }
+            Err(_) => self.retry_at = Some(next_attempt(&mut self.retry, now)),
         }
         if drift != Drift::default() {
             self.repair_after = now.after(DATAPATH_REPAIR_PAUSE);

@@ -22,6 +22,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::host::faults::Attempts;
+
 /// Maximum number of open connections of a port. Its clients are not authenticated, so a new one preempts the oldest.
 const CONNECTIONS_MAX: usize = 128;
 
@@ -93,19 +95,17 @@ fn start(port: u16, report: Report) -> watch::Sender<Report> {
 
 /// Never returns.
 async fn serve(port: u16, reports: watch::Receiver<Report>) {
-    let mut has_warned = false;
+    let attempts = Attempts::new(format!("serve health check port {port}"));
     loop {
-        let Err(error) = accept(port, &reports).await;
-        if !std::mem::replace(&mut has_warned, true) {
-            let frontend = Arc::clone(&reports.borrow().frontend);
-            tracing::warn!(%error, port, namespace = %frontend.namespace, frontend = %frontend.name, "failed to serve a health check port; retrying");
-        }
+        let Err(error) = accept(port, &reports, &attempts).await;
+        attempts.failed(&error);
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn accept(port: u16, reports: &watch::Receiver<Report>) -> std::io::Result<Infallible> {
+async fn accept(port: u16, reports: &watch::Receiver<Report>, attempts: &Attempts) -> std::io::Result<Infallible> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
+    attempts.succeeded();
     let mut connections = JoinSet::new();
     let mut newest = VecDeque::new();
     loop {

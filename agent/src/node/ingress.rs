@@ -18,6 +18,7 @@ use gantry_model::ServiceId;
 use tokio::sync::Mutex;
 
 use crate::config::AgentConfig;
+use crate::host::faults;
 use crate::node::cluster_view::ClusterView;
 use crate::node::ingress_content::{IngressContent, IngressSelection};
 
@@ -132,9 +133,10 @@ impl NodeIngress {
             gateway_address: bridge.map(IpAddr::V4),
         };
         let mut state = self.state.lock().await;
-        if let Err(error) = state.reconcile(spec, content, settings).await {
-            let message = with_source(&error);
-            tracing::error!(message, "failed to update the ingress routing table");
+        let updated = state.reconcile(spec, content, settings).await;
+        let updated = updated.map_err(|error| with_source(&error));
+        faults::record("update the ingress routing table", &updated);
+        if let Err(message) = updated {
             state.problems = vec![message];
         }
     }

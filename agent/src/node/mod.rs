@@ -3,6 +3,7 @@
 pub(crate) mod cluster_view;
 pub(crate) mod context;
 pub(crate) mod docker_sockets;
+pub(crate) mod health;
 pub(crate) mod ingress;
 mod ingress_content;
 pub(crate) mod lease;

@@ -164,7 +164,7 @@ impl NodeDynamicInfo {
         current: impl IntoIterator<Item = NodeCondition>,
     ) -> bool {
         let kept = self.conditions.iter().filter(|condition| !is_replaced(condition));
-        let conditions = kept.copied().chain(current).collect();
+        let conditions = kept.cloned().chain(current).collect();
         std::mem::replace(&mut self.conditions, conditions) != self.conditions
     }
 
@@ -188,7 +188,7 @@ impl NodeDynamicInfo {
             routed_networks: self.routed_networks.clone(),
             floating_addresses: self.floating_addresses.clone(),
             devices: Some(self.devices.clone()),
-            conditions: self.conditions.iter().copied().take(NODE_CONDITIONS_MAX).collect(),
+            conditions: self.conditions.iter().take(NODE_CONDITIONS_MAX).cloned().collect(),
             ..facts.clone()
         }
     }

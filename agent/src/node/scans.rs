@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use crate::drivers::cdi;
 use crate::drivers::volumes::shipped;
-use crate::host::blocking;
+use crate::host::{blocking, faults};
 use crate::limits::{DEVICES_POLL_INTERVAL, DISK_POLL_INTERVAL, ROUTES_POLL_INTERVAL};
 use crate::node::context::Shared;
 use crate::node::report::NodeDynamicInfo;
@@ -25,13 +25,12 @@ pub(crate) async fn monitor_devices(dynamic_info: &watch::Sender<NodeDynamicInfo
 
 /// Records the networks that the machine routes. Keeps the previous ones if the routes cannot be read.
 pub(crate) async fn scan_routes(shared: &Shared) {
-    match shared.drivers.network.routed_networks().await {
-        Ok(networks) => {
-            shared.dynamic_info.send_if_modified(|dynamic_info| {
-                std::mem::replace(&mut dynamic_info.routed_networks, networks) != dynamic_info.routed_networks
-            });
-        }
-        Err(error) => tracing::warn!(%error, "failed to list the node's routes"),
+    let listed = shared.drivers.network.routed_networks().await;
+    faults::record("list the node's routes", &listed);
+    if let Ok(networks) = listed {
+        shared.dynamic_info.send_if_modified(|dynamic_info| {
+            std::mem::replace(&mut dynamic_info.routed_networks, networks) != dynamic_info.routed_networks
+        });
     }
 }
 

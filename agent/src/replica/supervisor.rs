@@ -11,6 +11,7 @@
 //! sends a set, or until enough time has passed that no leader relies on that assumption.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::data_dir::Record;
+use crate::host::faults;
 use crate::limits::{SAVED_ENDPOINTS_DELAY, SET_SAVE_INTERVAL, SET_SAVE_SHARE};
 use crate::network::applier::{DesiredNetwork, SetNumber};
 use crate::network::builder::NetworkBuilder;
@@ -93,6 +95,8 @@ pub(crate) struct Supervisor {
     /// Replicas that a recovered cluster does not know. They keep their anonymous volumes, and no replica starts until they have
     /// stopped, since it may be an earlier one of the same slot.
     orphans: BTreeSet<ReplicaId>,
+    /// The replicas whose records the previous agent has lost, with the paths of those. They may have run, so they are replaced.
+    lost_records: BTreeMap<ReplicaId, PathBuf>,
     /// Whether the node held its lease at the last check.
     has_lease: bool,
     /// The saved set, and the time to start using its endpoints if no leader has sent a set by then.
@@ -115,6 +119,7 @@ enum TaskResult {
     Done,
     /// The set was saved; holds the time it took.
     Saved(DurationMs),
+    SaveFailed,
     /// Replicas that have state on this node.
     OnNode(Vec<ReplicaId>),
     /// The anonymous volumes of this orphan are now named volumes.
@@ -158,6 +163,7 @@ impl Supervisor {
         let dynamic_info = shared.dynamic_info.subscribe();
         let mut core = Self {
             has_lease: shared.lease.is_held(),
+            lost_records: shared.disk.lost_records(&records),
             shared,
             channels,
             shutdown,
@@ -250,6 +256,10 @@ impl Supervisor {
             Wake::Task(TaskResult::OnNode(found)) => self.remove_leftovers(found),
             Wake::Task(TaskResult::Saved(took)) => {
                 self.save_delay = SET_SAVE_INTERVAL.max(DurationMs(took.0 * SET_SAVE_SHARE));
+            }
+            Wake::Task(TaskResult::SaveFailed) => {
+                self.save_at
+                    .get_or_insert_with(|| self.shared.clock.now().after(self.save_delay));
             }
             Wake::Ended(WorkerExit::Shutdown(_)) | Wake::Task(TaskResult::Done) | Wake::Crashed | Wake::Shutdown => {}
             Wake::LeaseExpired => self.fence(),
@@ -397,7 +407,9 @@ impl Supervisor {
     fn spawn(&mut self, item: ReplicaAssignment) {
         let inbox = self.register(&item);
         let id = item.id;
-        let worker = Worker::new(Arc::clone(&self.shared), item, inbox, self.shutdown.clone());
+        let lost = self.lost_records.remove(&id);
+        let eviction = lost.map(|path| format!("stopped because {} is missing or damaged", path.display()));
+        let worker = Worker::new(Arc::clone(&self.shared), item, eviction, inbox, self.shutdown.clone());
         if self.orphans.is_empty() {
             self.tasks.spawn_boxed(worker.run());
             return;
@@ -476,8 +488,11 @@ impl Supervisor {
 
 async fn save_set(shared: Arc<Shared>, set: AssignmentSet) -> TaskResult {
     let start = shared.clock.now();
-    if let Err(error) = shared.on_disk(move |disk| disk.save_set(&set.items())).await {
-        tracing::warn!(%error, "failed to save the assignment set");
+    let saved = shared.on_disk(move |disk| disk.save_set(&set.items())).await;
+    faults::record("save the assignment set", &saved);
+    if saved.is_err() {
+        shared.disk.probe.request();
+        return TaskResult::SaveFailed;
     }
     TaskResult::Saved(shared.clock.now().since(start))
 }
@@ -520,9 +535,10 @@ async fn scan_replicas(shared: Arc<Shared>) -> TaskResult {
 
 async fn remove_leftovers(shared: Arc<Shared>, left: Vec<ReplicaId>) -> TaskResult {
     for id in left {
-        match remove_leftover(&shared, id).await {
-            Ok(()) => tracing::info!(replica = %id, "removed leftover replica"),
-            Err(error) => tracing::warn!(%error, replica = %id, "failed to remove leftover replica"),
+        let removed = remove_leftover(&shared, id).await;
+        faults::record(&format!("remove leftover replica {id}"), &removed);
+        if removed.is_ok() {
+            tracing::info!(replica = %id, "removed leftover replica");
         }
     }
     TaskResult::Done

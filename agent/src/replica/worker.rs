@@ -6,6 +6,7 @@
 //! **Invariant:** `select` only picks the next event; `apply` changes the state and never awaits.
 //! **Invariant:** dropping a worker stops nothing: containers keep running, and the next worker adopts them.
 
+mod disk;
 mod images;
 mod in_place;
 mod memory;
@@ -40,9 +41,9 @@ use crate::container::probe;
 use crate::container::process::{self, Process};
 use crate::data_dir::{ImageMetadata, Record};
 use crate::drivers::{LaunchSpec, volumes};
-use crate::host::blocking;
 use crate::limits::SHUTDOWN_GRACE;
 use crate::node::context::Shared;
+use crate::node::health;
 use crate::node::one_off::Handover;
 
 /// A command for a worker. Only the latest matters, since a replica's desired state never decreases.
@@ -141,10 +142,11 @@ enum Wake {
 }
 
 impl Worker {
-    /// Creates a worker for a newly assigned replica.
+    /// Creates a worker for a newly assigned replica. With `eviction`, it only stops what is left of the replica, for that reason.
     pub(crate) fn new(
         shared: Arc<Shared>,
         mut item: ReplicaAssignment,
+        eviction: Option<String>,
         inbox: watch::Receiver<Option<Command>>,
         shutdown: CancellationToken,
     ) -> Self {
@@ -167,6 +169,9 @@ impl Worker {
             worker.step(Event::Initialized);
         }
         worker.follow_template_changes(&worker.record.item.clone());
+        if let Some(message) = eviction {
+            worker.step(Event::Evicted(message));
+        }
         worker.step(Event::Desired(desired));
         worker
     }
@@ -406,8 +411,12 @@ impl Worker {
 
     fn step(&mut self, event: Event) {
         let outcome = self.check_outcome(&event);
+        let was_ready = self.record.machine.observed().ready;
         let actions = self.record.machine.step(event, self.shared.clock.now());
         self.queue.extend(actions);
+        if was_ready {
+            self.report_unready_at_once();
+        }
         if let Some(outcome) = outcome {
             self.report_outcome(outcome);
         }
@@ -500,20 +509,6 @@ impl Worker {
         }
     }
 
-    /// Saves the record. A failure must not keep a container running that should stop; the next agent finds the
-    /// container anyway.
-    fn save(&mut self) {
-        let shared = Arc::clone(&self.shared);
-        let record = self.record.clone();
-        self.wait_for(async move {
-            let saved = blocking(move || shared.disk.save_record(&record)).await;
-            if let Err(error) = saved {
-                tracing::error!(%error, "failed to save replica record");
-            }
-            None
-        });
-    }
-
     fn prepare(&mut self, index: usize) {
         self.unwatch_memory(index);
         self.cancel_hooks(index);
@@ -537,7 +532,10 @@ impl Worker {
             let launch = match (launch, handover) {
                 (Ok(launch), Some(handover)) => handover.wait_for_client().await.map(|()| launch),
                 (Ok(launch), None) => Ok(launch),
-                (Err(PrepareError::Failed(failure)), _) => Err(failure),
+                (Err(PrepareError::Failed(failure)), _) => match health::blame_disk(&shared, &failure).await {
+                    Some(message) => return Outcome::Blocked(index, ContainerEvent::DiskUnwritable(message), changes),
+                    None => Err(failure),
+                },
                 (Err(PrepareError::Blocked(reason)), _) => {
                     return Outcome::Blocked(index, ContainerEvent::PrepareBlocked(reason), changes);
                 }
@@ -608,10 +606,7 @@ impl Worker {
                     pid: running.pid,
                     at: running.started_at,
                 },
-                Err(failure) => ContainerEvent::StartFailed {
-                    attempt,
-                    failure: failure.into(),
-                },
+                Err(failure) => return disk::failed_start(&shared, index, attempt, failure.into()).await,
             };
             Outcome::Event(Some(Event::Container(index, event)))
         });

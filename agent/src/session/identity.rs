@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 
 use crate::config::AgentConfig;
 use crate::data_dir::Disk;
-use crate::host::blocking;
+use crate::host::{blocking, faults};
 use crate::session::membership;
 
 /// Range of the delay between attempts to ask the servers whether they know this node.
@@ -44,15 +44,24 @@ pub(crate) struct Member {
 pub(crate) async fn establish(config: &AgentConfig, disk: &Disk, name: &str) -> Result<Member, ApiError> {
     let dir = disk.identity();
     if !Identity::exists(&dir) {
+        // Joining would replace the node, whose replicas and volumes belong to its ID.
+        if membership::has_joined(disk) && !membership::has_new_token(config, disk) {
+            return Err(lost_identity(disk, "it is missing"));
+        }
         return join(config, disk, name).await;
     }
-    let identity = blocking(move || Identity::load(&dir)).await?;
+    let loaded = blocking(move || Identity::load(&dir)).await;
+    let identity = loaded.map_err(|error| lost_identity(disk, &error.to_string()))?;
     let mut servers = disk.load_servers();
+    let has_lost_servers = servers.is_empty();
     let configured = config.join.iter().flat_map(|join| join.servers.iter());
     for server in configured {
         if !servers.contains(server) {
             servers.push(server.clone());
         }
+    }
+    if has_lost_servers {
+        disk.restore_servers(&servers)?;
     }
     let member = member(identity, servers)?;
     let rejection = membership::rejection(disk, member.id, name);
@@ -61,6 +70,15 @@ pub(crate) async fn establish(config: &AgentConfig, disk: &Disk, name: &str) -> 
         return join(config, disk, name).await;
     }
     rejection.map_or(Ok(member), Err)
+}
+
+/// Returns the error for an identity file that cannot be used.
+fn lost_identity(disk: &Disk, cause: &str) -> ApiError {
+    let path = disk.identity().join(gantry_pki::IDENTITY_FILE);
+    ApiError::internal("agent", format!("failed to load {}: {cause}", path.display())).hint(
+        "check that the disk is mounted, and restore the file from a backup; without one, delete the file and join as a new node, \
+         with another --name and a new token from `gantry cluster token create agent`",
+    )
 }
 
 /// Returns whether a server rejects the identity as revoked. Returns false if none responds in time.
@@ -133,7 +151,9 @@ pub(crate) async fn renew_certificate(
             if !is_valid {
                 return replace_certificate(&servers, token, &identity, csr_der).await;
             }
-            servers.renew(csr_der).await
+            let renewed = servers.renew(csr_der).await;
+            faults::record_call("renew the certificate", &renewed);
+            renewed
         }
     };
     let dir = disk.identity();

@@ -74,6 +74,11 @@ fn id_of(token: &str) -> Option<String> {
     Some(token.id.to_string())
 }
 
+/// Returns whether the agent has been a member with this data directory.
+pub(crate) fn has_joined(disk: &Disk) -> bool {
+    path(disk, TOKEN_FILE).exists()
+}
+
 /// Returns whether a join token is configured that the agent did not have as a member.
 pub(crate) fn has_new_token(config: &AgentConfig, disk: &Disk) -> bool {
     config.join.as_ref().is_some_and(|join| is_new_token(disk, &join.token))
@@ -229,10 +234,7 @@ fn path(disk: &Disk, file: &str) -> PathBuf {
 }
 
 fn load<T: serde::de::DeserializeOwned>(disk: &Disk, file: &str) -> Option<T> {
-    data_dir::read(&path(disk, file)).unwrap_or_else(|error| {
-        tracing::warn!(%error, "ignoring an unreadable file");
-        None
-    })
+    data_dir::read_disposable(&path(disk, file))
 }
 
 /// A failure is only logged: the agent must keep running on a full disk.

@@ -21,20 +21,23 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
         is_pending |= replica.node.is_none();
     }
     let needs_any_node = is_pending || matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
-    let mut affected: BTreeMap<NodeCondition, Vec<&str>> = BTreeMap::new();
+    let mut affected: BTreeMap<&NodeCondition, Vec<&str>> = BTreeMap::new();
     for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
         let affects = |condition: &&NodeCondition| match condition {
             NodeCondition::DiskPressure
             | NodeCondition::MemoryPressure
             | NodeCondition::PidPressure
+            | NodeCondition::DiskUnwritable(_)
             | NodeCondition::NetworkUnavailable => needs_any_node || hosts.contains(&node.id),
+            // It may name the objects of other namespaces.
+            NodeCondition::OperationFailing(_) => false,
             NodeCondition::PortInUse(conflict) => match conflict.service {
                 Some(publisher) => publisher == service.id,
                 None => !service.spec.ingress.is_empty(),
             },
         };
         for condition in node.facts.conditions.iter().filter(affects) {
-            affected.entry(*condition).or_default().push(&node.name);
+            affected.entry(condition).or_default().push(&node.name);
         }
     }
     for (condition, mut names) in affected {
@@ -45,18 +48,18 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
             2..=NODES_NAMED_MAX => format!("nodes {named}"),
             count => format!("nodes {named} and {} more", count - NODES_NAMED_MAX),
         };
-        reply.reasons.push(format!("{nodes}: {}", describe(&condition)));
+        reply.reasons.push(format!("{nodes}: {}", describe(condition)));
         if reply.hint.is_empty() {
-            reply.hint = hint(&condition, names[0]);
+            reply.hint = hint(condition, names[0]);
         }
     }
 }
 
-/// Puts the node's conditions before the other reasons.
+/// Puts the node's conditions before the other reasons, and the remedy of the first in place of the hint.
 pub fn add_for_node(reply: &mut ExplainReply, node: &Node) {
     let conditions = &node.facts.conditions;
     reply.reasons.splice(..0, conditions.iter().map(describe));
-    if let Some(first) = conditions.first().filter(|_| reply.hint.is_empty()) {
+    if let Some(first) = conditions.first() {
         reply.hint = hint(first, &node.name);
     }
 }
@@ -67,7 +70,9 @@ pub fn describe(condition: &NodeCondition) -> String {
         NodeCondition::DiskPressure
         | NodeCondition::MemoryPressure
         | NodeCondition::PidPressure
+        | NodeCondition::DiskUnwritable(_)
         | NodeCondition::NetworkUnavailable => "no new replicas are placed there",
+        NodeCondition::OperationFailing(_) => return condition.to_string(),
         NodeCondition::PortInUse(conflict) if conflict.service.is_none() => "the ingress does not listen on it there",
         NodeCondition::PortInUse(_) => "it is not published there",
     };
@@ -81,6 +86,12 @@ pub fn hint(condition: &NodeCondition, node: &str) -> String {
         NodeCondition::MemoryPressure => format!("free memory on {node}, or set memory reservations and limits"),
         NodeCondition::PidPressure => format!("stop processes on {node}, or set pids_limit"),
         NodeCondition::NetworkUnavailable => format!("run 'gantry doctor' to find the fault on {node}"),
+        NodeCondition::DiskUnwritable(_) => {
+            format!(
+                "check the disk and the file system on {node} (see 'dmesg' and 'df'); the node recovers when they do"
+            )
+        }
+        NodeCondition::OperationFailing(fault) => format!("on {node}, {}", fault.remedy),
         NodeCondition::PortInUse(conflict) if conflict.service.is_none() => {
             format!("stop the program on {node}, or start its agent with another --ingress-http or --ingress-https")
         }

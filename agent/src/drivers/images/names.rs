@@ -10,13 +10,14 @@
 //! fetched again.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gantry_env::WriteOptions;
 use gantry_image_store::Store;
-use gantry_model::{Digest, ImageReference};
+use gantry_model::{ApiError, Digest, ImageReference};
+
+use crate::data_dir;
 
 /// The acknowledged names and their digests. Clones share the same state.
 #[derive(Debug, Clone)]
@@ -30,13 +31,7 @@ impl AcknowledgedNames {
     /// acknowledges it.
     pub(super) fn open(store: &Store) -> Self {
         let path = store.dir().with_file_name("names.json");
-        let recorded = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-                tracing::warn!(%error, path = %path.display(), "failed to read the list of acknowledged image names");
-                BTreeMap::new()
-            }),
-            Err(_) => BTreeMap::new(),
-        };
+        let recorded = data_dir::read_disposable(&path).unwrap_or_default();
         Self {
             path: Arc::new(path),
             recorded: Arc::new(Mutex::new(recorded)),
@@ -69,15 +64,14 @@ impl AcknowledgedNames {
     /// acknowledged again. `recovered_at` is 0 if there was none.
     pub(super) fn follow_recovery(&self, recovered_at: u64) {
         let path = self.path.with_file_name("names-recovery");
-        let stamp = recovered_at.to_string();
-        if recovered_at == 0 || fs::read_to_string(&path).is_ok_and(|known| known == stamp) {
+        if recovered_at == 0 || data_dir::read_disposable(&path) == Some(recovered_at) {
             return;
         }
         let mut recorded = self.lock();
         recorded.clear();
         // The stamp is written last, so that a failure repeats this.
-        let saved = save(&self.path, &recorded);
-        if let Err(error) = saved.and_then(|()| gantry_image_store::replace_index_file(&path, stamp.as_bytes())) {
+        let saved = save(&self.path, &*recorded);
+        if let Err(error) = saved.and_then(|()| save(&path, &recovered_at)) {
             tracing::warn!(%error, path = %path.display(), "failed to record the recovery of the cluster");
         }
     }
@@ -111,8 +105,9 @@ fn target(store: &Store, reference: &str) -> Option<Digest> {
     store.target(&reference.parse::<ImageReference>().ok()?)
 }
 
-fn save(path: &Path, recorded: &BTreeMap<String, Digest>) -> io::Result<()> {
-    gantry_image_store::replace_index_file(path, &serde_json::to_vec(recorded)?)
+/// Deleting an image rewrites the list, so that must work on a full disk.
+fn save(path: &Path, value: &impl serde::Serialize) -> Result<(), ApiError> {
+    data_dir::write_with(path, value, WriteOptions::PRIVATE.reserved())
 }
 
 #[cfg(test)]
@@ -183,7 +178,7 @@ mod tests {
     #[test]
     fn unreadable_list_is_treated_as_empty() {
         let dir = tempfile::tempdir().expect("a temp dir");
-        fs::write(dir.path().join("names.json"), "{").expect("written");
+        std::fs::write(dir.path().join("names.json"), "{").expect("written");
         let store = Store::open(dir.path().join("images")).expect("a store");
         assert_eq!(AcknowledgedNames::open(&store).recorded(), Vec::<String>::new());
     }

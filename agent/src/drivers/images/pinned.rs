@@ -4,12 +4,14 @@
 //! **Invariant:** every listed manifest is a GC root, so it is never collected.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::{fs, io};
 
+use gantry_env::WriteOptions;
 use gantry_image_store::{GcNode, Store};
 use gantry_model::{ApiError, Digest};
+
+use crate::data_dir;
 
 /// Owner name of the GC roots in the store.
 const OWNER: &str = "registry";
@@ -26,13 +28,13 @@ impl PinnedImages {
     /// it needs.
     pub(crate) fn open(store: &Store) -> Self {
         let path = store.dir().with_file_name("kept.json");
-        let digests = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-                tracing::warn!(%error, path = %path.display(), "failed to read the list of pinned images");
-                BTreeSet::new()
-            }),
-            Err(_) => BTreeSet::new(),
-        };
+        let digests: BTreeSet<Digest> = data_dir::read_disposable(&path).unwrap_or_default();
+        // The store may have lost the roots. This writes nothing otherwise.
+        if !digests.is_empty()
+            && let Err(error) = store.set_roots(OWNER, digests.iter().copied().map(GcNode::Manifest).collect())
+        {
+            tracing::warn!(%error, "failed to protect the pinned images from garbage collection");
+        }
         Self {
             path: Arc::new(path),
             digests: Arc::new(Mutex::new(digests)),
@@ -61,10 +63,8 @@ impl PinnedImages {
         }
         let roots = changed.iter().copied().map(GcNode::Manifest).collect();
         store.set_roots(OWNER, roots).map_err(ApiError::from)?;
-        save(&self.path, &changed).map_err(|error| {
-            let reason = format!("failed to write: {error}");
-            ApiError::internal(self.path.display().to_string(), reason)
-        })?;
+        // Deleting an image rewrites the list, so that must work on a full disk.
+        data_dir::write_with(&self.path, &changed, WriteOptions::PRIVATE.reserved())?;
         *digests = changed;
         Ok(())
     }
@@ -73,10 +73,6 @@ impl PinnedImages {
         // Poisoning is harmless: the set is replaced as a whole.
         self.digests.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn save(path: &Path, digests: &BTreeSet<Digest>) -> io::Result<()> {
-    gantry_image_store::replace_index_file(path, &serde_json::to_vec(digests)?)
 }
 
 #[cfg(test)]

@@ -167,8 +167,11 @@ pub(crate) fn write(dir: &Path, volume: &MovedVolume) -> io::Result<()> {
 
 /// Reads the labels of the volume in `dir`. A backup needs no ID mapping, because owners are stored as containers see them.
 pub(crate) fn labels(dir: &Path) -> io::Result<BTreeMap<String, String>> {
-    match fs::read(dir.join(LABELS)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+    match gantry_env::read_checksummed(&dir.join(LABELS)) {
+        // Damaged labels are a condition of the node, and must not keep the data from being backed up.
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
+            Ok(BTreeMap::new())
+        }
         text => Ok(serde_json::from_slice(&text?).unwrap_or_default()),
     }
 }
@@ -183,7 +186,10 @@ pub(crate) fn write_restored(dir: &Path, labels: &BTreeMap<String, String>, iden
     };
     fs::write(dir.join(LINEAGE), serde_json::to_vec(&lineage)?)?;
     if !labels.is_empty() {
-        fs::write(dir.join(LABELS), serde_json::to_vec(labels)?)?;
+        fs::write(
+            dir.join(LABELS),
+            gantry_env::with_checksum(&serde_json::to_vec(labels)?),
+        )?;
     }
     fs::write(dir.join(USED), "null")
 }

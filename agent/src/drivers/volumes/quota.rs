@@ -5,18 +5,20 @@
 //! **Invariant:** the record is not among the files that a move transfers, because a project belongs to one file system.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use gantry_env::{WriteOptions, write_checksummed};
 use gantry_sys::path::Resolve;
 use gantry_sys::tree::{self, Entry, Visit};
 use gantry_sys::{Errno, quota};
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::fstat;
 use serde::{Deserialize, Serialize};
+
+use crate::data_dir;
 
 /// File with the [`Record`], stored next to the data directory.
 const RECORD: &str = "quota.json";
@@ -127,19 +129,18 @@ fn unused_project(root: &OwnedFd) -> Result<u32, QuotaError> {
 
 /// A missing or damaged record only causes a new assignment.
 fn read(data: &Path) -> Option<Record> {
-    serde_json::from_slice(&fs::read(data.with_file_name(RECORD)).ok()?).ok()
+    data_dir::read_disposable(&data.with_file_name(RECORD))
 }
 
 fn write(data: &Path, record: &Record) -> Result<(), QuotaError> {
-    let path = data.with_file_name(RECORD);
-    let text = serde_json::to_vec(record);
-    let temporary = path.with_extension("new");
-    fs::write(&temporary, text.map_err(io::Error::from)?)?;
-    Ok(fs::rename(temporary, path)?)
+    let text = serde_json::to_vec(record).map_err(io::Error::from)?;
+    let options = WriteOptions::PRIVATE.unsynced();
+    Ok(write_checksummed(&data.with_file_name(RECORD), &text, options)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::io::Write;
     use std::path::PathBuf;
     use std::process::Command;

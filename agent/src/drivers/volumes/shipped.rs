@@ -97,9 +97,10 @@ pub(crate) fn modified(data_dir: &Path) -> BTreeMap<String, Timestamp> {
             .into_string()
             .ok()
             .filter(|name| is_anonymous_volume(name))?;
-        let original: Stamp = data_dir::read(&entry.path().join(ORIGINAL)).ok()??;
+        let original = data_dir::read::<Stamp>(&entry.path().join(ORIGINAL)).transpose()?;
         let current = stamp(&entry.path().join("_data").join(PROJECT_CONTENT))?;
-        (current != original).then_some((name, Timestamp(0)))
+        // With a damaged record, the copy counts as modified, which keeps it.
+        (original.ok() != Some(current)).then_some((name, Timestamp(0)))
     });
     changed.collect()
 }

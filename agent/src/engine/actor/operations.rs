@@ -78,8 +78,9 @@ impl Actor {
         let context = Arc::clone(&self.context);
         let id = self.record.id;
         let attempt = self.record.lifecycle.attempt();
-        self.tasks
-            .spawn_boxed(async move { Outcome::Found(process::find(context.runtime.as_ref(), id, attempt).await) });
+        self.tasks.spawn_boxed(async move {
+            Outcome::Found(process::find(context.runtime.as_ref(), id, attempt, |_| {}).await)
+        });
     }
 
     pub(super) fn begin(&mut self, action: ContainerAction) {

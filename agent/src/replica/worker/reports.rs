@@ -7,7 +7,7 @@ use gantry_lifecycle::{CheckKind, ContainerEvent, Event, HookKind, RecoveredCont
 use gantry_model::event::EventKind;
 use gantry_model::phase::Exit;
 use gantry_model::spec::{ProbeAction, TerminationMessage};
-use gantry_model::{DurationMs, ReplicaId, Timestamp};
+use gantry_model::{ApiError, DurationMs, ReplicaId, Timestamp};
 
 use super::Worker;
 use crate::container::process;
@@ -65,7 +65,7 @@ impl Worker {
     }
 
     /// Looks up the last attempt of each container. With `delay`, waits first, since the previous lookup may have been
-    /// what crashed.
+    /// what crashed. While a lookup fails, the replica is not ready.
     pub(super) fn find_containers(&mut self, delay: bool) {
         let shared = Arc::clone(&self.shared);
         let containers = self.record.machine.containers().iter().enumerate();
@@ -82,7 +82,11 @@ impl Worker {
                 )
             })
             .collect();
+        let replica = self.id();
+        let mut unknown = self.record.machine.observed().clone();
+        unknown.ready = false;
         self.current = Some(Box::pin(async move {
+            let mut unknown = Some(unknown);
             if delay {
                 tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
             }
@@ -90,7 +94,13 @@ impl Worker {
             let mut found = Vec::new();
             for (reader, attempt, reruns, ignores_code) in wanted {
                 let id = reader.id;
-                let process = process::find(shared.drivers.runtime.as_ref(), id, attempt).await;
+                let report_failure = |error: &ApiError| {
+                    if let Some(mut observed) = unknown.take() {
+                        observed.message = format!("failed to look up its container: {}", error.reason).into();
+                        shared.outbox.report(replica, observed);
+                    }
+                };
+                let process = process::find(shared.drivers.runtime.as_ref(), id, attempt, report_failure).await;
                 if let RecoveredContainer::Exited(exit) = process {
                     events.extend(reader.read(exit).await);
                 }

@@ -10,7 +10,7 @@ use gantry_model::{ApiError, ReplicaId};
 use super::Worker;
 use crate::container::process;
 use crate::drivers::{Sandbox, keep_layers};
-use crate::host::blocking;
+use crate::host::{blocking, faults};
 use crate::node::context::Shared;
 use crate::replica::traffic;
 
@@ -39,7 +39,10 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let item = self.record.item.clone();
         self.wait_for(async move {
-            Some(match remove(&shared, &item).await {
+            let removed = remove(&shared, &item).await;
+            // The leader ignores the status of a replica that has ended.
+            faults::record(&format!("remove replica {}", item.id), &removed);
+            Some(match removed {
                 Ok(()) => Event::Removed,
                 Err(error) => Event::RemoveFailed {
                     reason: error.to_string(),
@@ -71,11 +74,13 @@ fn container_ids(item: &ReplicaAssignment) -> Vec<ReplicaId> {
 }
 
 async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiError> {
+    // Files that cannot be deleted must not keep the other containers or the address.
+    let mut released = Ok(());
     for id in container_ids(item) {
-        shared.drivers.runtime.release(id).await?;
+        released = released.and(shared.drivers.runtime.release(id).await);
     }
     if Sandbox::of(item.id, &item.spec.behavior).is_some() {
-        shared.drivers.runtime.release_sandbox(item.id).await?;
+        released = released.and(shared.drivers.runtime.release_sandbox(item.id).await);
     }
     shared.pod_tokens.forget(item.id);
     if let Err(error) = shared.docker_sockets.close(item) {
@@ -85,7 +90,7 @@ async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiErr
         shared.drivers.volumes.release_shared(item.id).await;
     }
     traffic::linger(shared, item.id).await;
-    shared.drivers.network.detach(item.id).await
+    released.and(shared.drivers.network.detach(item.id).await)
 }
 
 /// Retains the logs and removes anonymous volumes. The directory of the first container holds the record, so it remains.

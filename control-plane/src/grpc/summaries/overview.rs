@@ -164,11 +164,8 @@ fn pause_problem(state: &State) -> Option<Problem> {
 }
 
 fn node_problem(state: &State, node: &Node) -> Problem {
-    let (since_ms, hint) = match (
-        node.status,
-        node.blocking_condition().or(node.facts.conditions.first().copied()),
-    ) {
-        (NodeStatus::Ready, Some(condition)) => (0, conditions::hint(&condition, &node.name)),
+    let (since_ms, hint) = match (node.status, node.blocking_condition().or(node.facts.conditions.first())) {
+        (NodeStatus::Ready, Some(condition)) => (0, conditions::hint(condition, &node.name)),
         (NodeStatus::Ready, None) | (NodeStatus::Down, _) => (
             node.status_since.millis(),
             format!(

@@ -63,6 +63,8 @@ impl<'a> Status<'a> {
                     "under pressure"
                 }
                 NodeCondition::NetworkUnavailable => "network unavailable",
+                NodeCondition::DiskUnwritable(_) => "disk unwritable",
+                NodeCondition::OperationFailing(_) => "operation failing",
                 NodeCondition::PortInUse(_) => "port conflict",
             };
             return Self::new(Degraded, label, conditions::describe(condition));

@@ -4,7 +4,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use gantry_env::{WriteOptions, write_atomic};
+use gantry_env::{WriteOptions, read_checksummed, with_checksum, write_atomic};
 use gantry_model::object::Role;
 
 use crate::{CaDigest, Peer, PkiError, certificate_der, certificates_der, private_key_der};
@@ -44,11 +44,16 @@ impl Identity {
     /// Fails if the file is missing or corrupt.
     pub fn load(dir: &Path) -> Result<Self, PkiError> {
         let path = dir.join(IDENTITY_FILE);
-        match fs::read_to_string(&path) {
-            Ok(text) => Self::parse(&text),
-            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(PkiError::NotText { path }),
-            Err(source) => Err(PkiError::Read { path, source }),
+        let identity = match fs::read_to_string(&path) {
+            Ok(text) => Self::parse(&text)?,
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => return Err(PkiError::NotText { path }),
+            Err(source) => return Err(PkiError::Read { path, source }),
+        };
+        if identity.role != Role::Agent {
+            return Ok(identity);
         }
+        let verified = read_checksummed(&path).map_err(|source| PkiError::Read { path, source })?;
+        Self::parse(&String::from_utf8_lossy(&verified))
     }
 
     /// Returns whether the directory contains an identity.
@@ -68,8 +73,13 @@ impl Identity {
             // Several commands may use one context at the same time.
             Role::Admin | Role::User => WriteOptions::PRIVATE.concurrent(),
         };
+        // A damaged key or root can still parse, and would only show as failed handshakes of an unattended node.
+        let content = match self.role {
+            Role::Agent => with_checksum(self.to_text().as_bytes()),
+            Role::Server | Role::Admin | Role::User => self.to_text().into_bytes(),
+        };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        let written = created.and_then(|()| write_atomic(&path, self.to_text().as_bytes(), options));
+        let written = created.and_then(|()| write_atomic(&path, &content, options));
         written.map_err(|source| PkiError::Write { path, source })
     }
 

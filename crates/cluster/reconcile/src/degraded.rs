@@ -100,6 +100,8 @@ pub fn port_conflicts(node: &Node) -> impl Iterator<Item = PortConflict> {
         NodeCondition::DiskPressure
         | NodeCondition::MemoryPressure
         | NodeCondition::PidPressure
+        | NodeCondition::DiskUnwritable(_)
+        | NodeCondition::OperationFailing(_)
         | NodeCondition::NetworkUnavailable => None,
     })
 }

@@ -18,10 +18,16 @@ pub(crate) fn new_failures(builder: &PlanBuilder<'_>, rollout: &Rollout, monitor
     let replicas = builder.replicas().filter(is_from_rollout);
     replicas
         .filter(|replica| replica.desired == Desired::Run && !rollout.failed.contains(&replica.id))
-        .filter(|replica| !is_finished(builder, replica))
+        .filter(|replica| !is_finished(builder, replica) && !is_on_unwritable_node(builder, replica))
         .filter(|replica| failed_at(replica).is_some_and(|at| counts(rollout, replica, at, monitor)))
         .map(|replica| replica.id)
         .collect()
+}
+
+/// Whether the replica's node cannot write, which is no fault of the revision.
+fn is_on_unwritable_node(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    let node = replica.node.and_then(|id| builder.view.state.node(id));
+    node.is_some_and(|node| node.write_error().is_some())
 }
 
 /// Whether the replica completed and will not be restarted, such as a migration. Swarm counts this as a failure.
@@ -101,7 +107,7 @@ pub(crate) fn stuck(
 /// Returns the replica that an in-flight slot is waiting for, and since when by the leader's clock.
 fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> Option<(ReplicaId, Timestamp)> {
     let replicas = builder.slot(slot);
-    let open = |replica: &&&Replica| !rollout.failed.contains(&replica.id);
+    let open = |replica: &&&Replica| !rollout.failed.contains(&replica.id) && !is_on_unwritable_node(builder, replica);
     let is_new = |replica: &&&Replica| replica.revision == rollout.to && replica.is_active() && !replica.is_ready();
     if let Some(new) = replicas.iter().filter(open).rfind(is_new) {
         return Some((new.id, new.created_at.max(reachable_since(builder, new))));

@@ -53,6 +53,14 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         let message = format!("node {} is drained", node.name);
         return PlacementStatus::MustMigrate(StopReason::new(StopCause::Evicted, message));
     }
+    // A ready replica may not need the disk, and that of a global service has no other node.
+    if let Some(cause) = node
+        .write_error()
+        .filter(|_| !replica.observed.ready && replica.slot.index().is_some())
+    {
+        let message = format!("node {} cannot write to its disk: {cause}", node.name);
+        return PlacementStatus::MustMigrate(StopReason::new(StopCause::Evicted, message));
+    }
     let spec = &*replica.metadata().changes.scheduled(builder.spec_of(replica.revision));
     if let Some((_, reason)) = taint_eviction(node, spec, replica).filter(|(due, _)| *due <= builder.view.now) {
         return PlacementStatus::MustMigrate(reason);

@@ -265,6 +265,7 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
         FilterFailure::MemoryPressure => format!("{has} memory pressure"),
         FilterFailure::PidPressure => format!("{has} PID pressure"),
         FilterFailure::NetworkUnavailable => format!("{has} no working network for replicas"),
+        FilterFailure::DiskUnwritable => format!("{has} a disk that cannot be written"),
         FilterFailure::Static(static_reason) => {
             match (&used.node, implied_by_directory(static_reason, &ctx.request.spec)) {
                 (Some(_), Some(source)) => format!("{does} not have the project directory {source}"),
@@ -383,6 +384,7 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
             | FilterFailure::MemoryPressure
             | FilterFailure::PidPressure
             | FilterFailure::NetworkUnavailable
+            | FilterFailure::DiskUnwritable
             | FilterFailure::Static(
                 StaticFilterFailure::Constraint(_) | StaticFilterFailure::Taint(_) | StaticFilterFailure::Device(_)
             )
@@ -428,6 +430,7 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
         FilterFailure::MemoryPressure => format!("free memory on {name}, or add a node"),
         FilterFailure::PidPressure => format!("stop processes on {name}, or add a node"),
         FilterFailure::NetworkUnavailable => format!("run 'gantry doctor' to find the fault on {name}, or add a node"),
+        FilterFailure::DiskUnwritable => format!("run 'gantry explain {name}' for the cause, or add a node"),
         FilterFailure::DiskPressure => {
             format!("free disk space on {name} (see 'gantry system df --node {name}'), or add a node")
         }

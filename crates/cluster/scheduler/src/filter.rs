@@ -26,6 +26,7 @@ pub(crate) enum FilterFailure {
     MemoryPressure,
     PidPressure,
     NetworkUnavailable,
+    DiskUnwritable,
     Static(StaticFilterFailure),
     Volume,
     /// The service affinity rule at this index.
@@ -66,6 +67,7 @@ impl FilterFailure {
             Self::MemoryPressure => Filter::MemoryPressure,
             Self::PidPressure => Filter::PidPressure,
             Self::NetworkUnavailable => Filter::NetworkUnavailable,
+            Self::DiskUnwritable => Filter::DiskUnwritable,
             Self::Static(StaticFilterFailure::Constraint(_)) => Filter::Constraint,
             Self::Static(StaticFilterFailure::Taint(_)) => Filter::Taint,
             Self::Static(StaticFilterFailure::Platform) => Filter::Platform,
@@ -90,6 +92,7 @@ impl FilterFailure {
             Self::Memory { free } => free.0,
             Self::Generic { free, .. } => *free,
             Self::DiskPressure | Self::MemoryPressure | Self::PidPressure | Self::NetworkUnavailable => 0,
+            Self::DiskUnwritable => 0,
             Self::Removed | Self::Down | Self::Paused | Self::Drained | Self::Static(_) | Self::Volume => 0,
             Self::ServiceAffinity(_)
             | Self::LabelSpread(_)
@@ -140,7 +143,8 @@ impl SchedulingContext<'_> {
                 Some(NodeCondition::MemoryPressure) => return Some(FilterFailure::MemoryPressure),
                 Some(NodeCondition::PidPressure) => return Some(FilterFailure::PidPressure),
                 Some(NodeCondition::NetworkUnavailable) => return Some(FilterFailure::NetworkUnavailable),
-                Some(NodeCondition::PortInUse(_)) | None => {}
+                Some(NodeCondition::DiskUnwritable(_)) => return Some(FilterFailure::DiskUnwritable),
+                Some(NodeCondition::PortInUse(_) | NodeCondition::OperationFailing(_)) | None => {}
             },
         }
         self.filter_static(used)

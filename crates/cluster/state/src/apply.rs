@@ -348,6 +348,7 @@ impl State {
             node.track_taints(previous, at);
             self.record_node_transition(node, at);
             self.record_node_conditions(node, at);
+            self.expire_reports(node, at, changes);
             self.track_copies(node, at, changes);
             self.track_recoverable(node, at, changes);
             self.release_deleted_volumes(node, at, changes);
@@ -417,7 +418,7 @@ impl State {
     }
 
     /// Edits a replica if it exists, and stores it if `edit` returns true.
-    fn edit_replica(
+    pub(crate) fn edit_replica(
         &mut self,
         id: ReplicaId,
         at: Timestamp,

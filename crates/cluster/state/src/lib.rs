@@ -12,6 +12,7 @@
 
 mod accessors;
 mod addresses;
+mod agent_runs;
 mod allocation_index;
 mod apply;
 mod archive;

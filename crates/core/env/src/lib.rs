@@ -13,7 +13,7 @@ use std::time::Duration;
 use gantry_model::{DataId, DurationMs, NodeId, ReplicaId, ServerId, ServiceId, SessionId, Timestamp, TokenId, Uid};
 
 pub use backoff::Backoff;
-pub use file::{WriteOptions, sync_dir, write_atomic};
+pub use file::{WriteOptions, read_checksummed, sync_dir, with_checksum, write_atomic, write_checksummed};
 pub use seeded::Seeded;
 pub use system::System;
 

@@ -107,6 +107,8 @@ pub enum EventKind {
     MemoryPressure,
     PidPressure,
     NetworkUnavailable,
+    DiskUnwritable,
+    OperationFailing,
     PortInUse,
     ConditionCleared,
     Duplicate,
@@ -170,6 +172,8 @@ impl EventKind {
             | Self::MemoryPressure
             | Self::PidPressure
             | Self::NetworkUnavailable
+            | Self::DiskUnwritable
+            | Self::OperationFailing
             | Self::PortInUse => Severity::Warning,
             Self::Running
             | Self::Ready

@@ -104,6 +104,7 @@ pub enum Filter {
     MemoryPressure,
     PidPressure,
     NetworkUnavailable,
+    DiskUnwritable,
     Constraint,
     Taint,
     Platform,

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use gantry_dockerfile::Key;
-use gantry_env::{Env, WriteOptions, write_atomic};
+use gantry_env::{Env, WriteOptions, read_checksummed, write_checksummed};
 use gantry_image_store::{GcNode, Store};
 use gantry_model::{Digest, DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -236,13 +236,13 @@ fn documents(dir: &Path) -> Result<Vec<(Key, PathBuf)>> {
 }
 
 fn read<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<T> {
-    Ok(serde_json::from_slice(&fs::read(path)?)?)
+    Ok(serde_json::from_slice(&read_checksummed(path)?)?)
 }
 
 /// Writes a record atomically by renaming. It is not synced, since losing it only costs a rebuild of one step.
 fn write(path: &Path, record: &impl Serialize) -> Result<()> {
     let text = serde_json::to_vec(record).map_err(io::Error::from);
-    text.and_then(|text| write_atomic(path, &text, WriteOptions::PUBLIC.unsynced().concurrent()))
+    text.and_then(|text| write_checksummed(path, &text, WriteOptions::PUBLIC.unsynced().concurrent()))
         .map_err(BuildError::io("write", path))
 }
 

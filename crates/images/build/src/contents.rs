@@ -2,8 +2,8 @@
 //! again.
 //!
 //! **Invariant:** a file stored under a digest is complete and matches it: it is written to a temporary file, verified
-//! and renamed. Nothing is synced, since a lost file only costs a transfer. A file torn by power loss is detected on
-//! use: its size must match, and its digest is checked when it is copied into a layer.
+//! and renamed. Nothing is synced, since a lost file only costs a transfer. A file that a power loss has torn, or that is
+//! damaged, counts as missing.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -52,10 +52,12 @@ impl Contents {
         self.dir.join(digest.hex())
     }
 
-    /// Whether the content is present with the given size.
+    /// Whether the content is present and intact. Reads the whole file.
     #[must_use]
     pub fn has(&self, digest: Digest, size: u64) -> bool {
-        fs::metadata(self.path(digest)).is_ok_and(|found| found.len() == size)
+        let path = self.path(digest);
+        let has_size = fs::metadata(&path).is_ok_and(|found| found.len() == size);
+        has_size && File::open(&path).and_then(digest_of).is_ok_and(|found| found == digest)
     }
 
     /// Starts receiving a file.
@@ -270,6 +272,8 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).expect("directory").count(), 0);
         receive(&contents, digest, b"hello").expect("digest matches");
         assert!(contents.has(digest, 5) && !contents.has(digest, 4));
+        fs::write(contents.path(digest), [0; 5]).expect("torn");
+        assert!(!contents.has(digest, 5));
         assert_eq!(contents.size().expect("size"), 5);
         assert_eq!(contents.prune(DurationMs::secs(60), &System, false).expect("prunes"), 0);
         assert_eq!(contents.prune(DurationMs(0), &System, false).expect("prunes"), 5);

@@ -6,17 +6,16 @@
 //! blobs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::path::Path;
 
+use gantry_env::{WriteOptions, read_checksummed, write_checksummed};
 use gantry_image_spec::Platform;
 use gantry_model::{ByteSize, Digest, ImageReference, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::document::{json, to_json};
 use crate::error::{ImageError, Result};
-use crate::index_file::replace_index_file;
 use crate::lease::GcNode;
 use crate::limits::INDEX_DEPTH_MAX;
 
@@ -91,11 +90,15 @@ struct FormatOnly {
 }
 
 impl Catalog {
-    /// Reads the catalog of the store at `dir`. Returns an empty catalog if the file does not exist.
-    pub(crate) fn load(dir: &Path) -> Result<Self> {
+    /// Reads the catalog of the store at `dir`. Returns `None` if the file is missing or damaged.
+    pub(crate) fn load(dir: &Path) -> Result<Option<Self>> {
         let path = dir.join(FILE);
-        let bytes = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+        let bytes = match read_checksummed(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::warn!(%error, path = %path.display(), "ignoring the catalog of images");
+                return Ok(None);
+            }
             result => result.map_err(ImageError::io("read", &path))?,
         };
         let document = path.display().to_string();
@@ -107,14 +110,16 @@ impl Catalog {
                 supported: FORMAT,
             });
         }
-        json(&document, &bytes)
+        json(&document, &bytes).map(Some)
     }
 
     /// Replaces the catalog on disk.
     pub(crate) fn save(&mut self, dir: &Path) -> Result<()> {
         self.format = FORMAT;
         let path = dir.join(FILE);
-        replace_index_file(&path, &to_json(self)).map_err(ImageError::io("write", &path))
+        // Deleting an image rewrites the file, so that must work on a full disk.
+        write_checksummed(&path, &to_json(self), WriteOptions::PUBLIC.reserved())
+            .map_err(ImageError::io("write", &path))
     }
 
     /// Returns the digest by which the tagged image can be pulled from its registry.

@@ -153,6 +153,7 @@ impl Store {
                 extent,
                 blob: None,
                 built_locally: true,
+                content: None,
             };
             self.blobs.install_layer(layer.upper, chain, &record, &self.boot_id)?;
         }

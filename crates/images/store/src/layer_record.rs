@@ -8,14 +8,18 @@
 //! unsynced layers are simply dropped after a power loss.
 
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use gantry_env::read_checksummed;
 use gantry_image_spec::Descriptor;
 use gantry_image_spec::digest_of;
 use gantry_model::Digest;
+use gantry_sys::path::Resolve;
 use gantry_sys::tree::{Visit, file_type, walk};
 use nix::sys::stat::SFlag;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 use crate::blobs::Blobs;
 use crate::document::to_json;
@@ -48,6 +52,9 @@ pub(crate) struct LayerRecord {
     /// The layer was built on this node, so its blob can be regenerated from its directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) built_locally: bool,
+    /// The result of [`content_digest`]. It is added when the layer is synced, so that no start waits for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) content: Option<Digest>,
 }
 
 /// Computes the ID of a layer together with its ancestors (OCI image specification, "Layer ChainID").
@@ -87,7 +94,8 @@ impl Blobs {
             let name = path.file_name().and_then(|name| name.to_str());
             if let Some(chain) = name.and_then(|name| Digest::from_hex(name.strip_suffix(UNSYNCED)?)) {
                 // An unreadable marker was itself torn by a crash, so its layer is suspect too.
-                found.push((chain, fs::read_to_string(&path).unwrap_or_default()));
+                let boot_id = read_checksummed(&path).unwrap_or_default();
+                found.push((chain, String::from_utf8_lossy(&boot_id).into_owned()));
             }
         }
         Ok(found)
@@ -109,7 +117,7 @@ impl Blobs {
 
     /// Returns a layer's record, or `None` if it is missing or corrupt.
     pub(crate) fn layer_record(&self, chain: Digest) -> Option<LayerRecord> {
-        let bytes = fs::read(self.record_path(chain)).ok()?;
+        let bytes = read_checksummed(&self.record_path(chain)).ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
@@ -121,6 +129,21 @@ impl Blobs {
     pub(crate) fn write_record(&self, chain: Digest, record: &LayerRecord) -> Result<()> {
         replace(&self.record_path(chain), &to_json(record))
     }
+}
+
+/// Hashes the paths in a layer directory, and the content of its regular files.
+pub(crate) fn content_digest(directory: &Path) -> std::io::Result<Digest> {
+    let mut hasher = Sha256::new();
+    walk(fs::File::open(directory)?, |entry| -> std::io::Result<()> {
+        hasher.update(entry.path.as_os_str().as_bytes());
+        hasher.update([0]);
+        if file_type(entry.status) == SFlag::S_IFREG {
+            let file = Resolve::NoSymlinks.open_regular(entry.parent, Path::new(entry.name))?;
+            std::io::copy(&mut fs::File::from(file), &mut hasher)?;
+        }
+        Ok(())
+    })?;
+    Ok(Digest::from_bytes(hasher.finalize().into()))
 }
 
 /// Counts the entries and bytes of a layer directory, for comparison with its record.

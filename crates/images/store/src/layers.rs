@@ -47,6 +47,7 @@ impl LayerPlan {
             extent,
             blob: Some(self.blob.clone()),
             built_locally: false,
+            content: None,
         }
     }
 }

@@ -14,7 +14,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gantry_env::{Env, WriteOptions, write_atomic};
+use gantry_env::{Env, WriteOptions, read_checksummed, write_checksummed};
 use gantry_model::{Digest, DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -130,7 +130,7 @@ impl Leases {
         };
         let mut held = LeaseState::default();
         for (name, path) in documents(&dir.join(LEASES))? {
-            let record = fs::read(&path)
+            let record = read_checksummed(&path)
                 .ok()
                 .and_then(|bytes| serde_json::from_slice(&bytes).ok());
             match (u64::from_str_radix(&name, 16), record) {
@@ -140,8 +140,11 @@ impl Leases {
             }
         }
         for (name, path) in documents(&dir.join(ROOTS))? {
-            let bytes = fs::read(&path).map_err(ImageError::io("read", &path))?;
-            held.roots.insert(name, json(&path.display().to_string(), &bytes)?);
+            match read_checksummed(&path) {
+                Ok(bytes) => drop(held.roots.insert(name, json(&path.display().to_string(), &bytes)?)),
+                // Its owner sets it again.
+                Err(error) => tracing::warn!(%error, path = %path.display(), "ignoring a root set"),
+            }
         }
         *leases.lock() = held;
         leases.expire();
@@ -220,7 +223,8 @@ impl Leases {
             return Ok(());
         }
         let path = self.dir.join(ROOTS).join(format!("{owner}.json"));
-        crate::replace_index_file(&path, &to_json(&roots)).map_err(ImageError::io("write", &path))?;
+        write_checksummed(&path, &to_json(&roots), WriteOptions::PUBLIC.reserved())
+            .map_err(ImageError::io("write", &path))?;
         held.roots.insert(owner.to_string(), roots);
         Ok(())
     }
@@ -257,9 +261,9 @@ impl Leases {
     }
 }
 
-/// Replaces a file by an atomic rename, without syncing.
+/// Replaces a disposable file by an atomic rename, with a checksum and without syncing.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
-    write_atomic(path, bytes, WriteOptions::PUBLIC.unsynced()).map_err(ImageError::io("write", path))
+    write_checksummed(path, bytes, WriteOptions::PUBLIC.unsynced()).map_err(ImageError::io("write", path))
 }
 
 /// Lists the JSON files in a directory as pairs of name (without `.json`) and path.

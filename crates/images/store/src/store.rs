@@ -175,6 +175,7 @@ impl Store {
         let lock = lock(dir)?;
         // Check the format before clearing anything: a newer version may use those directories differently.
         let catalog = Catalog::load(dir)?;
+        let has_catalog = catalog.is_some();
         let store = Self {
             dir: dir.to_path_buf(),
             blobs: Blobs::open(dir)?,
@@ -182,7 +183,7 @@ impl Store {
             env,
             boot_id: gantry_sys::boot_id().unwrap_or_default(),
             state: Mutex::new(State {
-                catalog,
+                catalog: catalog.unwrap_or_default(),
                 pins: BTreeMap::new(),
             }),
             blob_locks: KeyedLock::default(),
@@ -192,6 +193,9 @@ impl Store {
             _lock: lock,
         };
         store.drop_unsynced_layers()?;
+        if !has_catalog {
+            store.rebuild_catalog()?;
+        }
         Ok(store)
     }
 
@@ -475,7 +479,7 @@ impl Store {
         Ok(())
     }
 
-    /// Syncs all unpacked layers to disk. This is optional: a layer lost to a power failure is unpacked again. Called
+    /// Syncs all unpacked layers to disk, with the digests of their files. This is optional: a layer lost to a power failure is unpacked again. Called
     /// when the node is idle, for example by [`Store::collect`].
     ///
     /// # Errors
@@ -484,6 +488,9 @@ impl Store {
         let unsynced = self.blobs.unsynced()?;
         if unsynced.is_empty() {
             return Ok(());
+        }
+        for (chain, _) in &unsynced {
+            self.record_content_digest(*chain)?;
         }
         let layers = self.blobs.layers_dir();
         let sync = || -> io::Result<()> { Ok(rustix::fs::syncfs(File::open(&layers)?)?) };

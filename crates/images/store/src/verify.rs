@@ -10,7 +10,7 @@ use gantry_model::{Digest, ImageReference};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ImageError, Result};
-use crate::layer_record::measure;
+use crate::layer_record::{content_digest, measure};
 use crate::lease::GcNode;
 use crate::store::Store;
 
@@ -89,7 +89,7 @@ impl std::fmt::Display for Finding {
 }
 
 impl Store {
-    /// Hashes every blob, counts the files of every layer, and checks the catalog against both. With `repair`, removes
+    /// Hashes every blob and the files of every layer, and checks the catalog against both. With `repair`, removes
     /// corrupt content, except layers of images in use, which may be mounted and are only reported.
     ///
     /// # Errors
@@ -119,7 +119,7 @@ impl Store {
         Ok(findings)
     }
 
-    fn check_blob(&self, digest: Digest) -> Result<Option<Finding>> {
+    pub(crate) fn check_blob(&self, digest: Digest) -> Result<Option<Finding>> {
         let path = self.blobs.path(digest);
         let file = match self.blobs.open_blob(digest) {
             // Removed concurrently.
@@ -133,7 +133,7 @@ impl Store {
         Ok((found != digest).then_some(Finding::DamagedBlob { digest, found }))
     }
 
-    fn check_layer(&self, chain: Digest) -> Result<Option<Finding>> {
+    pub(crate) fn check_layer(&self, chain: Digest) -> Result<Option<Finding>> {
         let damaged = |reason: String| Ok(Some(Finding::DamagedLayer { chain, reason }));
         let Some(record) = self.blobs.layer_record(chain) else {
             return damaged("layer record is missing".to_string());
@@ -143,13 +143,20 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             result => result.map_err(ImageError::io("read", &path))?,
         };
-        if found == record.extent {
-            return Ok(None);
+        if found != record.extent {
+            return damaged(format!(
+                "found {} entries with {} bytes, expected {} entries with {} bytes",
+                found.entries, found.bytes, record.extent.entries, record.extent.bytes
+            ));
         }
-        damaged(format!(
-            "found {} entries with {} bytes, expected {} entries with {} bytes",
-            found.entries, found.bytes, record.extent.entries, record.extent.bytes
-        ))
+        let Some(expected) = record.content else {
+            return Ok(None);
+        };
+        match content_digest(&path) {
+            Ok(found) if found != expected => damaged("the content of a file has changed".to_string()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("read", &path)(error)),
+            Ok(_) | Err(_) => Ok(None),
+        }
     }
 
     fn check_image(&self, digest: Digest) -> Result<Option<Finding>> {

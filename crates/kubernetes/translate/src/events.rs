@@ -449,6 +449,8 @@ fn standard_reason(event: &Event) -> Option<(&'static str, &'static str)> {
         EventKind::DiskPressure => ("NodeHasDiskPressure", KUBELET),
         EventKind::MemoryPressure => ("NodeHasInsufficientMemory", KUBELET),
         EventKind::PidPressure => ("NodeHasInsufficientPID", KUBELET),
+        EventKind::DiskUnwritable => ("NodeDiskUnwritable", KUBELET),
+        EventKind::OperationFailing => ("NodeOperationFailing", KUBELET),
         _ => return None,
     })
 }

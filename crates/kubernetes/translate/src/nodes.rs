@@ -56,6 +56,10 @@ const CONDITIONS: [(NodeCondition, &str, &str); 4] = [
     ),
 ];
 
+/// The types of the conditions that have a cause.
+const DISK_UNWRITABLE: &str = "DiskUnwritable";
+const OPERATION_FAILING: &str = "OperationFailing";
+
 /// The native annotation that holds the conditions that clients have written, as JSON.
 const ANNOTATION_CONDITIONS: &str = "gantry.kubernetes.conditions";
 
@@ -409,12 +413,35 @@ fn conditions(node: &Node) -> Value {
     let written = written
         .into_iter()
         .filter(|condition| condition.is_object() && !is_reported(condition));
-    written.chain(reported.chain([("Ready", true)]).map(render)).collect()
+    let reported = reported.chain([("Ready", true)]).map(render);
+    written.chain(fault_conditions(node, &since)).chain(reported).collect()
+}
+
+/// Returns the conditions that the kubelet lacks. They are listed only while they hold, with their causes.
+fn fault_conditions(node: &Node, since: &str) -> Vec<Value> {
+    let mut causes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for condition in node
+        .facts
+        .conditions
+        .iter()
+        .filter(|_| node.status == NodeStatus::Ready)
+    {
+        if let Some(cause) = condition.write_error() {
+            causes.entry(DISK_UNWRITABLE).or_default().push(cause);
+        } else if let NodeCondition::OperationFailing(fault) = condition {
+            causes.entry(OPERATION_FAILING).or_default().push(&fault.cause);
+        }
+    }
+    let render = |(kind, causes): (&str, Vec<&str>)| {
+        let message = causes.join("; ");
+        json!({"type": kind, "status": "True", "lastTransitionTime": since, "reason": "AgentReported", "message": message})
+    };
+    causes.into_iter().map(render).collect()
 }
 
 fn is_reported(condition: &Value) -> bool {
     let kind = condition.text("type");
-    kind == "Ready" || CONDITIONS.iter().any(|(_, own, _)| *own == kind)
+    ["Ready", DISK_UNWRITABLE, OPERATION_FAILING].contains(&kind) || CONDITIONS.iter().any(|(_, own, _)| *own == kind)
 }
 
 /// Returns the parts of a status that a client might try to write, but that the agent reports.

@@ -19,7 +19,8 @@ const INSPECT_HOST: &str = "look for a firewall, a routing rule or a sysctl of t
                             `journalctl -u gantry-agent`";
 const INSPECT_NETWORK: &str = "allow UDP 7602 to 7604 between the nodes in every firewall on the path; on a shared subnet, also allow \
                                the addresses of replicas";
-const OPEN_PORT: &str = "if clients should reach the port, allow it in the firewalls in front of the node";
+const OPEN_PORT: &str = "no rule of the node blocks it: check with `gantry explain` that the replicas run and accept connections; if \
+                         they do, and clients should reach the port, allow it in the firewalls in front of the node";
 
 /// A node that has sent probes.
 struct ProbedNode<'a> {

@@ -16,7 +16,7 @@ const SENT_MAX: usize = 20;
 pub enum Status {
     /// Nothing was found.
     Ok,
-    /// Nothing could be measured.
+    /// Nothing was found, but not everything could be measured.
     Unknown,
     /// The cluster works, but is at risk or degraded.
     Warning,
@@ -79,6 +79,15 @@ impl Check {
             summary: summary.unwrap_or_else(|| "not checked: no member reported".to_string()),
             findings: Vec::new(),
         }
+    }
+
+    /// Notes that the check lacks the measurements of this many members.
+    pub(crate) fn lacking(mut self, members: usize) -> Self {
+        if members > 0 && self.status != Status::Unknown {
+            self.status = self.status.max(Status::Unknown);
+            self.summary.push_str(&format!("; members not checked: {members}"));
+        }
+        self
     }
 
     pub(crate) fn add(&mut self, status: Status, object: &str, reason: impl Into<String>, remedy: impl Into<String>) {

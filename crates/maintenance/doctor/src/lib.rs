@@ -1,6 +1,6 @@
 //! The checks of `gantry doctor`: judges the measurements of servers and nodes. See `docs/operations/doctor.md`.
 //!
-//! **Invariant:** a check without measurements is `unknown`, never `ok`.
+//! **Invariant:** a check without measurements is `unknown`, never `ok`. So is one that has found nothing, but lacks a member's.
 //!
 //! Out of scope: collecting the measurements. The CLI does that itself, because it must work when no server responds, and a server does
 //! it for `Diagnostics.GetFindings`.
@@ -26,20 +26,22 @@ pub use volumes::VolumeProblem;
 /// Returns the checks, with causes before their effects.
 #[must_use]
 pub fn check(survey: &Survey) -> Vec<Check> {
+    let nodes = survey.nodes_without_report();
+    let members = nodes + survey.servers_without_report();
     let mut checks = vec![
         members::quorum(survey),
         members::servers(survey),
         members::nodes(survey),
-        machines::versions(survey),
-        machines::certificates(survey),
-        machines::clocks(survey),
-        machines::disks(survey),
-        network::ports(survey),
-        network::mtu(survey),
-        network::firewall(survey),
-        data_path::data_path(survey),
-        network::encryption(survey),
-        pools::pools(survey),
+        machines::versions(survey).lacking(members),
+        machines::certificates(survey).lacking(members),
+        machines::clocks(survey).lacking(members),
+        machines::disks(survey).lacking(members),
+        network::ports(survey).lacking(members),
+        network::mtu(survey).lacking(nodes),
+        network::firewall(survey).lacking(nodes),
+        data_path::data_path(survey).lacking(survey.nodes_without_probes()),
+        network::encryption(survey).lacking(nodes),
+        pools::pools(survey).lacking(nodes),
         members::backup(survey),
         volumes::volumes(survey),
     ];

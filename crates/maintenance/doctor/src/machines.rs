@@ -171,6 +171,11 @@ pub fn disks(survey: &Survey) -> Check {
     let reports = survey.reports();
     let mut check = Check::new("disks", members_checked(reports.len()));
     for (name, report) in &reports {
+        if !report.write_error.is_empty() {
+            let reason = format!("cannot write to its disk: {}", report.write_error);
+            let remedy = "check its disk and file system with `dmesg` and `df`; the node recovers when they do";
+            check.add(Status::Error, name, reason, remedy);
+        }
         for space in &report.file_systems {
             if !space.error.is_empty() {
                 let reason = format!("failed to measure {}: {}", space.path, space.error);

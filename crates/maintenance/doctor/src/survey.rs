@@ -111,6 +111,25 @@ impl Survey {
         servers.chain(self.node_reports()).collect()
     }
 
+    pub(crate) fn servers_without_report(&self) -> usize {
+        let reported = self.reports().len() - self.node_reports().len();
+        self.servers().len() - reported
+    }
+
+    /// Counts the nodes that have not responded or were not asked. If the list of nodes is missing, that is at least one.
+    pub(crate) fn nodes_without_report(&self) -> usize {
+        let skipped = self.best().map_or(0, |best| best.reply.nodes_skipped as usize);
+        let silent = self.nodes().len() - self.node_reports().len();
+        silent + skipped + usize::from(self.nodes_failure.is_some())
+    }
+
+    /// Counts the nodes for which there are no probes of the data path.
+    pub(crate) fn nodes_without_probes(&self) -> usize {
+        let reports = self.node_reports();
+        let unprobed = reports.iter().filter(|(_, report)| report.data_path.is_none());
+        self.nodes_without_report() + unprobed.count()
+    }
+
     pub(crate) fn node_reports(&self) -> Vec<(String, &MemberReport)> {
         let nodes = self.nodes().iter();
         nodes

@@ -96,13 +96,13 @@ fn cut_path(reply: &mut DiagnoseReply, transport: Transport) {
     });
 }
 
-/// Returns the checks that are not `ok` after a change.
+/// Returns the checks that find a problem after a change.
 fn after(change: impl FnOnce(&mut DiagnoseReply)) -> String {
     let mut survey = healthy();
     change(&mut survey.views[0].reply);
     let failed = super::check(&survey)
         .into_iter()
-        .filter(|check| check.status != Status::Ok);
+        .filter(|check| check.status > Status::Unknown);
     let failed: Vec<String> = failed
         .map(|check| format!("{} {}", check.name, check.status.as_str()))
         .collect();
@@ -157,6 +157,25 @@ fn problems_of_one_member_are_found() {
         after(|reply| silence(&mut reply.servers[0])),
         "quorum warning, servers error"
     );
+}
+
+#[test]
+fn nothing_is_ok_that_a_silent_member_could_have_contradicted() {
+    let passed = |survey: &Survey| {
+        let checks = super::check(survey).into_iter();
+        let passed = checks.filter(|check| check.status == Status::Ok);
+        passed.map(|check| check.name).collect::<Vec<_>>()
+    };
+    let mut survey = healthy();
+    assert_eq!(passed(&survey).len(), super::check(&survey).len());
+    silence(&mut survey.views[0].reply.nodes[1]);
+    assert_eq!(passed(&survey), ["quorum", "servers", "backup", "volumes"]);
+}
+
+#[test]
+fn a_disk_that_cannot_be_written_is_an_error() {
+    let found = after(|reply| alpha(reply).write_error = "Read-only file system".to_string());
+    assert_eq!(found, "disks error");
 }
 
 #[test]

@@ -33,6 +33,7 @@ use state::Goal;
 pub use event::{
     Attempt, ContainerAction, ContainerEvent, Failure, HookKind, Operation, RecoveredContainer, StopOptions,
 };
+pub use recovery::EXIT_UNKNOWN;
 pub use state::{Ending, Stage, StopCause};
 pub(crate) use termination::describe;
 
@@ -129,6 +130,7 @@ impl ContainerMachine {
             }
             ContainerEvent::OomKilled if self.is_running() && !self.is_exiting => self.child_oom_killed_at = Some(now),
             ContainerEvent::PrepareBlocked(_) | ContainerEvent::MountBlocked(_) | ContainerEvent::OomKilled => {}
+            ContainerEvent::DiskUnwritable(message) => self.on_disk_unwritable(message),
             ContainerEvent::LeftMessage(message) => self.next_termination_message = message,
             ContainerEvent::Started { attempt, .. }
             | ContainerEvent::StartFailed { attempt, .. }

@@ -21,8 +21,8 @@ mod set;
 
 pub use checks::{Check, CheckKind};
 pub use container::{
-    Attempt, ContainerAction, ContainerEvent, ContainerMachine, Ending, Failure, HookKind, KILL_AGAIN, Operation,
-    PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, RecoveredContainer, Stage, StopCause, StopOptions,
+    Attempt, ContainerAction, ContainerEvent, ContainerMachine, EXIT_UNKNOWN, Ending, Failure, HookKind, KILL_AGAIN,
+    Operation, PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, RecoveredContainer, Stage, StopCause, StopOptions,
 };
 pub use policy::{ContainerPolicy, Member, Policy, Role};
 pub use replica::{

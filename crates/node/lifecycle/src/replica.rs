@@ -111,6 +111,9 @@ pub struct Machine {
     drain: Option<Drain>,
     #[serde(skip)]
     listening: Listening,
+    /// Whether the containers of a resumed machine have not been looked up yet. Nothing is reported until then.
+    #[serde(skip)]
+    is_unverified: bool,
     /// When all containers were first ready.
     ready_since: Option<Timestamp>,
     observed: Observed,
@@ -159,6 +162,7 @@ impl Machine {
             sizes: BTreeMap::new(),
             drain: None,
             listening: Listening::default(),
+            is_unverified: false,
             ready_since: None,
             observed: Observed {
                 phase: Phase::Assigned,
@@ -167,12 +171,14 @@ impl Machine {
         }
     }
 
-    /// Resumes a persisted machine after an agent restart, and returns the report to repeat. Must be called first.
+    /// Resumes a persisted machine after an agent restart, and returns the report to repeat. Must be called first. A replica
+    /// that may have containers is reported only after [`Event::Recovered`], because they may be gone.
     ///
     /// The previous agent's last report may be newer than the persisted state and must not supersede new reports. The
     /// sequence therefore jumps to the current time, which advances faster than reports are sent.
     pub fn resume(&mut self, now: Timestamp) -> Option<Observed> {
         self.observed.sequence = (self.observed.sequence + 1).max(now.0);
+        self.is_unverified = self.is_supervising();
         self.resume_listening(now);
         self.observe(now);
         (!self.withholds_reports()).then(|| self.observed.clone())
@@ -289,7 +295,9 @@ impl Machine {
                 self.is_fenced |= self.desired < Desired::Stop;
                 self.end_drain(Desired::Stop);
             }
-            Event::Evicted(message) if self.state == State::Active && self.desired == Desired::Run => {
+            Event::Evicted(message)
+                if matches!(self.state, State::Assigned | State::Active) && self.desired == Desired::Run =>
+            {
                 self.eviction = Some(message);
                 return self.transition(Event::Desired(Desired::Stop), now);
             }
@@ -373,6 +381,7 @@ impl Machine {
     fn on_recovered(&mut self, found: &[RecoveredContainer], now: Timestamp) -> Vec<Action> {
         let is_running = |recovered: &RecoveredContainer| matches!(recovered, RecoveredContainer::Running { .. });
         let has_survivors = found.iter().any(is_running);
+        self.is_unverified = false;
         match self.state {
             State::Assigned => self.state = State::Active,
             State::Active | State::Stopping { .. } => {}

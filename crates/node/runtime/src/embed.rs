@@ -1,12 +1,12 @@
 //! Embeds the shim executable and installs it on the node.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::fs::{self, Permissions};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 
+use gantry_env::{WriteOptions, write_atomic};
 use gantry_sys::mount::{MountChange, attribute, change, clone_tree};
 use gantry_sys::path::proc_path;
 use nix::fcntl::AT_FDCWD;
@@ -19,9 +19,6 @@ const SHIM: &[u8] = include_bytes!(env!("GANTRY_SHIM_PROGRAM"));
 /// `gantry oci` command.
 const BUILD: &str = env!("GANTRY_SHIM_BUILD");
 
-/// Counter for unique temporary file names.
-static INSTALLATIONS: AtomicU64 = AtomicU64::new(0);
-
 /// Writes the shim into `dir` as `shim-<build>` unless it already exists. Each build has its own name, so an upgrade
 /// never touches running shims.
 ///
@@ -29,7 +26,23 @@ static INSTALLATIONS: AtomicU64 = AtomicU64::new(0);
 /// Fails if the directory or file cannot be written.
 pub fn install_shim(dir: &Path) -> Result<PathBuf, LaunchError> {
     let program = dir.join(format!("shim-{BUILD}"));
-    write_program(dir, &program).map_err(LaunchError::io("install shim", &program))?;
+    let is_installed = fs::metadata(&program).is_ok_and(|found| found.len() == SHIM.len() as u64);
+    if !is_installed {
+        write_program(dir, &program).map_err(LaunchError::io("install shim", &program))?;
+    }
+    Ok(program)
+}
+
+/// Like [`install_shim`], but also compares an existing file with the shim, and replaces it if it is damaged.
+///
+/// # Errors
+/// Fails if the file cannot be read or written.
+pub fn install_verified_shim(dir: &Path) -> Result<PathBuf, LaunchError> {
+    let program = install_shim(dir)?;
+    if fs::read(&program).map_err(LaunchError::io("read", &program))? != SHIM {
+        tracing::warn!(path = %program.display(), "replacing the damaged shim");
+        write_program(dir, &program).map_err(LaunchError::io("install shim", &program))?;
+    }
     Ok(program)
 }
 
@@ -54,18 +67,8 @@ pub(crate) fn mount_read_only(program: &Path) -> io::Result<(OwnedFd, PathBuf)> 
 }
 
 fn write_program(dir: &Path, program: &Path) -> io::Result<()> {
-    let is_installed = fs::metadata(program).is_ok_and(|found| found.len() == SHIM.len() as u64);
-    if is_installed {
-        return Ok(());
-    }
     fs::create_dir_all(dir)?;
     // Other processes and threads may be installing it concurrently.
-    let number = INSTALLATIONS.fetch_add(1, Ordering::Relaxed);
-    let temporary = program.with_extension(format!("new-{}-{number}", std::process::id()));
-    let mut file = File::create(&temporary)?;
-    file.write_all(SHIM)?;
-    file.set_permissions(Permissions::from_mode(0o755))?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(&temporary, program)
+    write_atomic(program, SHIM, WriteOptions::EXECUTABLE.concurrent())?;
+    fs::set_permissions(program, Permissions::from_mode(0o755))
 }

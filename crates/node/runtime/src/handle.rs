@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use gantry_cgroup::{Group, Layout};
-use gantry_env::{WriteOptions, write_atomic};
+use gantry_env::{WriteOptions, read_checksummed, write_atomic};
 use gantry_model::Timestamp;
 use gantry_model::phase::Exit;
 use gantry_shim::wire::{MESSAGE_LENGTH_MAX, Request, Response};
@@ -21,6 +21,7 @@ use nix::fcntl::{OFlag, open};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket as make_socket};
 use nix::sys::stat::Mode;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::HandleError;
@@ -158,7 +159,8 @@ impl Handle {
     }
 
     fn recorded_exit(&self) -> Result<Option<Exit>, HandleError> {
-        let record: Option<ExitRecord> = read_record(&self.bundle, EXIT_FILE)?;
+        let record: Option<ExitRecord> = read_shim_record(&self.bundle, EXIT_FILE)?;
+        let record = record.filter(ExitRecord::is_intact);
         Ok(record.map(|record| Exit {
             code: record.code,
             oom_killed: record.oom_killed,
@@ -183,11 +185,7 @@ impl Handle {
         self.group.kill_all()?;
         let since_epoch = started.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         let at_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(0);
-        let record = ExitRecord {
-            code: CODE_SHIM_LOST,
-            oom_killed: false,
-            at_ms,
-        };
+        let record = ExitRecord::new(CODE_SHIM_LOST, false, at_ms);
         let path = self.bundle.join(EXIT_FILE);
         let text = serde_json::to_vec(&record).map_err(io::Error::from);
         // Every waiter wakes when the shim dies, and each of them writes the record.
@@ -436,19 +434,28 @@ pub(crate) fn readable_within(fd: impl AsFd, timeout: Duration) -> io::Result<bo
     }
 }
 
-/// Reads a record. Returns `None` if it is missing or damaged.
-pub(crate) fn read_record<T: serde::de::DeserializeOwned>(bundle: &Path, name: &str) -> Result<Option<T>, HandleError> {
+/// Reads a record of this crate. Returns `None` if it is missing or damaged.
+fn read_record<T: DeserializeOwned>(bundle: &Path, name: &str) -> Result<Option<T>, HandleError> {
     let path = bundle.join(name);
-    let text = match fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(HandleError::io("read", &path)(source)),
-    };
-    let parsed = serde_json::from_slice(&text);
-    if let Err(error) = &parsed {
-        tracing::warn!(%error, path = %path.display(), "ignoring a damaged record of a container");
+    parse_record(&path, read_checksummed(&path))
+}
+
+/// Like [`read_record`], for a record of the shim, which has no line with a checksum.
+pub(crate) fn read_shim_record<T: DeserializeOwned>(bundle: &Path, name: &str) -> Result<Option<T>, HandleError> {
+    let path = bundle.join(name);
+    parse_record(&path, fs::read(&path))
+}
+
+fn parse_record<T: DeserializeOwned>(path: &Path, content: io::Result<Vec<u8>>) -> Result<Option<T>, HandleError> {
+    match content.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+        Ok(record) => Ok(Some(record)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
+            tracing::warn!(%error, path = %path.display(), "ignoring a damaged record of a container");
+            Ok(None)
+        }
+        Err(source) => Err(HandleError::io("read", path)(source)),
     }
-    Ok(parsed.ok())
 }
 
 /// Removes the container record last, so that [`Handle::open`] can resume an interrupted deletion.
@@ -464,7 +471,7 @@ fn remove_bundle(bundle: &Path, record: &Path) -> io::Result<()> {
 }
 
 /// Reads a record that every container has.
-pub(crate) fn require_record<T: serde::de::DeserializeOwned>(bundle: &Path, name: &str) -> Result<T, HandleError> {
+pub(crate) fn require_record<T: DeserializeOwned>(bundle: &Path, name: &str) -> Result<T, HandleError> {
     read_record(bundle, name)?.ok_or_else(|| HandleError::Record {
         path: bundle.join(name),
     })

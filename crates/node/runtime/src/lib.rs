@@ -37,7 +37,7 @@ pub mod termination;
 pub use archive::{CopyError, CopyInOptions, PathStat};
 pub use capability::bit as capability_bit;
 pub use changes::{ChangeKind, FileChange};
-pub use embed::install_shim;
+pub use embed::{install_shim, install_verified_shim};
 pub use error::{HandleError, LaunchError};
 pub use exec::{ExecSession, ExecSpec, ExecStreams};
 pub use gantry_shim::plan::{self, LaunchPlan};

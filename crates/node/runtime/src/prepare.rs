@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use gantry_cgroup::{DevicePolicy, Group, Layout, Limits};
+use gantry_env::with_checksum;
 use gantry_model::ApiError;
 use gantry_model::spec::WritableLayer;
 use gantry_shim::plan::{
@@ -312,10 +313,11 @@ pub(crate) fn ensure_dir(path: &Path, mode: u32) -> Result<(), LaunchError> {
     fs::set_permissions(path, Permissions::from_mode(mode)).map_err(LaunchError::io("set the mode of", path))
 }
 
+/// Writes a record that only matters in this boot, or that the next start rebuilds, without waiting for the disk.
 fn write_record(bundle: &Path, name: &str, record: &impl Serialize) -> Result<(), LaunchError> {
     let path = bundle.join(name);
     let text = serde_json::to_vec(record).map_err(std::io::Error::from);
-    text.and_then(|text| fs::write(&path, text))
+    text.and_then(|text| fs::write(&path, with_checksum(&text)))
         .map_err(LaunchError::io("write", &path))
 }
 

@@ -12,7 +12,7 @@ use nix::libc;
 use nix::unistd::Pid;
 
 use crate::HandleError;
-use crate::handle::{dial_at, not_found, read_record, shim_error};
+use crate::handle::{dial_at, not_found, read_shim_record, shim_error};
 
 /// The status of a shimless container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl ShimlessContainer {
     /// # Errors
     /// [`HandleError::NotFound`] if no container was ever launched there.
     pub fn open(bundle: &Path) -> Result<Self, HandleError> {
-        let state = read_record(bundle, STATE_FILE)?.ok_or_else(|| not_found(bundle))?;
+        let state = read_shim_record(bundle, STATE_FILE)?.ok_or_else(|| not_found(bundle))?;
         Ok(Self {
             bundle: bundle.to_path_buf(),
             state,

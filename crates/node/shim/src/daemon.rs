@@ -205,11 +205,8 @@ impl Daemon {
             while output.forward(&mut self.log, &mut self.attached) == ReadStatus::More {}
             output.finish(&mut self.log);
         }
-        let exit = ExitRecord {
-            code,
-            oom_killed: oom_kills(&self.cgroup) > self.oom_kills_before,
-            at_ms: record::wall_clock_ms(),
-        };
+        let oom_killed = oom_kills(&self.cgroup) > self.oom_kills_before;
+        let exit = ExitRecord::new(code, oom_killed, record::wall_clock_ms());
         // Release the mounts first, because a notified client may delete the files or restart the container on them.
         self.container.mounts = None;
         // The socket file is not removed, because the bundle's next shim may already have replaced it.

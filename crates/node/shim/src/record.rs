@@ -56,9 +56,30 @@ pub struct ExitRecord {
     pub oom_killed: bool,
     /// The exit time in milliseconds since the Unix epoch.
     pub at_ms: u64,
+    /// The parity of the other fields, which reveals damage to any one of them.
+    parity: u64,
 }
 
-/// Bytes reserved for the exit record; the longest record has 69.
+impl ExitRecord {
+    /// Creates the record of an exit.
+    #[must_use]
+    pub fn new(code: i32, oom_killed: bool, at_ms: u64) -> Self {
+        Self {
+            code,
+            oom_killed,
+            at_ms,
+            parity: at_ms ^ (u64::from(code.cast_unsigned()) << 1) ^ u64::from(oom_killed),
+        }
+    }
+
+    /// Returns whether a record that was read from a disk is the one that was written.
+    #[must_use]
+    pub fn is_intact(&self) -> bool {
+        *self == Self::new(self.code, self.oom_killed, self.at_ms)
+    }
+}
+
+/// Bytes reserved for the exit record; the longest record has 99.
 const RESERVED_BYTES: usize = 128;
 
 /// Allocates the temporary file that [`write_durably`] uses for `name`, so that it can be written when the disk is full.

@@ -221,7 +221,8 @@ pub fn mount_overlay(point: &Path, lower: &[OwnedFd], writable: Option<[&OwnedFd
     let lower: Vec<String> = lower.iter().map(name).collect();
     let mut options = format!("lowerdir={}", lower.join(":"));
     if let Some([upper, work]) = writable {
-        options += &format!(",upperdir={},workdir={}", name(upper), name(work));
+        // An index would tie the writable layer to the inodes of its lower layers, which are unpacked again after a power cut.
+        options += &format!(",upperdir={},workdir={},index=off", name(upper), name(work));
     }
     nix::mount::mount(Some("overlay"), point, Some("overlay"), flags, Some(options.as_str()))
 }

@@ -35,7 +35,12 @@ pub fn populate(
     }
     if names(volume)?.is_empty() {
         mkdirat(volume, PARTIAL, Mode::S_IRWXU)?;
-        copy(&File::from(open_directory(volume, PARTIAL)?))?;
+        let staging = File::from(open_directory(volume, PARTIAL)?);
+        copy(&staging)?;
+        // Otherwise a power cut would leave empty files in a volume that is never populated again.
+        if !names(&staging)?.is_empty() {
+            nix::unistd::syncfs(&staging)?;
+        }
         renameat(volume, PARTIAL, volume, COMPLETE)?;
     }
     let complete = match open_directory(volume, COMPLETE) {

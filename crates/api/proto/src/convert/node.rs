@@ -20,7 +20,10 @@ message! { container::AttachedContainer => api::AttachedContainer }
 
 oneof! { object::NodeCondition => api::NodeCondition, kind: api::node_condition::Kind {
     DiskPressure, MemoryPressure, PidPressure, NetworkUnavailable, PortInUse(port_in_use),
+    DiskUnwritable(disk_unwritable), OperationFailing(operation_failing),
 } }
+
+message! { object::NodeFault => api::NodeFault }
 
 message! { object::PortConflict => api::PortConflict }
 

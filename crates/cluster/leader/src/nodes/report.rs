@@ -23,8 +23,14 @@ pub enum Report {
 /// Returns the operation for a report, or `None` if the replica is not the node's own, its removal was not requested,
 /// or the state already reflects the report.
 #[must_use]
-pub fn report(state: &State, node: NodeId, id: ReplicaId, report: Report) -> Option<Op> {
+pub fn report(state: &State, node: NodeId, id: ReplicaId, mut report: Report) -> Option<Op> {
     let replica = state.replica(id).filter(|replica| replica.node == Some(node))?;
+    // A node whose disk was rolled back prepares a running replica again. The phase stays, but the rest of the report is the truth.
+    if let Report::Observed(observed) = &mut report
+        && observed.sequence > replica.observed.sequence
+    {
+        observed.phase = observed.phase.max(replica.observed.phase);
+    }
     match report {
         // After a failover, this is the case for nearly every replica.
         Report::Observed(observed) if !replica.observed.is_superseded_by(&observed) => None,

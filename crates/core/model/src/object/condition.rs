@@ -12,7 +12,7 @@ use crate::spec::Protocol;
 pub const NODE_CONDITIONS_MAX: usize = 64;
 
 /// A problem on a node. A condition carries no measurements, so it changes only when the problem starts or ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeCondition {
     /// The file system of the agent's data directory is almost out of space or inodes. The node gets no new replicas.
@@ -23,8 +23,23 @@ pub enum NodeCondition {
     PidPressure,
     /// The node's probes show that its replicas cannot use the cluster network. It gets no new replicas.
     NetworkUnavailable,
+    /// Writes to the agent's data directory fail or hang, with this cause. The node gets no new replicas, and the failures of those that
+    /// it has do not count against their revision.
+    DiskUnwritable(String),
+    /// An operation of the agent keeps failing, or needs a file that is damaged.
+    OperationFailing(NodeFault),
     /// A host program listens on a published port, and keeps it.
     PortInUse(PortConflict),
+}
+
+/// What an agent fails to do.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeFault {
+    /// The operation and its error.
+    pub cause: String,
+    /// What an operator can do.
+    pub remedy: String,
 }
 
 /// A published port that a host program listens on.
@@ -51,7 +66,7 @@ impl NodeCondition {
     /// Returns whether the node gets no new replicas.
     #[must_use]
     pub const fn blocks_scheduling(&self) -> bool {
-        !matches!(self, Self::PortInUse(_))
+        !matches!(self, Self::PortInUse(_) | Self::OperationFailing(_))
     }
 
     /// Returns the name of the condition in metrics and in the event that is recorded when it starts.
@@ -62,8 +77,19 @@ impl NodeCondition {
             Self::MemoryPressure => "memory_pressure",
             Self::PidPressure => "pid_pressure",
             Self::NetworkUnavailable => "network_unavailable",
+            Self::DiskUnwritable(_) => "disk_unwritable",
+            Self::OperationFailing(_) => "operation_failing",
             Self::PortInUse(_) => "port_in_use",
         }
+    }
+
+    /// Returns the cause of [`Self::DiskUnwritable`].
+    #[must_use]
+    pub fn write_error(&self) -> Option<&str> {
+        let Self::DiskUnwritable(cause) = self else {
+            return None;
+        };
+        Some(cause)
     }
 }
 
@@ -74,6 +100,8 @@ impl fmt::Display for NodeCondition {
             Self::MemoryPressure => formatter.write_str("memory pressure"),
             Self::PidPressure => formatter.write_str("PID pressure"),
             Self::NetworkUnavailable => formatter.write_str("network unavailable"),
+            Self::DiskUnwritable(cause) => write!(formatter, "disk unwritable: {cause}"),
+            Self::OperationFailing(fault) => formatter.write_str(&fault.cause),
             Self::PortInUse(conflict) => write!(formatter, "port {conflict} is in use by a host program"),
         }
     }

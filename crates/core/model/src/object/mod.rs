@@ -29,7 +29,7 @@ pub use crate::resource::map_diff::{MapDiff, SingleReplica};
 pub use crate::resource::{CertificateStatus, ServiceNetwork};
 pub use crate::slot::Slot;
 pub use cluster::{ClusterConfig, ClusterRecord, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, TunnelRotation};
-pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, PortConflict};
+pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, NodeFault, PortConflict};
 pub use data::DataRecord;
 pub use identity::{IdentityRecord, Revocation, RevocationList};
 pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata, TagRecord};

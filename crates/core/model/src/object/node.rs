@@ -90,6 +90,9 @@ pub struct NodeFacts {
     /// Identifies one boot of one machine with one data directory; used to detect cloned nodes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub instance: String,
+    /// Identifies one run of the agent. The sequence numbers of reports are comparable only within a run.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub agent_run: String,
     /// Networks to which the leader refused to attach the node's standalone containers. Set by the leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused_networks: Vec<String>,
@@ -254,12 +257,17 @@ impl Node {
 
     /// Returns the first condition that keeps new replicas off the node.
     #[must_use]
-    pub fn blocking_condition(&self) -> Option<NodeCondition> {
+    pub fn blocking_condition(&self) -> Option<&NodeCondition> {
         self.facts
             .conditions
             .iter()
-            .copied()
-            .find(NodeCondition::blocks_scheduling)
+            .find(|condition| condition.blocks_scheduling())
+    }
+
+    /// Returns why the agent cannot write to its disk, if that is so.
+    #[must_use]
+    pub fn write_error(&self) -> Option<&str> {
+        self.facts.conditions.iter().find_map(NodeCondition::write_error)
     }
 
     /// Returns whether the agent reports that the node's disk is almost full.

@@ -49,7 +49,8 @@ fn newer_store_format_is_not_modified() {
     let TestStore { temp_dir, store } = TestStore::new();
     let dir = temp_dir.path().join("store");
     drop(store);
-    fs::write(dir.join("tags.json"), r#"{"format":99,"pictures":[]}"#).expect("a newer index");
+    let newer = gantry_env::with_checksum(br#"{"format":99,"pictures":[]}"#);
+    fs::write(dir.join("tags.json"), newer).expect("a newer index");
     fs::write(dir.join("tmp/precious"), "").expect("write a file of a newer version");
     let error = Store::open(&dir).expect_err("too new");
     assert!(

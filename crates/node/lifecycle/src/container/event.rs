@@ -92,6 +92,9 @@ pub enum ContainerEvent {
     PrepareBlocked(String),
     /// The same, if the source of a volume is missing.
     MountBlocked(String),
+    /// The preparation or the start has failed with this message, because the node cannot write. That does not count as a failure, and the
+    /// owner prepares the container again.
+    DiskUnwritable(String),
     /// The container's init process has executed its program.
     Started {
         /// The start attempt.

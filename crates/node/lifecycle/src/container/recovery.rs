@@ -10,7 +10,7 @@ use super::{ContainerAction, ContainerMachine, Ending, HookKind, Operation, Reco
 use crate::policy::{ContainerPolicy, Role};
 
 /// Exit status assigned to a container that is missing after an agent restart. Same as Docker's.
-const EXIT_UNKNOWN: i32 = 255;
+pub const EXIT_UNKNOWN: i32 = 255;
 
 impl ContainerMachine {
     pub(super) fn on_recovered(

@@ -24,6 +24,18 @@ impl ContainerMachine {
         }
     }
 
+    pub(super) fn on_disk_unwritable(&mut self, message: String) {
+        if !self.is_preparing() && self.stage != Stage::Starting {
+            return;
+        }
+        if !self.is_wanted() {
+            return self.end(Ending::Stopped, message);
+        }
+        self.stage = Stage::Preparing { retry_at: None };
+        self.message = message;
+        self.reason = Some(StateReason::CreateError);
+    }
+
     pub(super) fn on_exited(&mut self, exit: Exit, policy: &ContainerPolicy, now: Timestamp) {
         let reason = match self.stage {
             Stage::Stopping {

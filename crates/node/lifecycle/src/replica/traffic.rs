@@ -67,7 +67,7 @@ impl Machine {
     }
 
     pub(super) fn withholds_reports(&self) -> bool {
-        self.listening == Listening::Unknown && self.listener().is_some()
+        self.is_unverified || (self.listening == Listening::Unknown && self.listener().is_some())
     }
 
     /// Starts checking the ports after the first main container was started or adopted.

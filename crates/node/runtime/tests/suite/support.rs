@@ -184,8 +184,8 @@ impl Lab {
 
     /// Returns the main process's plan, which an exec would inherit.
     pub fn prepare_process(&self) -> gantry_runtime::plan::ProcessPlan {
-        let text = fs::read_to_string(self.bundle().join("process.json")).expect("record");
-        serde_json::from_str(&text).expect("parse the record")
+        let text = gantry_env::read_checksummed(&self.bundle().join("process.json")).expect("record");
+        serde_json::from_slice(&text).expect("parse the record")
     }
 
     pub fn try_start(&self) -> Result<(Launched, Handle), LaunchError> {

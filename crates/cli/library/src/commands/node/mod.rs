@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::object::{Availability, IngressNodes, LABEL_INGRESS, Node, NodeStatus};
+use gantry_model::object::{Availability, IngressNodes, LABEL_INGRESS, Node, NodeCondition, NodeStatus};
 use gantry_model::{ApiError, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
@@ -182,12 +182,7 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
             .iter()
             .map(|(key, value)| format!("{key}={value}"))
             .collect();
-        let conditions = node
-            .facts
-            .conditions
-            .iter()
-            .filter(|condition| condition.blocks_scheduling());
-        let conditions = conditions.fold(String::new(), |text, condition| format!("{text}, {condition}"));
+        let conditions = condition_names(&node);
         let cells = [
             node.id.to_string(),
             node.name.clone(),
@@ -211,6 +206,21 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
         table.add_docker(serde_json::json!({ "Hostname": node.name }));
     }
     table
+}
+
+/// Returns the conditions for the status column, each after a comma. `explain` has their causes, and the conflicts of single ports.
+fn condition_names(node: &Node) -> String {
+    let mut names = Vec::new();
+    for condition in &node.facts.conditions {
+        match condition {
+            NodeCondition::PortInUse(_) => {}
+            NodeCondition::DiskUnwritable(_) => names.push(", disk unwritable".to_string()),
+            NodeCondition::OperationFailing(_) => names.push(", operation failing".to_string()),
+            other => names.push(format!(", {other}")),
+        }
+    }
+    names.dedup();
+    names.concat()
 }
 
 async fn inspect(global: &Global, client: &Client, args: &NodeArgs) -> Outcome {

@@ -19,6 +19,7 @@ mod signing;
 mod sources;
 mod stored;
 mod terms;
+mod writers;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -39,7 +40,8 @@ commands:
   rocksdb DIR
             Compile RocksDB into DIR/librocksdb.a
   tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, connections,
-            searches in messages, the tests that SECURITY.md names, the dependencies between crates and import cycles";
+            searches in messages, writes of files, the tests that SECURITY.md names, the dependencies between crates and
+            import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -74,6 +76,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(connections::check));
     findings.extend(sources.iter().flat_map(messages::check));
     findings.extend(promises::check(&sources));
+    findings.extend(writers::check(&sources));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));
     if findings.is_empty() {

@@ -68,7 +68,7 @@ impl RecordStore {
         let path = dir.join(RECORD);
         let fsync = || -> io::Result<()> {
             File::open(&path)?.sync_data()?;
-            File::create(dir.join(SYNCED))?;
+            mark_synced(&dir)?;
             sync_dir(&dir)
         };
         ignore_not_found(fsync()).map_err(|error| io_error("sync", &path, &error))
@@ -76,7 +76,13 @@ impl RecordStore {
 
     /// Saves a record, unless the container's directory has been removed.
     pub(crate) fn save(&self, record: &Record) -> Result<(), ApiError> {
-        self.write(record, RECORD, !record.spec.auto_remove)
+        self.write(record, RECORD, !record.spec.auto_remove)?;
+        if record.spec.auto_remove || self.was_synced(record.id) {
+            return Ok(());
+        }
+        // A power loss that takes the marker leaves the record intact.
+        let dir = self.container(record.id);
+        ignore_not_found(mark_synced(&dir)).map_err(|error| io_error("write to", &dir, &error))
     }
 
     /// Saves the record of a container that is being removed. If a power loss corrupts it, the next agent completes the removal.
@@ -191,6 +197,10 @@ impl RecordStore {
         );
         faults::record_damage(&marker, &cause, &remedy);
     }
+}
+
+fn mark_synced(dir: &Path) -> io::Result<()> {
+    File::create(dir.join(SYNCED)).map(drop)
 }
 
 fn read(path: &Path, id: ReplicaId) -> io::Result<Record> {

@@ -138,7 +138,6 @@ impl Node {
             changes: Cell::new(0),
         };
         for command in [
-            "network create --driver bridge local",
             "volume create --label owner=ada labelled",
             "volume create --opt type=tmpfs --opt device=tmpfs memory",
             "run -d --name box --restart always busybox:v1 sleep 100000",
@@ -147,9 +146,15 @@ impl Node {
         ] {
             let _ = node.run(command).ok();
         }
-        node.until_working();
+        let _ = node.web();
         // The agent records the digests of the unpacked layers at its start, and every five minutes.
         node.restart_agent(|| {});
+        until("the local network is created", || {
+            node.call_docker_api(
+                "networks/create",
+                &["-H", "Content-Type: application/json", "-d", r#"{"Name": "local"}"#],
+            )
+        });
         until("the layers are synced", || {
             match node.find("images/records/*.unsynced") {
                 Some(marker) => Err(marker.display().to_string()),
@@ -169,6 +174,21 @@ impl Node {
         let output = self.run(command);
         let has_passed = output.code == 0 && output.out.contains(expected);
         has_passed.then_some(()).ok_or_else(|| format!("{command}: {output:?}"))
+    }
+
+    fn call_docker_api(&self, path: &str, options: &[&str]) -> Result<(), String> {
+        let url = format!("http://localhost/{path}");
+        let curl = [
+            "curl",
+            "-sSf",
+            "-m",
+            "10",
+            "--unix-socket",
+            "/run/gantry/docker.sock",
+            &url,
+        ];
+        let output = self.cluster.lab.exec(NODE, &[&curl[..], options].concat());
+        (output.code == 0).then_some(()).ok_or(output.err)
     }
 
     fn dir(&self) -> PathBuf {
@@ -197,7 +217,7 @@ impl Node {
     fn restart_agent(&self, while_down: impl FnOnce()) {
         self.cluster.process("agent", NODE).kill();
         while_down();
-        self.cluster.start_agent(NODE);
+        self.cluster.start_agent_with(NODE, &["--docker-socket"]);
     }
 
     /// Waits until the node has no condition, and everything that it has stored is there and works.
@@ -206,7 +226,7 @@ impl Node {
             self.check("exec box true", "")?;
             self.check("diff box", "")?;
             self.check("container ls -a", "done")?;
-            self.check("network ls", "local")?;
+            self.call_docker_api("networks/local", &[])?;
             self.check("volume inspect labelled", "ada")?;
             self.check("run --rm -v memory:/data busybox:v1 grep /data /proc/mounts", "tmpfs")?;
             self.check("exec shop/web.1 cat /etc/passwd", "root:")?;
@@ -303,7 +323,7 @@ impl Node {
             let (text, has_remedy) = match outcome {
                 Repaired | Lost => return self.check("container ls -a", "box"),
                 Refused if self.cluster.process("agent", NODE).is_alive() => return Err("the agent runs".to_string()),
-                Refused => (new_log(), new_log().contains("hint")),
+                Refused => (new_log(), new_log().contains("\nhelp: ")),
                 Reported => {
                     let explanation = self.cluster.json(&["explain", NODE])?;
                     let hint = explanation["hint"].as_str().unwrap_or_default();

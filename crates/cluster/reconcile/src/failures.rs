@@ -4,12 +4,15 @@
 //! **Invariant:** each replica is counted once. The count is stored with the rollout and survives a failover.
 
 use gantry_model::object::{Replica, Rollout, Slot};
-use gantry_model::phase::{Desired, Phase};
+use gantry_model::phase::{Desired, Exit, Observed, Phase};
 use gantry_model::spec::RestartCondition;
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
 
 use crate::builder::PlanBuilder;
 use crate::progress::{SlotProgress, is_old_and_alive, progress};
+
+/// The exit code that an agent reports for a container that has ended with its machine.
+const EXIT_VANISHED: i32 = 255;
 
 /// Returns this rollout's replicas that failed within the monitor period and have not been counted yet.
 pub(crate) fn new_failures(builder: &PlanBuilder<'_>, rollout: &Rollout, monitor: DurationMs) -> Vec<ReplicaId> {
@@ -65,10 +68,25 @@ fn failed_at(replica: &Replica) -> Option<Timestamp> {
                 .last_restarted()
                 .map_or(*observed.last_exit, |status| status.last_exit);
             let ended_at = exit.map_or(observed.at, |exit| exit.at);
-            (observed.total_restarts() > 0).then_some(ended_at)
+            has_crashed(observed).then_some(ended_at)
         }
         Phase::Stopped | Phase::Lost => None,
     }
+}
+
+/// Whether a container was restarted, other than once after a power cut. A program that exits with [`EXIT_VANISHED`] itself
+/// therefore counts at its second exit.
+fn has_crashed(observed: &Observed) -> bool {
+    let is_crash = |restarts: u32, exit: Option<Exit>| match restarts {
+        0 => false,
+        1 => exit.is_none_or(|exit| exit.code != EXIT_VANISHED),
+        _ => true,
+    };
+    if observed.containers.is_empty() {
+        return is_crash(observed.restarts, *observed.last_exit);
+    }
+    let mut containers = observed.containers.iter();
+    containers.any(|container| is_crash(container.restarts, container.last_exit))
 }
 
 /// Returns the replicas that block their slot for longer than `deadline`: new ones that are not ready and old ones that

@@ -1,9 +1,10 @@
 //! A node loses its power, or cannot write. It recovers by itself, and the cluster reports only what its agent has seen.
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Damage, FileSystem, Kubernetes, until, within};
+use gantry_tests::{Cluster, ClusterSpec, Damage, FileSystem, until, within};
 use serde_json::Value;
 
 /// The lease outlasts a reboot, so the leader never sees the node go down.
@@ -149,6 +150,23 @@ fn containers_start_again_after_a_power_cut_on_xfs() {
 }
 
 #[test]
+fn a_power_cut_pauses_no_rollout() {
+    let cluster = start(1, FileSystem::Ext4);
+    apply_web(&cluster, "one", 1);
+    let old = cluster.until_ready("web", 1);
+    apply(&cluster, &WEB.replace("COUNT", "1, update_config: { monitor: 30s }"));
+    let new = until("the new replica is ready", || {
+        let replicas = cluster.until_ready("web", 1);
+        let is_new = replicas[0]["id"] != old[0]["id"];
+        is_new.then_some(replicas).ok_or_else(|| "the old replica".to_string())
+    });
+    cluster.lab.cut_power(&[NODE]);
+    cluster.power_on(NODE);
+    until_started_again(&cluster, "web", &new);
+    cluster.until_settled("web", 1);
+}
+
+#[test]
 fn a_node_that_returns_without_its_records_reports_the_new_containers() {
     let cluster = start(1, FileSystem::Ext4);
     cluster.lab.snapshot_disk(NODE);
@@ -219,11 +237,21 @@ fn a_replica_that_cannot_be_looked_up_is_not_ready_and_its_node_says_why() {
     assert_eq!(cluster.containers(NODE), containers);
 }
 
+fn check_kubernetes_condition(cluster: &Cluster, cause: &str) {
+    if Command::new("kubectl").arg("help").output().is_err() {
+        return eprintln!("SKIP: kubectl is not installed");
+    }
+    let kubeconfig = cluster.manifest("kubeconfig", &cluster.gantry(&["kubeconfig"]).ok());
+    let home = format!("HOME={}", cluster.dir().display());
+    let kubectl = ["env", &home, "NO_PROXY=*", "kubectl", "--kubeconfig", &kubeconfig];
+    let message = r#"-o=jsonpath={.status.conditions[?(@.type=="DiskUnwritable")].message}"#;
+    let command = [&kubectl[..], &["get", "node", NODE, message]].concat();
+    assert!(cluster.lab.exec("h1", &command).ok().contains(cause));
+}
+
 #[test]
 fn a_read_only_node_takes_no_replicas_and_pauses_no_rollout() {
-    let Some(cluster) = Kubernetes::start_from(|| start(2, FileSystem::Ext4)) else {
-        return;
-    };
+    let cluster = start(2, FileSystem::Ext4);
     apply_web(&cluster, "one", 2);
     let _ = cluster.until_ready("web", 2);
     cluster.lab.make_disk_read_only(NODE);
@@ -236,8 +264,7 @@ fn a_read_only_node_takes_no_replicas_and_pauses_no_rollout() {
     }
     let doctor = cluster.gantry(&["doctor"]);
     assert!(doctor.code == 1 && doctor.out.contains("error    disks"), "{doctor:?}");
-    let message = r#"-o=jsonpath={.status.conditions[?(@.type=="DiskUnwritable")].message}"#;
-    assert!(cluster.kubectl(&["get", "node", NODE, message]).ok().contains(cause));
+    check_kubernetes_condition(&cluster, cause);
 
     apply_web(&cluster, "one", 4);
     let _ = cluster.until_ready("web", 4);

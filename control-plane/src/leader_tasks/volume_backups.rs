@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use gantry_kube_translate::inherit_backup_policy;
 use gantry_leader::volumes::backups;
 use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
 use gantry_model::{Name, NodeId, Timestamp};
-use gantry_state::State;
+use gantry_state::{Key, State, Transaction};
 
 use crate::context::Context;
 use crate::volume_backups::{self, BackupOptions};
-use crate::watch_engine::ticks;
+use crate::watch_engine::{ticks, until_newer};
 
 /// Interval between checks for backups that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,7 +30,36 @@ type Running = BTreeMap<String, (NodeId, Name)>;
 
 /// Runs backups until the term ends.
 pub async fn back_up_volumes(context: Arc<Context>) {
-    let context: &Context = &context;
+    tokio::join!(run_due(&context), follow_claims(&context));
+}
+
+/// Gives each volume that has changed the backup policy of its claim, unless a workload carries one. Never returns.
+async fn follow_claims(context: &Context) {
+    let mut checked = 0;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        until_newer(context, checked).await;
+        let revision = context.raft.shared_state().revision();
+        let step = |state: &State| {
+            let now = context.env.now();
+            let volumes = state.volumes("").filter(|volume| volume.backup.is_none());
+            let mut changed = volumes.filter(|volume| state.modified(&Key::Volume(volume.key.clone())) > checked);
+            let found = changed.find_map(|volume| inherit_backup_policy(state, now, volume));
+            found.unwrap_or_else(|| Transaction::new(now, Vec::new()))
+        };
+        let mut result = Ok(true);
+        while matches!(result, Ok(true)) {
+            result = context.commit_step(step).await;
+        }
+        match result {
+            Ok(_) => checked = revision,
+            Err(error) => tracing::warn!(%error, "failed to store the backup policy of a claim; retrying"),
+        }
+    }
+}
+
+/// Never returns.
+async fn run_due(context: &Context) {
     let mut running = Running::new();
     let mut calls = FuturesUnordered::new();
     let mut poll = ticks(POLL_INTERVAL);

@@ -51,4 +51,5 @@ pub use data::check_immutable;
 pub use handler::{Handler, Put};
 pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};
 pub use policy::{reconfigure, record_usage};
+pub use storage::inherit_backup_policy;
 pub use write::{Write, status_of};

@@ -35,6 +35,7 @@ pub(crate) use first_consumers::{bind_on_node, offers};
 pub(crate) use mounts::{has_outdated_shares, mark_file_shares, update_shares};
 pub(crate) use pending::SELECTED_NODE;
 pub(crate) use pending::event_of;
+pub use policies::inherit_backup_policy;
 pub(crate) use policies::{authorize, configure, has_settings};
 pub(crate) use provisioned::{reassigned, take_from_claim};
 pub(crate) use reclaim::{DELETE, release_volumes, warn_of_namespace};

@@ -11,10 +11,11 @@ use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission;
 use gantry_leader::volumes::backups;
 use gantry_model::claim_volumes::{claim_of, slot_volumes, volume_of};
+use gantry_model::object::VolumeRecord;
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{DataKind, MountKind, ServiceSpec, VolumePolicy};
-use gantry_model::{ByteSize, Name};
-use gantry_state::{Key, State};
+use gantry_model::{ByteSize, Name, Timestamp};
+use gantry_state::{Key, State, Transaction};
 use serde_json::Value;
 
 use super::settings::Settings;
@@ -279,4 +280,19 @@ fn update_unmounted(write: &mut Write<'_>, key: &ObjectKey, claim: &Value) -> Re
     let step = backups::set_policy(state, write.env.now(), volume, policy);
     let step = step.filter(|_| !state.is_declared(volume, &namespace));
     step.map_or(Ok(()), |step| write.add(step))
+}
+
+/// Returns the write that gives a volume the backup policy of its claim, if it has none because its users carry none: Jobs, Pods that
+/// run to completion, and DaemonSets. A later change of the claim reaches the volume when it is written.
+#[must_use]
+pub fn inherit_backup_policy(state: &State, now: Timestamp, volume: &VolumeRecord) -> Option<Transaction> {
+    let (namespace, name) = claim_of(&volume.name)?;
+    let own = Name::new(namespace).ok()?;
+    let is_bound = volume.key == volume_of(namespace, &name);
+    if !is_bound || state.backup_policy(volume).is_some() || state.is_declared(volume, &own) {
+        return None;
+    }
+    let claim = document::read(state, "PersistentVolumeClaim", namespace, &name)?;
+    let backup = of_claim(&claim, &any_volume()).ok()??.backup?;
+    backups::set_policy(state, now, volume, Some((&own, &backup)))
 }

@@ -544,6 +544,7 @@ impl Agent {
             tokio::join!(
                 scans::monitor_devices(&shared.dynamic_info),
                 scans::monitor_routes(shared),
+                scans::monitor_clock(shared, &service.diagnostics.data_dir),
                 scans::monitor_shipped_files(service.diagnostics.data_dir.clone(), &shared.dynamic_info),
                 pressure.run(),
                 grpc::monitor_layers(&service),

@@ -19,6 +19,7 @@ mod admission;
 mod agent_client;
 mod audit;
 pub mod backup;
+mod clocks;
 mod collectors;
 mod confidential;
 mod config;

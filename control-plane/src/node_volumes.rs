@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gantry_model::ApiError;
 use gantry_model::container::Volume;
-use gantry_model::object::Node;
+use gantry_model::object::{Node, VolumeRecord};
 use gantry_proto::Convert;
 use gantry_proto::api::{ListVolumesRequest, RemoveVolumeRequest, VolumeRequest};
 use gantry_proto::internal::RenameVolumeRequest;
@@ -60,5 +60,13 @@ pub async fn remove(context: &Context, node: &Node, name: String, now: bool) -> 
     let mut engine = engine(context, node);
     let request = RemoveVolumeRequest { name, force: true, now };
     call(node, REMOVE_TIMEOUT, engine.remove_volume(request)).await?;
+    Ok(())
+}
+
+/// Has a node give up the record's volumes that it misses, so that they can be created again. Does nothing if it misses none.
+pub async fn give_up_missing(context: &Context, node: &Node, record: &VolumeRecord) -> Result<(), ApiError> {
+    for name in node.facts.missing_volumes.iter().filter(|name| record.covers(name)) {
+        remove(context, node, name.clone(), false).await?;
+    }
     Ok(())
 }

@@ -128,6 +128,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
             watches: Default::default(),
             pending_tunnels: Default::default(),
             backup_schedule: Default::default(),
+            clock_history: Default::default(),
         })
     });
 
@@ -195,6 +196,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         config.backups.clone(),
         stop.clone(),
     ));
+    let timing = task::spawn(crate::clocks::monitor(
+        context.clone(),
+        config.data_dir.clone(),
+        stop.clone(),
+    ));
     let releasing = task::spawn(memory::release_after_bursts(context.clone(), stop.clone()));
     let renewing = task::spawn(renewal::renew_server(
         context.clone(),
@@ -228,7 +234,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     stop.cancel();
     context.pending_tunnels.stop.cancel();
     let _ = tokio::join!(
-        serving, backing_up, heartbeats, leading, releasing, renewing, rotating, revoking, auditing, notifying
+        serving, backing_up, heartbeats, leading, releasing, renewing, rotating, revoking, auditing, notifying, timing
     );
     outcome
 }

@@ -11,7 +11,7 @@ use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// How long logs are retained.
-const RETENTION: DurationMs = DurationMs::secs(3600);
+pub(crate) const RETENTION: DurationMs = DurationMs::secs(3600);
 /// The size of all retained logs. The oldest are deleted first.
 const BYTES_MAX: u64 = 256 << 20;
 /// The least that a replica counts for, which bounds their number.

@@ -522,6 +522,14 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Turns the owner's anonymous volumes into deleted copies, and removes the empty ones.
     async fn delete_anonymous(&self, owner: ReplicaId) -> Result<(), ApiError>;
+
+    /// Checks that a volume which this node should have is not missing from its disk.
+    ///
+    /// # Errors
+    /// Fails with the remedy if it is.
+    fn check_present(&self, _name: &str) -> Result<(), Failure> {
+        Ok(())
+    }
 }
 
 /// The network of standalone containers. `avoid` lists address pools that its own pool must not overlap.

@@ -13,7 +13,9 @@ mod docker;
 mod ephemeral;
 pub(crate) mod gate;
 pub(crate) mod image;
+pub(crate) mod known;
 pub(crate) mod metadata;
+mod names;
 pub(crate) mod quota;
 mod settings;
 pub(crate) mod shipped;
@@ -34,9 +36,7 @@ use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Failure;
 use gantry_model::claim_volumes::original_name;
 use gantry_model::container::AnonymousVolume;
-use gantry_model::spec::{
-    ContainerSpec, Mount, MountKind, SharedVolume, VolumeDevice, anonymous_volume, is_anonymous_volume,
-};
+use gantry_model::spec::{Mount, MountKind, SharedVolume, VolumeDevice, anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::{ApiError, Digest, ErrorCode, MoveId, Name, ReplicaId, Timestamp, Uid};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -50,6 +50,8 @@ pub(crate) use device::MountGuard;
 use device::Mounts;
 pub(crate) use ephemeral::open_if_unused;
 use gate::MoveGate;
+use known::KnownVolumes;
+pub(crate) use names::{is_generated_name, mounted, name_of, name_on_node, named};
 
 /// File with a volume's labels, stored next to its data directory.
 const LABELS: &str = "labels.json";
@@ -63,6 +65,9 @@ const TARGET: &str = "target.json";
 /// Directory with the volumes that a replica's containers share, in the replica's directory.
 pub(crate) const SHARED: &str = "shared";
 
+/// First part of the name of the directory with a container's own anonymous volumes. The container's ID follows.
+const ANONYMOUS: &str = ".anonymous.";
+
 /// File with the name of a service, rewritten whenever one of its replicas starts using the volume.
 const USED: &str = "used";
 
@@ -74,6 +79,7 @@ pub(crate) struct LocalVolumes {
     sharing: Arc<Mutex<()>>,
     mounts: Arc<Mounts>,
     gate: MoveGate,
+    known: KnownVolumes,
     /// Notified when a copy may have appeared, changed its name or disappeared.
     changed: Arc<Notify>,
 }
@@ -104,6 +110,7 @@ impl LocalVolumes {
     pub(crate) fn new(data_dir: PathBuf) -> Self {
         Self {
             mounts: Arc::new(Mounts::new(data_dir.join("mounts"))),
+            known: KnownVolumes::new(&data_dir),
             data_dir: Arc::new(data_dir),
             sharing: Arc::default(),
             gate: MoveGate::default(),
@@ -126,6 +133,11 @@ impl LocalVolumes {
         self.changed.notified().await;
     }
 
+    /// Ends [`Self::changed`].
+    pub(crate) fn notify_change(&self) {
+        self.changed.notify_one();
+    }
+
     /// Runs a blocking operation.
     async fn run<T: Send + 'static>(&self, operation: impl FnOnce(&Self) -> T + Send + 'static) -> T {
         let own = self.clone();
@@ -135,7 +147,7 @@ impl LocalVolumes {
     /// Runs a blocking operation that may change the copies.
     async fn change<T: Send + 'static>(&self, operation: impl FnOnce(&Self) -> T + Send + 'static) -> T {
         let outcome = self.run(operation).await;
-        self.changed.notify_one();
+        self.notify_change();
         outcome
     }
 
@@ -195,7 +207,7 @@ impl LocalVolumes {
     }
 
     fn owned(&self, owner: ReplicaId) -> PathBuf {
-        self.data_dir.join("volumes").join(format!(".anonymous.{owner}"))
+        self.data_dir.join("volumes").join(format!("{ANONYMOUS}{owner}"))
     }
 
     fn shared_dir(&self, replica: ReplicaId) -> PathBuf {
@@ -355,6 +367,10 @@ impl LocalVolumes {
         device: Option<&VolumeDevice>,
     ) -> Result<(PathBuf, Option<Arc<MountGuard>>), Failure> {
         let dir = self.dir_of(name)?;
+        // The data of a volume with driver options is elsewhere.
+        if device.is_none() {
+            self.known.check(name)?;
+        }
         let own = ensure_dir(dir.join("_data"))?;
         let known = self.sync_device(&dir, device)?;
         let is_external = owner.external.iter().any(|external| external == name);
@@ -443,6 +459,7 @@ impl LocalVolumes {
     ) -> Result<bool, Failure> {
         let dir = self.dir_of(name)?;
         let _guard = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.known.check(name)?;
         // As in Docker, an existing volume keeps its settings.
         if dir.exists() {
             return Ok(false);
@@ -473,7 +490,8 @@ impl LocalVolumes {
             volume: original_name(name),
         };
         let volumes = self.data_dir.join("volumes");
-        match copies::retire(&dir, &volumes, copy, None).and_then(|()| sync_dir(&volumes)) {
+        let retire = || copies::retire(&dir, &volumes, copy, None).and_then(|()| sync_dir(&volumes));
+        match self.known.remove_with(name, retire) {
             Ok(()) => Ok(Some(copy.kind.copy_name(copy.id, copy.volume))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_failure("delete", &dir, &error)),
@@ -485,7 +503,9 @@ impl LocalVolumes {
         let new_dir = self.dir_of(new_name)?;
         let _rename = self.gate.begin(name);
         let _guard = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
-        match copies::rename_new(&dir, &new_dir).and_then(|()| sync_dir(&self.data_dir.join("volumes"))) {
+        self.known.check(name)?;
+        let rename = || copies::rename_new(&dir, &new_dir).and_then(|()| sync_dir(&self.data_dir.join("volumes")));
+        match self.known.remove_with(name, rename) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_failure("rename", &dir, &error)),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -525,7 +545,9 @@ impl LocalVolumes {
     fn anonymous_of(&self, owner: &VolumeOwner, target: &str) -> Result<PathBuf, Failure> {
         match &owner.slot {
             Some((prefix, container)) => {
-                let data = self.dir_of(&anonymous_volume(prefix, container, target))?.join("_data");
+                let name = anonymous_volume(prefix, container, target);
+                self.known.check(&name)?;
+                let data = self.dir_of(&name)?.join("_data");
                 shipped::claim(&data, shipped::Purpose::Mounted)?;
                 // The replica can start on a full disk.
                 if metadata::user(data.parent().unwrap_or(&data)) != owner.service {
@@ -538,6 +560,7 @@ impl LocalVolumes {
     }
 
     fn ensure_anonymous(&self, replica: ReplicaId, target: &str) -> Result<PathBuf, Failure> {
+        self.known.check_anonymous(replica)?;
         let dir = self.anonymous_dir(replica, target);
         let files = ensure_dir(dir.join("_data"))?;
         // The directory name cannot distinguish `/a/b` from `/a@b`.
@@ -556,26 +579,6 @@ impl LocalVolumes {
     }
 }
 
-/// Returns a volume's name on the node, or `None` if it is anonymous.
-pub(crate) fn name_on_node(namespace: Option<&Name>, name: Option<&Name>, node_name: Option<&str>) -> Option<String> {
-    if let Some(node_name) = node_name {
-        return Some(node_name.to_string());
-    }
-    Some(match (namespace, name?) {
-        (Some(namespace), name) => format!("{namespace}_{name}"),
-        (None, name) => name.to_string(),
-    })
-}
-
-/// Returns the name of the volume whose data directory is mounted.
-pub(crate) fn name_of(mount: &ReadyMount) -> Option<String> {
-    let ReadySource::Volume { path, .. } = &mount.source else {
-        return None;
-    };
-    let dir = path.parent().filter(|_| path.ends_with("_data"))?;
-    Some(dir.file_name()?.to_str()?.to_string())
-}
-
 /// Sets the label `key` to a namespace on the volume with this data directory, unless it already has labels.
 pub(crate) fn label(data: &Path, key: &str, namespace: &Name) -> Result<(), Failure> {
     let dir = data.parent().unwrap_or(data);
@@ -583,28 +586,6 @@ pub(crate) fn label(data: &Path, key: &str, namespace: &Name) -> Result<(), Fail
         return Ok(());
     }
     settings::write_labels(dir, &BTreeMap::from([(key.to_string(), namespace.to_string())]))
-}
-
-/// Returns the on-node names of the volumes that a container's spec mounts by name.
-pub(crate) fn mounted(namespace: Option<&Name>, container: &ContainerSpec) -> Vec<String> {
-    let names = container.mounts.iter().filter_map(|mount| match &mount.kind {
-        MountKind::Volume { name, node_name, .. } => name_on_node(namespace, name.as_ref(), node_name.as_deref()),
-        MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
-    });
-    names.collect()
-}
-
-/// Like [`mounted`], without the generated names of anonymous volumes.
-pub(crate) fn named(namespace: Option<&Name>, container: &ContainerSpec) -> Vec<String> {
-    let mut names = mounted(namespace, container);
-    names.retain(|name| !is_generated_name(name));
-    names
-}
-
-/// Returns whether the name was generated for an anonymous volume that was shared or outlived its container.
-fn is_generated_name(name: &str) -> bool {
-    let owner = name.rsplit_once('-').map(|(owner, _)| owner.parse::<ReplicaId>());
-    matches!(owner, Some(Ok(_))) || is_anonymous_volume(name)
 }
 
 fn to_api_error(name: &str, failure: Failure) -> ApiError {
@@ -748,6 +729,10 @@ impl Volumes for LocalVolumes {
                 .map_err(|failure| to_api_error(&target, failure))
         })
         .await
+    }
+
+    fn check_present(&self, name: &str) -> Result<(), Failure> {
+        self.known.check(name)
     }
 
     fn anonymous(&self, owner: ReplicaId) -> Vec<AnonymousVolume> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use gantry_image_store::{GcNode, Selector, Store, UploadId};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
+use gantry_model::{ApiError, Digest, ErrorCode};
 use gantry_proto::api::{Chunk, ImageInfo};
 use gantry_proto::internal::{
     GetBlobRequest, PinImageRequest, PutManifestRequest, RetainBlobRequest, UploadPiece, UploadReply, UploadRequest,
@@ -236,9 +236,10 @@ fn is_named(store: &Store, info: &gantry_image_store::ImageInfo, digest: Digest)
 
 /// Removes abandoned uploads.
 pub(super) async fn expire_uploads(service: &NodeService) -> Result<(), ApiError> {
+    let idle = service.shared.clock.stretch(UPLOAD_TTL);
     let freed = service
         .images
-        .with_store(move |store| store.expire_uploads(DurationMs(UPLOAD_TTL.0)))
+        .with_store(move |store| store.expire_uploads(idle))
         .await?;
     if freed.0 > 0 {
         tracing::info!(%freed, "removed abandoned uploads");

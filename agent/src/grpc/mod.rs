@@ -233,6 +233,11 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
             service.execs.expire(now);
             let logs = service.shared.disk.retained_logs();
             let conditions = service.shared.dynamic_info.borrow().conditions.clone();
+            let now = service
+                .shared
+                .clock
+                .history()
+                .now_for(crate::data_dir::retained_logs::RETENTION);
             blocking(move || logs.expire(now, conditions.contains(&NodeCondition::DiskPressure))).await;
         }
         if collect_at <= now {

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** a volume's removal or seal cancels its backup before it changes anything, and the backup then saves no snapshot.
 //! **Invariant:** retention removes only snapshots with the identity of the volume that has just been backed up, and none
-//! if they were taken under a later `keep` than the server knows.
+//! if they were taken under a later `keep` than the server knows, or while the server's clock disagrees with this one.
 
 use std::fs::File;
 use std::io;
@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::api::BackupObstacle;
 use gantry_proto::internal::{BackUpVolumeReply, BackUpVolumeRequest, VolumeRepository};
 use gantry_rpc::task;
@@ -21,7 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::Moves;
 use super::repository::{
-    TAG_ALLOCATED, TAG_IDENTITY, TAG_LABEL, check_name, identity_of, in_repository, to_proto, volume_error, with_flag,
+    TAG_ALLOCATED, TAG_CHECKPOINT, TAG_IDENTITY, TAG_LABEL, check_name, identity_of, in_repository, to_proto,
+    volume_error, with_flag,
 };
 use crate::drivers::freezer::{Frozen, Scope};
 use crate::drivers::volumes::gate::Activity;
@@ -36,6 +37,9 @@ const HOOK_OUTPUT_BYTES_MAX: usize = 512;
 
 /// The prefix of the tag with the latest `keep` of a volume: its time in milliseconds, `:`, and its counts.
 const TAG_KEEP: &str = "gantry.keep=";
+
+/// How long after a jump of the clock the retention also keeps what it kept before the jump.
+const JUMP_GRACE: DurationMs = DurationMs::secs(24 * 3600);
 
 const DISTURBED: &str = "the volume was moved, restored or removed during the backup";
 
@@ -77,7 +81,7 @@ impl Turn {
     fn report_start(&self) {
         let shared = &self.moves.shared;
         let volume = self.volume.clone();
-        let now = shared.clock.now();
+        let now = shared.clock.wall();
         shared.dynamic_info.send_modify(|info| {
             info.volume_backups.insert(volume, now);
         });
@@ -101,9 +105,12 @@ impl Moves {
     pub(crate) async fn back_up(&self, mut request: BackUpVolumeRequest) -> Result<BackUpVolumeReply, ApiError> {
         let target = request.repository.take().unwrap_or_default();
         let name = target.volume.clone();
+        let is_clock_confirmed = use_own_clock(&mut request, self.shared.clock.wall());
         let turn = self.take_turn(&target).await?;
         let task = task::spawn(async move {
-            let outcome = turn.run(turn.moves.run_backup(&turn, &target, &request)).await;
+            let outcome = turn
+                .run(turn.moves.run_backup(&turn, &target, &request, is_clock_confirmed))
+                .await;
             match &outcome {
                 Ok(reply) if reply.snapshot.is_none() => {}
                 Ok(reply) => tracing::info!(volume = turn.volume, warnings = ?reply.warnings, "backed up a volume"),
@@ -144,6 +151,7 @@ impl Moves {
         turn: &Turn,
         target: &VolumeRepository,
         request: &BackUpVolumeRequest,
+        is_clock_confirmed: bool,
     ) -> Result<BackUpVolumeReply, ApiError> {
         let name = &target.volume;
         let mut reply = BackUpVolumeReply::default();
@@ -158,7 +166,14 @@ impl Moves {
         if history.is_new_volume && !request.new_volume {
             return Ok(blocked(reply, BackupObstacle::NewVolume));
         }
-        let now = self.shared.clock.now().0;
+        if history.is_rolled_back {
+            let hint = format!(
+                "run `gantry volume restore {name}` to get the later data back, or `gantry volume adopt {name} --node {}` to accept this data",
+                self.node
+            );
+            return Err(volume_error(ErrorCode::Conflict, name, "has older data than its latest snapshot").hint(hint));
+        }
+        let now = self.shared.clock.wall().0;
         let is_recent = |snapshot: &Snapshot| {
             request
                 .due_at_ms
@@ -184,13 +199,19 @@ impl Moves {
             reply.verification = Some(self.verify(&repository, &snapshot, turn, activity).await?);
         }
         if let Some(Snapshot { id, .. }) = history.latest.filter(|latest| latest.time > snapshot.time) {
-            let warning = format!("snapshot {id} has a later time and counts as the latest, so none was removed");
+            let warning = format!("snapshot {id} is older than the new one but has a later time, so a clock was wrong");
             reply.warnings.push(warning);
+        }
+        let before_jump = self.shared.clock.history().before_jump(JUMP_GRACE);
+        if !is_clock_confirmed {
+            let warning =
+                "no snapshot was removed, because the clocks of the node and the server disagree: see `gantry doctor`";
+            reply.warnings.push(warning.to_string());
         } else if later_keep.is_some() {
             let warning = "no snapshot was removed, because `keep` was changed after the cluster's backup: \
                            apply the current manifest, or change `keep`";
             reply.warnings.push(warning.to_string());
-        } else if !is_joined && let Err(error) = apply_retention(repository, &snapshot, request).await {
+        } else if !is_joined && let Err(error) = apply_retention(repository, &snapshot, request, before_jump).await {
             reply
                 .warnings
                 .push(format!("failed to remove old snapshots: {}", error.reason));
@@ -287,6 +308,15 @@ pub(super) fn blocked(mut reply: BackUpVolumeReply, obstacle: BackupObstacle) ->
     reply
 }
 
+/// Converts the due time of a request that has just arrived to this node's clock, by which snapshots are dated. Returns whether the
+/// two clocks agree.
+fn use_own_clock(request: &mut BackUpVolumeRequest, now: Timestamp) -> bool {
+    let sent_at = Timestamp(request.clock_ms);
+    let convert = |due_at: u64| now.millis().saturating_sub(sent_at.since(Timestamp(due_at)).0);
+    request.due_at_ms = request.due_at_ms.map(convert);
+    !now.is_ahead_of(sent_at) && !sent_at.is_ahead_of(now)
+}
+
 fn scope_of(name: &str) -> Scope {
     Scope {
         names: vec![name.to_string()],
@@ -316,7 +346,8 @@ fn keep_counts(request: &BackUpVolumeRequest) -> String {
 fn later_keep_tag(snapshot: &Snapshot, request: &BackUpVolumeRequest) -> Option<String> {
     let tag = snapshot.tags.iter().find(|tag| tag.starts_with(TAG_KEEP))?;
     let (since_ms, counts) = tag.strip_prefix(TAG_KEEP)?.split_once(':')?;
-    let is_later = since_ms.parse::<u64>().ok()? > request.keep_since_ms;
+    let since = Timestamp(since_ms.parse().ok()?);
+    let is_later = since.millis() > request.keep_since_ms && !since.is_ahead_of(Timestamp(request.clock_ms));
     (is_later && counts != keep_counts(request)).then(|| tag.clone())
 }
 
@@ -324,21 +355,24 @@ async fn apply_retention(
     repository: Arc<Repository>,
     saved: &Snapshot,
     request: &BackUpVolumeRequest,
+    before_jump: Option<Timestamp>,
 ) -> Result<(), ApiError> {
     let counts = request.keep.unwrap_or_default();
     let series = saved.series.clone();
     let tag = format!("{TAG_IDENTITY}{}", identity_of(saved).unwrap_or_default());
-    let keep = Keep {
+    let mut keep = Keep {
         last: counts.last,
         hourly: counts.hourly,
         daily: counts.daily,
         weekly: counts.weekly,
         monthly: counts.monthly,
         yearly: counts.yearly,
+        also_as_of: None,
     };
     if keep == Keep::default() {
         return Ok(());
     }
+    keep.also_as_of = before_jump.map(Timestamp::millis);
     in_repository(&saved.series, move || repository.forget(&series, &tag, &keep).map(drop)).await
 }
 
@@ -369,7 +403,10 @@ impl Writers {
         let labels = labels.iter().map(|(key, value)| format!("{TAG_LABEL}{key}={value}"));
         let usage = gantry_volume_sync::measure(&data, &Control::default()).ok();
         let allocated = usage.map(|usage| format!("{TAG_ALLOCATED}{}", usage.bytes));
-        let identity = metadata::ensure_identity(&dir).map_err(|cause| failed("write the identity of", cause))?;
+        metadata::raise_checkpoint(&dir);
+        let lineage = metadata::ensure_lineage(&dir).map_err(|cause| failed("write the identity of", cause))?;
+        let identity = format!("{TAG_IDENTITY}{}", lineage.uid);
+        let checkpoint = format!("{TAG_CHECKPOINT}{}:{}", lineage.step, lineage.checkpoint);
         // A full disk has no room for a directory. The backup then keeps its temporary data in memory.
         let scratch = store.create_scratch(name).unwrap_or_else(|_| dir.clone());
         let request = BackupRequest {
@@ -378,11 +415,16 @@ impl Writers {
             scratch: &scratch,
             tags: &labels
                 .chain(allocated)
-                .chain([format!("{TAG_IDENTITY}{identity}"), keep_tag])
+                .chain([identity, checkpoint, keep_tag])
                 .collect::<Vec<_>>(),
             cancel: &activity.is_cancelled,
         };
         let saved = repository.backup(&request, &mut self);
+        // A disk snapshot from during the backup has the first checkpoint, but lacks some of the data.
+        if saved.is_ok() {
+            metadata::raise_checkpoint(&dir);
+            self.moves.volumes.notify_change();
+        }
         if let Err(error) = store.remove_scratch(name) {
             tracing::warn!(%error, volume = name, "failed to remove the scratch directory of a backup");
         }

@@ -1,20 +1,21 @@
 //! Reports the copies of volumes on the node and their approximate sizes, and removes the deleted copies that are due.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use gantry_env::{Env, System};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{LocalKind, anonymous_prefix};
-use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
+use gantry_model::volume_copy::{COPY_RETENTION, CopyKind, VolumeCopy};
 use gantry_model::volume_move::{MoveReport, Transfer};
 use gantry_model::{ApiError, ByteSize, DurationMs, Timestamp, Uid};
 use gantry_volume_sync::Control;
 
 use super::Moves;
+use super::store::MoveStore;
 use super::stream::controlled;
-use crate::drivers::volumes::{copies, metadata};
+use crate::drivers::volumes::{copies, is_generated_name, metadata};
 use crate::host::blocking;
 use crate::node::context::Shared;
 use crate::node::report::NodeDynamicInfo;
@@ -25,6 +26,9 @@ const POLL_INTERVAL: DurationMs = DurationMs::secs(10);
 /// The same interval while deleted copies could relieve a full disk. It is shorter than the delay of evictions.
 const DELETED_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
 
+/// The same interval while a volume is missing, whose replicas wait.
+const MISSING_POLL_INTERVAL: DurationMs = DurationMs::secs(2);
+
 /// How long a change waits for further ones, since each report is a log entry.
 const REPORT_DELAY: DurationMs = DurationMs(250);
 
@@ -34,7 +38,7 @@ const MEASURE_INTERVAL: DurationMs = DurationMs::secs(60);
 /// Measuring takes at most 1/N of the time.
 const MEASURE_SHARE: u64 = 200;
 
-/// Maximum number of reported sizes. With names of 255 bytes they fill a quarter of the limit of a node's facts.
+/// Maximum number of reported sizes, and of missing volumes, which have none. With names of 255 bytes they fill a quarter of the limit of a node's facts.
 const SIZES_MAX: usize = 1000;
 
 /// A size is reported again once it has changed by a tenth, and by at least this much: each report is a log entry.
@@ -42,6 +46,40 @@ const CHANGE_MIN: ByteSize = ByteSize::mib(1);
 
 /// Number of copies that the node reports as removed under disk pressure. The leader records an event for each new one.
 const RECLAIMED_MAX: usize = 32;
+
+/// What the disk has, and what it lacks.
+pub(super) struct Listing {
+    copies: BTreeMap<String, VolumeCopy>,
+    missing: BTreeSet<String>,
+}
+
+impl Listing {
+    /// Reads the disk, and notes its new volumes as known. Blocks.
+    pub(super) fn of(store: &MoveStore) -> Self {
+        if let Err(error) = store.known.update() {
+            tracing::warn!(%error, "failed to note the new volumes in known-volumes; retrying");
+        }
+        // In this order, a volume that returns meanwhile is not reported as neither present nor missing.
+        let mut missing = store.known.missing();
+        let copies = store.all_copies();
+        missing.extend(store.known.missing());
+        missing.retain(|name| !copies.contains_key(name));
+        let missing = missing.into_iter().take(SIZES_MAX).collect();
+        Self { copies, missing }
+    }
+
+    /// Puts the listing in the node's report, and returns whether that has changed.
+    pub(super) fn report(self, info: &mut NodeDynamicInfo) -> bool {
+        // A missing volume keeps its place among the named ones, so that its services stay pinned to this node.
+        for name in self.missing.iter().filter(|name| !is_generated_name(name)) {
+            info.volumes.entry(name.clone()).or_default();
+        }
+        let is_changed = info.copies != self.copies || info.missing_volumes != self.missing;
+        info.copies = self.copies;
+        info.missing_volumes = self.missing;
+        is_changed
+    }
+}
 
 impl Moves {
     /// Never returns. Measuring a large volume delays neither the reports nor the removals.
@@ -51,7 +89,11 @@ impl Moves {
 
     async fn report_changes(&self) {
         loop {
-            if tokio::time::timeout(POLL_INTERVAL.to_std(), self.volumes.changed())
+            let interval = match self.shared.dynamic_info.borrow().missing_volumes.is_empty() {
+                true => POLL_INTERVAL,
+                false => MISSING_POLL_INTERVAL,
+            };
+            if tokio::time::timeout(interval.to_std(), self.volumes.changed())
                 .await
                 .is_ok()
             {
@@ -68,10 +110,10 @@ impl Moves {
     pub(super) async fn refresh_copies(&self) -> bool {
         let _listing = self.listing.lock().await;
         let store = self.store.clone();
-        let found = blocking(move || store.all_copies()).await;
+        let found = blocking(move || Listing::of(&store)).await;
         let mut is_changed = false;
         self.shared.dynamic_info.send_if_modified(|info| {
-            is_changed = std::mem::replace(&mut info.copies, found) != info.copies;
+            is_changed = found.report(info);
             false
         });
         is_changed
@@ -142,7 +184,7 @@ impl Moves {
                 tokio::time::sleep(DELETED_POLL_INTERVAL.to_std()).await;
                 continue;
             };
-            let is_expired = self.shared.clock.now().since(deleted_at) >= COPY_RETENTION;
+            let is_expired = self.shared.clock.history().age(deleted_at) >= COPY_RETENTION;
             let is_purged = (is_expired || is_short) && self.purge(name, is_expired).await;
             // Some file systems free blocks in the background, so only the next measurement shows whether that was enough.
             if !(is_purged && is_expired) {

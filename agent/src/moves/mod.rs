@@ -84,12 +84,12 @@ pub(crate) struct Moves {
 /// Reserves the names and restores the reports of the recorded moves. It must precede the start of any container.
 pub(crate) async fn restore(shared: &Shared, data_dir: &Path) -> Result<(), ApiError> {
     let store = MoveStore::new(data_dir);
-    let load = move || store.load().map(|reports| (reports, store.all_copies()));
-    let (reports, copies) = blocking(load).await.map_err(|error| {
+    let load = move || store.load().map(|reports| (reports, inventory::Listing::of(&store)));
+    let (reports, listing) = blocking(load).await.map_err(|error| {
         let reason = format!("failed to read {}/volumes/.moves: {error}", data_dir.display());
         ApiError::internal("agent", reason)
     })?;
-    shared.dynamic_info.send_modify(|info| info.copies = copies);
+    shared.dynamic_info.send_modify(|info| _ = listing.report(info));
     for report in reports {
         let is_reserved = report.transfer.reserves_names(report.state);
         shared.volume_gate.set_reserved(&report.transfer, is_reserved);
@@ -346,7 +346,9 @@ impl Moves {
         found.retain(|name, _| transfer.includes(name));
         // Without a notification: the report that follows sends both changes in one message.
         self.shared.dynamic_info.send_if_modified(|info| {
-            info.volumes.retain(|name, _| !transfer.includes(name));
+            let missing = &info.missing_volumes;
+            info.volumes
+                .retain(|name, _| !transfer.includes(name) || missing.contains(name));
             info.volume_sizes.retain(|name, _| {
                 transfer.is_in_place() || transfer.adopted.contains_key(name) || !transfer.includes(name)
             });

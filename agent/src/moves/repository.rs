@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gantry_dialer::Dialer;
+use gantry_model::volume_copy::Lineage;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{BackupObstacle, VolumeSnapshot};
 use gantry_proto::internal::{SnapshotList, VolumeRepository};
@@ -26,6 +27,16 @@ pub(super) const TAG_LABEL: &str = "gantry.label=";
 /// The prefix of the tag with the volume's identity.
 pub(super) const TAG_IDENTITY: &str = "gantry.identity=";
 
+/// The prefix of the tag with the step and the checkpoint of the volume's lineage, as `STEP:CHECKPOINT`.
+pub(super) const TAG_CHECKPOINT: &str = "gantry.checkpoint=";
+
+/// Returns whether a snapshot was taken of later data than a volume with this lineage has.
+fn is_later(snapshot: &Snapshot, lineage: &Lineage) -> bool {
+    let prefix = format!("{TAG_CHECKPOINT}{}:", lineage.step);
+    let checkpoint = snapshot.tags.iter().find_map(|tag| tag.strip_prefix(&prefix));
+    checkpoint.and_then(|text| text.parse::<u64>().ok()) > Some(lineage.checkpoint)
+}
+
 /// Returns the identity of the volume that a snapshot is of, unless another program has made it.
 pub(super) fn identity_of(snapshot: &Snapshot) -> Option<&str> {
     snapshot.tags.iter().find_map(|tag| tag.strip_prefix(TAG_IDENTITY))
@@ -41,6 +52,8 @@ pub(super) struct History {
     pub(super) latest: Option<Snapshot>,
     /// Whether there are only snapshots of earlier volumes, whose data may exist nowhere else.
     pub(super) is_new_volume: bool,
+    /// Whether the volume has been rolled back to before one of its snapshots.
+    pub(super) is_rolled_back: bool,
 }
 
 impl Moves {
@@ -82,11 +95,13 @@ impl Moves {
         let series = request.volume.clone();
         let dir = self.store.volume(&request.volume);
         let read = move || {
-            let own = metadata::identity(&dir).map_err(|cause| Error::Io {
+            let lineage = dir.exists().then(|| metadata::ensure_lineage(&dir)).transpose();
+            let lineage = lineage.map_err(|cause| Error::Io {
                 action: "read the identity of",
                 path: dir,
                 cause,
             })?;
+            let own = lineage.as_ref().map(|lineage| lineage.uid.to_string());
             let mut snapshots = repository.snapshots(Some(&series))?;
             snapshots.retain(|snapshot| identity_of(snapshot).is_some());
             let latest = snapshots
@@ -96,6 +111,7 @@ impl Moves {
                 repository: Arc::new(repository),
                 latest: latest.cloned(),
                 is_new_volume: latest.is_none() && !snapshots.is_empty(),
+                is_rolled_back: lineage.is_some_and(|own| snapshots.iter().any(|snapshot| is_later(snapshot, &own))),
             })
         };
         in_repository(&request.volume, read).await.map(Ok)

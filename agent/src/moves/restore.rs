@@ -101,7 +101,7 @@ impl Moves {
         for (repository, snapshot) in snapshots {
             self.restore_volume(transfer, repository, snapshot, cancel).await?;
         }
-        let now = self.shared.clock.now();
+        let now = self.shared.clock.wall();
         let publish = move |store: &MoveStore, transfer: &Transfer| store.publish(transfer, now);
         self.on_disk(transfer, "complete the copy", publish).await?;
         self.restores().remove(&transfer.id);

@@ -201,7 +201,11 @@ impl Moves {
             self.await_next_freeze(transfer.id).await;
         }
         let names = self.plain_volumes(&transfer).await?;
-        let read = |store: &MoveStore, _: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
+        let read = |store: &MoveStore, transfer: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
+            // The target would take a missing volume for one that has no data yet.
+            if let Some(name) = store.known.missing().iter().find(|name| transfer.includes(name)) {
+                return Err(std::io::Error::other(format!("volume {name} is missing")));
+            }
             // A volume whose creation was interrupted has no data.
             let mut volumes = Vec::new();
             for name in names {

@@ -129,7 +129,7 @@ impl Moves {
         let requests = futures::stream::iter([first]).chain(ReceiverStream::new(held));
         let mut responses = round.call(round.client()?.freeze_volumes(requests)).await?;
         confirmation(&round, &mut responses).await?;
-        let taken_at = self.shared.clock.now();
+        let taken_at = self.shared.clock.wall();
         let passed = round.attempt().await;
         drop(hold);
         // A freeze that has ended also fails the passes, and its error has the reason.
@@ -139,16 +139,19 @@ impl Moves {
 
     /// Fails if a copy of the `offered` volumes would lack data that the complete copy has.
     pub(super) async fn check_offer(&self, transfer: &Transfer, offered: &[MovedVolume]) -> Result<(), ApiError> {
-        let identity = |moved: &MovedVolume| (moved.name.clone(), metadata::offered_identity(moved));
-        let identities: BTreeMap<_, _> = offered.iter().map(identity).collect();
+        let lineage = |moved: &MovedVolume| (moved.name.clone(), metadata::offered_lineage(moved));
+        let lineages: BTreeMap<_, _> = offered.iter().map(lineage).collect();
         let find_lost = move |store: &MoveStore, transfer: &Transfer| -> io::Result<Option<String>> {
-            for name in store
-                .complete_names(transfer)?
-                .into_iter()
-                .filter(|name| transfer.names.contains(name))
-            {
-                let own = store.complete_identity(transfer, &name)?;
-                if identities.get(&name) != Some(&own) {
+            store.check_complete(transfer)?;
+            for name in store.complete_names(transfer)? {
+                let own = store.complete_lineage(transfer, &name)?;
+                let is_named = transfer.names.contains(&name);
+                // A slot may stop using an anonymous volume, or get a new one.
+                let is_lost = match lineages.get(&name).and_then(Option::as_ref) {
+                    Some(offered) if offered.uid == own.uid => !offered.includes(&own),
+                    Some(_) | None => is_named,
+                };
+                if is_lost {
                     return Ok(Some(name));
                 }
             }
@@ -159,7 +162,7 @@ impl Moves {
             report.is_original_lost = lost.is_some()
         });
         let reason = match lost {
-            Some(name) => format!("the source has lost volume {name}, so the previous copy is kept"),
+            Some(name) => format!("the source has lost volume {name} or its latest data, so the previous copy is kept"),
             None if offered.is_empty() => "the source has none of the volumes".to_string(),
             None => return Ok(()),
         };
@@ -187,6 +190,7 @@ impl Moves {
             ..Scope::default()
         };
         self.await_next_freeze(access.id).await;
+        let moved = transfer.clone();
         let failed = move |error: FreezeError| conflict(&transfer, error.to_string());
         let frozen = self.freeze(&scope).await.map_err(&failed)?;
         let frozen_at = self.shared.clock.now();
@@ -194,6 +198,19 @@ impl Moves {
             frozen.thaw().await.map_err(&failed)?;
             return Err(denied(access.id, "the users were frozen too recently"));
         }
+        // While nothing writes, so that a disk with this checkpoint has all that the copy gets.
+        let raise = |store: &MoveStore, transfer: &Transfer| {
+            let names = store.existing(transfer)?;
+            names
+                .iter()
+                .for_each(|name| metadata::raise_checkpoint(&store.volume(name)));
+            Ok(())
+        };
+        if let Err(error) = self.on_disk(&moved, "list the volumes", raise).await {
+            frozen.thaw().await.map_err(&failed)?;
+            return Err(error);
+        }
+        self.volumes.notify_change();
         self.frozen
             .send_modify(|all| drop(all.insert(access.id, frozen.ended())));
         let own = self.clone();

@@ -12,6 +12,8 @@
 //!
 //! They are in `volumes/` because it may be a file system of its own, and a copy gets its name by a rename.
 
+mod damage;
+
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
@@ -19,13 +21,14 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use gantry_env::{Env, System, WriteOptions, sync_dir, write_atomic};
-use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
+use gantry_model::volume_copy::{CopyKind, Lineage, RetiredName, VolumeCopy};
 use gantry_model::volume_move::{CopyState, MoveReport, Origin, ReplacedCopy, Transfer};
 use gantry_model::{MoveId, Timestamp, Uid};
 use gantry_sys::tree::remove_if_exists;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
 use crate::drivers::volumes::copies::{self, rename_new};
+use crate::drivers::volumes::known::KnownVolumes;
 use crate::drivers::volumes::metadata;
 
 /// The directory that [`MoveStore::keep_spare`] prepares, and its file.
@@ -61,12 +64,14 @@ const SCRATCH: &str = ".backups";
 #[derive(Debug, Clone)]
 pub(super) struct MoveStore {
     volumes: PathBuf,
+    pub(super) known: KnownVolumes,
 }
 
 impl MoveStore {
     pub(super) fn new(data_dir: &Path) -> Self {
         Self {
             volumes: data_dir.join("volumes"),
+            known: KnownVolumes::new(data_dir),
         }
     }
 
@@ -115,9 +120,17 @@ impl MoveStore {
         let mut reports = Vec::new();
         for name in names_in(&self.volumes.join(".moves"))? {
             let Ok(id) = name.parse() else { continue };
-            match self.record(id)? {
-                Some((state, path)) => reports.push(self.report(serde_json::from_slice(&fs::read(path)?)?, state)?),
-                None => remove_if_exists(self.dir(id))?,
+            if let Some((transfer, state)) = self.load_record(id)? {
+                self.check_complete(&transfer)?;
+                reports.push(self.report(transfer, state)?);
+            }
+        }
+        // The previous agent may have been killed before it had flushed a lineage, which must not be reported until then.
+        for (name, copy) in copies::select(&self.volumes, |name| CopyKind::of(name) == CopyKind::Current) {
+            if copy.lineage != Lineage::new(copy.lineage.uid)
+                && let Err(error) = sync_dir(&self.volume(&name))
+            {
+                tracing::warn!(%error, volume = name, "failed to flush the lineage of a volume");
             }
         }
         Ok(reports)
@@ -146,9 +159,9 @@ impl MoveStore {
         }
     }
 
-    /// Returns the identity of a volume of the complete copy.
-    pub(super) fn complete_identity(&self, transfer: &Transfer, name: &str) -> io::Result<Option<String>> {
-        metadata::identity(&self.complete(transfer).join("volumes").join(name))
+    /// Returns the lineage of a volume of the complete copy.
+    pub(super) fn complete_lineage(&self, transfer: &Transfer, name: &str) -> io::Result<Lineage> {
+        metadata::lineage(&self.complete(transfer).join("volumes").join(name))
     }
 
     fn record(&self, id: MoveId) -> io::Result<Option<(CopyState, PathBuf)>> {
@@ -222,6 +235,7 @@ impl MoveStore {
     }
 
     fn keep_standby(&self, transfer: &Transfer) -> io::Result<()> {
+        self.check_complete(transfer)?;
         let complete = self.complete(transfer);
         if self.taken_at(transfer)?.is_some() {
             fs::rename(complete.join(TAKEN_AT), complete.join(RETIRING))?;
@@ -433,12 +447,15 @@ impl MoveStore {
             if !dir.try_exists()? {
                 continue;
             }
+            if copy == volume {
+                separate_from_later_data(&dir, &ReplacedCopy::lineages(replaced, volume))?;
+            }
             self.advance(transfer, volume, &dir, replaced)?;
             if copy != volume {
                 if current.try_exists()? {
-                    self.keep_as_old_copy(transfer, volume, &current)?;
+                    self.retire_volume(transfer, volume)?;
                 }
-                rename_new(&dir, &current)?;
+                self.known.remove_with(copy, || rename_new(&dir, &current))?;
             }
         }
         sync_dir(&self.volumes)?;
@@ -465,6 +482,11 @@ impl MoveStore {
         copies::retire(dir, &self.volumes, self.free_name(CopyKind::Old, transfer, name)?, None)
     }
 
+    fn retire_volume(&self, transfer: &Transfer, name: &str) -> io::Result<()> {
+        let retire = || self.keep_as_old_copy(transfer, name, &self.volume(name));
+        self.known.remove_with(name, retire)
+    }
+
     /// Names a copy after its move, unless a recovered cluster has repeated a move that had already left one.
     fn free_name<'a>(&self, kind: CopyKind, transfer: &Transfer, volume: &'a str) -> io::Result<RetiredName<'a>> {
         let id = match self.volume(&kind.copy_name(transfer.id, volume)).try_exists()? {
@@ -477,7 +499,11 @@ impl MoveStore {
     /// Turns the sealed volumes into old copies.
     pub(super) fn retire(&self, transfer: &Transfer) -> io::Result<()> {
         for name in self.existing(transfer)? {
-            self.keep_as_old_copy(transfer, &name, &self.volume(&name))?;
+            self.retire_volume(transfer, &name)?;
+        }
+        // Another node has replaced them, so they are no longer missing.
+        for name in self.known.missing().iter().filter(|name| transfer.includes(name)) {
+            self.known.remove_with(name, || Ok(()))?;
         }
         if self.volumes.try_exists()? {
             sync_dir(&self.volumes)?;
@@ -504,6 +530,19 @@ impl MoveStore {
     }
 }
 
+/// Gives a rolled-back volume a new uid, so that the retention of its backups leaves the snapshots of the `later` data alone.
+fn separate_from_later_data(dir: &Path, later: &[Lineage]) -> io::Result<()> {
+    let own = metadata::lineage(dir)?;
+    let is_later = |other: &Lineage| other.uid == own.uid && other.checkpoint > own.checkpoint && !own.includes(other);
+    if !later.iter().any(is_later) {
+        return Ok(());
+    }
+    metadata::update_lineage(dir, |own| Lineage {
+        uid: Uid(System.random_u64()),
+        ..own.clone()
+    })
+}
+
 /// Lists a directory in order; one that does not exist is empty.
 fn names_in(dir: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(dir) {
@@ -527,9 +566,9 @@ fn exchange(first: &Path, other: &Path) -> io::Result<()> {
 }
 
 fn read_if_exists(path: &Path) -> io::Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        text => text.map(Some),
+        text => Ok(Some(String::from_utf8_lossy(&text?).into_owned())),
     }
 }
 

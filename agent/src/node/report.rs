@@ -101,6 +101,8 @@ pub struct NodeDynamicInfo {
     pub copies: BTreeMap<String, VolumeCopy>,
     /// The latest copies that were removed early because of disk pressure.
     pub reclaimed_copies: Vec<String>,
+    /// The volumes that have left the disk although no user has deleted them.
+    pub missing_volumes: BTreeSet<String>,
     /// What the node has done for each move that it has a record of.
     pub volume_moves: BTreeMap<MoveId, MoveReport>,
     /// CDI device names.
@@ -184,6 +186,7 @@ impl NodeDynamicInfo {
             volume_sizes: self.volume_sizes.clone(),
             copies: self.copies.clone(),
             reclaimed_copies: self.reclaimed_copies.clone(),
+            missing_volumes: self.missing_volumes.clone(),
             volume_moves: self.volume_moves.values().take(MOVE_REPORTS_MAX).cloned().collect(),
             routed_networks: self.routed_networks.clone(),
             floating_addresses: self.floating_addresses.clone(),

@@ -21,7 +21,7 @@ use gantry_runtime::{HostFile, LaunchOptions};
 use super::error::PrepareError;
 use super::template::TemplateContext;
 use super::values::{Values, resolve_user};
-use super::volumes::{MountSteps, check_host_paths, prepare_shared};
+use super::volumes::{MountSteps, check_host_paths, check_present, prepare_shared};
 use super::{joins, project_files, seccomp};
 use crate::container::files::{self, HostInfo};
 use crate::data_dir::Record;
@@ -190,6 +190,7 @@ async fn prepare_content(
     let mut names = volumes::named(Some(&item.namespace), &container);
     names.push(anonymous_prefix(item.service, item.slot));
     shared.volume_gate.wait_for(&names).await;
+    check_present(shared, item, &container)?;
     project_files::prepare(shared, item, owner.id, &mut container).await?;
     project_files::require_file_sources(&mut container, &image);
     let missing = project_files::missing_sources(&container);
@@ -558,7 +559,7 @@ fn warn_of_empty_mounts(
 /// recreated.
 fn report_volumes(shared: &Shared, item: &ReplicaAssignment, container: &ContainerSpec) {
     let volumes = volumes::named(Some(&item.namespace), container);
-    let now = shared.clock.now();
+    let now = shared.clock.wall();
     if !volumes.is_empty() {
         let used = volumes.into_iter().map(|volume| (volume, now));
         shared

@@ -15,6 +15,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use gantry_env::{Env, System};
 use gantry_model::ErrorCode;
 use gantry_model::object::NodeFacts;
 use gantry_proto::api;
@@ -58,6 +59,7 @@ impl NodeInfo {
             facts: gantry_proto::session::encode_facts(&facts),
             digest: Vec::new(),
             revocations_seen,
+            clock_ms: System.now().millis(),
         }
     }
 }

@@ -54,7 +54,8 @@ pub(crate) async fn run_schedule(context: Arc<Context>, schedule: Option<BackupS
         // A server that is joining, or the first one of a new cluster, has nothing to back up yet.
         let mut revision = context.raft.revision();
         while context.raft.state().cluster().is_none() && revision.changed().await.is_ok() {}
-        let newest = own_backups(&schedule.dir, context.server).unwrap_or_default().pop();
+        let stored = own_backups(&schedule.dir, context.server).unwrap_or_default();
+        let newest = stored.into_iter().rfind(|(at, _)| !at.is_ahead_of(context.env.now()));
         let age = newest.map_or(schedule.interval, |(at, _)| context.env.now().since(at));
         let mut delay = schedule.interval.saturating_sub(age);
         loop {
@@ -63,7 +64,7 @@ pub(crate) async fn run_schedule(context: Arc<Context>, schedule: Option<BackupS
             let result = back_up(&context, &schedule).await;
             publish(result.as_ref().err().map(ToString::to_string).unwrap_or_default());
             if let Err(error) = result {
-                report(&context, &error).await;
+                report(&context, format!("scheduled backup failed: {error}")).await;
                 delay = delay.min(RETRY_DELAY);
             }
         }
@@ -80,16 +81,22 @@ async fn back_up(context: &Context, schedule: &BackupSchedule) -> Result<(), Api
     let server = context.server;
     let taken_at = taken.taken_at;
     let stored = spawn_blocking(move || store(&own, server, taken_at, &taken.file));
-    let path = stored.await.map_err(internal)?.map_err(|error| {
+    let (path, from_future) = stored.await.map_err(internal)?.map_err(|error| {
         let object = format!("backup directory {}", schedule.dir.display());
         ApiError::internal(object, error.to_string()).hint("check its permissions and free space")
     })?;
     tracing::info!(path = %path.display(), "wrote a backup");
+    if let Some(other) = from_future {
+        let message = format!(
+            "backup {} is named after a time in the future, so it is kept besides the others: correct the clock, or delete the file",
+            other.display()
+        );
+        report(context, message).await;
+    }
     record(context, taken_at).await
 }
 
-async fn report(context: &Context, error: &ApiError) {
-    let message = format!("scheduled backup failed: {error}");
+async fn report(context: &Context, message: String) {
     tracing::warn!("{message}");
     let decide = |state: &State| {
         let event = NewEvent::new(
@@ -107,8 +114,14 @@ async fn report(context: &Context, error: &ApiError) {
     }
 }
 
-/// Writes a backup, reads it back, and deletes the oldest ones beyond the retention. Blocking.
-fn store(schedule: &BackupSchedule, server: ServerId, taken_at: Timestamp, file: &[u8]) -> io::Result<PathBuf> {
+/// Writes a backup, reads it back, and deletes the oldest ones beyond the retention. Returns its path, and that of a backup with a later
+/// time, if there is one. Blocking.
+fn store(
+    schedule: &BackupSchedule,
+    server: ServerId,
+    taken_at: Timestamp,
+    file: &[u8],
+) -> io::Result<(PathBuf, Option<PathBuf>)> {
     let time = jiff::Timestamp::from_millisecond(taken_at.0.cast_signed()).map_err(io::Error::other)?;
     let name = format!("gantry-{server}-{}.backup", time.strftime(TIME_FORMAT));
     let path = schedule.dir.join(name);
@@ -118,13 +131,13 @@ fn store(schedule: &BackupSchedule, server: ServerId, taken_at: Timestamp, file:
         fs::remove_file(&path)?;
         return Err(io::Error::other("the file differs from what was written"));
     }
-    // The new backup is not the last by name if the clock was set back.
-    let others = own_backups(&schedule.dir, server)?.into_iter().rev();
-    let others = others.filter(|(_, other)| *other != path);
-    for (_, old) in others.skip(schedule.keep.get() - 1) {
+    // One clock or the other was wrong, so a later backup neither counts nor is deleted.
+    let all = own_backups(&schedule.dir, server)?.into_iter();
+    let (earlier, mut later): (Vec<_>, Vec<_>) = all.partition(|(at, _)| *at <= taken_at);
+    for (_, old) in earlier.into_iter().rev().skip(schedule.keep.get()) {
         fs::remove_file(old)?;
     }
-    Ok(path)
+    Ok((path, later.pop().map(|(_, other)| other)))
 }
 
 /// Returns the server's backups in the directory, oldest first.
@@ -169,7 +182,9 @@ mod tests {
         assert_eq!(write(1, 10), [10]);
         assert_eq!(write(1, 20), [10, 20]);
         assert_eq!(write(1, 30), [20, 30]);
-        assert_eq!(write(1, 5), [5, 30], "the clock was set back");
-        assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 4);
+        assert_eq!(write(1, 5), [5, 20, 30], "the clock was set back");
+        assert_eq!(write(1, 6), [5, 6, 20, 30]);
+        assert_eq!(write(1, 7), [6, 7, 20, 30]);
+        assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 6);
     }
 }

@@ -17,8 +17,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
-use gantry_env::Env;
+use arc_swap::{ArcSwap, ArcSwapOption};
+use gantry_env::{ClockHistory, Env};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::{ApiError, DurationMs, ServerId};
 use gantry_proto::api::BackupScheduleReport;
@@ -69,6 +69,8 @@ pub struct Components {
     pub raft: Replicated,
     /// Clock, randomness and ID generation.
     pub env: Arc<dyn Env>,
+    /// The ages by which the leader deletes. It is empty unless this server leads, and the nodes confirm its clock.
+    pub clock_history: ArcSwap<ClockHistory>,
     /// Connections to servers and agents.
     pub channels: Channels,
     /// The current term, while this server is the leader.

@@ -93,6 +93,8 @@ impl DiagnosticsService {
             let failing = state.channels().filter(|channel| !channel.delivery.failure.is_empty());
             reply.failing_channels = failing.map(|channel| channel.name.to_string()).collect();
             reply.volume_findings = volume_findings(&state);
+            let now = context.env.now();
+            reply.stored_time_lead_ms = state.latest_future_time(now).map_or(0, |at| at.since(now).0);
             reply.broken_routes = broken_routes(&state);
             reply.floating_addresses = floating_addresses(&state);
             reply.is_ingress_unserved = is_ingress_unserved(&state);

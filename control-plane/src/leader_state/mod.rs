@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
+use gantry_leader::clocks::NodeClocks;
 use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
 use gantry_leader::{Leases, MetricSample, Session};
 use gantry_model::id_map::IdMap;
@@ -61,6 +62,7 @@ pub struct TermHandle {
     /// The addresses of the followers that did not respond at the last check. A change also notifies `servers`.
     pub unreachable: ArcSwap<Vec<String>>,
     leases: Mutex<Leases>,
+    node_clocks: Mutex<NodeClocks>,
     sources: Mutex<IdMap<NodeId, IpAddr>>,
     acks: Mutex<Acknowledgements>,
     /// Agent metrics that the controller has not consumed yet.
@@ -178,6 +180,7 @@ impl TermHandle {
             servers: watch::Sender::new(Vec::new()),
             unreachable: ArcSwap::default(),
             leases: Mutex::default(),
+            node_clocks: Mutex::default(),
             sources: Mutex::default(),
             acks: Mutex::default(),
             report_metrics: Mutex::default(),
@@ -185,6 +188,11 @@ impl TermHandle {
             revision: watch::Sender::new(0),
         };
         (handle, receiver)
+    }
+
+    /// Locks the wall clocks that the nodes have reported. Never hold the guard across an await.
+    pub fn node_clocks(&self) -> MutexGuard<'_, NodeClocks> {
+        self.node_clocks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Provides the first state, and admits sessions.

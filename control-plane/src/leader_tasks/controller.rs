@@ -5,6 +5,7 @@
 use std::cell::LazyCell;
 use std::sync::Arc;
 
+use gantry_env::ClockHistory;
 use gantry_leader::{Clocks, Controller, OutcomeUnknown, TermStatus, VolatileState};
 use gantry_model::object::NodeStatus;
 use gantry_model::{ApiError, DurationMs, ReplicaId};
@@ -73,6 +74,7 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
         proposal: None,
         write_request: None,
         lag: EventLoopLag::default(),
+        clock_steps: ClockHistory::default(),
         resume_at,
         recent_changes: [0; 2],
         interval_ends_at: now,
@@ -98,6 +100,8 @@ struct Driver {
     /// A write received on the fast path.
     write_request: Option<WriteRequest>,
     lag: EventLoopLag,
+    /// Finds a step of the wall clock before the first decision after it.
+    clock_steps: ClockHistory,
     /// When the postponed services are queued, on the monotonic clock.
     resume_at: Option<DurationMs>,
     /// The number of changes in the current [`LOAD_INTERVAL`] and in the one before.
@@ -263,6 +267,10 @@ impl Driver {
             now: env.now(),
             monotonic: env.monotonic(),
         };
+        if self.clock_steps.observe(clocks.now, clocks.monotonic) {
+            self.controller.clock_stepped(clocks.now);
+        }
+        self.controller.set_clock_history(context.clock_history.load_full());
         if self.resume_at.take_if(|at| *at <= clocks.monotonic).is_some() {
             self.controller.resume_settled();
         }

@@ -11,6 +11,7 @@ use gantry_leader::volumes::renaming;
 use gantry_leader::volumes::retention::{self, Expendable};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, VolumeRecord};
+use gantry_model::volume_copy::COPY_RETENTION;
 use gantry_model::{ApiError, NodeId, ObjectRef, Timestamp};
 use gantry_proto::internal::RenameVolumeRequest;
 use gantry_state::{NewEvent, State, Transaction};
@@ -127,13 +128,14 @@ async fn purge_copies(context: &Context) {
     let mut retries = Retries::new();
     loop {
         tokio::time::sleep(PURGE_INTERVAL).await;
-        let needed = retention::expendable(&context.raft.state(), context.env.now());
+        let now = context.clock_history.load().now_for(COPY_RETENTION);
+        let needed = retention::expendable(&context.raft.state(), now);
         let due = retries.due(needed, copy_key, context.env.as_ref());
         for batch in due.chunks(PURGE_BATCH) {
             let Ok(state) = context.raft.linearizable().await else {
                 break;
             };
-            let mut current = retention::expendable(&state, context.env.now());
+            let mut current = retention::expendable(&state, now);
             current.retain(|copy| batch.contains(copy));
             drop(state);
             for copy in &current {
@@ -219,6 +221,7 @@ async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiErro
             for volume in volumes {
                 node_volumes::remove(context, &node, volume.name, false).await?;
             }
+            node_volumes::give_up_missing(context, &node, record).await?;
             if record.is_released() {
                 await_report(context, record).await;
             }

@@ -116,6 +116,7 @@ impl Server {
         let context = Arc::new(Context::from(Components {
             pending_tunnels: Default::default(),
             backup_schedule: Default::default(),
+            clock_history: Default::default(),
             listen_port: 0,
             server: id,
             raft,

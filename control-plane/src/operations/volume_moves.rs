@@ -64,6 +64,7 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
     }
     let id = MoveId(context.env.random_u64());
     let mut reply = api::AdoptVolumeReply::default();
+    let mut emptied = None;
     let decide = |state: &State| {
         let unconfirmed = find_unconfirmed(state, &request.namespace, &request.volume);
         let record = match &unconfirmed {
@@ -93,6 +94,7 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
             return volume_adoption::confirm(state, now, record, lookup::node(state, &request.node)?);
         }
         if request.empty {
+            emptied = state.node(record.node).cloned().zip(Some(record.clone()));
             return volume_adoption::start_empty(state, now, &record.key);
         }
         if !is_choice {
@@ -108,6 +110,9 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
         volume_adoption::adopt(state, now, id, &choice)
     };
     context.commit(decide).await?;
+    if let Some((node, record)) = emptied {
+        crate::node_volumes::give_up_missing(context, &node, &record).await?;
+    }
     if is_choice && !reply.is_confirmed {
         reply.started = Some(get(context, id).await?);
         let state = context.raft.state();

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use gantry_env::ClockHistory;
 use gantry_model::object::{ClusterConfig, ImageRecord, Node, NodeStatus};
 use gantry_model::{Digest, DurationMs, ErrorCode, NodeId, Timestamp};
 use gantry_proto::api::RemoveImageRequest;
@@ -69,15 +70,15 @@ pub(crate) struct Plan {
     pub(crate) ops: Vec<Op>,
 }
 
-/// Computes the plan from the state only.
-pub(crate) fn plan(state: &State, now: Timestamp) -> Plan {
+/// Computes the plan from the state only. `history` measures the ages by which it deletes.
+pub(crate) fn plan(state: &State, now: Timestamp, history: &ClockHistory) -> Plan {
     let copies = state.cluster().map_or_else(
         || ClusterConfig::default().image_copies,
         |cluster| cluster.config.image_copies,
     );
     let wanted = retained(state);
     let mut plan = Plan {
-        ops: expired(state, now, &wanted),
+        ops: expired(state, history, &wanted),
         actions: Vec::new(),
     };
     let ready = |node: &&Node| node.status == NodeStatus::Ready;
@@ -97,7 +98,7 @@ pub(crate) fn plan(state: &State, now: Timestamp) -> Plan {
             }
             if state
                 .recovery()
-                .is_some_and(|recovery| now.since(recovery.at) < RECOVERY_RETENTION)
+                .is_some_and(|recovery| history.age(recovery.at) < RECOVERY_RETENTION)
             {
                 continue;
             }
@@ -200,7 +201,8 @@ fn add(state: &State, digest: Digest, root: &str, depth: usize, retained: &mut B
     }
 }
 
-fn expired(state: &State, now: Timestamp, retained: &BTreeMap<Digest, String>) -> Vec<Op> {
+fn expired(state: &State, history: &ClockHistory, retained: &BTreeMap<Digest, String>) -> Vec<Op> {
+    let now = history.now_for(UPLOAD_RETENTION);
     let blobs = state
         .uploaded_blobs()
         .filter(|blob| blob.repositories.values().all(|end| *end <= now))
@@ -248,7 +250,7 @@ impl ImageReplicator {
         if state.revision() == self.planned_revision && !is_waiting {
             return;
         }
-        let plan = plan(&state, self.context.env.now());
+        let plan = plan(&state, self.context.env.now(), &self.context.clock_history.load());
         self.planned_revision = state.revision();
         if !plan.ops.is_empty() {
             let transaction =
@@ -338,6 +340,14 @@ mod tests {
         UploadedBlob,
     };
     use gantry_state::{Object, RegistryObject};
+
+    /// Plans with a clock that has always been right.
+    fn plan(state: &State, now: Timestamp) -> Plan {
+        let mut history = ClockHistory::default();
+        history.observe(Timestamp::ZERO, DurationMs::ZERO);
+        history.observe(now, DurationMs(now.millis()));
+        super::plan(state, now, &history)
+    }
 
     const NOW: Timestamp = Timestamp(1_000_000_000);
 

@@ -2,10 +2,19 @@
 
 use std::net::SocketAddr;
 
-use gantry_leader::NodeInfo;
+use gantry_env::Env;
+use gantry_leader::{Clocks, NodeInfo};
 use gantry_model::limits::IDENTIFIER_BYTES_MAX;
-use gantry_model::{ApiError, NodeId};
+use gantry_model::{ApiError, NodeId, Timestamp};
 use gantry_proto::internal::Hello;
+
+/// Returns the node's wall clock in a hello that has just arrived, with this server's monotonic time.
+pub(super) fn read_clock(hello: &Hello, env: &dyn Env) -> Clocks {
+    Clocks {
+        now: Timestamp(hello.clock_ms),
+        monotonic: env.monotonic(),
+    }
+}
 
 /// Decodes the node information in a hello.
 pub(super) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiError> {

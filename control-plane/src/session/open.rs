@@ -15,7 +15,7 @@ use hyper::Response;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::hello::parse_node_info;
+use super::hello::{parse_node_info, read_clock};
 use super::relay::{Accepted, Origin, RETRY_DELAY, Relay};
 use super::stream::{Incoming, response, with_keepalives};
 use super::task::{self, Admitted};
@@ -52,6 +52,7 @@ impl SessionOpener {
         // A digest of another size, for example from another version, is treated as absent.
         let digest = AssignmentDigest::from_words(&hello.digest);
         let revocations_seen = hello.revocations_seen;
+        let clock = read_clock(&hello, self.context.env.as_ref());
         let node_info = parse_node_info(origin.node, hello);
         let term = match self.find_leader(origin, &frame).await? {
             Destination::Local(term) => term,
@@ -64,6 +65,7 @@ impl SessionOpener {
             digest,
             revocations_seen,
         };
+        admitted.term.node_clocks().record(origin.node, clock);
         let messages = task::spawn(self.context.clone(), self.udp_heartbeats.clone(), admitted, incoming);
         Ok(response(with_keepalives(messages, self.context.env.clone())))
     }

@@ -21,7 +21,7 @@ use gantry_rpc::status::revoked;
 use gantry_rpc::task;
 use tokio::sync::{mpsc, watch};
 
-use super::hello::parse_node_info;
+use super::hello::{parse_node_info, read_clock};
 use super::relay::Origin;
 use super::stream::Incoming;
 use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
@@ -430,6 +430,8 @@ impl SessionTask {
             None => Ok(()),
             Some(agent_message::Message::Hello(hello)) => {
                 self.session.check_current(&self.term.leases())?;
+                let clock = read_clock(&hello, self.context.env.as_ref());
+                self.term.node_clocks().record(self.node, clock);
                 let node_info = match parse_node_info(self.node, hello) {
                     Ok(node_info) => node_info,
                     // The node keeps its replicas and its earlier facts.

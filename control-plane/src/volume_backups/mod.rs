@@ -11,6 +11,7 @@ use std::time::Duration;
 use gantry_leader::admission::Decision;
 use gantry_leader::admission::policy::check_repository;
 use gantry_leader::volumes::backups::{self, Outcome};
+use gantry_model::claim_volumes::claim_of;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{BackupObstacle, BackupSeries, Node, VolumeRecord};
@@ -47,8 +48,11 @@ const WARNINGS_MAX: usize = 4;
 /// Returns the backup policy of a volume, and the namespace of its secret.
 pub fn policy<'a>(state: &'a State, record: &'a VolumeRecord) -> Result<(&'a Name, &'a BackupPolicy), ApiError> {
     state.backup_policy(record).ok_or_else(|| {
-        ApiError::invalid(record.describe(), "has no backup policy")
-            .hint("set x-gantry.backup on the volume, and apply the manifest")
+        let hint = match claim_of(&record.name) {
+            Some(_) => "annotate its claim with gantry.io/backup-to and gantry.io/backup-secret",
+            None => "set x-gantry.backup on the volume, and apply the manifest",
+        };
+        ApiError::invalid(record.describe(), "has no backup policy").hint(hint)
     })
 }
 
@@ -118,6 +122,9 @@ pub async fn back_up(context: &Context, key: &str, options: BackupOptions) -> Re
     // A deposed leader must not send outdated credentials or apply an outdated retention.
     let state = context.raft.linearizable().await?;
     let record = find(&state, key)?;
+    if let Some(fault) = gantry_reconcile::copies::explain_fault(&state, record) {
+        return Err(ApiError::conflict(record.describe(), fault.summary).hint(fault.hint));
+    }
     let series = series(&state, record)?;
     let call = backup_call(&state, context.env.now(), record, options);
     drop(state);
@@ -196,6 +203,7 @@ fn backup_call(
         repository: Some(repository),
         keep: Some(policy.keep.to_proto()),
         keep_since_ms: backups::keep_since(record, (namespace, policy), now).0,
+        clock_ms: now.0,
         before: policy.before.clone(),
         after: policy.after.clone(),
         services: users.iter().map(|(service, _)| service.id.0).collect(),
@@ -226,6 +234,7 @@ async fn until_saved(
         request.due_at_ms.get_or_insert(started_at.0);
         tokio::time::sleep(RECONNECT_DELAY).await;
         ready_node(&context.raft.state(), node.id)?;
+        request.clock_ms = context.env.now().0;
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use gantry_env::{Env, System};
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment, ReplicaAssignment};
 use gantry_model::object::NodeFacts;
 use gantry_model::phase::{Desired, Observed, Phase};
@@ -125,6 +126,7 @@ impl Session {
             // The fake agent keeps no state between sessions.
             digest: Vec::new(),
             revocations_seen: 0,
+            clock_ms: System.now().millis(),
         };
         let image = ImageInfo {
             digest: IMAGE_DIGEST.into(),

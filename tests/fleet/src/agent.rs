@@ -143,6 +143,7 @@ impl Agent {
             facts: gantry_proto::session::encode_facts(&facts),
             digest: self.node.begin_session().to_words(),
             revocations_seen: 0,
+            clock_ms: System.now().millis(),
         }
     }
 

@@ -122,11 +122,25 @@ pub(crate) fn deleted(volumes: &Path) -> Vec<(Timestamp, String)> {
     deleted
 }
 
+/// Sets the times of the retired copies that are ahead of `now` back to it, so that their retention periods begin.
+pub(crate) fn reset_future_times(volumes: &Path, now: Timestamp) -> io::Result<()> {
+    for (name, copy) in select(volumes, |name| CopyKind::of(name) != CopyKind::Current) {
+        if copy.at.is_ahead_of(now) {
+            tracing::warn!(
+                copy = name,
+                "the copy of a volume has a time in the future; resetting it"
+            );
+            File::open(volumes.join(name))?.set_modified(UNIX_EPOCH + Duration::from_millis(now.millis()))?;
+        }
+    }
+    Ok(())
+}
+
 /// Leaves out what does not fit into a node's facts: first deleted copies, and then the volumes that no service has mounted.
 pub(crate) fn limit(copies: BTreeMap<String, VolumeCopy>) -> BTreeMap<String, VolumeCopy> {
     /// The encoded size of an ancestor, and of the rest of a copy without its names.
     const STEP_BYTES: usize = 16;
-    const FIXED_BYTES: usize = 140;
+    const FIXED_BYTES: usize = 160;
     let mut ordered: Vec<_> = copies.into_iter().collect();
     ordered.sort_by_key(|(_, copy)| (copy.kind == CopyKind::Deleted, copy.user.is_empty()));
     let mut bytes = 0;

@@ -22,6 +22,9 @@ impl LocalVolumes {
             return self.delete_named(name).map(drop);
         }
         let _removal = self.gate.begin(name);
-        gantry_sys::tree::remove_if_exists(&dir).map_err(|error| io_failure("remove", &dir, &error))
+        let removed = self
+            .known
+            .remove_with(name, || gantry_sys::tree::remove_if_exists(&dir));
+        removed.map_err(|error| io_failure("remove", &dir, &error))
     }
 }

@@ -12,6 +12,7 @@ use gantry_env::{Env, System, WriteOptions, sync_dir, write_atomic};
 use gantry_model::Uid;
 use gantry_model::volume_copy::{ANCESTORS_MAX, Lineage};
 use gantry_proto::internal::MovedVolume;
+use sha2::{Digest, Sha256};
 
 use super::{DEVICE, LABELS, TARGET, USED, shipped};
 
@@ -19,7 +20,7 @@ use super::{DEVICE, LABELS, TARGET, USED, shipped};
 const MOVED_FILES: [&str; 5] = [LABELS, TARGET, LINEAGE, USED, shipped::ORIGINAL];
 
 /// The file with the [`Lineage`].
-const LINEAGE: &str = "lineage.json";
+pub(crate) const LINEAGE: &str = "lineage.json";
 
 /// The file with the lineage that a staged copy gets when it is activated.
 const NEXT_LINEAGE: &str = "lineage.next.json";
@@ -27,7 +28,7 @@ const NEXT_LINEAGE: &str = "lineage.next.json";
 /// Longest name of a user that is reported: a namespace and a service.
 const USER_BYTES_MAX: usize = 2 * gantry_model::LONG_NAME_LENGTH_MAX + 1;
 
-/// Held while a lineage is written.
+/// Held while a lineage is written or read, so that none is reported before it is durable.
 static WRITING: Mutex<()> = Mutex::new(());
 
 /// Returns whether the volume in `dir` has driver options.
@@ -42,12 +43,24 @@ pub(super) fn user(dir: &Path) -> String {
     user.filter(|user| user.len() <= USER_BYTES_MAX).unwrap_or_default()
 }
 
-fn parse_lineage(text: &[u8]) -> Option<Lineage> {
-    let lineage: Lineage = serde_json::from_slice(text).ok()?;
-    (lineage.ancestors.len() <= ANCESTORS_MAX).then_some(lineage)
+/// Returns the JSON of a lineage, and its checksum on a second line.
+fn encode_lineage(lineage: &Lineage) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_string(lineage)?;
+    Ok(format!("{json}\n{}", checksum(&json)).into_bytes())
 }
 
-fn stored_lineage(dir: &Path) -> io::Result<Option<Lineage>> {
+fn checksum(json: &str) -> String {
+    format!("{:.16x}", Sha256::digest(json))
+}
+
+fn parse_lineage(text: &[u8]) -> Option<Lineage> {
+    let (json, stored) = str::from_utf8(text).ok()?.split_once('\n')?;
+    let lineage: Lineage = serde_json::from_str(json).ok()?;
+    (stored.trim_end() == checksum(json) && lineage.ancestors.len() <= ANCESTORS_MAX).then_some(lineage)
+}
+
+/// Returns `None` if the file is missing or damaged.
+pub(crate) fn stored_lineage(dir: &Path) -> io::Result<Option<Lineage>> {
     match fs::read(dir.join(LINEAGE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => Ok(parse_lineage(&text?)),
@@ -56,9 +69,11 @@ fn stored_lineage(dir: &Path) -> io::Result<Option<Lineage>> {
 
 /// Returns the lineage of the copy in `dir`. Until one is stored, which a full disk may prevent, it derives from the directory.
 pub(crate) fn lineage(dir: &Path) -> io::Result<Lineage> {
-    if let Some(lineage) = stored_lineage(dir)? {
-        return Ok(lineage);
-    }
+    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    stored_lineage(dir)?.map_or_else(|| derived_lineage(dir), Ok)
+}
+
+fn derived_lineage(dir: &Path) -> io::Result<Lineage> {
     let status = fs::metadata(dir)?;
     let created = status.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     // Inode numbers are reused, so they alone do not distinguish a volume from its successor.
@@ -69,31 +84,50 @@ pub(crate) fn lineage(dir: &Path) -> io::Result<Lineage> {
     Ok(Lineage::new(Uid(nanoseconds ^ status.ino().reverse_bits())))
 }
 
-/// Like [`lineage`], and stores it if there is room.
+/// Like [`lineage`], and stores it if there is room. A new volume is flushed too, so that a loss of power does not undo its report.
 pub(crate) fn ensure_lineage(dir: &Path) -> io::Result<Lineage> {
+    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(lineage) = stored_lineage(dir)? {
         return Ok(lineage);
     }
-    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
-    let lineage = lineage(dir)?;
-    // Not flushed, because the same lineage is derived again.
-    if let Err(error) = fs::write(dir.join(LINEAGE), serde_json::to_vec(&lineage)?) {
+    let lineage = derived_lineage(dir)?;
+    let path = dir.join(LINEAGE);
+    if path.exists() {
+        tracing::warn!(path = %path.display(), "the lineage of a volume is damaged, and starts again");
+    }
+    let written = write_atomic(&path, &encode_lineage(&lineage)?, WriteOptions::PRIVATE);
+    let flushed = dir.ancestors().take(3).try_for_each(sync_dir);
+    if let Err(error) = written.and(flushed) {
         tracing::debug!(%error, dir = %dir.display(), "failed to store the lineage of a volume");
     }
     Ok(lineage)
+}
+
+/// Raises the [checkpoint](Lineage::checkpoint) of the volume in `dir`. A failure is only logged, because the data of a failing disk
+/// must still be copied.
+pub(crate) fn raise_checkpoint(dir: &Path) {
+    let raised = update_lineage(dir, |own| Lineage {
+        checkpoint: own.checkpoint.saturating_add(1),
+        ..own.clone()
+    });
+    if let Err(error) = raised {
+        tracing::warn!(%error, dir = %dir.display(), "failed to raise the checkpoint of a volume");
+    }
 }
 
 /// Durably changes the lineage of the copy in `dir`.
 pub(crate) fn update_lineage(dir: &Path, change: impl FnOnce(&Lineage) -> Lineage) -> io::Result<()> {
     let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
     let path = dir.join(LINEAGE);
-    let content = serde_json::to_vec(&change(&lineage(dir)?))?;
+    let current = stored_lineage(dir)?.map_or_else(|| derived_lineage(dir), Ok)?;
+    let mut content = encode_lineage(&change(&current))?;
     match write_atomic(&path, &content, WriteOptions::PRIVATE) {
         // The longest lineage fits into the block that the file already has.
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
             let mut file = fs::File::options().write(true).open(path).map_err(|_| error)?;
+            // Padded instead of truncated, so that one write replaces it.
+            content.resize(content.len().max(file.metadata()?.len() as usize), b' ');
             file.write_all(&content)?;
-            file.set_len(content.len() as u64)?;
             file.sync_all()
         }
         written => written,
@@ -102,33 +136,24 @@ pub(crate) fn update_lineage(dir: &Path, change: impl FnOnce(&Lineage) -> Lineag
 
 /// Stores a lineage for [`take_next_lineage`], without changing that of the copy in `dir`. The caller flushes it.
 pub(crate) fn write_next_lineage(dir: &Path, next: &Lineage) -> io::Result<()> {
-    fs::write(dir.join(NEXT_LINEAGE), serde_json::to_vec(next)?)
+    fs::write(dir.join(NEXT_LINEAGE), encode_lineage(next)?)
 }
 
 /// Durably gives the copy in `dir` its next lineage. Returns whether it had one.
 pub(crate) fn take_next_lineage(dir: &Path) -> io::Result<bool> {
+    // The caller derives a damaged one again.
+    if fs::read(dir.join(NEXT_LINEAGE)).is_ok_and(|text| parse_lineage(&text).is_none()) {
+        return fs::remove_file(dir.join(NEXT_LINEAGE)).map(|()| false);
+    }
     match fs::rename(dir.join(NEXT_LINEAGE), dir.join(LINEAGE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         renamed => renamed.and_then(|()| sync_dir(dir)).map(|()| true),
     }
 }
 
-/// Returns the uid of the volume in `dir`, if that exists.
-pub(crate) fn identity(dir: &Path) -> io::Result<Option<String>> {
-    match ensure_identity(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        uid => uid.map(Some),
-    }
-}
-
-/// Returns the uid of the volume in `dir`.
-pub(crate) fn ensure_identity(dir: &Path) -> io::Result<String> {
-    Ok(ensure_lineage(dir)?.uid.to_string())
-}
-
-/// Returns the uid of a volume that a source offers.
-pub(crate) fn offered_identity(volume: &MovedVolume) -> Option<String> {
-    Some(parse_lineage(volume.files.get(LINEAGE)?)?.uid.to_string())
+/// Returns the lineage of a volume that a source offers.
+pub(crate) fn offered_lineage(volume: &MovedVolume) -> Option<Lineage> {
+    parse_lineage(volume.files.get(LINEAGE)?)
 }
 
 /// Reads the metadata of the volume in `dir`.
@@ -140,7 +165,7 @@ pub(crate) fn read(dir: &Path, name: String) -> io::Result<MovedVolume> {
             content => drop(files.insert(file.to_string(), content?.into())),
         }
     }
-    files.insert(LINEAGE.to_string(), serde_json::to_vec(&ensure_lineage(dir)?)?.into());
+    files.insert(LINEAGE.to_string(), encode_lineage(&ensure_lineage(dir)?)?.into());
     Ok(MovedVolume {
         purpose: shipped::purpose(dir)?,
         name,
@@ -184,7 +209,7 @@ pub(crate) fn write_restored(dir: &Path, labels: &BTreeMap<String, String>, iden
         uid: identity.and_then(|uid| uid.parse().ok()).unwrap_or(random),
         ..Lineage::new(random)
     };
-    fs::write(dir.join(LINEAGE), serde_json::to_vec(&lineage)?)?;
+    fs::write(dir.join(LINEAGE), encode_lineage(&lineage)?)?;
     if !labels.is_empty() {
         fs::write(
             dir.join(LABELS),

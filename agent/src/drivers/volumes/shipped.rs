@@ -97,12 +97,22 @@ pub(crate) fn modified(data_dir: &Path) -> BTreeMap<String, Timestamp> {
             .into_string()
             .ok()
             .filter(|name| is_anonymous_volume(name))?;
-        let original = data_dir::read::<Stamp>(&entry.path().join(ORIGINAL)).transpose()?;
-        let current = stamp(&entry.path().join("_data").join(PROJECT_CONTENT))?;
-        // With a damaged record, the copy counts as modified, which keeps it.
-        (original.ok() != Some(current)).then_some((name, Timestamp(0)))
+        is_modified(&entry.path())?.then_some((name, Timestamp(0)))
     });
     changed.collect()
+}
+
+/// Returns whether the volume in `dir` holds only a shipped file as it was shipped, which can be created again.
+pub(super) fn is_unmodified_copy(dir: &Path) -> bool {
+    purpose(dir).is_ok_and(|purpose| purpose == "copy") && is_modified(dir) != Some(true)
+}
+
+/// Returns `None` unless the volume in `dir` has a copy and its original state.
+fn is_modified(dir: &Path) -> Option<bool> {
+    let original = data_dir::read::<Stamp>(&dir.join(ORIGINAL)).transpose()?;
+    let current = stamp(&dir.join("_data").join(PROJECT_CONTENT))?;
+    // With a damaged record, the copy counts as modified, which keeps it.
+    Some(original.ok() != Some(current))
 }
 
 #[cfg(test)]

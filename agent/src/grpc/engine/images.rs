@@ -470,7 +470,8 @@ fn encode_finding(finding: &Finding) -> api::ImageFinding {
 /// Garbage collects unreferenced content. Above the high watermark, also removes build cache (least recently used
 /// first) and untagged images.
 pub(crate) async fn collect(service: &NodeService) -> Result<(), ApiError> {
-    let policy = GcPolicy::default();
+    let mut policy = GcPolicy::default();
+    policy.min_age = service.shared.clock.stretch(policy.min_age);
     shrink_build_cache(service, policy).await?;
     let uploaded = service.images.uploads().protected(service.shared.clock.now());
     let removed = service.with_used_images(move |store, mut used| {

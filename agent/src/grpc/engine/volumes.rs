@@ -20,6 +20,7 @@ use gantry_proto::api::{
 
 use super::super::NodeService;
 use crate::drivers::Volumes;
+use crate::drivers::volumes::known::KnownVolumes;
 use crate::drivers::volumes::{NamedVolume, name_on_node};
 use crate::engine::journal::Attributes;
 use crate::engine::record::Record;
@@ -180,6 +181,20 @@ pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<LocalVo
 }
 
 pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest) -> Result<Empty, ApiError> {
+    let is_missing = service
+        .shared
+        .dynamic_info
+        .borrow()
+        .missing_volumes
+        .contains(&request.name);
+    // Its users wait for it, and continue on a new volume. The report may be from before its disk was mounted.
+    if is_missing
+        && KnownVolumes::new(service.volumes.data_dir())
+            .check(&request.name)
+            .is_err()
+    {
+        return delete(service, request.name.clone()).await.map(|_| Empty {});
+    }
     let volume = match find(service, &request.name).await {
         Err(error) if request.force && error.code == ErrorCode::NotFound => return Ok(Empty {}),
         found => found?,
@@ -255,12 +270,13 @@ async fn delete(service: &NodeService, name: String) -> Result<Option<String>, A
         // In the same report, or a record for the volume's successor would take its lineage.
         let retired = dynamic_info.copies.remove(&name).zip(copy.clone());
         let kind = CopyKind::Deleted;
-        let at = service.shared.clock.now();
+        let at = service.shared.clock.wall();
         let is_copied = retired.is_some();
         dynamic_info
             .copies
             .extend(retired.map(|(former, copy)| (copy, VolumeCopy { kind, at, ..former })));
-        dynamic_info.volumes.remove(&name).is_some() || is_copied
+        let was_missing = dynamic_info.missing_volumes.remove(&name);
+        dynamic_info.volumes.remove(&name).is_some() || is_copied || was_missing
     };
     service.shared.dynamic_info.send_if_modified(forget);
     emit(service, &name, "destroy");

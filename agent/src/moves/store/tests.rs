@@ -109,6 +109,7 @@ fn fill(store: &MoveStore, transfer: &Transfer, content: &str) {
     for name in ["a", "b"] {
         fs::write(store.staged(transfer, name).join("file"), content).unwrap();
         fs::write(store.index(transfer, name), content).unwrap();
+        metadata::ensure_lineage(&store.staged(transfer, name)).unwrap();
     }
 }
 
@@ -201,4 +202,98 @@ fn activation_in_place_resumes_after_any_step() {
             "former"
         );
     }
+}
+
+/// Flips a bit of a file, cuts it in half, and deletes it.
+const DAMAGES: [fn(&Path); 3] = [
+    |path| {
+        let mut content = fs::read(path).unwrap();
+        content[0] ^= 0x80;
+        fs::write(path, content).unwrap();
+    },
+    |path| {
+        let content = fs::read(path).unwrap();
+        fs::write(path, &content[..content.len() / 2]).unwrap();
+    },
+    |path| fs::remove_file(path).unwrap(),
+];
+
+/// Returns the contents of the retired standby copies.
+fn kept(store: &MoveStore) -> Vec<String> {
+    let mut names = store.names().unwrap();
+    names.retain(|name| CopyKind::of(name) == CopyKind::Standby);
+    names.iter().map(|name| content(&store.volume(name))).collect()
+}
+
+#[test]
+fn a_standby_copy_with_a_damaged_file_is_kept_but_not_trusted() {
+    for file in ["copying.json", "complete/taken_at", "complete/volumes/b/lineage.json"] {
+        for damage in DAMAGES {
+            let dir = tempfile::tempdir().unwrap();
+            let transfer = standby();
+            let store = MoveStore::new(dir.path());
+            fill(&store, &transfer, "last");
+            store.publish(&transfer, Timestamp(1)).unwrap();
+            damage(&store.dir(transfer.id).join(file));
+            assert!(!states(&store).contains(&CopyState::Synced), "{file}");
+            assert_eq!(kept(&store), ["last", "last"], "{file}");
+            fill(&store, &transfer, "next");
+            store.publish(&transfer, Timestamp(2)).unwrap();
+            assert_eq!(loaded(&store), (CopyState::Synced, Some(2)));
+        }
+    }
+}
+
+#[test]
+fn a_staged_copy_survives_damage_to_its_record_or_its_next_lineage() {
+    for damage in DAMAGES {
+        let dir = tempfile::tempdir().unwrap();
+        let transfer = transfer();
+        let store = MoveStore::new(dir.path());
+        fill(&store, &transfer, "moved");
+        store.stage(&transfer).unwrap();
+        damage(&store.dir(transfer.id).join("staged.json"));
+        assert_eq!(states(&store), []);
+        assert_eq!(kept(&store), ["moved", "moved"]);
+
+        fill(&store, &transfer, "moved");
+        store.stage(&transfer).unwrap();
+        let source = metadata::lineage(&store.staged(&transfer, "a")).unwrap();
+        damage(&store.staged(&transfer, "a").join("lineage.next.json"));
+        store.activate(&transfer, &[]).unwrap();
+        assert!(metadata::lineage(&store.volume("a")).unwrap().supersedes(&source));
+    }
+}
+
+#[test]
+fn no_flipped_bit_passes_for_another_lineage() {
+    let dir = tempfile::tempdir().unwrap();
+    metadata::raise_checkpoint(dir.path());
+    let stored = metadata::stored_lineage(dir.path()).unwrap();
+    assert_eq!(stored.as_ref().map(|lineage| lineage.checkpoint), Some(1));
+    let path = dir.path().join(metadata::LINEAGE);
+    let intact = fs::read(&path).unwrap();
+    for bit in 0..intact.len() * 8 {
+        let mut flipped = intact.clone();
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        fs::write(&path, flipped).unwrap();
+        assert_eq!(metadata::stored_lineage(dir.path()).unwrap(), None, "bit {bit}");
+    }
+}
+
+#[test]
+fn a_volume_is_missing_only_if_nothing_has_retired_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = MoveStore::new(dir.path());
+    for name in ["a", "b", "other"] {
+        fs::create_dir_all(store.volume(name).join("_data")).unwrap();
+    }
+    store.known.update().unwrap();
+    for name in ["b", "other"] {
+        fs::remove_dir_all(store.volume(name)).unwrap();
+    }
+    store.known.update().unwrap();
+    assert_eq!(Vec::from_iter(store.known.missing()), ["b", "other"]);
+    store.retire(&transfer()).unwrap();
+    assert_eq!(Vec::from_iter(store.known.missing()), ["other"]);
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::limits::MOUNTED_BYTES_MAX;
-use gantry_model::spec::{Container, Mount, MountKind, Projection, SharedVolume};
+use gantry_model::spec::{Container, ContainerSpec, Mount, MountKind, Projection, SharedVolume, anonymous_prefix};
 use gantry_model::{DurationMs, Name};
 use gantry_sys::path::Kind;
 use tokio::sync::{Mutex, watch};
@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, watch};
 use super::error::PrepareError;
 use super::joins::retry;
 use super::values::Values;
-use crate::drivers::volumes::{check_subpath, open_if_unused};
+use crate::drivers::volumes::{check_subpath, name_on_node, open_if_unused};
 use crate::drivers::{ReadyMount, ReadySource};
 use crate::host::blocking;
 use crate::node::context::Shared;
@@ -112,6 +112,33 @@ fn check_drivers(item: &ReplicaAssignment, container: &Container) -> Result<(), 
         }
     }
     Ok(())
+}
+
+/// Makes a container wait while one of its volumes is missing from the disk, or one of the anonymous volumes of its slot.
+pub(super) fn check_present(
+    shared: &Shared,
+    item: &ReplicaAssignment,
+    container: &ContainerSpec,
+) -> Result<(), PrepareError> {
+    let local_name = |mount: &Mount| match &mount.kind {
+        MountKind::Volume {
+            name,
+            node_name,
+            device: None,
+            ..
+        } => name_on_node(Some(&item.namespace), name.as_ref(), node_name.as_deref()),
+        MountKind::Volume { .. } | MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
+    };
+    let mut names: Vec<String> = container.mounts.iter().filter_map(local_name).collect();
+    for missing in &shared.dynamic_info.borrow().missing_volumes {
+        if missing.starts_with(&anonymous_prefix(item.service, item.slot)) {
+            names.push(missing.clone());
+        }
+    }
+    let checked = names
+        .iter()
+        .try_for_each(|name| shared.drivers.volumes.check_present(name));
+    checked.map_err(|failure| PrepareError::Unmounted(failure.reason))
 }
 
 /// Checks the type of each bind source that must have one.

@@ -98,7 +98,7 @@ async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), Ap
     release(shared, item).await?;
     let logs = shared.disk.retained_logs();
     let removed = item.clone();
-    let now = shared.clock.now();
+    let now = shared.clock.wall();
     blocking(move || logs.retain(&removed, now)).await;
     for id in container_ids(item).into_iter().rev() {
         if item.spec.has_recoverable_job_volumes() {

@@ -277,6 +277,7 @@ pub fn redact(node: &mut api::Node) {
         facts.volume_moves.clear();
         facts.copies.clear();
         facts.reclaimed_copies.clear();
+        facts.missing_volumes.clear();
         facts.unverified_copies.clear();
         facts.attached.clear();
         facts.refused_networks.clear();

@@ -9,6 +9,7 @@ use gantry_model::{ApiError, NodeId};
 use gantry_proto::Convert;
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy, Inactive, Progressing};
 use gantry_proto::api::{SummariesRequest, VolumeSummaries, VolumeSummary};
+use gantry_reconcile::copies;
 use gantry_state::State;
 
 use super::reader::Reader;
@@ -63,9 +64,12 @@ fn status<'a>(state: &State, record: &'a VolumeRecord) -> Status<'a> {
     let current = state
         .move_of(&record.key)
         .filter(|volume_move| !volume_move.phase.has_outcome());
+    let fault = copies::fault_of(state, record).zip(copies::explain_fault(state, record));
     if record.deleted_at.is_some() {
         Status::new(Progressing, "deleting", "its node has yet to remove the data")
-    } else if let Some(reason) = gantry_reconcile::copies::dispute(state, record).filter(|_| current.is_none()) {
+    } else if let Some((fault, why)) = fault.filter(|_| current.is_none()) {
+        Status::new(Failed, fault.as_str(), format!("{}; {}", why.summary, why.hint))
+    } else if let Some(reason) = copies::dispute(state, record).filter(|_| current.is_none()) {
         Status::new(Failed, "disputed", reason)
     } else if let Some(reason) = &record.lost {
         Status::new(Failed, "lost", reason.as_str())

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use gantry_env::ClockHistory;
 use gantry_leader::catalog::{Removal, add_location, is_listed};
 use gantry_model::event::EventKind;
 use gantry_model::net::Ipv4Net;
@@ -16,7 +17,7 @@ use gantry_state::{Object, Op, RegistryObject, State, Transaction};
 
 use super::requests;
 use crate::node_images::sync_names;
-use crate::registry::replication::{ReplicationAction, plan};
+use crate::registry::replication::{self, Plan, ReplicationAction};
 use crate::session::report::{ReportedImages, inventory, next_baseline, reported_images};
 
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -110,6 +111,14 @@ fn with_image() -> Inventory {
 fn report(state: &mut State, node: u64, before: Option<&ReportedImages>, reported: &Inventory) {
     let ops = inventory(state, NodeId(node), before, reported);
     commit(state, &Transaction::new(NOW, ops));
+}
+
+/// Plans with a clock that has always been right.
+fn plan(state: &State, now: Timestamp) -> Plan {
+    let mut history = ClockHistory::default();
+    history.observe(Timestamp::ZERO, DurationMs::ZERO);
+    history.observe(now, DurationMs(now.millis()));
+    replication::plan(state, now, &history)
 }
 
 #[test]

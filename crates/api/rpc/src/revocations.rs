@@ -17,7 +17,12 @@ pub struct Revocations {
 impl Revocations {
     /// Adds entries. Open connections of the added identities are closed.
     pub fn merge(&self, update: RevocationList) {
-        self.list.send_modify(|list| list.merge(update, System.now()));
+        /// A shorter list keeps its expired entries, which a clock that is ahead would drop while their certificates are valid.
+        const KEPT_MAX: usize = 10_000;
+        self.list.send_modify(|list| {
+            let now = (list.entries.len() > KEPT_MAX).then(|| System.now());
+            list.merge(update, now.unwrap_or_default());
+        });
     }
 
     /// Returns whether the identity is revoked.

@@ -18,6 +18,7 @@ use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use gantry_env::ClockHistory;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{ConditionKind, Node, NodeStatus, ServiceStatus};
@@ -32,7 +33,7 @@ use quarantine::Quarantine;
 use statuses::StatusWriter;
 
 pub use self::live_acks::VolatileState;
-use self::live_acks::{LiveAcks, ready};
+use self::live_acks::{ClockTrust, LiveAcks, ready};
 use self::op_effects::{assumed_replica, estimated_size, is_exclusive, limit_new, replicas_added, service_record};
 use self::queue::Work;
 use self::statuses::is_refused;
@@ -118,6 +119,7 @@ pub struct Controller {
     /// The node that was furthest behind at that check.
     laggard: Option<NodeId>,
     watchers: Arc<Watchers>,
+    clock: ClockTrust,
     paused_until: DurationMs,
 }
 
@@ -184,6 +186,7 @@ impl Controller {
             acknowledged: false,
             laggard: None,
             watchers: Arc::default(),
+            clock: ClockTrust::default(),
             paused_until: DurationMs::ZERO,
         }
     }
@@ -290,6 +293,17 @@ impl Controller {
     /// Replaces what is known of the clients that watch endpoints.
     pub fn set_watchers(&mut self, watchers: Arc<Watchers>) {
         self.watchers = watchers;
+    }
+
+    /// Replaces the history by which the ages of jobs are measured.
+    pub fn set_clock_history(&mut self, history: Arc<ClockHistory>) {
+        self.clock.history = Some(history);
+    }
+
+    /// Notes that the wall clock has been stepped to `now`. All services are planned again, because their timers are by the former time.
+    pub fn clock_stepped(&mut self, now: Timestamp) {
+        self.clock.stepped_at = Some(now);
+        self.work = Work::everything(&self.state);
     }
 
     /// Queues marking a node down after its lease expired. Returns whether it was ready.
@@ -440,6 +454,7 @@ impl Controller {
             watchers: self.watchers.clone(),
             volatile,
             monotonic: clocks.monotonic,
+            clock: self.clock.clone(),
         };
         let view = View { state, now, acks };
         // Move and replica IDs are equally random.
@@ -608,6 +623,7 @@ impl Controller {
             watchers: self.watchers.clone(),
             volatile,
             monotonic,
+            clock: self.clock.clone(),
         };
         let mut written = BTreeSet::new();
         let mut later = Vec::new();

@@ -18,7 +18,7 @@
 
 pub mod admission;
 pub mod catalog;
-mod clocks;
+pub mod clocks;
 mod controller;
 pub mod dispatch;
 pub mod image_access;

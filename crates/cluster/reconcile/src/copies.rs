@@ -9,7 +9,7 @@ use std::fmt;
 
 use gantry_model::claim_volumes::{claim_of, original_name};
 use gantry_model::explain::Explanation;
-use gantry_model::object::{Node, Replica, VolumeRecord};
+use gantry_model::object::{Node, Replica, VolumeFault, VolumeRecord};
 use gantry_model::spec::{LocalKind, is_anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, Lineage, RetiredName, VolumeCopy};
 use gantry_model::volume_move::{MovePhase, ReplacedCopy};
@@ -335,9 +335,10 @@ pub fn dispute(state: &State, record: &VolumeRecord) -> Option<String> {
 /// Like [`dispute`], with the clause that lists the copies apart from the reason.
 #[must_use]
 pub fn dispute_and_copies(state: &State, record: &VolumeRecord) -> Option<(String, String)> {
+    let without_copies = || Some((record.fault?.describe(&state.node_name(record.node)), String::new()));
     let reason = match verdict(state, record) {
-        Verdict::Unchanged => return None,
-        Verdict::Newest(winners) if winners.iter().all(|located| located.is_bound(record)) => return None,
+        Verdict::Unchanged => return without_copies(),
+        Verdict::Newest(winners) if winners.iter().all(|located| located.is_bound(record)) => return without_copies(),
         Verdict::Newest(winners) => {
             return Some((format!("adopting the newest copy: {}", list(&winners)), String::new()));
         }
@@ -372,6 +373,71 @@ fn later_claim(state: &State, record: &VolumeRecord) -> Option<String> {
     })
 }
 
+/// Returns the record's fault, or else the one that its standby node has found. That node may know a later checkpoint than the record.
+#[must_use]
+pub fn fault_of(state: &State, record: &VolumeRecord) -> Option<VolumeFault> {
+    record.fault.or_else(|| {
+        let standby = state.standby_of(&record.key).filter(|_| record.lost.is_none())?;
+        let report = state.move_report(standby.transfer.target, standby.id())?;
+        let is_explained = |key: &String| {
+            state
+                .volume(key)
+                .is_some_and(|other| other.lost.is_some() || other.fault.is_some())
+        };
+        (report.is_original_lost && !standby.keys.iter().any(is_explained)).then_some(VolumeFault::Outdated)
+    })
+}
+
+/// Describes the record's fault, with its remedies in the order of the data that they give up.
+#[must_use]
+pub fn explain_fault(state: &State, record: &VolumeRecord) -> Option<Explanation> {
+    let fault = fault_of(state, record)?;
+    let node = state.node_name(record.node);
+    let volume = argument(record);
+    let mut choices = Vec::new();
+    let standby = state.standby_of(&record.key);
+    if standby.is_some_and(|standby| state.standby_taken_at(standby).is_some()) {
+        choices.push(format!("`gantry volume promote {volume}` to use the standby copy"));
+    }
+    if state.backup_policy(record).is_some() {
+        choices.push(format!("`gantry volume restore {volume}` to use the latest snapshot"));
+    }
+    let is_per_node = record.kind != LocalKind::Anonymous && record.key != record.name;
+    choices.push(match fault {
+        VolumeFault::Missing if is_per_node => {
+            format!("`gantry volume rm {} --node {node}` to start empty", record.name)
+        }
+        VolumeFault::Missing => format!("`gantry volume adopt {volume} --empty` to start empty"),
+        VolumeFault::Outdated => {
+            format!("`gantry volume adopt {volume} --node {node}` to accept the data that is there")
+        }
+    });
+    Some(Explanation {
+        summary: fault.describe(&node),
+        hint: format!(
+            "mount the disk with its latest data on node {node}, and the replicas start by themselves; if that data is gone, run {}",
+            choices.join(", or ")
+        ),
+        ..Explanation::default()
+    })
+}
+
+/// Explains why a replica must not start, if the data of one of its volumes is missing or outdated.
+pub(crate) fn await_data(state: &State, replica: &Replica) -> Option<Explanation> {
+    state.claims_of(replica).iter().find_map(|claim| {
+        let record = state.volume(&claim.key)?;
+        let fault = explain_fault(state, record).filter(|_| claim.pinned || replica.node == Some(record.node))?;
+        Some(Explanation {
+            summary: format!(
+                "no replica starts on {}: {}",
+                record.kind.describe(&record.name),
+                fault.summary
+            ),
+            ..fault
+        })
+    })
+}
+
 /// Returns the command that lists the copies of a record, and changes nothing.
 #[must_use]
 pub fn list_command(record: &VolumeRecord) -> String {
@@ -399,6 +465,10 @@ pub(crate) fn preconditions(state: &State, replica: &Replica) -> Vec<Preconditio
 
 /// Explains why a replica must not start, if one of its volumes is disputed or not yet reconciled.
 pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
+    await_data(state, replica).or_else(|| await_reconciliation(state, replica))
+}
+
+fn await_reconciliation(state: &State, replica: &Replica) -> Option<Explanation> {
     records_of(state, replica).iter().find_map(|record| {
         let Some(reason) = dispute(state, record) else {
             // Until then its node would not fork the copy, so a successor from the lost history would seem to have the coming writes.

@@ -297,6 +297,12 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)>
         replica.is_active() && (!volume_move.phase.has_outcome() || state.holds_users(volume_move))
     });
     if let Some(record) = unfinished.find(|volume_move| keys.iter().any(|key| volume_move.keys.contains(key))) {
+        if let Some(why) = crate::copies::await_data(state, replica).filter(|_| record.phase == MovePhase::Standby) {
+            return Some((
+                format!("{}; {}", crate::moves::describe(state, record), why.summary),
+                why.hint,
+            ));
+        }
         let volume = record.keys.iter().find_map(|key| state.volume(key));
         let hint = volume.filter(|_| record.phase == MovePhase::Standby).map(|volume| {
             format!(

@@ -112,7 +112,7 @@ pub(crate) fn stuck(
         let since = since
             .max(rollout.started_at)
             .max(rollout.resumed_at.unwrap_or_default());
-        let due = since.after(deadline);
+        let due = builder.view.deadline(since, deadline);
         if due > builder.view.now {
             builder.requeue_at(due);
         } else {

@@ -20,6 +20,9 @@ use crate::{delete, depends};
 /// Interval between checks of whether a job past its TTL is still needed.
 const RETENTION_POLL: DurationMs = DurationMs::secs(60);
 
+/// Shortest delay before the age of a job is checked again, if it lags behind the clock.
+const AGE_POLL_MIN: DurationMs = DurationMs(250);
+
 /// How long a one-off command may wait for a node. Its client may be gone, and only an agent can notice that.
 const ATTACHED_PENDING_MAX: DurationMs = DurationMs::secs(1_800);
 
@@ -125,7 +128,7 @@ fn failure(
         return Some((JobEndReason::FailureRule, message));
     }
     if let (Some(deadline), Some(started)) = (limits.deadline, status.started_at) {
-        let due = started.after(deadline);
+        let due = builder.view.deadline(started, deadline);
         if due <= builder.view.now {
             return Some((JobEndReason::Deadline, format!("it did not complete within {deadline}")));
         }
@@ -133,7 +136,7 @@ fn failure(
     }
     let has_client = limits.one_off.as_ref().is_some_and(|one_off| one_off.attached);
     if has_client && builder.replicas().all(|replica| replica.node.is_none()) {
-        let due = service.created_at.after(ATTACHED_PENDING_MAX);
+        let due = builder.view.deadline(service.created_at, ATTACHED_PENDING_MAX);
         if due <= builder.view.now {
             return Some((
                 JobEndReason::Deadline,
@@ -242,9 +245,13 @@ fn expire(builder: &mut PlanBuilder<'_>, ended: &JobOutcome) {
     let Some(ttl) = builder.service.spec.job.ttl else {
         return;
     };
-    let due = ended.stopped_at.unwrap_or(ended.at).after(ttl);
-    if due > builder.view.now {
-        builder.requeue_at(due);
+    let now = builder.view.now;
+    let since = ended.stopped_at.unwrap_or(ended.at);
+    let left = ttl.saturating_sub(builder.view.acks.age(since, now));
+    if since.after(ttl) > now {
+        builder.requeue_at(since.after(ttl));
+    } else if left > DurationMs::ZERO {
+        builder.requeue_at(now.after(left.clamp(AGE_POLL_MIN, RETENTION_POLL)));
     } else if retained_for(builder.view.state, builder.service).is_some() {
         builder.requeue_at(builder.view.now.after(RETENTION_POLL));
     } else if has_owner_with_finalizers(builder.view.state, builder.service) {

@@ -8,7 +8,7 @@ use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_scheduler::Request;
 use gantry_state::{Op, Precondition, State};
 
-/// Acknowledgements and leases of nodes, held in the leader's memory.
+/// Acknowledgements and leases of nodes, and what is known of the clock, held in the leader's memory.
 pub trait Acks {
     /// Whether every live node has acknowledged an endpoint list without this replica. False if unknown, as after a
     /// failover.
@@ -22,6 +22,16 @@ pub trait Acks {
     /// Returns the monotonic time since the node's last lease expired, or `None` if it may still hold one or that is
     /// unknown.
     fn since_lease_expiry(&self, _node: NodeId) -> Option<DurationMs> {
+        None
+    }
+
+    /// Returns how much time is known to have passed since a stored time. Whatever deletes by age asks this, not the clock.
+    fn age(&self, since: Timestamp, now: Timestamp) -> DurationMs {
+        now.since(since)
+    }
+
+    /// Returns the time just after the last step of the leader's clock.
+    fn clock_stepped_at(&self) -> Option<Timestamp> {
         None
     }
 }
@@ -58,6 +68,15 @@ pub struct View<'a> {
     pub now: Timestamp,
     /// Acknowledged endpoints.
     pub acks: &'a dyn Acks,
+}
+
+impl View<'_> {
+    /// Returns the end of a period that began at a stored time. A step of the clock starts it again, instead of ending it.
+    pub(crate) fn deadline(&self, since: Timestamp, period: DurationMs) -> Timestamp {
+        since
+            .max(self.acks.clock_stepped_at().unwrap_or_default())
+            .after(period)
+    }
 }
 
 /// The plan for one service.

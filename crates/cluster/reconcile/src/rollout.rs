@@ -391,9 +391,8 @@ fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &
         return;
     }
     let since = rollout.batch_done_at.unwrap_or(rollout.started_at);
-    let due = since
-        .max(rollout.resumed_at.unwrap_or_default())
-        .after(config.progress_deadline);
+    let since = since.max(rollout.resumed_at.unwrap_or_default());
+    let due = builder.view.deadline(since, config.progress_deadline);
     if due > builder.view.now {
         builder.requeue_at(due);
         return;

@@ -65,7 +65,7 @@ pub(crate) fn hold(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config:
     }
     let reached = *rollout.stage_reached_at.get_or_insert(now);
     let Some(hold) = hold else { return true };
-    let due = reached.after(hold.max(config.monitor));
+    let due = builder.view.deadline(reached, hold.max(config.monitor));
     if due > now {
         builder.requeue_at(due);
     } else {

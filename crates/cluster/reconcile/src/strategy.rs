@@ -91,7 +91,16 @@ pub fn available_at(spec: &ServiceSpec, replica: &Replica) -> Option<Timestamp> 
     Some(since.after(config.monitor))
 }
 
+/// Like [`available_at`], but counts from the placement if the node's clock is far ahead of `now`.
+pub(crate) fn available_by(spec: &ServiceSpec, replica: &Replica, now: Timestamp) -> Option<Timestamp> {
+    let at = available_at(spec, replica)?;
+    match at.is_ahead_of(now.after(spec.update.monitor)) {
+        true => Some(replica.assigned_at.get()?.after(spec.update.monitor)),
+        false => Some(at),
+    }
+}
+
 /// Whether the replica receives traffic, and has been ready for as long as the service requires.
 pub(crate) fn is_available(service: &Service, replica: &Replica, now: Timestamp) -> bool {
-    replica.is_endpoint() && available_at(&service.spec, replica).is_none_or(|at| at <= now)
+    replica.is_endpoint() && available_by(&service.spec, replica, now).is_none_or(|at| at <= now)
 }

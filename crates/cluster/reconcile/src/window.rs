@@ -134,7 +134,7 @@ fn is_held(builder: &PlanBuilder<'_>, limits: &RolloutLimits, slot: Slot) -> boo
 
 fn requeue_when_available(builder: &mut PlanBuilder<'_>) {
     let ready = builder.replicas().filter(|replica| replica.is_endpoint());
-    let times = ready.filter_map(|replica| strategy::available_at(&builder.service.spec, replica));
+    let times = ready.filter_map(|replica| strategy::available_by(&builder.service.spec, replica, builder.view.now));
     if let Some(next) = times.filter(|at| *at > builder.view.now).min() {
         builder.requeue_at(next);
     }

@@ -293,6 +293,7 @@ impl State {
             Op::AddImageLocation { image, node } => self.add_image_location(image, *node, at, changes),
             Op::RemoveImageLocation { digest, node } => self.remove_image_location(digest, *node, changes),
             Op::MarkNodeDown { node, ready_since } => self.mark_node_down(*node, *ready_since, at, changes),
+            Op::ResetFutureTimes => self.reset_future_times(at, changes),
             Op::Record(event) => self.record(event.clone(), at),
             Op::Audit(record) => Arc::make_mut(&mut self.audit).append(record),
         }
@@ -349,6 +350,7 @@ impl State {
             self.record_node_transition(node, at);
             self.record_node_conditions(node, at);
             self.expire_reports(node, at, changes);
+            self.track_faults(node, at, changes);
             self.track_copies(node, at, changes);
             self.track_recoverable(node, at, changes);
             self.release_deleted_volumes(node, at, changes);

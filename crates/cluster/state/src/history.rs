@@ -91,6 +91,22 @@ impl History {
         }
     }
 
+    /// Returns the latest time of any event.
+    pub(crate) fn latest_time(&self) -> Timestamp {
+        self.entries.iter().map(|(at, _)| *at).max().unwrap_or_default()
+    }
+
+    /// Gives each event that is ahead of `now` the time of the next one that is not, so that the times ascend like the events.
+    pub(crate) fn reset_future_times(&mut self, now: Timestamp) {
+        let mut next = now;
+        for (at, _) in self.entries.iter_mut().rev() {
+            match at.is_ahead_of(now) {
+                true => *at = next,
+                false => next = *at,
+            }
+        }
+    }
+
     /// Returns the events, oldest first.
     pub(crate) fn events(&self) -> impl DoubleEndedIterator<Item = Event> {
         let first = self.first();

@@ -25,6 +25,7 @@ mod counts;
 mod data;
 mod encoding;
 mod frontends;
+mod future_times;
 mod generated_names;
 mod history;
 mod image_locations;
@@ -48,6 +49,7 @@ mod tables;
 mod transaction;
 mod trie;
 mod volume_copies;
+mod volume_faults;
 mod volume_moves;
 mod volumes;
 

@@ -113,6 +113,7 @@ impl State {
                 lineages: Default::default(),
                 requested_size: None,
                 is_missing: false,
+                fault: None,
                 is_policy_lost: false,
                 renamed_from: None,
                 created_at: None,

@@ -80,6 +80,7 @@ fn recovered(mut record: VolumeRecord, node: &Node, copy: &VolumeCopy, at: Times
     record.node = node.id;
     record.deleted_at = None;
     record.lost = None;
+    record.fault = None;
     record.lineages.insert(record.name.clone(), copy.lineage.clone());
     if let Some(status) = &mut record.backup {
         status.since = at;

@@ -185,6 +185,8 @@ pub enum Op {
         /// When the node became ready, as the leader saw it.
         ready_since: Timestamp,
     },
+    /// Sets the stored times of past events that are [ahead of](Timestamp::is_ahead_of) the transaction's time back to it.
+    ResetFutureTimes,
     /// Records an event.
     Record(NewEvent),
     /// Appends to the audit log. If it is the last audit record of the transaction, its user is the actor of the transaction's events.
@@ -211,6 +213,7 @@ impl Op {
             | Self::AddImageLocation { .. }
             | Self::RemoveImageLocation { .. }
             | Self::MarkNodeDown { .. }
+            | Self::ResetFutureTimes
             | Self::Record(_)
             | Self::Audit(_) => None,
         }

@@ -80,7 +80,7 @@ impl State {
             };
             if is_first {
                 record.is_missing |= record.pinned && record.lost.is_none();
-            } else if record.kind == LocalKind::Anonymous {
+            } else if record.kind == LocalKind::Anonymous && record.fault.is_none() {
                 record.lineages.remove(&name);
             }
             self.store_volume(record, changes);
@@ -90,13 +90,13 @@ impl State {
     fn follow_copy(&mut self, node: &Node, copy: &VolumeCopy, at: Timestamp, changes: &mut Vec<Change>) {
         let here = self
             .record_of(&copy.volume)
-            .filter(|record| record.node == node.id && record.renamed_from.is_none());
+            .filter(|record| record.node == node.id && record.renamed_from.is_none() && record.fault.is_none());
         let Some(mut record) = here.cloned() else { return };
         let former = record.lineages.insert(copy.volume.clone(), copy.lineage.clone());
         // The record may have been created before the node has reported the deletion of the volume's predecessor.
         let is_deleted = |lineage: &Lineage| {
             let mut copies = node.facts.copies.values();
-            copies.any(|other| other.kind == CopyKind::Deleted && other.lineage == *lineage)
+            copies.any(|other| other.kind == CopyKind::Deleted && other.lineage.includes(lineage))
         };
         let former = former.filter(|former| record.lost.is_some() || record.is_missing || !is_deleted(former));
         match former.map(|former| copy.lineage.includes(&former)) {

@@ -54,14 +54,14 @@ impl State {
             .filter(|_| matches!(report.state, CopyState::Synced | CopyState::Staged))
     }
 
-    /// Whether the data of one of the move's volumes is gone.
+    /// Whether the data of one of the move's volumes is gone, or is not on its node for now.
     #[must_use]
     pub fn has_lost_volume(&self, record: &VolumeMove) -> bool {
         let mut volumes = record.keys.iter().filter_map(|key| self.volume(key));
         let report = self.move_report(record.transfer.target, record.id());
         let is_reported =
             record.transfer.origin == Origin::Standby && report.is_some_and(|report| report.is_original_lost);
-        is_reported || volumes.any(|volume| volume.lost.is_some())
+        is_reported || volumes.any(|volume| volume.lost.is_some() || volume.fault.is_some())
     }
 
     /// Whether the source is up and has the volumes.

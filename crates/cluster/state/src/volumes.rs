@@ -58,6 +58,7 @@ impl VolumeClaim {
             lineages: BTreeMap::new(),
             requested_size: None,
             is_missing: false,
+            fault: None,
             is_policy_lost: false,
             renamed_from: None,
             created_at: None,
@@ -329,6 +330,7 @@ impl State {
             record.created_at = old.created_at.or(record.created_at);
             record.document.clone_from(&old.document);
             record.is_policy_lost = old.is_policy_lost;
+            record.fault = old.fault.filter(|_| old.node == record.node);
         }
         record.backup = kept.and_then(|old| old.backup);
         // Other services may still be pinned by a shared record.
@@ -389,7 +391,7 @@ impl State {
         let deleted = before.filter(|name| !node.facts.volumes.contains_key(*name));
         let records = deleted.flat_map(|name| self.volumes(name).filter(move |record| record.name == *name));
         let here = records.filter(|record| record.node == node.id && record.lost.is_none() && !record.is_missing);
-        let settled = here.filter(|record| record.renamed_from.is_none());
+        let settled = here.filter(|record| record.renamed_from.is_none() && record.fault.is_none());
         for record in settled.cloned().collect::<Vec<_>>() {
             // The node has renamed it in a history that a recovery has lost.
             if record.is_released() && node.facts.volumes.contains_key(&record.key) {
@@ -443,7 +445,8 @@ impl State {
 
     fn mark_lost(&mut self, record: VolumeRecord, reason: String, changes: &mut Vec<Change>) {
         let lost = Some(reason);
-        self.store_volume(VolumeRecord { lost, ..record }, changes);
+        let fault = None;
+        self.store_volume(VolumeRecord { lost, fault, ..record }, changes);
     }
 
     pub(crate) fn store_volume(&mut self, record: VolumeRecord, changes: &mut Vec<Change>) {

@@ -4,6 +4,7 @@
 //! must be deterministic across servers or simulation runs receives times and ids from a caller that got them here.
 
 mod backoff;
+mod clock_history;
 mod file;
 mod seeded;
 mod system;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use gantry_model::{DataId, DurationMs, NodeId, ReplicaId, ServerId, ServiceId, SessionId, Timestamp, TokenId, Uid};
 
 pub use backoff::Backoff;
+pub use clock_history::{ClockHistory, ClockHistoryFile};
 pub use file::{WriteOptions, read_checksummed, sync_dir, with_checksum, write_atomic, write_checksummed};
 pub use seeded::Seeded;
 pub use system::System;

@@ -66,7 +66,7 @@ pub use object_ref::{ObjectKind, ObjectRef, ReplicaRef};
 pub use plural::plural;
 pub use small_map::SmallMap;
 pub use tunnel::{Encryption, KeyEpoch, TunnelKey};
-pub use units::{ByteSize, DurationMs, MilliCpu, Timestamp, UnitError};
+pub use units::{ByteSize, CLOCK_TOLERANCE, DurationMs, MilliCpu, Timestamp, UnitError};
 
 /// A string for records that exist by the million: pointer-sized, shared between clones, and allocation-free when
 /// empty.

@@ -129,6 +129,9 @@ impl DurationMs {
     }
 }
 
+/// By how much two clocks may differ and still agree. It covers the delay of a message in an overloaded cluster.
+pub const CLOCK_TOLERANCE: DurationMs = DurationMs::secs(60);
+
 impl Timestamp {
     /// Returns the milliseconds by value, since the packed field cannot be borrowed.
     #[must_use]
@@ -146,6 +149,12 @@ impl Timestamp {
     #[must_use]
     pub const fn since(self, earlier: Self) -> DurationMs {
         DurationMs(self.0.saturating_sub(earlier.0))
+    }
+
+    /// Returns whether this time is later than `now` by more than [`CLOCK_TOLERANCE`].
+    #[must_use]
+    pub const fn is_ahead_of(self, now: Self) -> bool {
+        self.since(now).0 > CLOCK_TOLERANCE.0
     }
 }
 

@@ -34,6 +34,9 @@ pub struct Lineage {
     /// The last recovery of the cluster after which a replica has used the copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Timestamp>,
+    /// Rises before a standby copy or a snapshot takes the data. It is flushed first, so only a rollback of the disk lowers it.
+    #[serde(default)]
+    pub checkpoint: u64,
 }
 
 impl Lineage {
@@ -46,6 +49,7 @@ impl Lineage {
             step: uid,
             ancestors: Vec::new(),
             recovery: None,
+            checkpoint: 0,
         }
     }
 
@@ -55,10 +59,12 @@ impl Lineage {
         self.step != other.step && self.ancestors.contains(&other.step)
     }
 
-    /// Returns whether this copy is at the step of `other`, or supersedes it.
+    /// Returns whether this copy is at the step of `other` or supersedes it, and has not been rolled back.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
-        self.step == other.step || self.supersedes(other)
+        // A fork gives up no writes, so it does not make up for a rollback.
+        let is_current = self.checkpoint >= other.checkpoint || self.generation > other.generation;
+        (self.step == other.step || self.supersedes(other)) && is_current
     }
 
     /// Returns the lineage of a copy that a move makes the volume, in place of the `replaced` copies. Repeating it changes nothing.
@@ -235,6 +241,20 @@ mod tests {
         let returned = Lineage::new(Uid(1)).advance(MoveId(8), &[]).advance(MoveId(64), &[]);
         let repeated = returned.advance(MoveId(8), &[]);
         assert!(repeated.supersedes(&returned) && !returned.includes(&repeated));
+    }
+
+    #[test]
+    fn a_rolled_back_copy_includes_the_later_one_only_after_replacing_it() {
+        let earlier = Lineage::new(Uid(1));
+        let mut later = earlier.clone();
+        later.checkpoint += 1;
+        assert!(later.includes(&earlier) && !earlier.includes(&later));
+        assert!(!earlier.fork(Uid(2)).includes(&later));
+        assert!(
+            earlier
+                .advance(MoveId(8), std::slice::from_ref(&later))
+                .includes(&later)
+        );
     }
 
     #[test]

@@ -17,7 +17,18 @@ pub fn short(duration: DurationMs) -> String {
     }
 }
 
-/// `3m ago`.
+/// Formats the age of a time: `3m`, or `-3m` if it is in the future because one of the two clocks was wrong.
+pub fn since(now: Timestamp, then: Timestamp) -> String {
+    match then.is_ahead_of(now) {
+        true => format!("-{}", short(then.since(now))),
+        false => short(now.since(then)),
+    }
+}
+
+/// `3m ago`, or `3m in the future` if one of the two clocks was wrong.
 pub fn ago(now: Timestamp, then: Timestamp) -> String {
-    format!("{} ago", short(now.since(then)))
+    match then.is_ahead_of(now) {
+        true => format!("{} in the future", short(then.since(now))),
+        false => format!("{} ago", short(now.since(then))),
+    }
 }

@@ -162,6 +162,12 @@ pub fn clocks(survey: &Survey) -> Check {
             REMEDY,
         );
     }
+    if best.reply.stored_time_lead_ms > 0 {
+        let lead = age::short(DurationMs(best.reply.stored_time_lead_ms));
+        let reason = format!("has stored times that are up to {lead} in the future, so schedules wait");
+        let remedy = "correct the clocks; the leader resets these times once most nodes agree with its clock";
+        check.add(Status::Error, &reference, reason, remedy);
+    }
     check
 }
 

@@ -137,6 +137,7 @@ fn problems_of_one_member_are_found() {
     );
     assert_eq!(after(|reply| reply.nodes[0].clock_skew_ms = -2000), "clocks warning");
     assert_eq!(after(|reply| reply.servers[0].clock_skew_ms = 90_000), "clocks error");
+    assert_eq!(after(|reply| reply.stored_time_lead_ms = 90_000), "clocks error");
     assert_eq!(
         after(|reply| alpha(reply).file_systems[0].available_bytes = 2 << 30),
         "disks warning"

@@ -38,12 +38,14 @@ pub fn volume(store: &Store, request: &BackupRequest<'_>, writers: &mut dyn Free
     snapshot::check_series(request.series)?;
     Lock::shared(store, request.cancel)?.hold(|lock| {
         let parent = snapshot::list(store, Some(request.series))?.pop().map(|(_, file)| file);
+        let sequence = snapshot::next_sequence(parent.as_ref());
         let mut backup = Backup::new(store, lock, request)?;
         if let Some(parent) = parent {
             backup.start_from(parent)?;
         }
         backup.capture(writers)?;
-        let file = backup.commit()?;
+        let mut file = backup.commit()?;
+        file.gantry_sequence = sequence;
         check_cancel(request.cancel)?;
         file.save(store, lock)
     })
@@ -78,7 +80,10 @@ pub fn file(store: &Store, series: &str, name: &str, input: &mut dyn Read) -> Re
             total_bytes_processed: content.bytes,
             ..Summary::default()
         };
-        SnapshotFile::new(series, time, tree, summary.finished(time, writer.finish()?)).save(store, lock)
+        let latest = snapshot::list(store, Some(series))?.pop().map(|(_, file)| file);
+        let mut file = SnapshotFile::new(series, time, tree, summary.finished(time, writer.finish()?));
+        file.gantry_sequence = snapshot::next_sequence(latest.as_ref());
+        file.save(store, lock)
     })
 }
 

@@ -119,6 +119,8 @@ pub struct Keep {
     pub weekly: u32,
     pub monthly: u32,
     pub yearly: u32,
+    /// The time before a jump of the clock, in milliseconds. What the periods selected then is kept as well.
+    pub also_as_of: Option<u64>,
 }
 
 /// The result of [`Repository::forget`].

@@ -155,7 +155,8 @@ fn check_conflicts(store: &Store, exclusive: bool, own: Option<Id>) -> Result<()
                 Err(error) => return Err(error),
             };
             let time = store::parse_time(&other.time, Name::File(Section::Locks, id))?;
-            if crate::now().duration_since(time) > STALE_AFTER {
+            // A lock from a clock that was ahead would otherwise block until then.
+            if crate::now().duration_since(time).abs() > STALE_AFTER {
                 store.delete(Section::Locks, id)?;
             } else if exclusive || other.exclusive {
                 let holder = format!("process {} on {:?} (lock written at {time})", other.pid, other.hostname);

@@ -21,13 +21,8 @@ pub fn forget(store: &Store, series: &str, tag: &str, keep: &Keep) -> Result<Vec
     Ok(removed)
 }
 
-/// Returns for each of the ascending times, in milliseconds, whether it is kept.
+/// Returns for each snapshot whether it is kept. `times` are in milliseconds, in the order in which the snapshots were made.
 fn select(times: &[u64], keep: &Keep) -> Vec<bool> {
-    let mut kept = vec![*keep == Keep::default(); times.len()];
-    kept.iter_mut()
-        .rev()
-        .take(keep.last as usize)
-        .for_each(|kept| *kept = true);
     let rules = [
         (keep.hourly, "%F %H"),
         (keep.daily, "%F"),
@@ -35,22 +30,51 @@ fn select(times: &[u64], keep: &Keep) -> Vec<bool> {
         (keep.monthly, "%Y %m"),
         (keep.yearly, "%Y"),
     ];
-    for (count, format) in rules {
-        let period = |index: usize| {
-            let time = Timestamp::from_millisecond(times[index].cast_signed()).unwrap_or(Timestamp::MAX);
-            Offset::UTC.to_datetime(time).strftime(format).to_string()
-        };
-        let newest = (0..times.len())
-            .rev()
-            .filter(|&index| index + 1 == times.len() || period(index) != period(index + 1));
-        newest.take(count as usize).for_each(|index| kept[index] = true);
+    let has_periods = rules.iter().any(|(count, _)| *count > 0);
+    let latest = times.last().copied().unwrap_or_default();
+    // Either a later time or the latest snapshot's is wrong, so that snapshot has no known period.
+    let is_kept = |time: &u64| if has_periods { *time > latest } else { keep.last == 0 };
+    let mut kept: Vec<bool> = times.iter().map(is_kept).collect();
+    kept.iter_mut()
+        .rev()
+        .take(keep.last as usize)
+        .for_each(|kept| *kept = true);
+    for until in [latest].into_iter().chain(keep.also_as_of) {
+        let mut newest_first: Vec<usize> = (0..times.len()).filter(|index| times[*index] <= until).collect();
+        newest_first.sort_by_key(|index| std::cmp::Reverse((times[*index], *index)));
+        for (count, format) in rules {
+            let mut newest = newest_first.clone();
+            newest.dedup_by_key(|index| period(times[*index], format));
+            newest.iter().take(count as usize).for_each(|index| kept[*index] = true);
+        }
     }
     kept
+}
+
+fn period(time_ms: u64, format: &str) -> String {
+    let time = Timestamp::from_millisecond(time_ms.cast_signed()).unwrap_or(Timestamp::MAX);
+    Offset::UTC.to_datetime(time).strftime(format).to_string()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_snapshot_by_a_wrong_clock_pushes_out_no_period() {
+        const DAY_MS: u64 = 86_400_000;
+        let kept = |days: &[u64], keep| select(&Vec::from_iter(days.iter().map(|day| day * DAY_MS)), &keep);
+        let none = Keep::default();
+        let daily = Keep { daily: 2, ..none };
+        let also_as_of = Some(12 * DAY_MS);
+        assert_eq!(
+            kept(&[10, 11, 12, 700], Keep { also_as_of, ..daily }),
+            [false, true, true, true]
+        );
+        assert_eq!(kept(&[11, 12, 700, 13], daily), [false, true, true, true]);
+        assert_eq!(kept(&[11, 12, 1], daily), [true, true, true]);
+        assert_eq!(kept(&[700, 12, 13], Keep { last: 2, ..none }), [false, true, true]);
+    }
 
     #[test]
     fn the_newest_snapshot_of_each_period_is_kept() {

@@ -27,6 +27,9 @@ pub struct SnapshotFile {
     summary: Option<Summary>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gantry_flush: Option<Flush>,
+    /// Rises with each snapshot of the series. It orders them, because a clock may have been wrong.
+    #[serde(default)]
+    pub gantry_sequence: u64,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -60,6 +63,7 @@ impl SnapshotFile {
             tags: None,
             summary: Some(summary),
             gantry_flush: None,
+            gantry_sequence: 0,
         }
     }
 
@@ -118,8 +122,15 @@ pub fn list(store: &Store, wanted: Option<&str>) -> Result<Vec<(Snapshot, Snapsh
             snapshots.push((file.describe(id, series)?, file));
         }
     }
-    snapshots.sort_by(|(a, _), (b, _)| (a.time, &a.id).cmp(&(b.time, &b.id)));
+    // The sequences of different series are unrelated.
+    let sequence = |file: &SnapshotFile| wanted.map(|_| file.gantry_sequence);
+    snapshots.sort_by_cached_key(|(snapshot, file)| (sequence(file), snapshot.time, snapshot.id.clone()));
     Ok(snapshots)
+}
+
+/// Returns the sequence number of the snapshot after `latest`.
+pub fn next_sequence(latest: Option<&SnapshotFile>) -> u64 {
+    latest.map_or(0, |file| file.gantry_sequence).saturating_add(1)
 }
 
 pub fn select(mut snapshots: Vec<Snapshot>, series: &str, selector: &str) -> Result<Snapshot> {

@@ -3,3 +3,6 @@
 mod agent_files;
 mod lab;
 mod nodes;
+mod clocks;
+mod lab;
+mod volumes;

@@ -93,6 +93,15 @@ fn deleted_volumes_leave_when_they_expire_and_oldest_first_when_the_disk_is_full
 
     let expired = File::open(volumes_dir(&cluster, "h2").join(&copies[0])).unwrap();
     expired.set_modified(UNIX_EPOCH).unwrap();
+    // Only the time that the agent has seen pass counts.
+    cluster.process("agent", "h2").kill();
+    fs::write(
+        volumes_dir(&cluster, "h2").with_file_name("clock-history"),
+        "0 86400000\n\ncrc32 c85f3da6\n",
+    )
+    .unwrap();
+    cluster.start_agent("h2");
+    until("the agent responds", || cluster.json(&["volume", "ls", "--node", "h2"]));
     until_only(&copies[1..]);
 
     // This leaves 1 MiB, less than the reserve of 5 %. One copy frees enough.

@@ -52,13 +52,14 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         };
         let name = format!("{}/{}", service.namespace, service.name);
         let ago = |at: Option<Timestamp>| at.map(|at| age::ago(now, at)).unwrap_or_default();
+        let handled_until = service.job.last_due.unwrap_or_default().max(service.updated_at);
         let cells = [
             name.clone(),
             cron.schedule.to_string(),
             cron.time_zone.clone(),
             ago(service.job.last_due),
             ago(service.job.last_success),
-            next(&cron, now),
+            next(&cron, now.max(handled_until)),
             format!("{:?}", cron.concurrency).to_lowercase(),
         ];
         table.push(name, cells, serde_json::json!(service));
@@ -66,11 +67,11 @@ async fn list(global: &Global, client: &Client) -> Outcome {
     global.print_list(&table, "no cron jobs found; add x-gantry.cron to a job to create one")
 }
 
-fn next(cron: &CronSpec, now: Timestamp) -> String {
+fn next(cron: &CronSpec, after: Timestamp) -> String {
     if cron.suspend {
         return "suspended".to_string();
     }
-    let next = next_run(cron, now).and_then(|at| local_time(cron, at));
+    let next = next_run(cron, after).and_then(|at| local_time(cron, at));
     next.unwrap_or_else(|| "never".to_string())
 }
 

@@ -135,7 +135,7 @@ fn table(
         let (state, status, message) = match unreachable.and_then(|id| down_since.get(&id)) {
             Some(since) => (
                 "unknown".to_string(),
-                format!("unknown {}", age::short(now.since(*since))),
+                format!("unknown {}", age::since(now, *since)),
                 format!("node {node} is down; last reported as {}", replica.observed.phase),
             ),
             None => {
@@ -172,7 +172,7 @@ fn table(
 /// Returns the status and the message of a replica that is ready but does not work, such as `running 3m (wrong port)`.
 fn impaired(replica: &Replica, status: Option<&ServiceStatus>, now: Timestamp) -> Option<(String, String)> {
     let label = status?.impairment_of(replica)?;
-    let since = age::short(now.since(replica.observed.started_at.get()?));
+    let since = age::since(now, replica.observed.started_at.get()?);
     let message = match replica.observed.message.as_str() {
         "" => status?.condition(ConditionKind::Degraded)?.message.as_str(),
         own => own,
@@ -199,14 +199,14 @@ fn status(replica: &Replica, now: Timestamp) -> String {
     let observed = &replica.observed;
     let status = replica.status(false);
     if let ReplicaStatus::Restarting(exit) = status {
-        return format!("restarting {}{}", age::short(now.since(exit.at)), exit_suffix(&exit));
+        return format!("restarting {}{}", age::since(now, exit.at), exit_suffix(&exit));
     }
     let since = match observed.phase {
-        Phase::Pending => age::short(now.since(replica.created_at)),
+        Phase::Pending => age::since(now, replica.created_at),
         Phase::Assigned | Phase::Preparing | Phase::Starting => {
-            age::short(now.since(replica.assigned_at.get().unwrap_or(replica.created_at)))
+            age::since(now, replica.assigned_at.get().unwrap_or(replica.created_at))
         }
-        Phase::Running => age::short(now.since(observed.started_at.get().unwrap_or(observed.at))),
+        Phase::Running => age::since(now, observed.started_at.get().unwrap_or(observed.at)),
         Phase::Completed | Phase::Stopped | Phase::Failed | Phase::Rejected | Phase::Lost => age::ago(now, observed.at),
     };
     let phase = match status {

@@ -1,7 +1,7 @@
 //! Human-readable timestamps and durations.
 
 pub use gantry_docker::render::{duration as docker, time as precise};
-pub use gantry_doctor::age::{ago, short};
+pub use gantry_doctor::age::{ago, short, since};
 use gantry_model::{DurationMs, Timestamp};
 
 /// Formats a time as `in 23h`, or as `3m ago` if it has passed.

@@ -198,7 +198,13 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
     let mut emptied = record.clone();
     emptied.lost = Some("an operator has chosen to continue without it".to_string());
     emptied.lineages.clear();
+    emptied.fault = None;
     let mut transaction = adoption::settle(state, now, emptied);
+    if record.fault.is_some() {
+        // Only a new placement binds the record to the new volume.
+        let stops = adoption::stop_users(state, record, "its volume was given up");
+        transaction.ops.extend(stops);
+    }
     let event = adoption::warning(record, "continues empty, as an operator has chosen");
     transaction.ops.push(Op::Record(event));
     Ok(Decision::from(transaction))

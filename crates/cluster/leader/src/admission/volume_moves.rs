@@ -186,7 +186,8 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
     }
     let is_available =
         |located: &Located<'_>| located.copy.kind == CopyKind::Current && state.is_ready(located.node.id);
-    if copies::dispute(state, volume).is_some() && copies::of(state, volume).iter().any(is_available) {
+    let is_disputed = volume.fault.is_none() && copies::dispute(state, volume).is_some();
+    if is_disputed && copies::of(state, volume).iter().any(is_available) {
         let reason = "it is disputed, and its copies may be newer than its snapshots";
         let hint = format!("first choose a copy with `{}`", copies::list_command(volume));
         return Err(refused(reason.to_string()).hint(hint));

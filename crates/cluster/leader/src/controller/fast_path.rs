@@ -60,6 +60,7 @@ impl Controller {
             watchers: self.watchers.clone(),
             volatile,
             monotonic: clocks.monotonic,
+            clock: self.clock.clone(),
         };
         let view = View {
             state: &ahead,

@@ -3,8 +3,9 @@
 use std::cell::OnceCell;
 use std::sync::Arc;
 
+use gantry_env::ClockHistory;
 use gantry_model::object::{NodeStatus, Replica};
-use gantry_model::{DurationMs, NodeId};
+use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_reconcile::{Acks, WatchStatus};
 use gantry_state::{Key, State};
 
@@ -19,6 +20,15 @@ pub struct VolatileState<'a> {
     pub lease_deadline: &'a dyn Fn(NodeId) -> DurationMs,
 }
 
+/// What the leader knows of its wall clock. By default, the clock is trusted.
+#[derive(Debug, Clone, Default)]
+pub struct ClockTrust {
+    /// The time that is known to have passed.
+    pub history: Option<Arc<ClockHistory>>,
+    /// The time just after the last step.
+    pub stepped_at: Option<Timestamp>,
+}
+
 /// The `Acks` implementation passed to `reconcile`.
 pub struct LiveAcks<'a> {
     pub state: &'a State,
@@ -27,6 +37,7 @@ pub struct LiveAcks<'a> {
     pub watchers: Arc<Watchers>,
     pub volatile: VolatileState<'a>,
     pub monotonic: DurationMs,
+    pub clock: ClockTrust,
 }
 
 /// Returns the lowest revision applied by any ready node.
@@ -51,6 +62,15 @@ impl Acks for LiveAcks<'_> {
     fn since_lease_expiry(&self, node: NodeId) -> Option<DurationMs> {
         let lease_deadline = (self.volatile.lease_deadline)(node);
         (lease_deadline <= self.monotonic).then(|| self.monotonic - lease_deadline)
+    }
+
+    fn age(&self, since: Timestamp, now: Timestamp) -> DurationMs {
+        let history = self.clock.history.as_ref();
+        history.map_or(now.since(since), |history| history.age(since))
+    }
+
+    fn clock_stepped_at(&self) -> Option<Timestamp> {
+        self.clock.stepped_at
     }
 }
 

@@ -46,6 +46,7 @@ pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
         | Op::AddImageLocation { .. }
         | Op::RemoveImageLocation { .. }
         | Op::MarkNodeDown { .. }
+        | Op::ResetFutureTimes
         | Op::Record(_)
         | Op::Audit(_) => None,
     }
@@ -80,6 +81,7 @@ pub fn estimated_size(op: &Op) -> usize {
         | Op::Relocate { .. }
         | Op::EvictUnreachable { .. }
         | Op::Explain { .. }
+        | Op::ResetFutureTimes
         | Op::MarkNodeDown { .. } => 384,
     }
 }

@@ -50,7 +50,11 @@ impl Quarantine {
         let is_quarantined = !service.quarantine.is_empty();
         if is_quarantined {
             self.culprits.remove(&id);
-            if let Some(at) = self.retry_at.get(&id).filter(|at| view.now < **at) {
+            if let Some(at) = self
+                .retry_at
+                .get(&id)
+                .filter(|at| view.now < **at && at.since(view.now) <= RETRY_AFTER)
+            {
                 return ServicePlan {
                     wake_at: Some(*at),
                     ..ServicePlan::default()

@@ -60,8 +60,9 @@ pub(crate) fn compare_report(state: &State, node: &mut Node) -> Vec<Op> {
     let unverified = facts.copies.iter().filter(is_unverified);
     node.facts.unverified_copies = unverified.map(|(name, _)| name.clone()).collect();
     node.facts.is_outdated = false;
+    let of_faults = stop_on_wrong_data(state, node);
     if !is_first {
-        return Vec::new();
+        return of_faults;
     }
     let has_left = |record: &VolumeRecord| {
         let is_here =
@@ -86,7 +87,32 @@ pub(crate) fn compare_report(state: &State, node: &mut Node) -> Vec<Op> {
             && state.replicas_of(replica.service).any(is_successor)
     };
     let replaced = state.replicas_on(node.id).filter(is_replaced);
-    at_risk.chain(replaced).map(stop).collect()
+    at_risk.chain(replaced).map(stop).chain(of_faults).collect()
+}
+
+/// Stops the replicas whose data the node's report shows to be wrong. Those of a volume that the node itself misses wait there.
+fn stop_on_wrong_data(state: &State, node: &Node) -> Vec<Op> {
+    let mut ops = Vec::new();
+    for record in state.changed_faults(node) {
+        let is_noticed = node.facts.missing_volumes.iter().any(|name| record.covers(name));
+        if let Some(fault) = record.fault.filter(|_| !is_noticed) {
+            ops.extend(stop_users(state, &record, &format!("its volume is {}", fault.as_str())));
+        }
+    }
+    ops
+}
+
+/// Returns the operations that stop the replicas which use the record's data.
+pub(crate) fn stop_users(state: &State, record: &VolumeRecord, reason: &str) -> Vec<Op> {
+    let is_user = |replica: &&Replica| {
+        replica.is_active() && state.claims_of(replica).iter().any(|claim| claim.key == record.key)
+    };
+    let stop = |replica: &Replica| Op::SetDesiredState {
+        replica: replica.id,
+        desired: Desired::Stop,
+        reason: reason.into(),
+    };
+    state.replicas_on(record.node).filter(is_user).map(stop).collect()
 }
 
 fn is_disputed(state: &State, replica: &Replica) -> bool {

@@ -205,6 +205,8 @@ pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) ->
         let mut lacking = group.keys.difference(&record.keys);
         match lacking.find(|key| state.volume_node(key).is_some()) {
             Some(key) => Err(format!("the copy lacks volume {key}")),
+            // A promotion is the remedy for a fault.
+            None if volumes(state, record).any(|other| other.fault.is_some()) => group.check_target(state, target),
             None => group
                 .check_undisputed(state)
                 .and_then(|()| group.check_target(state, target)),

@@ -168,6 +168,7 @@ fn rebind(state: &State, now: Timestamp, record: &VolumeMove, node: NodeId) -> T
             node,
             lost: is_gone.then(|| "its node was removed or no longer has it".to_string()),
             renamed_from: None,
+            fault: volume.fault.filter(|_| node == volume.node),
             ..volume.clone()
         };
         if volume.lost.is_some() && record.transfer.origin == Origin::Adopted {

@@ -142,7 +142,9 @@ fn awaits_retry(state: &State, claimant: Claimant<'_>, acme: &Acme, now: Timesta
     let Some(status) = claimant.certificates() else {
         return false;
     };
-    let Some(retry_at) = status.retry_at.filter(|at| *at > now) else {
+    // A later retry was planned by a clock that was ahead.
+    let is_pending = |at: &Timestamp| *at > now && !at.is_ahead_of(now.after(retry_delay(status.failures)));
+    let Some(retry_at) = status.retry_at.filter(is_pending) else {
         return false;
     };
     let provider = acme.dns.as_ref();
@@ -175,6 +177,8 @@ fn is_fresh(state: &State, claimant: Claimant<'_>, tls: &IngressTls, now: Timest
             state.data_named(DataKind::Secret, claimant.namespace, &tls.secret.source)
         }
     };
+    // A clock that was far ahead has also postponed the renewal, possibly beyond the expiry.
+    let record = record.filter(|record| !record.created_at.is_ahead_of(now.after(RENEWAL_INTERVAL_MIN)));
     let renew_at = record.and_then(|record| record.labels.get(RENEW_AT)?.parse().ok());
     renew_at.is_some_and(|at| now < Timestamp(at))
 }

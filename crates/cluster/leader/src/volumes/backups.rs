@@ -8,7 +8,7 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{BackupObstacle, BackupSeries, BackupStatus, VolumeRecord};
 use gantry_model::spec::{BackupPolicy, CronSpec};
 use gantry_model::{ApiError, DurationMs, Name, ObjectRef, Timestamp};
-use gantry_reconcile::next_run;
+use gantry_reconcile::{latest_run, next_run};
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use crate::writes::unchanged;
@@ -71,7 +71,9 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueBackup> {
         // The name of a moving volume may be missing on its node.
         let is_held = state
             .move_of(&volume.key)
-            .is_some_and(|volume_move| state.holds_users(volume_move))
+            .into_iter()
+            .chain(state.standby_of(&volume.key))
+            .any(|volume_move| state.holds_users(volume_move))
             || volume.renamed_from.is_some()
             || gantry_reconcile::copies::dispute(state, volume).is_some();
         (now >= due_at.max(retry_at.unwrap_or_default()) && !is_held).then(|| DueBackup {
@@ -92,6 +94,7 @@ pub fn due_checks(state: &State, now: Timestamp) -> Vec<String> {
         let interval = if is_retried { RETRY_DELAY } else { CHECK_INTERVAL };
         status.checked_at.is_none_or(|at| now.since(at) >= interval)
             && volume.lost.is_none()
+            && volume.fault.is_none()
             && volume.renamed_from.is_none()
             && state.is_ready(volume.node)
             && state.backup_policy(volume).is_some()
@@ -109,8 +112,8 @@ pub fn record(state: &State, now: Timestamp, volume: &VolumeRecord, outcome: Out
     let mut status = with_policy(volume, state.backup_policy(volume)?, now);
     let event = match outcome {
         Outcome::Saved { taken_at, is_manual } => {
-            // By a node's clock that is behind, the backup would be due again.
-            let satisfied = next_due(state, volume).filter(|due_at| *due_at <= now);
+            // By a node's clock that is behind, the backup would be due again, once for each scheduled time in between.
+            let satisfied = latest_due(&status, now);
             status.succeeded_at = Some(taken_at.min(now)).max(satisfied).max(status.succeeded_at);
             status.failed_at = None;
             status.failure = None;
@@ -318,6 +321,12 @@ fn note_failure(stored: &mut Option<String>, what: &str, reason: &str) -> Option
 fn next_due(state: &State, volume: &VolumeRecord) -> Option<Timestamp> {
     let status = volume.backup.as_ref().filter(|_| volume.lost.is_none())?;
     scheduled_after(state, volume, status.since.max(status.succeeded_at.unwrap_or_default()))
+}
+
+/// The last scheduled time without a backup that is not after `now`.
+fn latest_due(status: &BackupStatus, now: Timestamp) -> Option<Timestamp> {
+    let since = status.since.max(status.succeeded_at.unwrap_or_default());
+    latest_run(&CronSpec::with_defaults(status.policy.schedule.clone()?), since, now)
 }
 
 fn scheduled_after(state: &State, volume: &VolumeRecord, after: Timestamp) -> Option<Timestamp> {

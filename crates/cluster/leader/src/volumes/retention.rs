@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::claim_volumes::original_name;
-use gantry_model::object::{NodeCondition, Replica, VolumeRecord};
+use gantry_model::object::{Node, NodeCondition, Replica, VolumeFault, VolumeRecord};
 use gantry_model::spec::LocalKind;
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
 use gantry_model::{NodeId, Timestamp};
@@ -73,6 +73,7 @@ pub fn expendable(state: &State, now: Timestamp) -> Vec<Expendable> {
         let has_same_writes = |other: Located<'_>| {
             other.copy.kind != CopyKind::Standby
                 && other.copy.lineage.step == candidate.copy.lineage.step
+                && other.copy.lineage.includes(&candidate.copy.lineage)
                 && last_component(&other) == last_component(candidate)
         };
         let heard = state
@@ -118,7 +119,7 @@ pub struct Finding {
     pub is_blocking: bool,
 }
 
-/// Returns the disputed, lost, separated, duplicate and unowned volumes, and the refused nodes that may have others.
+/// Returns the disputed, missing, outdated, lost, separated, duplicate and unowned volumes, and the refused nodes that may have others.
 #[must_use]
 pub fn findings(state: &State) -> Vec<Finding> {
     let successors = Successors::new(state);
@@ -163,7 +164,28 @@ pub fn findings(state: &State) -> Vec<Finding> {
                 .to_string(),
         is_blocking: false,
     });
-    of_records.chain(of_replicas).chain(of_copies).chain(of_nodes).collect()
+    let unrecorded = state.nodes().flat_map(|node| check_unrecorded(state, node));
+    let of_volumes = of_records.chain(unrecorded);
+    of_volumes.chain(of_replicas).chain(of_copies).chain(of_nodes).collect()
+}
+
+/// Returns the volumes that a node misses and that no record reports, such as those of standalone containers.
+fn check_unrecorded(state: &State, node: &Node) -> Vec<Finding> {
+    let is_unrecorded = |name: &&String| state.records_on(node.id, name).all(|record| record.fault.is_none());
+    let finding = |name: &String| Finding {
+        object: format!("volume {name}"),
+        reason: format!(
+            "no container starts on it: {}",
+            VolumeFault::Missing.describe(&node.name)
+        ),
+        remedy: format!(
+            "mount the disk that has it; if the data is gone, run `gantry volume rm {name} --node {}`",
+            node.name
+        ),
+        is_blocking: false,
+    };
+    let missing = node.facts.missing_volumes.iter();
+    missing.filter(is_unrecorded).map(finding).collect()
 }
 
 /// Volumes are adopted one at a time, which may leave those of a replica on different nodes.
@@ -199,6 +221,15 @@ fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecor
     let is_moving = state.move_of(&record.key).is_some_and(|current| {
         !current.phase.has_outcome() || (current.phase.is_running() && state.is_ready(current.transfer.source))
     });
+    let object = || format!("volume {}/{}", record.user.namespace, record.key.trim_end_matches('.'));
+    if let Some(fault) = copies::explain_fault(state, record).filter(|_| !is_moving) {
+        return Some(Finding {
+            object: object(),
+            reason: format!("no replica starts on it: {}", fault.summary),
+            remedy: fault.hint,
+            is_blocking: true,
+        });
+    }
     if record.kind == LocalKind::Bind || !record.pinned || record.deleted_at.is_some() || is_moving {
         return None;
     }
@@ -237,7 +268,7 @@ fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecor
         .map(|reason| (reason, choose()))
         .or_else(duplicate)?;
     Some(Finding {
-        object: format!("volume {}/{}", record.user.namespace, record.key.trim_end_matches('.')),
+        object: object(),
         reason,
         remedy,
         is_blocking,

@@ -4,6 +4,7 @@ mod addresses;
 mod certificates;
 mod claims;
 mod empty_volumes;
+mod faults;
 mod frontends;
 mod limits;
 mod migrations;

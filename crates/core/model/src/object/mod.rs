@@ -55,4 +55,4 @@ pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition
 pub use stop_reason::{StopCause, StopReason};
 pub use template_changes::{ChangedImage, EphemeralContainer, PulledImage, TemplateChanges};
 pub use token::{Role, TokenRecord};
-pub use volume::{BackupObstacle, BackupSeries, BackupStatus, VolumeRecord};
+pub use volume::{BackupObstacle, BackupSeries, BackupStatus, VolumeFault, VolumeRecord};

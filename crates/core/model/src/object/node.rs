@@ -153,6 +153,9 @@ pub struct NodeFacts {
     /// The latest copies that the agent has removed early because of disk pressure.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reclaimed_copies: Vec<String>,
+    /// The volumes that have left the node's disk although no user has deleted them. The agent does not create them again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing_volumes: BTreeSet<String>,
     /// The copies that have changed in the history that a recovery has lost, until they are reconciled. Set by the leader.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unverified_copies: BTreeSet<String>,

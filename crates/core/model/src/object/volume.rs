@@ -51,6 +51,9 @@ pub struct VolumeRecord {
     /// Whether the node lacked such a copy after a recovery of the cluster. Its users wait until it is found or given up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missing: bool,
+    /// What is wrong with the data on its node. Its users wait until the data is back, replaced or given up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<VolumeFault>,
     /// Whether a recovery may have lost the reclaim policy of this volume of a Kubernetes claim. It is `Retain` until a user sets another.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_policy_lost: bool,
@@ -63,6 +66,39 @@ pub struct VolumeRecord {
     /// What clients have written to its PersistentVolume, including its deletion. Only the Kubernetes API reads this.
     #[serde(default, skip_serializing_if = "Bytes64::is_empty")]
     pub document: Bytes64,
+}
+
+/// How the data on a node differs from its record, although no user has changed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeFault {
+    /// The node lacks the volume, as when its data disk is not mounted.
+    Missing,
+    /// The node has an older copy or another volume under the name, as after a rollback of its disk.
+    Outdated,
+}
+
+impl VolumeFault {
+    /// Returns the status of the volume in lists.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Missing => "missing",
+            Self::Outdated => "outdated",
+        }
+    }
+
+    /// Describes the fault of a volume on the node with this name.
+    #[must_use]
+    pub fn describe(self, node: &str) -> String {
+        match self {
+            Self::Missing => format!("it is missing on node {node}, and no user has deleted it"),
+            Self::Outdated => format!(
+                "node {node} has older or other data than before: its disk was rolled back or replaced, or the volume's \
+                 lineage.json is damaged"
+            ),
+        }
+    }
 }
 
 /// A volume's backup policy, and the outcome of its backups.

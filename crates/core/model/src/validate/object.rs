@@ -116,6 +116,9 @@ fn check_copies(at: Field<'_>, facts: &NodeFacts) {
     if facts.copies.iter().any(is_invalid) {
         at.reject("invalid copy of a volume");
     }
+    if facts.missing_volumes.iter().any(|name| is_invalid_volume_name(name)) {
+        at.reject("invalid name of a missing volume");
+    }
 }
 
 fn is_invalid_volume_name(name: &str) -> bool {

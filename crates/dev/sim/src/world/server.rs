@@ -498,6 +498,7 @@ fn describe_op(op: &Op, state: &State) -> String {
         Op::EnableTraffic { replica } => format!("traffic enabled for {}", name(replica)),
         Op::AddImageLocation { .. } | Op::RemoveImageLocation { .. } | Op::Audit(_) => format!("{op:?}"),
         Op::MarkNodeDown { node, .. } => format!("{node} is down"),
+        Op::ResetFutureTimes => "future times are reset".to_string(),
         Op::Record(event) => format!("[{}: {}]", event.object, event.kind),
     }
 }

@@ -15,6 +15,7 @@ pub const LAST: Keep = Keep {
     weekly: 0,
     monthly: 0,
     yearly: 0,
+    also_as_of: None,
 };
 
 #[test]

@@ -186,11 +186,7 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
         let cells = [
             node.id.to_string(),
             node.name.clone(),
-            format!(
-                "{} {}{conditions}",
-                node.status,
-                age::short(now.since(node.status_since))
-            ),
+            format!("{} {}{conditions}", node.status, age::since(now, node.status_since)),
             node.availability.to_string(),
             node.address.clone(),
             node.facts.cpu.to_string(),

@@ -132,7 +132,7 @@ pub async fn list(global: &Global, args: &VolumeArgs) -> Outcome {
         let cells = [
             short_id(&snapshot.id).to_string(),
             age::precise(taken_at),
-            age::short(now.since(taken_at)),
+            age::since(now, taken_at),
             snapshot.files.to_string(),
             ByteSize(snapshot.size_bytes).to_string(),
             ByteSize(snapshot.added_bytes).to_string(),

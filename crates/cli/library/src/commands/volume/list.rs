@@ -12,6 +12,7 @@ use gantry_doctor::VolumeProblem;
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
 use gantry_model::object::BackupObstacle;
+use gantry_model::object::VolumeFault;
 use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::{ApiError, ByteSize, Timestamp};
 use gantry_proto::Convert;
@@ -163,7 +164,18 @@ async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summari
         Entry::Disputed(_) => true,
     });
     let table = table(entries, args.size, true, System.now());
-    global.print_list(&table, "no volumes found")
+    global.print_list(&table, "no volumes found")?;
+    let faults = [VolumeFault::Missing, VolumeFault::Outdated].map(VolumeFault::as_str);
+    for summary in summaries {
+        if let Some(status) = summary
+            .status
+            .as_ref()
+            .filter(|status| faults.contains(&&*status.label))
+        {
+            output::note(&format!("volume {}: {}", recorded_name(summary), status.reason));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the name on the node, or for the anonymous volumes of a slot, what their names have before the last dot.
@@ -320,7 +332,7 @@ fn standby_cell(volume: &VolumeProtection, now: Timestamp) -> Option<String> {
         .then(|| match (volume.standby_node.as_str(), volume.standby_taken_at_ms) {
             ("", _) => "none".to_string(),
             (node, None) => format!("{node}, incomplete"),
-            (node, Some(at)) => format!("{node}, {} behind{suffix}", age::short(now.since(Timestamp(at)))),
+            (node, Some(at)) => format!("{node}, {} behind{suffix}", age::since(now, Timestamp(at))),
         })
 }
 

@@ -146,7 +146,7 @@ fn status(state: &ContainerState, now: Timestamp) -> String {
 
 fn without_reason(state: &ContainerState, now: Timestamp) -> String {
     let code = || state.exit_code.map(|code| format!(" ({code})")).unwrap_or_default();
-    let running_for = || state.started_at.map(|at| age::short(now.since(at))).unwrap_or_default();
+    let running_for = || state.started_at.map(|at| age::since(now, at)).unwrap_or_default();
     match state.status {
         ContainerStatus::Running => {
             format!(

@@ -11,7 +11,7 @@
 //! **Invariant:** `replica` and `engine` import nothing from each other. What both do to a container is in `container`.
 //!
 //! **Invariant:** containers outlive the agent, and the agent outlives the control plane. Replicas keep running
-//! whatever exits here, unless the cluster rejects the node (`membership`).
+//! whatever exits here, unless the cluster rejects the node (`membership`) or the machine shuts down (`poweroff`).
 //! **Invariant:** the only interface to the control plane is `proto/`.
 //! Out of scope: replica lifecycle decisions (`lifecycle`), address and rule planning (`netplan`), and the container,
 //! image and packet mechanisms (`runtime`, `image`, `network`).
@@ -29,6 +29,7 @@ mod moves;
 mod network;
 mod node;
 mod offline;
+mod poweroff;
 mod pressure;
 mod replica;
 mod session;
@@ -99,16 +100,14 @@ pub use gantry_ingress::process::run as serve_ingress;
 pub use offline::{halt, mounts_below, run_dir_owner, set_servers};
 pub use session::membership::is_rejected;
 
-/// Runs the agent until shutdown. Containers keep running afterwards.
+/// Runs the agent until `stop` is cancelled. Containers keep running afterwards, unless systemd is shutting the machine down.
 ///
 /// # Errors
 /// Fails if the agent cannot start (invalid configuration, no identity, directories in use), the cluster rejects the
 /// node, or one of its tasks fails.
-pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(), ApiError> {
+pub async fn run(config: AgentConfig, stop: CancellationToken) -> Result<(), ApiError> {
     config.check()?;
     capacity::raise_file_limit(&config)?;
-    // When the agent stops on its own, it must cancel the engine but not the caller.
-    let shutdown = shutdown.child_token();
     let disk = {
         let data_dir = config.data_dir.clone();
         let run_dir = config.run_dir.clone();
@@ -120,12 +119,24 @@ pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(),
         Some(name) => name.clone(),
         None => capacity::host_name()?,
     };
-    let joined = shutdown.run_until_cancelled(identity::establish(&config, &disk, &name));
+    let joined = stop.run_until_cancelled(identity::establish(&config, &disk, &name));
     let Some(member) = joined.await else { return Ok(()) };
     let member = member?;
     offline::claim(&config);
-    let agent = Agent::assemble(config, disk, name, member, shutdown).await?;
-    gantry_rpc::systemd::supervised("running", || async {}, agent.run(listener)).await
+    let scope = CancellationToken::new();
+    let agent = Agent::assemble(config.clone(), disk, name, member, scope.clone()).await?;
+    let shared = Arc::clone(&agent.service.shared);
+    let engine = agent.service.engine.clone();
+    let running = async {
+        let _cancels_scope = scope.drop_guard_ref();
+        gantry_rpc::systemd::supervised("running", || async {}, agent.run(listener)).await
+    };
+    let stopping = poweroff::stop_on_request(&shared, &engine, &stop, &scope);
+    let (outcome, exit_by) = tokio::join!(running, stopping);
+    if let Some(exit_by) = exit_by {
+        poweroff::stop_remaining_processes(&config, exit_by.since(shared.clock.now())).await;
+    }
+    outcome
 }
 
 async fn listen(address: SocketAddr) -> Result<TcpListener, ApiError> {
@@ -239,6 +250,7 @@ impl Agent {
             ingress: NodeIngress::new(&config),
             lease: Lease::open(&config.run_dir),
             evictions: Default::default(),
+            node_shutdown: Default::default(),
             one_offs: Default::default(),
             requests: tokio::sync::broadcast::Sender::new(REPLICA_REQUESTS_MAX),
             pod_data: Default::default(),

@@ -109,11 +109,7 @@ pub async fn halt(config: AgentConfig) -> Result<(), ApiError> {
     };
     // An empty name would select the root cgroup.
     config.check()?;
-    if let Some(ingress) = gantry_ingress::process::Handle::find(&config.ingress_socket()).await
-        && ingress.shutdown().await.is_ok()
-    {
-        ingress.exited().await;
-    }
+    stop_ingress(&config).await;
     join_all(["dns.sock", "dns-local.sock"].map(|name| dns::stop(config.run_dir.join(name)))).await;
     let removed = blocking(move || {
         let group = Group::at(&Layout::detect()?, "", &cgroup_parent);
@@ -126,6 +122,15 @@ pub async fn halt(config: AgentConfig) -> Result<(), ApiError> {
     LocalNetwork::new(config.local_network())?.teardown().await?;
     NodeDatapath::new(config.cluster_network())?.teardown().await?;
     clear_run_dir(&config.run_dir)
+}
+
+/// Stops the ingress, if it runs, and waits until it has finished its requests.
+pub(crate) async fn stop_ingress(config: &AgentConfig) {
+    if let Some(ingress) = gantry_ingress::process::Handle::find(&config.ingress_socket()).await
+        && ingress.shutdown().await.is_ok()
+    {
+        ingress.exited().await;
+    }
 }
 
 async fn stop_containers(config: &AgentConfig) -> Result<(), ApiError> {

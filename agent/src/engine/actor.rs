@@ -26,6 +26,7 @@ use crate::container::attach::AttachRequest;
 use crate::drivers::ReadyImage;
 use crate::host::blocking;
 use crate::limits::SHUTDOWN_GRACE;
+use crate::node::shutdown::{Participant, Step};
 
 /// Work that surrounds the runs of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +46,9 @@ pub(crate) struct Actor {
     inbox: mpsc::Receiver<Command>,
     view: watch::Sender<ContainerView>,
     shutdown: CancellationToken,
+    node_shutdown: Participant,
+    /// Whether the machine shuts down, so that the container must stop and may not start.
+    is_suspending: bool,
     /// Cancelled once a client has asked for the removal or waits for it.
     pub(super) removal_wanted: CancellationToken,
     task: Option<Task>,
@@ -119,6 +123,7 @@ enum Wake {
     Task(Outcome),
     Crashed,
     Timer,
+    NodeShutdown(Step),
     Shutdown,
 }
 
@@ -139,6 +144,8 @@ impl Actor {
         };
         let (view, seen) = watch::channel(view);
         let actor = Self {
+            node_shutdown: context.shared.node_shutdown.join(),
+            is_suspending: false,
             context,
             record,
             inbox,
@@ -183,10 +190,12 @@ impl Actor {
 
     async fn select(&mut self) -> Wake {
         let is_recovering = self.task == Some(Task::Recovering);
-        let timer = self.record.lifecycle.machine().wake_at().filter(|_| !is_recovering);
+        let is_held = is_recovering || (self.is_suspending && !self.record.lifecycle.has_process());
+        let timer = self.record.lifecycle.machine().wake_at().filter(|_| !is_held);
         tokio::select! {
             biased;
             () = self.shutdown.cancelled() => Wake::Shutdown,
+            step = self.node_shutdown.next_step() => Wake::NodeShutdown(step),
             Some(outcome) = self.tasks.join_next() => outcome.map_or(Wake::Crashed, Wake::Task),
             Some(command) = self.inbox.recv(), if !is_recovering => Wake::Command(command),
             () = self.context.shared.clock.sleep_until(timer), if timer.is_some() => Wake::Timer,
@@ -203,7 +212,24 @@ impl Actor {
                 self.resume_network_commands();
                 self.find();
             }
-            Wake::Shutdown => {}
+            Wake::NodeShutdown(Step::Stop { .. }) => self.is_suspending = true,
+            Wake::NodeShutdown(Step::Withdraw) | Wake::Shutdown => {}
+        }
+        if self.is_suspending && self.task.is_none() {
+            self.suspend();
+        }
+    }
+
+    /// Stops the container for a shutdown of the machine. That is the first half of a restart, so it counts neither as a failure nor as
+    /// a manual stop, and the next agent starts the container if it has a restart policy.
+    fn suspend(&mut self) {
+        match self.stage() {
+            Stage::Running { .. } if self.record.lifecycle.machine().is_wanted() => {
+                self.on_event(ContainerEvent::Restart);
+            }
+            Stage::Running { .. } => self.on_event(ContainerEvent::Stop(Stop::default())),
+            Stage::Preparing { .. } | Stage::Starting | Stage::Stopping { .. } => {}
+            Stage::Idle | Stage::Backoff { .. } | Stage::Ended(_) => self.node_shutdown.finish(),
         }
     }
 
@@ -343,6 +369,13 @@ impl Actor {
 
     fn on_start(&mut self, watcher: Option<AttachRequest>, reply: Reply) {
         match (self.task, self.stage()) {
+            _ if self.is_suspending => {
+                let hint = "start it when the node has booted again";
+                respond(
+                    reply,
+                    Err(self.conflict("cannot start: its node is shutting down", hint)),
+                );
+            }
             (Some(task), _) if task == Task::Removing || (task == Task::Releasing && self.removes_itself()) => {
                 respond(reply, Err(self.conflict("is being removed", "")));
             }
@@ -428,7 +461,8 @@ impl Actor {
             return self.changed();
         }
         let spec = &self.record.spec;
-        if !has_exited
+        let was_suspended = self.stage() == Stage::Idle;
+        if (was_suspended || !has_exited)
             && self
                 .record
                 .lifecycle

@@ -127,6 +127,8 @@ impl ContainerLifecycle {
         let is_wanted = self.machine.is_wanted();
         match restart.condition {
             RestartCondition::None => false,
+            // A shutdown has stopped it, so its exit code does not count.
+            RestartCondition::OnFailure if self.machine.stage() == Stage::Idle => true,
             RestartCondition::OnFailure => {
                 let has_failed = self.state.exit_code.is_some_and(|code| code != 0);
                 has_failed && is_wanted && restart.max_attempts.is_none_or(|max| self.state.restarts < max)

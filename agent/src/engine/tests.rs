@@ -58,6 +58,7 @@ impl Fixture {
             lease: Lease::open(self.run.path()),
             dynamic_info: Default::default(),
             evictions: Default::default(),
+            node_shutdown: Default::default(),
             one_offs: Default::default(),
             requests: tokio::sync::broadcast::Sender::new(crate::limits::REPLICA_REQUESTS_MAX),
             pod_data: Default::default(),

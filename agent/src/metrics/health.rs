@@ -25,6 +25,9 @@ pub(crate) fn paths(shared: &Arc<Shared>) -> Router {
 
 /// An agent is ready while it receives assignments. Its replicas run either way.
 fn ready(shared: &Shared) -> Result<(), &'static str> {
+    if shared.node_shutdown.has_begun() {
+        return Err("the machine is shutting down");
+    }
     match shared.has_session.load(Ordering::Relaxed) {
         true => Ok(()),
         false => Err("no session with a leader"),

@@ -23,6 +23,7 @@ use crate::node::one_off::OneOffs;
 use crate::node::outbox::StatusOutbox;
 use crate::node::pod_tokens::PodTokens;
 use crate::node::report::NodeDynamicInfo;
+use crate::node::shutdown::NodeShutdown;
 
 /// The agent's shared state and dependencies.
 pub struct Shared {
@@ -44,6 +45,8 @@ pub struct Shared {
     pub dynamic_info: watch::Sender<NodeDynamicInfo>,
     /// The replicas that the node evicts, each with its status message.
     pub evictions: watch::Sender<BTreeMap<ReplicaId, String>>,
+    /// The shutdown of the machine.
+    pub node_shutdown: NodeShutdown,
     /// What users ask of the containers of replicas, such as a restart in place.
     pub requests: broadcast::Sender<(ReplicaId, gantry_lifecycle::Event)>,
     /// Whether a leader has sent a set. Notifies whenever a config, a secret or the assignment of a pod changes in `cluster_view`.

@@ -12,3 +12,4 @@ pub(crate) mod outbox;
 pub(crate) mod pod_tokens;
 pub(crate) mod report;
 pub(crate) mod scans;
+pub(crate) mod shutdown;

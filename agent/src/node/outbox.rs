@@ -84,6 +84,12 @@ impl StatusOutbox {
         !self.lock().in_transition.is_empty()
     }
 
+    /// Returns whether a status that is due has not been sent.
+    #[must_use]
+    pub fn has_unsent(&self) -> bool {
+        !self.lock().unsent.is_empty()
+    }
+
     /// Returns when the first deferred status is due.
     #[must_use]
     pub fn next_due(&self) -> Option<Timestamp> {

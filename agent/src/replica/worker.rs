@@ -10,6 +10,7 @@ mod disk;
 mod images;
 mod in_place;
 mod memory;
+mod node_shutdown;
 mod reports;
 mod teardown;
 
@@ -45,6 +46,7 @@ use crate::limits::SHUTDOWN_GRACE;
 use crate::node::context::Shared;
 use crate::node::health;
 use crate::node::one_off::Handover;
+use crate::node::shutdown::{Participant, Step};
 
 /// A command for a worker. Only the latest matters, since a replica's desired state never decreases.
 #[derive(Debug, Clone)]
@@ -76,6 +78,7 @@ pub(crate) struct Worker {
     /// The changes since the worker was created.
     pod_data: watch::Receiver<bool>,
     shutdown: CancellationToken,
+    node_shutdown: Participant,
     /// Actions that have not started yet.
     queue: VecDeque<Action>,
     /// The action being awaited.
@@ -135,6 +138,7 @@ enum Outcome {
 enum Wake {
     Command(Option<Command>),
     Evictions,
+    NodeShutdown(Step),
     Request(Option<(ReplicaId, Event)>),
     Task(Result<Outcome, JoinError>),
     Timer,
@@ -189,6 +193,7 @@ impl Worker {
             evictions: shared.evictions.subscribe(),
             requests: shared.requests.subscribe(),
             pod_data: shared.pod_data.subscribe(),
+            node_shutdown: shared.node_shutdown.join(),
             shared,
             record,
             inbox,
@@ -251,6 +256,9 @@ impl Worker {
                 return WorkerExit::Shutdown(self.id());
             }
             self.apply(wake);
+            if self.record.machine.is_at_rest() && self.is_idle() {
+                self.node_shutdown.finish();
+            }
             if *self.record.machine.state() == State::Gone && self.is_idle() {
                 return WorkerExit::Removed(self.id());
             }
@@ -270,6 +278,7 @@ impl Worker {
             Some(outcome) = self.starts.join_next() => Wake::Task(outcome),
             Some(outcome) = self.tasks.join_next() => Wake::Task(outcome),
             Ok(()) = self.inbox.changed() => Wake::Command(self.inbox.borrow_and_update().clone()),
+            step = self.node_shutdown.next_step() => Wake::NodeShutdown(step),
             Ok(()) = self.evictions.changed() => Wake::Evictions,
             request = self.requests.recv() => Wake::Request(request.ok()),
             () = self.shared.clock.sleep_until(timer) => Wake::Timer,
@@ -292,6 +301,7 @@ impl Worker {
                     self.step(Event::Evicted(message));
                 }
             }
+            Wake::NodeShutdown(step) => self.on_node_shutdown(step),
             Wake::Request(Some((id, event))) if id == self.id() => self.step(event),
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),
             Wake::Task(Ok(Outcome::Blocked(index, event, changes))) => self.on_blocked(index, event, changes),

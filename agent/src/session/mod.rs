@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 use gantry_env::{Env, System};
 use gantry_model::ErrorCode;
-use gantry_model::object::NodeFacts;
+use gantry_model::object::{NodeCondition, NodeFacts};
 use gantry_proto::api;
 use gantry_proto::internal::Hello;
 use gantry_rpc::session::SessionDialer;
@@ -206,7 +206,14 @@ impl Session {
         self.shared.has_session.store(true, Ordering::Relaxed);
         let loss = stream.run(hello_ms).await;
         self.shared.has_session.store(false, Ordering::Relaxed);
-        let Some(loss) = loss else {
+        // The leader ends the session of a node that has shut down, and with it the agent.
+        let has_shut_down = self
+            .shared
+            .dynamic_info
+            .borrow()
+            .conditions
+            .contains(&NodeCondition::ShutDown);
+        let Some(loss) = loss.filter(|_| !has_shut_down) else {
             return ControlFlow::Break(());
         };
         drop(stream);

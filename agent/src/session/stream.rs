@@ -211,6 +211,7 @@ impl<'a> SessionStream<'a> {
                     drop(self.tunnel_requests.send(self.link.address_of(server)));
                 }
             }
+            server_message::Message::Withdrawn(_) => self.shared.node_shutdown.withdrawn.cancel(),
             server_message::Message::UdpHeartbeatStatus(_) | server_message::Message::Part(_) => {}
         }
         Ok(())

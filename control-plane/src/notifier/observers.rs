@@ -111,7 +111,10 @@ fn nodes(state: &State, now: Timestamp) -> Findings {
         let name = &node.name;
         let object = || format!("node {name}");
         if node.status == NodeStatus::Down {
-            let reason = "its agent has stopped sending heartbeats";
+            let reason = match node.was_shut_down() {
+                true => "its machine was shut down",
+                false => "its agent has stopped sending heartbeats",
+            };
             let remedy = format!(
                 "check the machine, its network and its agent; if it is lost for good, run `gantry node rm {name}`"
             );

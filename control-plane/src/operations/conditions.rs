@@ -24,6 +24,7 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
     let mut affected: BTreeMap<&NodeCondition, Vec<&str>> = BTreeMap::new();
     for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
         let affects = |condition: &&NodeCondition| match condition {
+            NodeCondition::ShuttingDown | NodeCondition::ShutDown => needs_any_node || hosts.contains(&node.id),
             NodeCondition::DiskPressure
             | NodeCondition::MemoryPressure
             | NodeCondition::PidPressure
@@ -67,6 +68,8 @@ pub fn add_for_node(reply: &mut ExplainReply, node: &Node) {
 /// Describes a condition and its effect.
 pub fn describe(condition: &NodeCondition) -> String {
     let effect = match condition {
+        NodeCondition::ShuttingDown => "its replicas are replaced on other nodes, or wait for its boot",
+        NodeCondition::ShutDown => "the replicas that are left there start again when it boots",
         NodeCondition::DiskPressure
         | NodeCondition::MemoryPressure
         | NodeCondition::PidPressure
@@ -82,6 +85,8 @@ pub fn describe(condition: &NodeCondition) -> String {
 /// Returns the remedy for a condition of the named node.
 pub fn hint(condition: &NodeCondition, node: &str) -> String {
     match condition {
+        NodeCondition::ShuttingDown => format!("wait for {node} to reboot, or start it once it is off"),
+        NodeCondition::ShutDown => format!("start {node} again; if it is off for good, run 'gantry node rm {node}'"),
         NodeCondition::DiskPressure => format!("free disk space on {node} (see 'gantry system df --node {node}')"),
         NodeCondition::MemoryPressure => format!("free memory on {node}, or set memory reservations and limits"),
         NodeCondition::PidPressure => format!("stop processes on {node}, or set pids_limit"),

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gantry_env::FreshIds;
 use gantry_leader::dispatch::AssignmentDelta;
-use gantry_leader::{NodeInfo, SessionUpdate};
+use gantry_leader::{NodeInfo, SessionUpdate, Withdrawal};
 use gantry_model::assignment_digest::AssignmentDigest;
-use gantry_model::object::{RevocationList, Role};
+use gantry_model::object::{NodeCondition, RevocationList, Role};
 use gantry_model::{ApiError, DurationMs, NodeId, SessionId};
 use gantry_proto::Convert;
 use gantry_proto::internal::{
@@ -50,6 +50,9 @@ const SPREAD_NODES_MIN: usize = 100;
 
 /// Time for a node to open its next session after a change of timing, which makes all nodes reconnect at once.
 const RECONNECT_GRACE: DurationMs = DurationMs::secs(10);
+
+/// Interval at which the withdrawal of a node that shuts down is checked. Acknowledgements do not wake the sessions of other nodes.
+const WITHDRAWAL_POLL_INTERVAL: DurationMs = DurationMs(20);
 
 fn debounce(sessions: usize) -> DurationMs {
     DurationMs(sessions as u64 * DEBOUNCE_US_PER_SESSION / 1000).min(DEBOUNCE_MAX)
@@ -107,7 +110,9 @@ pub(super) fn spawn(
         inventory: None,
         origin,
         revocations_seen: admitted.revocations_seen,
+        withdrawal: None,
     };
+    task.note_shutdown(&admitted.node_info);
     task.queue_welcome();
     task::spawn(task.run(incoming, servers, admitted.node_info.name));
     receiver
@@ -137,6 +142,8 @@ struct SessionTask {
     origin: Origin,
     /// The revision of the agent's revocation list.
     revocations_seen: u64,
+    /// Set while the node shuts down and waits until no other node routes to it.
+    withdrawal: Option<Withdrawal>,
 }
 
 /// The kind of update to send once the session has a send permit.
@@ -162,6 +169,7 @@ enum Wake {
     CaGeneration,
     Servers,
     TunnelRequests,
+    WithdrawalPoll,
     TermEnded,
 }
 
@@ -260,12 +268,34 @@ impl SessionTask {
                     let message = server_message::Message::TunnelRequests(internal::TunnelRequests { servers });
                     waiter.run_without_permit(self.send(message)).await?;
                 }
+                Wake::WithdrawalPoll => {}
                 Wake::TermEnded => {
                     return Err(ApiError::unavailable("session", "this server is no longer the leader"));
                 }
             }
             self.session.check_current(&self.term.leases())?;
+            if self.finish_withdrawal() {
+                let message = server_message::Message::Withdrawn(gantry_proto::api::Empty {});
+                waiter.run_without_permit(self.send(message)).await?;
+            }
         }
+    }
+
+    /// Begins the withdrawal of a node that announces its shutdown.
+    fn note_shutdown(&mut self, node_info: &NodeInfo) {
+        if node_info.facts.conditions.contains(&NodeCondition::ShuttingDown) {
+            self.withdrawal.get_or_insert_default();
+        }
+    }
+
+    /// Returns whether a withdrawal has just completed.
+    fn finish_withdrawal(&mut self) -> bool {
+        let is_complete = |withdrawal: &mut Withdrawal| {
+            let state = self.context.raft.shared_state();
+            let acks = self.term.acks();
+            withdrawal.is_complete(&state, self.node, |node| acks.revision(node))
+        };
+        self.withdrawal.take_if(is_complete).is_some()
     }
 
     async fn select(
@@ -290,6 +320,7 @@ impl SessionTask {
                 None => std::future::pending().await,
             }
         };
+        let withdrawal_poll = async { tokio::time::sleep(WITHDRAWAL_POLL_INTERVAL.to_std()).await };
         tokio::select! {
             () = self.term.ended.cancelled() => Wake::TermEnded,
             message = incoming.next() => Wake::Agent(message),
@@ -301,6 +332,7 @@ impl SessionTask {
             Ok(()) = ca_generation.changed() => Wake::CaGeneration,
             Ok(()) = servers.changed() => Wake::Servers,
             () = notifier.tunnel_requested.notified() => Wake::TunnelRequests,
+            () = withdrawal_poll, if self.withdrawal.is_some() => Wake::WithdrawalPoll,
         }
     }
 
@@ -444,8 +476,13 @@ impl SessionTask {
                     &node_info,
                     self.origin.source,
                 ))
-                .await
-                .map(drop)
+                .await?;
+                self.note_shutdown(&node_info);
+                // The agent exits when the session ends.
+                match node_info.facts.conditions.contains(&NodeCondition::ShutDown) {
+                    true => Err(ApiError::unavailable("session", "the node has shut down")),
+                    false => Ok(()),
+                }
             }
             Some(agent_message::Message::Statuses(statuses)) => {
                 let ops = report::statuses(&state, self.node, &statuses);

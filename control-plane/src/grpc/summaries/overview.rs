@@ -3,7 +3,7 @@
 use gantry_auth::Scope;
 use gantry_auth::resource::{NODES, SERVICES};
 use gantry_auth::verb::WATCH;
-use gantry_model::object::{ConditionKind, Node, NodeStatus, Service};
+use gantry_model::object::{ConditionKind, Node, NodeCondition, NodeStatus, Service};
 use gantry_model::{ApiError, ServiceId};
 use gantry_proto::api::{
     self, ClusterStatusReply, ComputeAmount, Kind, Overview, Problem, ReplicaCounts, ServerStatus, SummaryCondition,
@@ -166,6 +166,9 @@ fn pause_problem(state: &State) -> Option<Problem> {
 fn node_problem(state: &State, node: &Node) -> Problem {
     let (since_ms, hint) = match (node.status, node.blocking_condition().or(node.facts.conditions.first())) {
         (NodeStatus::Ready, Some(condition)) => (0, conditions::hint(condition, &node.name)),
+        (NodeStatus::Down, Some(condition @ NodeCondition::ShutDown)) => {
+            (node.status_since.millis(), conditions::hint(condition, &node.name))
+        }
         (NodeStatus::Ready, None) | (NodeStatus::Down, _) => (
             node.status_since.millis(),
             format!(

@@ -49,7 +49,7 @@ impl<'a> Status<'a> {
                 "the cluster is paused after a recovery, and has not heard from it",
             );
         }
-        if node.status == NodeStatus::Down {
+        if node.status == NodeStatus::Down && !node.was_shut_down() {
             return Self::new(Failed, "down", "its agent has stopped sending heartbeats");
         }
         if let Some(condition) = node
@@ -59,6 +59,8 @@ impl<'a> Status<'a> {
             .min_by_key(|condition| !condition.blocks_scheduling())
         {
             let label = match condition {
+                NodeCondition::ShuttingDown => "shutting down",
+                NodeCondition::ShutDown => "shut down",
                 NodeCondition::DiskPressure | NodeCondition::MemoryPressure | NodeCondition::PidPressure => {
                     "under pressure"
                 }

@@ -71,8 +71,9 @@ pub async fn serve_local(listener: UnixListener, access: LocalAccess, routes: Ro
     }
     drop(listener);
     connections.close();
-    if tokio::time::timeout(SHUTDOWN_GRACE, connections.wait()).await.is_err() {
-        abort.cancel();
+    tokio::select! {
+        () = connections.wait() => {}
+        () = crate::systemd::wait_for_calls(SHUTDOWN_GRACE) => abort.cancel(),
     }
 }
 

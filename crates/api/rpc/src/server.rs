@@ -257,10 +257,13 @@ pub async fn serve_with_options(
         maintaining
     );
     connections.close();
-    if tokio::time::timeout(SHUTDOWN_GRACE, connections.wait()).await.is_err() {
-        tracing::debug!(connections = connections.len(), "aborting connections");
-        shared.abort.cancel();
-        connections.wait().await;
+    tokio::select! {
+        () = connections.wait() => {}
+        () = crate::systemd::wait_for_calls(SHUTDOWN_GRACE) => {
+            tracing::debug!(connections = connections.len(), "aborting connections");
+            shared.abort.cancel();
+            connections.wait().await;
+        }
     }
 }
 

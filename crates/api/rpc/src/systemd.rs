@@ -1,6 +1,7 @@
-//! Reports a daemon's readiness and liveness to systemd, as in `sd_notify(3)`. Does nothing outside a unit with `Type=notify`.
+//! Reports a daemon's readiness and liveness to systemd, as in `sd_notify(3)`, and distinguishes a shutdown of the machine from a stop of
+//! the unit. Does nothing outside a unit with `Type=notify`.
 //!
-//! **Invariant:** neither depends on another machine. Otherwise a lost quorum would block the boot, and restart every survivor.
+//! **Invariant:** neither readiness nor liveness depends on another machine. Otherwise a lost quorum would block the boot, and restart every survivor.
 //!
 //! `STOPPING=1` is never sent and the variables stay set, because an upgrade executes the new binary in the same process.
 
@@ -12,6 +13,53 @@ use std::time::Duration;
 
 /// Notifications per watchdog timeout, so that a late one does no harm.
 const NOTIFICATIONS_PER_TIMEOUT: u32 = 4;
+
+/// How long systemd may take to report its state.
+const STATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long calls may finish when the machine shuts down.
+const CALLS_GRACE_AT_POWEROFF: Duration = Duration::from_millis(100);
+
+/// Returns whether systemd is shutting the machine down, as opposed to stopping only this unit. Both send the same signal.
+///
+/// For root, `systemctl` uses a private socket of systemd, so this needs neither D-Bus nor logind.
+///
+/// # Errors
+/// Fails if `systemctl` cannot be run, or reports no state within 5 s.
+pub async fn is_system_stopping() -> io::Result<bool> {
+    if ServiceManager::from_environment().is_none() {
+        return Ok(false);
+    }
+    let mut command = tokio::process::Command::new("systemctl");
+    command
+        .arg("is-system-running")
+        .env_remove("NOTIFY_SOCKET")
+        .kill_on_drop(true);
+    // The exit code is not zero in any state but `running`.
+    let output = tokio::time::timeout(STATE_TIMEOUT, command.output()).await??;
+    match output.stdout.trim_ascii() {
+        b"" | b"unknown" => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim())),
+        state => Ok(state == b"stopping"),
+    }
+}
+
+/// Sleeps while a stopping listener lets its calls finish: for `grace`, or only briefly if the machine is shutting down. A single idle
+/// stream, or a peer that cannot be reached, would otherwise delay the shutdown by all of it.
+pub(crate) async fn wait_for_calls(grace: Duration) {
+    tokio::time::sleep(CALLS_GRACE_AT_POWEROFF).await;
+    let rest = tokio::time::sleep(grace.saturating_sub(CALLS_GRACE_AT_POWEROFF));
+    if !matches!(is_system_stopping().await, Ok(true)) {
+        rest.await;
+    }
+}
+
+/// Asks systemd to allow at least `time` from now for the stop in progress, whatever the unit's `TimeoutStopSec` is.
+pub async fn extend_stop_timeout(status: &str, time: Duration) {
+    if let Some(manager) = ServiceManager::from_environment() {
+        let message = format!("EXTEND_TIMEOUT_USEC={}\nSTATUS={status}", time.as_micros());
+        manager.notify(&message).await;
+    }
+}
 
 /// Reports the daemon as ready with `status`, and runs `work`. Meanwhile the watchdog is reset whenever the runtime has run a task and
 /// `progress` has completed.

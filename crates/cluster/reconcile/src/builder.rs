@@ -378,8 +378,10 @@ impl<'a> PlanBuilder<'a> {
 
     /// Takes a replica out of service: drained first if it may have traffic.
     pub(crate) fn retire(&mut self, replica: &Replica, reason: impl Into<StopReason>, disposition: Disposition) {
+        // Other nodes may not have learned yet that a shutdown has made the replica unready.
+        let is_leaving = replica.is_active() && replica.observed.is_interrupted_by_shutdown();
         // A replica that is unhealthy is in the routes while no other is ready.
-        if replica.is_endpoint() || crate::unhealthy::is_kept_unhealthy(self.view.state, replica) {
+        if replica.is_endpoint() || is_leaving || crate::unhealthy::is_kept_unhealthy(self.view.state, replica) {
             self.set_desired(replica, Desired::Drain, reason);
         } else {
             self.terminate(replica, reason, disposition);

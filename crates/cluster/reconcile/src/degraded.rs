@@ -97,6 +97,7 @@ fn closed_port(state: &State, service: &Service, replica: &Replica, now: Timesta
 pub fn port_conflicts(node: &Node) -> impl Iterator<Item = PortConflict> {
     node.facts.conditions.iter().filter_map(|condition| match condition {
         NodeCondition::PortInUse(conflict) => Some(*conflict),
+        NodeCondition::ShuttingDown | NodeCondition::ShutDown => None,
         NodeCondition::DiskPressure
         | NodeCondition::MemoryPressure
         | NodeCondition::PidPressure

@@ -484,6 +484,9 @@ fn summary(state: &State, replica: &Replica) -> String {
         .map(|node| format!(" on node {}", state.node_name(node)))
         .unwrap_or_default();
     let node = replica.node.and_then(|node| state.node(node));
+    if !phase.is_terminal() && node.is_some_and(|node| node.was_shut_down()) {
+        return format!("stopped{place}");
+    }
     if !phase.is_terminal() && node.is_some_and(|node| node.status == NodeStatus::Down) {
         return format!("unknown{place}; last reported as {phase}");
     }
@@ -524,6 +527,7 @@ fn node_problem(state: &State, replica: &Replica) -> Option<String> {
     let id = replica.node?;
     match state.node(id) {
         None => Some(format!("node {id} was removed from the cluster")),
+        Some(node) if node.was_shut_down() => Some(format!("node {} was shut down", node.name)),
         Some(node) if node.status == NodeStatus::Down => Some(format!("node {} is down", node.name)),
         Some(_) => None,
     }

@@ -61,6 +61,7 @@ fn counts(rollout: &Rollout, replica: &Replica, failed_at: Timestamp, monitor: D
 fn failed_at(replica: &Replica) -> Option<Timestamp> {
     let observed = &replica.observed;
     match observed.phase {
+        _ if observed.is_interrupted_by_shutdown() => None,
         Phase::Failed | Phase::Rejected | Phase::Completed => Some(observed.at),
         Phase::Running if observed.is_unhealthy() => Some(observed.at),
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => {
@@ -125,7 +126,10 @@ pub(crate) fn stuck(
 /// Returns the replica that an in-flight slot is waiting for, and since when by the leader's clock.
 fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> Option<(ReplicaId, Timestamp)> {
     let replicas = builder.slot(slot);
-    let open = |replica: &&&Replica| !rollout.failed.contains(&replica.id) && !is_on_unwritable_node(builder, replica);
+    let open = |replica: &&&Replica| {
+        let is_excused = is_on_unwritable_node(builder, replica) || replica.observed.is_interrupted_by_shutdown();
+        !rollout.failed.contains(&replica.id) && !is_excused
+    };
     let is_new = |replica: &&&Replica| replica.revision == rollout.to && replica.is_active() && !replica.is_ready();
     if let Some(new) = replicas.iter().filter(open).rfind(is_new) {
         return Some((new.id, new.created_at.max(reachable_since(builder, new))));

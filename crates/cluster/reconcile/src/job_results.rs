@@ -72,10 +72,10 @@ impl<'a> JobResults<'a> {
     }
 }
 
-/// Whether the replica was asked to stop by someone other than its job.
+/// Whether the replica was asked to stop by someone other than its job. A shutdown of its node is neither a success nor a failure.
 fn is_interrupted(replica: &Replica) -> bool {
     let reason = &replica.desired_reason;
-    reason.is_disruption() || reason.is(StopCause::Deleted)
+    (reason.is_disruption() || reason.is(StopCause::Deleted)) && !replica.observed.is_interrupted_by_shutdown()
 }
 
 /// Whether a replica of a job has done its work.
@@ -102,6 +102,7 @@ pub fn has_failed(spec: &ServiceSpec, replica: &Replica) -> bool {
         Phase::Completed | Phase::Rejected => false,
         _ if !spec.behavior.interruptions_count_as_failures => false,
         Phase::Lost => true,
+        _ if replica.observed.is_interrupted_by_shutdown() => false,
         phase if replica.desired == Desired::Run => phase == Phase::Stopped,
         Phase::Stopped => is_interrupted(replica) && !has_succeeded(spec, replica),
         _ if replica.node.is_none() => is_interrupted(replica),

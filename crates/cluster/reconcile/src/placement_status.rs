@@ -4,7 +4,7 @@ use gantry_model::Timestamp;
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, StopCause, StopReason};
 use gantry_model::spec::{ServiceSpec, TaintEffect};
 use gantry_model::volume_move::{Origin, VolumeMove};
-use gantry_scheduler::may_stay;
+use gantry_scheduler::{eligible, may_stay};
 
 use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
@@ -62,6 +62,9 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         return PlacementStatus::MustMigrate(StopReason::new(StopCause::Evicted, message));
     }
     let spec = &*replica.metadata().changes.scheduled(builder.spec_of(replica.revision));
+    if node.is_shutting_down() && can_run_elsewhere(builder, replica, spec) {
+        return PlacementStatus::MustMigrate(format!("node {} is shutting down", node.name).into());
+    }
     if let Some((_, reason)) = taint_eviction(node, spec, replica).filter(|(due, _)| *due <= builder.view.now) {
         return PlacementStatus::MustMigrate(reason);
     }
@@ -69,6 +72,13 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         Ok(()) => PlacementStatus::Valid,
         Err(reason) => PlacementStatus::MustMigrate(format!("node {} {reason}", node.name).into()),
     }
+}
+
+/// Whether another node could take over the slot. If not, the replica waits for the boot of its node, which then needs no server to
+/// start it.
+fn can_run_elsewhere(builder: &PlanBuilder<'_>, replica: &Replica, spec: &ServiceSpec) -> bool {
+    let is_candidate = |node: &Node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, None).is_ok();
+    replica.slot.index().is_some() && builder.recovers_replicas() && builder.view.state.nodes().any(is_candidate)
 }
 
 /// Stops the replicas whose volumes are about to move. Jobs run to their end instead.

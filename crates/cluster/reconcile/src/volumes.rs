@@ -463,8 +463,13 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
         let replace = replace.unwrap_or_default();
         let hint =
             format!("start node {name} again; {replace}to discard the data, 'gantry node rm --abandon-volumes {name}'");
+        let status = if node.was_shut_down() {
+            "was shut down"
+        } else {
+            "is down"
+        };
         return Some((
-            format!("waiting for node {name}, which is down: pinned by {what}"),
+            format!("waiting for node {name}, which {status}: pinned by {what}"),
             hint,
         ));
     }

@@ -183,6 +183,7 @@ fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Expl
         FilterFailure::Down => {
             format!("start node {name} again; to discard the data, 'gantry node rm --abandon-volumes {name}'")
         }
+        FilterFailure::ShuttingDown => format!("wait for {name} to reboot, or start it once it is off"),
         FilterFailure::Paused | FilterFailure::Drained => format!("run 'gantry node activate {name}'"),
         _ => format!("free up resources on {name}, relax the service's placement rules, or use 'gantry volume move'"),
     };
@@ -259,6 +260,7 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
     match filter_failure {
         FilterFailure::Removed => format!("{is} removed"),
         FilterFailure::Down => format!("{is} down"),
+        FilterFailure::ShuttingDown => format!("{is} shutting down"),
         FilterFailure::Paused => format!("{is} paused"),
         FilterFailure::Drained => format!("{is} drained"),
         FilterFailure::DiskPressure => format!("{has} disk pressure"),
@@ -378,6 +380,7 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
         filter_failure,
         FilterFailure::Removed
             | FilterFailure::Down
+            | FilterFailure::ShuttingDown
             | FilterFailure::Paused
             | FilterFailure::Drained
             | FilterFailure::DiskPressure

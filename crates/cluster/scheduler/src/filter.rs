@@ -20,6 +20,7 @@ use crate::reservation::{HostPort, Reservation};
 pub(crate) enum FilterFailure {
     Removed,
     Down,
+    ShuttingDown,
     Paused,
     Drained,
     DiskPressure,
@@ -61,7 +62,7 @@ impl FilterFailure {
     /// The filter's name.
     pub(crate) const fn filter(&self) -> Filter {
         match self {
-            Self::Removed | Self::Down => Filter::Ready,
+            Self::Removed | Self::Down | Self::ShuttingDown => Filter::Ready,
             Self::Paused | Self::Drained => Filter::Availability,
             Self::DiskPressure => Filter::DiskPressure,
             Self::MemoryPressure => Filter::MemoryPressure,
@@ -92,7 +93,7 @@ impl FilterFailure {
             Self::Memory { free } => free.0,
             Self::Generic { free, .. } => *free,
             Self::DiskPressure | Self::MemoryPressure | Self::PidPressure | Self::NetworkUnavailable => 0,
-            Self::DiskUnwritable => 0,
+            Self::DiskUnwritable | Self::ShuttingDown => 0,
             Self::Removed | Self::Down | Self::Paused | Self::Drained | Self::Static(_) | Self::Volume => 0,
             Self::ServiceAffinity(_)
             | Self::LabelSpread(_)
@@ -133,12 +134,18 @@ impl SchedulingContext<'_> {
         if node.status == NodeStatus::Down {
             return Some(FilterFailure::Down);
         }
+        if node.is_shutting_down() {
+            return Some(FilterFailure::ShuttingDown);
+        }
         match node.availability {
             Availability::Pause | Availability::Drain if self.request.volumes.is_resuming => {}
             Availability::Pause if !self.request.spec.placement.ignores_cordon => return Some(FilterFailure::Paused),
             Availability::Drain => return Some(FilterFailure::Drained),
             Availability::Active | Availability::Pause if self.request.volumes.is_successor => {}
             Availability::Active | Availability::Pause => match node.blocking_condition() {
+                Some(NodeCondition::ShuttingDown | NodeCondition::ShutDown) => {
+                    return Some(FilterFailure::ShuttingDown);
+                }
                 Some(NodeCondition::DiskPressure) => return Some(FilterFailure::DiskPressure),
                 Some(NodeCondition::MemoryPressure) => return Some(FilterFailure::MemoryPressure),
                 Some(NodeCondition::PidPressure) => return Some(FilterFailure::PidPressure),

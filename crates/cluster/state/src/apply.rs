@@ -462,6 +462,8 @@ impl State {
         let object = ObjectRef::node(&node.name);
         let event = match self.node(node.id) {
             None => NewEvent::new(object, EventKind::Joined, format!("joined at {}", node.address)),
+            // The event of the condition reports it, and not as a failure.
+            Some(_) if node.was_shut_down() && node.status == NodeStatus::Down && self.is_ready(node.id) => return,
             Some(before) if before.status != node.status => NewEvent::new(
                 object,
                 node.status.into(),
@@ -486,6 +488,8 @@ impl State {
             let object = ObjectRef::node(&node.name);
             let event = if after.contains(condition) {
                 NewEvent::new(object, condition.kind().into(), condition.to_string())
+            } else if node.was_shut_down() {
+                continue;
             } else {
                 NewEvent::new(object, EventKind::ConditionCleared, format!("cleared: {condition}"))
             };

@@ -103,6 +103,8 @@ pub enum EventKind {
     Active,
     Pause,
     Drain,
+    ShuttingDown,
+    ShutDown,
     DiskPressure,
     MemoryPressure,
     PidPressure,

@@ -186,6 +186,8 @@ pub enum StateReason {
     Paused,
     /// The container has failed and is down, while its replica serves without it.
     Crashed,
+    /// The replica has left the endpoints, is stopping or has stopped, because its node shuts down. That is no failure.
+    NodeShutdown,
 }
 
 /// The status that an agent last reported for a replica.
@@ -288,6 +290,12 @@ impl Observed {
     pub fn child_oom_killed_at(&self) -> Option<Timestamp> {
         let own = self.containers.iter().filter(|container| !container.is_ephemeral);
         own.filter_map(|container| container.child_oom_killed_at).max()
+    }
+
+    /// Returns whether a shutdown of its node has taken the replica out of service.
+    #[must_use]
+    pub fn is_interrupted_by_shutdown(&self) -> bool {
+        self.reason == Some(StateReason::NodeShutdown)
     }
 
     /// Returns whether the first container is frozen.

@@ -400,6 +400,10 @@ fn conditions(node: &Node) -> Value {
     let since = format_time(node.status_since.0);
     let render = |(kind, holds): (&str, bool)| {
         let (status, reason, message) = match (node.status, holds) {
+            _ if kind == "Ready" && node.was_shut_down() => ("False", "KubeletNotReady", "node was shut down"),
+            (NodeStatus::Ready, _) if kind == "Ready" && node.is_shutting_down() => {
+                ("False", "KubeletNotReady", "node is shutting down")
+            }
             (NodeStatus::Down, _) => ("Unknown", "NodeStatusUnknown", "the node's lease has expired"),
             (NodeStatus::Ready, true) => ("True", "AgentReported", "reported by the agent"),
             (NodeStatus::Ready, false) => ("False", "AgentReported", "reported by the agent"),

@@ -14,6 +14,7 @@
 //! applies to the first start and after a reboot; otherwise each container restarts on its own.
 
 mod event;
+mod shutdown;
 mod status;
 mod traffic;
 
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::container::{ContainerEvent, ContainerMachine, Ending, RecoveredContainer, Stage, StopCause, StopOptions};
 use crate::policy::{Member, Policy, Role};
+use shutdown::Shutdown;
 use traffic::{Drain, Listening};
 
 pub use event::{Action, Event, ListenPhase, PortWarning, Size};
@@ -89,6 +91,9 @@ pub struct Machine {
     /// The status message, if the node has evicted the replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     eviction: Option<String>,
+    /// How far a shutdown of the node has affected the replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    shutdown: Option<Shutdown>,
     /// How long the replica may be active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     deadline: Option<DurationMs>,
@@ -154,6 +159,7 @@ impl Machine {
             unblocked: vec![false; count],
             is_fenced: false,
             eviction: None,
+            shutdown: None,
             deadline: None,
             active_since: None,
             has_expired: false,
@@ -178,6 +184,7 @@ impl Machine {
     /// sequence therefore jumps to the current time, which advances faster than reports are sent.
     pub fn resume(&mut self, now: Timestamp) -> Option<Observed> {
         self.observed.sequence = (self.observed.sequence + 1).max(now.0);
+        self.resume_after_shutdown();
         self.is_unverified = self.is_supervising();
         self.resume_listening(now);
         self.observe(now);
@@ -302,6 +309,11 @@ impl Machine {
                 return self.transition(Event::Desired(Desired::Stop), now);
             }
             Event::Evicted(_) => {}
+            Event::Withdraw => self.enter_shutdown(Shutdown::Withdrawn),
+            Event::Shutdown => self.enter_shutdown(Shutdown::Stopping),
+            // The next agent prepares the container again.
+            Event::Container(_, ContainerEvent::Prepared { .. } | ContainerEvent::PrepareFailed(_))
+                if self.is_suspending() => {}
             Event::Container(index, event) if self.is_supervising() && index < self.containers.len() => {
                 return self.step_container(index, event, now);
             }
@@ -443,7 +455,7 @@ impl Machine {
     /// Takes the steps that the current state of the containers allows.
     fn advance(&mut self, now: Timestamp) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.drain.is_some() && !self.mains().any(ContainerMachine::is_running) {
+        if self.drain.is_some() && (self.is_suspending() || !self.mains().any(ContainerMachine::is_running)) {
             self.end_drain(Desired::Stop);
         }
         if self.state == State::Active {
@@ -452,8 +464,11 @@ impl Machine {
                 actions.extend(self.step_all(Role::is_main, &ContainerEvent::Finish, now));
             }
             let end = self.failure().or_else(|| self.completion());
+            let end = end.or_else(|| self.interruption());
             if end.is_some() || self.desired >= Desired::Stop || self.have_ended(Role::is_main) {
                 self.state = State::Stopping { end };
+            } else if self.is_suspending() {
+                actions.extend(self.suspend_in_order(now));
             } else {
                 if self.first_main().is_some_and(|first| self.has_completed(first)) {
                     // The other main containers serve without it.
@@ -500,9 +515,7 @@ impl Machine {
 
     /// Stops auxiliary containers last, since the others may use them until they exit.
     fn stop_in_order(&mut self, end: Option<Termination>, now: Timestamp) -> Vec<Action> {
-        if self.policy.members.iter().any(|member| member.policy.stops_in_turn) {
-            self.turns_since.get_or_insert(now);
-        }
+        self.begin_turns(now);
         let stop = ContainerEvent::Stop(StopOptions::default());
         let is_supported = |role: Role| !role.is_auxiliary();
         let mut actions = self.step_all(is_supported, &stop, now);
@@ -520,6 +533,13 @@ impl Machine {
             actions.push(Action::Release);
         }
         actions
+    }
+
+    /// Starts the grace period of the sidecars that stop in turn, unless it has begun.
+    fn begin_turns(&mut self, now: Timestamp) {
+        if self.policy.members.iter().any(|member| member.policy.stops_in_turn) {
+            self.turns_since.get_or_insert(now);
+        }
     }
 
     /// Returns how to stop an auxiliary container, or `None` while it waits for a later sidecar. All grace periods begin at once, so
@@ -553,12 +573,12 @@ impl Machine {
         vec![Action::Remove]
     }
 
-    /// Returns a container's timer. A restart waits until the container is unblocked.
+    /// Returns a container's timer. A restart waits until the container is unblocked, and the node is not shutting down.
     fn timer(&self, index: usize) -> Option<Timestamp> {
         let container = &self.containers[index];
         container
             .wake_at()
-            .filter(|_| self.unblocked[index] || container.has_process())
+            .filter(|_| (self.unblocked[index] && !self.is_suspending()) || container.has_process())
     }
 
     /// Returns when the deadline ends a replica that is still meant to run.

@@ -6,3 +6,4 @@ mod nodes;
 mod clocks;
 mod lab;
 mod volumes;
+mod shutdown;

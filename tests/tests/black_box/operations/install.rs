@@ -25,7 +25,7 @@ const ADDRESSES: [(&str, &str); 3] = [
     ("10.0.0.3", "10.77.0.4"),
 ];
 
-/// A container that ignored SIGTERM would delay every shutdown.
+/// A container that ignored SIGTERM would delay every shutdown by its grace period.
 const MANIFEST: &str = "name: kept
 services:
   idle:

@@ -19,6 +19,7 @@ message! { object::NodeFacts => api::NodeFacts }
 message! { container::AttachedContainer => api::AttachedContainer }
 
 oneof! { object::NodeCondition => api::NodeCondition, kind: api::node_condition::Kind {
+    ShuttingDown, ShutDown,
     DiskPressure, MemoryPressure, PidPressure, NetworkUnavailable, PortInUse(port_in_use),
     DiskUnwritable(disk_unwritable), OperationFailing(operation_failing),
 } }

@@ -100,7 +100,7 @@ message! { phase::ObservedContainer => api::ObservedContainer }
 
 enumeration! { phase::StateReason => api::StateReason {
     ConfigError, MountError, CreateError, CheckFailing, GateClosed, Stopping, LeaseLost, DeadlineExceeded, NotListening, WrongPort,
-    Paused, Crashed,
+    Paused, Crashed, NodeShutdown,
 } }
 
 enumeration! { phase::RunState => api::RunState { Waiting, Running, Terminated } default Waiting }

@@ -206,7 +206,7 @@ impl NodeArgs {
     }
 }
 
-/// Runs the agent until it receives a signal. Replicas keep running afterwards.
+/// Runs the agent until it receives a signal. Replicas keep running afterwards, unless the machine is shutting down.
 pub async fn run(args: AgentArgs) -> Outcome {
     gantry_upgrade::reap_inherited_children();
     let _traces = args.log.start("gantry-agent")?;

@@ -37,7 +37,7 @@ pub(super) fn complete(state: &State, frontend: Frontend<'_>, assignment: &mut F
 }
 
 fn gateway_endpoints(state: &State) -> Vec<Endpoint> {
-    let is_in_service = |node: &&Node| node.availability != Availability::Drain;
+    let is_in_service = |node: &&Node| node.availability != Availability::Drain && !node.is_shutting_down();
     let has_other = state.gateway_nodes().any(|node| is_in_service(&node));
     let nodes = state.gateway_nodes().filter(|node| !has_other || is_in_service(node));
     let endpoint = |node: &Node| {
@@ -70,6 +70,7 @@ fn candidates(state: &State, address: Ipv4Addr, assignment: &FrontendAssignment)
         let is_remote = !serving.contains(&node.id);
         let drawbacks = [
             node.status != NodeStatus::Ready,
+            node.is_shutting_down(),
             node.facts.conditions.contains(&NodeCondition::NetworkUnavailable),
             is_remote && assignment.node_access.is_gateway,
             // Such an address leaves a drained node only with its replicas, because another node would hide the clients' addresses.
@@ -114,6 +115,7 @@ pub(super) fn affected(state: &State, change: &Change) -> Vec<ServiceId> {
                 &node.facts.floating_addresses,
             ),
             node.facts.conditions.contains(&NodeCondition::NetworkUnavailable),
+            node.is_shutting_down(),
         )),
         _ => None,
     });

@@ -8,8 +8,10 @@ mod lease;
 mod register;
 mod report;
 mod static_addresses;
+mod withdrawal;
 
 pub use info::{NodeInfo, is_valid_name};
 pub use lease::Leases;
 pub use register::{register, register_all};
 pub use report::{Report, report};
+pub use withdrawal::Withdrawal;

@@ -8,7 +8,7 @@ use gantry_model::event::EventKind;
 use gantry_model::limits::NODE_REPLICAS_MAX;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{
-    Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeStatus, Replica,
+    Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeCondition, NodeStatus, Replica,
 };
 use gantry_model::resource::{GenericType, Kind, ResourceKey};
 use gantry_model::{ApiError, NodeId, ObjectRef, Timestamp, pools};
@@ -61,7 +61,7 @@ fn check_address(config: &ClusterConfig, node_info: &NodeInfo) -> Result<(), Api
     Err(ApiError::conflict(format!("node {}", node_info.name), reason).hint(hint))
 }
 
-/// Returns the transaction that stores the node as ready. A new node is allocated a subnet.
+/// Returns the transaction that stores the node as ready, or as down if it reports that it has shut down. A new node is allocated a subnet.
 ///
 /// # Errors
 /// Fails if the node was removed, its agent lacks a feature in use, its name is invalid or taken, no subnet is left, or the cluster
@@ -314,11 +314,15 @@ fn cluster(state: &State) -> Result<&ClusterRecord, ApiError> {
 }
 
 fn rejoined(known: &Node, node_info: &NodeInfo, now: Timestamp) -> Node {
+    let status = match node_info.facts.conditions.contains(&NodeCondition::ShutDown) {
+        true => NodeStatus::Down,
+        false => NodeStatus::Ready,
+    };
     Node {
         address: node_info.address.clone(),
         facts: node_info.facts.clone(),
-        status: NodeStatus::Ready,
-        status_since: if known.status == NodeStatus::Ready {
+        status,
+        status_since: if known.status == status {
             known.status_since
         } else {
             now

@@ -1,7 +1,7 @@
 //! Drains: no replica is stopped before its traffic has moved.
 
 use gantry_model::DurationMs;
-use gantry_model::object::{Availability, NodeStatus};
+use gantry_model::object::{Availability, NodeCondition, NodeStatus};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{Mount, MountKind, PortMode, PortSpec, Protocol};
 
@@ -26,6 +26,32 @@ fn single_replica_leaves_drained_node_without_downtime() {
     assert_eq!(world.endpoints(id).len(), 1);
     assert_ne!(world.endpoints(id)[0].node, Some(node));
     assert!(world.state.replicas_on(node).all(|replica| !replica.holds_resources()));
+}
+
+#[test]
+fn replica_leaves_a_node_that_shuts_down_only_if_another_node_can_run_it() {
+    for (nodes, leaves) in [(2, true), (1, false)] {
+        let (mut world, _) = World::with_nodes(nodes);
+        let id = world.apply_spec("web", replicated(1));
+        world.rounds(6);
+        let node = world.endpoints(id)[0].node.expect("it is placed");
+        world.edit_node(node, |node| {
+            node.facts.conditions = [NodeCondition::ShuttingDown].into()
+        });
+        for _ in 0..15 {
+            world.rounds(1);
+            assert!(!world.endpoints(id).is_empty(), "{:#?}", world.describe());
+        }
+        assert_eq!(world.endpoints(id)[0].node != Some(node), leaves);
+        assert_eq!(
+            world
+                .state
+                .replicas_of(id)
+                .filter(|replica| replica.is_active())
+                .count(),
+            1
+        );
+    }
 }
 
 #[test]

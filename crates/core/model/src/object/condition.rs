@@ -15,6 +15,10 @@ pub const NODE_CONDITIONS_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeCondition {
+    /// The machine is shutting down. The node gets no new replicas, and those that can run elsewhere are replaced.
+    ShuttingDown,
+    /// The agent has stopped all containers for a shutdown. The node is down without waiting for its lease.
+    ShutDown,
     /// The file system of the agent's data directory is almost out of space or inodes. The node gets no new replicas.
     DiskPressure,
     /// The node is almost out of memory. It gets no new replicas.
@@ -73,6 +77,8 @@ impl NodeCondition {
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
+            Self::ShuttingDown => "shutting_down",
+            Self::ShutDown => "shut_down",
             Self::DiskPressure => "disk_pressure",
             Self::MemoryPressure => "memory_pressure",
             Self::PidPressure => "pid_pressure",
@@ -96,6 +102,8 @@ impl NodeCondition {
 impl fmt::Display for NodeCondition {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::ShuttingDown => formatter.write_str("shutting down"),
+            Self::ShutDown => formatter.write_str("shut down"),
             Self::DiskPressure => formatter.write_str("disk pressure"),
             Self::MemoryPressure => formatter.write_str("memory pressure"),
             Self::PidPressure => formatter.write_str("PID pressure"),

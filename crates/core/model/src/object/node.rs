@@ -273,6 +273,18 @@ impl Node {
         self.facts.conditions.iter().find_map(NodeCondition::write_error)
     }
 
+    /// Returns whether the agent has announced a shutdown of the machine, and has not completed it.
+    #[must_use]
+    pub fn is_shutting_down(&self) -> bool {
+        self.facts.conditions.contains(&NodeCondition::ShuttingDown)
+    }
+
+    /// Returns whether the node is down because its machine was shut down in an orderly way.
+    #[must_use]
+    pub fn was_shut_down(&self) -> bool {
+        self.facts.conditions.contains(&NodeCondition::ShutDown)
+    }
+
     /// Returns whether the agent reports that the node's disk is almost full.
     #[must_use]
     pub fn has_disk_pressure(&self) -> bool {

@@ -89,6 +89,7 @@ impl ContainerMachine {
         });
         let reason = "container not found after the agent restarted, possibly due to a host reboot".to_string();
         match policy.role {
+            _ if self.is_restart_requested() => self.reset(),
             Role::Standalone => self.end(Ending::Failed, reason),
             Role::Init if self.is_wanted() => self.reset(),
             Role::Init | Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) | Role::Ephemeral => {

@@ -47,8 +47,7 @@ impl ContainerMachine {
             Stage::Idle | Stage::Preparing { .. } | Stage::Backoff { .. } | Stage::Ended(_) => return,
         };
         let ran = self.record_exit(exit);
-        // Only a restart requests the stop of a container that is still wanted.
-        if self.is_wanted() && matches!(self.stage, Stage::Stopping { cause, .. } if cause == StopCause::Requested) {
+        if self.is_restart_requested() {
             return self.reset();
         }
         // The agent may have missed the whole run.
@@ -66,6 +65,11 @@ impl ContainerMachine {
         if policy.reports_details && matches!(self.stage, Stage::Backoff { .. }) {
             self.exit_shown_until = Some(now.after(EXIT_SHOWN));
         }
+    }
+
+    /// Whether the container is being stopped in order to start again. Only a restart requests the stop of one that is still wanted.
+    pub(super) fn is_restart_requested(&self) -> bool {
+        self.is_wanted() && matches!(self.stage, Stage::Stopping { cause, .. } if cause == StopCause::Requested)
     }
 
     /// Records an exit and returns the run time.

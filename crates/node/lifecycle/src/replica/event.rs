@@ -34,6 +34,10 @@ pub enum Event {
     LeaseLost,
     /// The node evicts the replica, with this status message. It becomes unready, drains, stops and is replaced.
     Evicted(String),
+    /// The node is about to shut down. The replica becomes unready, and keeps running.
+    Withdraw,
+    /// The node shuts down. The containers stop without a further drain, and start again after [`crate::Machine::resume`].
+    Shutdown,
     /// The result of an [`Action::Container`].
     Container(usize, ContainerEvent),
     /// The result of [`Action::WatchPorts`].

@@ -24,7 +24,7 @@ impl Machine {
     #[must_use]
     pub fn report_delay(&self) -> Option<DurationMs> {
         let observed = &self.observed;
-        if self.is_fenced || self.eviction.is_some() {
+        if self.is_fenced || self.eviction.is_some() || self.shutdown.is_some() {
             return None;
         }
         match self.state {
@@ -51,7 +51,7 @@ impl Machine {
         }
         let is_listening = self.listening != Listening::NotYet;
         let mut observed = self.observed.clone();
-        observed.ready = is_ready && is_listening && self.eviction.is_none();
+        observed.ready = is_ready && is_listening && self.eviction.is_none() && self.shutdown.is_none();
         observed.ready_since = self.ready_since.filter(|_| is_listening).into();
         observed.phase = observed.phase.max(self.phase());
         if let Some(message) = self.message() {
@@ -167,6 +167,9 @@ impl Machine {
     fn message(&self) -> Option<String> {
         match &self.state {
             State::Active | State::Stopping { .. } if self.eviction.is_some() => self.eviction.clone(),
+            State::Active | State::Stopping { end: None } if self.shutdown.is_some() => {
+                Some("its node is shutting down".to_string())
+            }
             State::Active => Some(self.active_message().unwrap_or_default()),
             State::Stopping { end: None } if self.desired >= Desired::Stop => {
                 let reason = if self.is_fenced {
@@ -189,6 +192,7 @@ impl Machine {
     fn reason(&self) -> Option<StateReason> {
         match (&self.state, &self.containers[..]) {
             _ if self.eviction.is_some() => self.has_expired.then_some(StateReason::DeadlineExceeded),
+            _ if self.shutdown.is_some() => Some(StateReason::NodeShutdown),
             (State::Active, _) if self.mains().next().is_some_and(ContainerMachine::is_paused) => {
                 Some(StateReason::Paused)
             }
@@ -355,6 +359,8 @@ impl Machine {
         };
         if self.is_fenced {
             message.push_str(", because the node lost its lease");
+        } else if self.shutdown.is_some() {
+            message.push_str(", because its node was shut down");
         }
         Termination {
             phase: Phase::Stopped,

@@ -532,6 +532,62 @@ fn a_closed_gate_keeps_a_replica_with_ready_containers_unready() {
 }
 
 #[test]
+fn a_shutdown_stops_the_containers_in_order_and_the_next_agent_starts_them_without_counting_a_restart() {
+    for is_cut_short in [false, true] {
+        let mut fixture = Fixture::of(&[Role::Sidecar, Role::Job]);
+        fixture.start(0);
+        fixture.start(1);
+        assert_eq!(fixture.step(Event::Withdraw), "");
+        assert_eq!(fixture.status(), (false, "its node is shutting down"));
+        assert_eq!(fixture.step(Event::Shutdown), "G1");
+        assert_eq!(fixture.exit(1, 0), "G0");
+        assert!(!fixture.machine.is_at_rest());
+        if !is_cut_short {
+            assert_eq!(fixture.exit(0, 143), "");
+            assert!(fixture.machine.is_at_rest());
+        }
+        fixture.machine.resume(fixture.now);
+        assert_eq!(
+            fixture.step(Event::Recovered(vec![RecoveredContainer::Missing; 2])),
+            "P0"
+        );
+        assert_eq!(fixture.start(0), "P1");
+        fixture.start(1);
+        assert_eq!(fixture.status(), (true, ""));
+        assert_eq!(fixture.observed().total_restarts(), 0);
+    }
+}
+
+#[test]
+fn a_shutdown_ends_a_replica_that_must_not_run_twice_and_never_as_completed() {
+    for (role, phase) in [(Role::Job, Phase::Stopped), (Role::Service, Phase::Failed)] {
+        let mut policy = policy_for(role);
+        policy.restart.condition = RestartCondition::None;
+        let mut fixture = Fixture::new(replica(vec![policy]));
+        fixture.start(0);
+        assert_eq!(fixture.step(Event::Shutdown), "G0");
+        assert_eq!(fixture.exit(0, 0), "L");
+        assert_eq!(fixture.outcome(), (phase, "stopped because its node was shut down"));
+        assert!(fixture.observed().is_interrupted_by_shutdown());
+    }
+}
+
+#[test]
+fn no_container_starts_during_a_shutdown() {
+    let mut preparing = Fixture::of(&[Role::Service]);
+    preparing.step(Event::Shutdown);
+    let prepared = ContainerEvent::Prepared { image_health: None };
+    assert_eq!(preparing.step(Event::Container(0, prepared)), "");
+    assert!(preparing.machine.is_at_rest());
+
+    let mut crashed = Fixture::of(&[Role::Service]);
+    crashed.start(0);
+    crashed.exit(0, 1);
+    crashed.step(Event::Shutdown);
+    assert_eq!(crashed.machine.wake_at(), None);
+}
+
+#[test]
 fn a_replica_fails_at_its_latest_deadline() {
     let mut fixture = Fixture::of(&[Role::Service]);
     let due = fixture.now.after(DurationMs::secs(5));

@@ -40,6 +40,8 @@ pub enum InjectedBug {
     EarlySuccessor,
     /// An agent starts the containers of a replica without waiting for its init containers.
     Unordered,
+    /// A server that has lost synced entries votes as if it had not.
+    DamagedVoter,
     /// For [`crate::data`]: a node removes a complete copy that the leader does not know.
     DiscardStandby,
     /// For [`crate::data`]: nodes report no lineages, so that a restore undoes a failover.
@@ -52,7 +54,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All bugs with their command-line names.
-    pub const ALL: [(&'static str, Self); 20] = [
+    pub const ALL: [(&'static str, Self); 21] = [
         ("ack-early", Self::AckEarly),
         ("skip-drain", Self::SkipDrain),
         ("overbook", Self::Overbook),
@@ -69,6 +71,7 @@ impl InjectedBug {
         ("all-at-once", Self::AllAtOnce),
         ("early-successor", Self::EarlySuccessor),
         ("unordered", Self::Unordered),
+        ("damaged-voter", Self::DamagedVoter),
         ("discard-standby", Self::DiscardStandby),
         ("no-lineage", Self::NoLineage),
         ("no-retention", Self::NoRetention),
@@ -124,6 +127,7 @@ pub(crate) fn corrupt(bug: Option<InjectedBug>, write: &mut Transaction, state: 
             | InjectedBug::Diverge
             | InjectedBug::Unsaved
             | InjectedBug::Unordered
+            | InjectedBug::DamagedVoter
             | InjectedBug::EarlyResponse
             | InjectedBug::OldRoutes
             | InjectedBug::NoLease

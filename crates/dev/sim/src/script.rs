@@ -185,6 +185,32 @@ pub enum Fault {
     SlowDisk(usize, u64),
     /// A server's wall clock is skewed by this many milliseconds.
     Skew(usize, i64),
+    /// A server crashes, and loses this many synced entries at the end of its log.
+    LogDamage(usize, usize),
+    /// When the fault ends, a server restarts on its disk as that was when the fault began.
+    ServerRollback(usize),
+    /// A machine crashes, and loses some of its agent's records.
+    AgentFileDamage(usize),
+    /// When the fault ends, a machine boots with its agent's files as they were when the fault began.
+    NodeRollback(usize),
+}
+
+impl Fault {
+    /// Returns the host whose daemon cannot run while the fault lasts.
+    pub(crate) const fn stopped_host(&self) -> Option<Host> {
+        match *self {
+            Self::ServerDown(server) | Self::LogDamage(server, _) => Some(Host::Server(server)),
+            Self::NodeDown(node) | Self::AgentDown(node) | Self::AgentFileDamage(node) => Some(Host::Node(node)),
+            Self::Cut(..)
+            | Self::Isolate(_)
+            | Self::Loss(_)
+            | Self::Slow(_)
+            | Self::SlowDisk(..)
+            | Self::Skew(..)
+            | Self::ServerRollback(_)
+            | Self::NodeRollback(_) => None,
+        }
+    }
 }
 
 /// A network host.
@@ -225,6 +251,7 @@ impl Script {
         add_frontends(&mut steps, seed);
         add_relabeling(&mut steps, seed);
         add_pod_rules(&mut steps, seed);
+        add_disk_faults(&mut steps, seed);
         steps.sort_by_key(|step| step.at);
         Self { seed, steps }
     }
@@ -496,6 +523,34 @@ fn add_affinities(steps: &mut Vec<Step>, seed: u64) {
         };
         let at = rng.between(3_000, FAULT_PHASE_MS);
         steps.push(Step { at, action });
+    }
+}
+
+/// In a quarter of the runs, damages files, rolls back disks, and cuts the power of all machines at once. Uses a separate RNG.
+fn add_disk_faults(steps: &mut Vec<Step>, seed: u64) {
+    if seed % 4 != 1 {
+        return;
+    }
+    let mut rng = Rng::new(seed ^ 0xD15C);
+    for _ in 0..rng.between(2, 6) {
+        let server = rng.below(SERVERS as u64) as usize;
+        let node = rng.below(NODES as u64) as usize;
+        let faults = match rng.below(9) {
+            0 | 1 => vec![Fault::LogDamage(server, rng.between(1, 80) as usize)],
+            2 | 3 => vec![Fault::ServerRollback(server)],
+            4 | 5 => vec![Fault::AgentFileDamage(node)],
+            6 | 7 => vec![Fault::NodeRollback(node)],
+            _ => (0..SERVERS)
+                .map(Fault::ServerDown)
+                .chain((0..NODES).map(Fault::NodeDown))
+                .collect(),
+        };
+        let at = rng.between(3_000, FAULT_PHASE_MS);
+        let duration_ms = rng.pick(&[300, 2_000, 8_000, 15_000]).unwrap_or(300);
+        for fault in faults {
+            let action = ScriptAction::Fault { fault, duration_ms };
+            steps.push(Step { at, action });
+        }
     }
 }
 

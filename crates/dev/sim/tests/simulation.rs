@@ -127,6 +127,29 @@ fn marking_a_node_down_loses_no_concurrent_write() {
     assert_eq!(violated_invariant(&found.expect("the bug is detected"), None), None);
 }
 
+/// Only servers 0 and 1 have a write when the second loses it, and the first is down when the third returns.
+#[test]
+fn server_that_has_lost_entries_elects_no_leader_without_them() {
+    let fault = |at: u64, duration_ms: u64, fault| json!({ "at": at, "action": { "fault": { "fault": fault, "duration_ms": duration_ms } } });
+    for loss in [
+        fault(8_000, 300, json!({ "log_damage": [1, 20] })),
+        fault(4_000, 4_000, json!({ "server_rollback": 1 })),
+    ] {
+        let steps = [
+            fault(3_000, 5_500, json!({ "server_down": 2 })),
+            json!({ "at": 6_000, "action": { "write": { "node": 0, "value": 7 } } }),
+            fault(7_900, 6_000, json!({ "server_down": 0 })),
+            loss,
+        ];
+        let script: Script = serde_json::from_value(json!({ "seed": 1, "steps": steps })).expect("a script");
+        assert_eq!(
+            violated_invariant(&script, Some(InjectedBug::DamagedVoter)),
+            Some("one-log")
+        );
+        assert_eq!(violated_invariant(&script, None), None);
+    }
+}
+
 /// The machine is back within its lease, so its earlier acknowledgements still count. The script makes that likely, but
 /// a request is misrouted in only about one run in seven, so many seeds are tried.
 #[test]

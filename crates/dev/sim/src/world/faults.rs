@@ -2,7 +2,7 @@
 
 use gantry_model::object::{Availability, NodeStatus};
 
-use crate::script::{Fault, LATE_NODE, ScriptAction};
+use crate::script::{Fault, Host, LATE_NODE, ScriptAction};
 use crate::world::client::TaskRequest;
 use crate::world::node::Node;
 use crate::world::{Event, World};
@@ -28,6 +28,10 @@ impl World {
             Fault::ServerDown(server) => self.crash_server(*server),
             Fault::NodeDown(node) => self.crash_node(*node),
             Fault::AgentDown(node) => self.crash_agent(*node),
+            Fault::LogDamage(server, entries) => self.damage_log(*server, *entries),
+            Fault::AgentFileDamage(node) => self.damage_agent_files(*node),
+            Fault::ServerRollback(server) => _ = self.disk_snapshots.insert(index, self.snapshot_server(*server)),
+            Fault::NodeRollback(node) => _ = self.disk_snapshots.insert(index, self.snapshot_node(*node)),
             Fault::Skew(server, by) => self.servers[*server].skew = *by,
             Fault::Cut(..) | Fault::Isolate(_) | Fault::Loss(_) | Fault::Slow(_) | Fault::SlowDisk(..) => {}
         }
@@ -38,16 +42,22 @@ impl World {
         let Some(fault) = self.faults.remove(&index) else {
             return;
         };
+        if let Some(snapshot) = self.disk_snapshots.remove(&index) {
+            self.trace.log(self.now, || format!("disk rolled back: {fault:?}"));
+            self.roll_back(snapshot);
+        }
+        let is_stopped = |host| self.faults.values().any(|active| active.stopped_host() == Some(host));
         match fault {
-            Fault::ServerDown(server) => {
-                let other = self.faults.values().any(|active| *active == Fault::ServerDown(server));
-                if !other && !self.servers[server].up {
+            Fault::ServerDown(server) | Fault::LogDamage(server, _) | Fault::ServerRollback(server) => {
+                if !is_stopped(Host::Server(server)) && !self.servers[server].up {
                     self.start_server(server);
                 }
             }
-            Fault::NodeDown(node) | Fault::AgentDown(node) => {
-                let down = |active: &Fault| matches!(active, Fault::NodeDown(active) | Fault::AgentDown(active) if *active == node);
-                if !self.faults.values().any(down) && self.nodes[node].incarnation > 0 {
+            Fault::NodeDown(node)
+            | Fault::AgentDown(node)
+            | Fault::AgentFileDamage(node)
+            | Fault::NodeRollback(node) => {
+                if !is_stopped(Host::Node(node)) && self.nodes[node].incarnation > 0 {
                     self.start_agent(node);
                 }
             }

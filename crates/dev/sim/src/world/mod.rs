@@ -4,6 +4,7 @@
 
 pub mod check;
 pub mod client;
+pub mod disks;
 pub mod faults;
 pub mod net;
 pub mod node;
@@ -124,6 +125,8 @@ pub struct World {
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     /// Active faults, by the index of their step.
     pub(crate) faults: BTreeMap<usize, crate::script::Fault>,
+    /// The snapshots that active faults restore when they end.
+    pub(crate) disk_snapshots: BTreeMap<usize, disks::DiskSnapshot>,
     pub(crate) healed: bool,
     pub(crate) check: Checker,
     pub(crate) trace: Trace,
@@ -148,6 +151,7 @@ impl World {
             proposals: BTreeMap::new(),
             tasks: BTreeMap::new(),
             faults: BTreeMap::new(),
+            disk_snapshots: BTreeMap::new(),
             healed: false,
             check: Checker::default(),
             trace,
@@ -284,7 +288,11 @@ impl World {
             | Fault::Loss(_)
             | Fault::Slow(_)
             | Fault::SlowDisk(..)
-            | Fault::Skew(..) => false,
+            | Fault::Skew(..)
+            | Fault::LogDamage(..)
+            | Fault::ServerRollback(_)
+            | Fault::AgentFileDamage(_)
+            | Fault::NodeRollback(_) => false,
         })
     }
 

@@ -98,7 +98,8 @@ pub enum Origin {
     FastPath(u64, TaskId),
 }
 
-fn last(log: &Log) -> (u64, usize) {
+/// Returns the term and the index of the last entry.
+pub fn last(log: &Log) -> (u64, usize) {
     (log.last().map_or(0, |entry| entry.term), log.len())
 }
 
@@ -157,7 +158,8 @@ impl World {
             let voter = &self.servers[*other];
             let follows_leader = *other != candidate && self.now < voter.leader_seen_at + LEASE_MS;
             let leads = voter.progress.is_some() && voter.holds_lease(*other, self.now);
-            voter.up && !follows_leader && !leads && last(&voter.log) <= own
+            let is_complete = last(&voter.log).max(voter.vote_floor) <= own;
+            voter.up && !voter.is_recovering && !follows_leader && !leads && is_complete
         };
         let voters: Vec<usize> = (0..SERVERS)
             .filter(|voter| reachable(voter) && grants_vote(voter))
@@ -235,7 +237,7 @@ impl World {
     }
 
     pub(crate) fn raft_message(&mut self, from: usize, to: usize, message: Message) {
-        if !self.servers[to].up {
+        if !self.servers[to].up || self.servers[to].is_recovering {
             return;
         }
         match message {
@@ -386,6 +388,7 @@ impl World {
             let other_server = &self.servers[*other];
             *other == server
                 || (other_server.up
+                    && !other_server.is_recovering
                     && other_server.term <= machine.term
                     && !self.is_cut(here, there)
                     && !self.is_cut(there, here))

@@ -39,6 +39,10 @@ pub struct Server {
     pub log: Log,
     /// The part of the log that is on disk.
     pub synced: Log,
+    /// Whether it has lost synced data, and has not yet asked the other servers for their logs.
+    pub is_recovering: bool,
+    /// The term and index that a candidate's log must reach, after such a loss.
+    pub vote_floor: (u64, usize),
     /// The commit index.
     pub commit: usize,
     /// When the server last received a message from a leader, or voted.
@@ -141,6 +145,8 @@ impl World {
         self.schedule(TICK_MS, Event::ServerTick(server, incarnation));
         if self.servers[server].progress.is_some() {
             self.replicate(server);
+        } else if self.servers[server].is_recovering {
+            self.recover_log(server);
         } else {
             self.campaign(server);
         }

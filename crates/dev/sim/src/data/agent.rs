@@ -240,14 +240,7 @@ impl Agent {
             disk.save(transfer, CopyState::Copying)?;
         }
         let complete = &disk.moves[&transfer.id].complete;
-        let is_lost = around.served.as_ref().map(|served| {
-            let mut named = complete.iter().filter(|(name, _)| transfer.names.contains(*name));
-            named.any(|(name, own)| {
-                served
-                    .get(name)
-                    .is_none_or(|directory| directory.copy.lineage.uid != own.copy.lineage.uid)
-            })
-        });
+        let is_lost = (around.served.as_ref()).map(|served| lacks_data_of(served, complete, transfer));
         let reason = match around.served {
             None => Some("the source did not respond"),
             Some(_) if is_lost == Some(true) => Some("the source has lost a volume"),
@@ -308,6 +301,17 @@ impl Agent {
 
 fn adopts(transfer: &Transfer, name: &str) -> bool {
     transfer.adopted.values().any(|copy| copy == name)
+}
+
+/// Returns whether a copy of the `offered` volumes would lack data that the `complete` copy has.
+pub(super) fn lacks_data_of(offered: &Directories, complete: &Directories, transfer: &Transfer) -> bool {
+    complete.iter().any(|(name, own)| {
+        let own = &own.copy.lineage;
+        match offered.get(name).map(|directory| &directory.copy.lineage) {
+            Some(offered) if offered.uid == own.uid => !offered.includes(own),
+            Some(_) | None => transfer.names.contains(name),
+        }
+    })
 }
 
 fn is_same(first: &Directories, other: &Directories) -> bool {

@@ -22,7 +22,7 @@ pub(super) struct Directory {
 pub(super) type Directories = BTreeMap<String, Directory>;
 
 /// The record of a move, with its complete copies.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct MoveRecord {
     pub(super) transfer: Transfer,
     pub(super) state: CopyState,
@@ -78,6 +78,17 @@ impl Directory {
 
     pub(super) fn fork(&mut self, env: &dyn Env) {
         self.copy.lineage = self.copy.lineage.fork(Uid(env.random_u64()));
+    }
+
+    /// Gives a rolled-back volume a new uid.
+    fn separate_from_later_data(&mut self, later: &[Lineage], env: &dyn Env) {
+        let own = &self.copy.lineage;
+        if later
+            .iter()
+            .any(|other| other.uid == own.uid && other.checkpoint > own.checkpoint && !own.includes(other))
+        {
+            self.copy.lineage.uid = Uid(env.random_u64());
+        }
     }
 }
 
@@ -260,6 +271,9 @@ impl Disk {
                 None => self.record(transfer).complete.remove(&volume),
             };
             let Some(mut directory) = directory else { continue };
+            if transfer.adopted.get(&volume) == Some(&volume) {
+                directory.separate_from_later_data(&replaced, env);
+            }
             directory.copy.lineage = directory.copy.lineage.advance(transfer.id, &replaced);
             directory.copy.volume.clone_from(&volume);
             self.keep_as_old_copy(transfer, &volume, env);

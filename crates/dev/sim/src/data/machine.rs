@@ -8,11 +8,11 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{LocalKind, anonymous_volume, is_anonymous_volume};
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
 use gantry_model::volume_move::MoveAssignment;
-use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{MoveId, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::State;
 
 use super::agent::Agent;
-use super::disk::{Directory, Disk};
+use super::disk::{Directories, Directory, Disk, MoveRecord};
 use super::oracle::{Contents, WriteId};
 
 /// The mount point of the anonymous volume.
@@ -77,6 +77,8 @@ pub(super) struct Session {
 pub(super) struct Machine {
     pub(super) id: NodeId,
     pub(super) power: Power,
+    /// Incremented whenever it loses power.
+    pub(super) boot: u32,
     pub(super) disk: Disk,
     pub(super) containers: BTreeMap<ReplicaId, Container>,
     pub(super) agent: Option<Agent>,
@@ -86,6 +88,14 @@ pub(super) struct Machine {
     pub(super) has_disk_pressure: bool,
     pub(super) fails_next_action: bool,
     /// The recovery in the saved assignments.
+    recovery: Option<Timestamp>,
+}
+
+/// Everything on a machine's disk at one time.
+pub(super) struct DiskSnapshot {
+    copies: Directories,
+    moves: BTreeMap<MoveId, MoveRecord>,
+    containers: BTreeMap<ReplicaId, Container>,
     recovery: Option<Timestamp>,
 }
 
@@ -141,6 +151,7 @@ impl Machine {
         Self {
             id,
             power: Power::Off,
+            boot: 0,
             disk: Disk::default(),
             containers: BTreeMap::new(),
             agent: None,
@@ -168,10 +179,30 @@ impl Machine {
         self.stop_agent();
         if self.power == Power::On {
             self.power = Power::Off;
+            self.boot += 1;
         }
         for container in self.containers.values_mut() {
             container.activity = Activity::Idle;
         }
+    }
+
+    pub(super) fn snapshot_disk(&self) -> DiskSnapshot {
+        DiskSnapshot {
+            copies: self.disk.copies.clone(),
+            moves: self.disk.moves.clone(),
+            containers: self.containers.clone(),
+            recovery: self.recovery,
+        }
+    }
+
+    /// Boots from a snapshot of the disk.
+    pub(super) fn roll_back(&mut self, snapshot: DiskSnapshot) {
+        self.disk.copies = snapshot.copies;
+        self.disk.moves = snapshot.moves;
+        self.containers = snapshot.containers;
+        self.recovery = snapshot.recovery;
+        self.switch_off();
+        self.switch_on();
     }
 
     /// Returns whether a complete copy on the disk has the write.

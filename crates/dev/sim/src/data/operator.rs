@@ -70,6 +70,11 @@ impl World {
             Command::PowerOff(place) => self.switch_off(self.find(place)),
             Command::PowerOn(node) => self.machines[node].switch_on(),
             Command::Destroy(place) => self.destroy(self.find(place))?,
+            Command::SnapshotDisk(place) => {
+                let node = self.find(place);
+                self.disk_snapshot = Some((node, self.machines[node].snapshot_disk()));
+            }
+            Command::RollBackDisk => self.roll_back_disk()?,
         }
         Some(())
     }
@@ -349,6 +354,24 @@ impl World {
         let reported = self.state.node(machine.id).map(|known| &known.facts.copies);
         self.may_dispute |= self.state.recovery().is_some() && reported != Some(&machine.disk.list());
         machine.switch_off();
+    }
+
+    /// The writes that only this disk had are gone. Replicas need those that other disks have, unless the node had not reported them.
+    fn roll_back_disk(&mut self) -> Option<()> {
+        let (node, snapshot) = self.disk_snapshot.take()?;
+        let machine = Some(&mut self.machines[node]).filter(|machine| machine.power != Power::Destroyed)?;
+        let reported = self.state.node(machine.id).map(|known| &known.facts.copies);
+        let has_reported = reported == Some(&machine.disk.list());
+        let before = machine.writes();
+        machine.roll_back(snapshot);
+        let mut lost = &before - &machine.writes();
+        if !has_reported {
+            self.oracle.give_up(lost.clone(), Waiver::Skipped);
+        }
+        lost.retain(|write| !self.exists(*write));
+        self.oracle.give_up(lost, Waiver::Released);
+        self.may_dispute = true;
+        Some(())
     }
 
     /// Leaves two machines, so that the project can run again.

@@ -129,10 +129,16 @@ pub enum Command {
     PowerOn(usize),
     /// A machine and its disk are lost.
     Destroy(Place),
+    /// A snapshot is taken of a machine's disk.
+    SnapshotDisk(Place),
+    /// The machine with the last such snapshot loses power, and boots from it.
+    RollBackDisk,
 }
 
 /// Number of the kinds of episodes in [`episode`].
 const EPISODES: u64 = 26;
+/// One in this many scripts rolls back a disk.
+const ROLLBACK_EVERY: u64 = 4;
 
 impl Script {
     /// Generates a script. Each uses about half of the kinds of episodes, so that rare combinations are not crowded out.
@@ -154,8 +160,30 @@ impl Script {
             rounds: (index >= prelude && rng.permille(haste)).then(|| rng.below(14)),
             seed: rng.below(1 << 32),
         };
-        let steps = commands.into_iter().enumerate().map(step).collect();
+        let mut steps = commands.into_iter().enumerate().map(step).collect();
+        if seed.is_multiple_of(ROLLBACK_EVERY) {
+            add_rollback(&mut steps, prelude, rng);
+        }
         Self { layout, steps }
+    }
+}
+
+/// Takes a snapshot of a disk at any point after the first steps, and returns to it a few steps later.
+///
+/// Such a script restores no backup of the cluster: the leader does not notice the rollback of a copy that a recovery has not verified.
+fn add_rollback(steps: &mut Vec<Step>, first: usize, rng: &mut Rng) {
+    steps.retain(|step| !matches!(step.command, Command::Restore | Command::RestoreAndApply));
+    let node = rng.below(NODES as u64) as usize;
+    let place = if rng.one_in(4) { Place::Node(node) } else { Place::Home };
+    let taken = rng.between(first as u64, steps.len() as u64) as usize;
+    let restored = (taken + 1 + rng.below(5) as usize).min(steps.len() + 1);
+    for (index, command) in [(taken, Command::SnapshotDisk(place)), (restored, Command::RollBackDisk)] {
+        let step = Step {
+            command,
+            rounds: rng.one_in(3).then(|| rng.below(14)),
+            seed: rng.below(1 << 32),
+        };
+        steps.insert(index, step);
     }
 }
 

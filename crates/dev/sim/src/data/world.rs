@@ -12,9 +12,9 @@ use gantry_model::volume_move::{MoveAction, Transfer};
 use gantry_model::{DurationMs, MoveId, NodeId, ServiceId, Timestamp};
 use gantry_state::{Op, Outcome, State, Transaction};
 
-use super::agent::Surroundings;
+use super::agent::{Surroundings, lacks_data_of};
 use super::disk::{Directories, Directory, Halt};
-use super::machine::{Assignments, Machine, Session};
+use super::machine::{Assignments, DiskSnapshot, Machine, Session};
 use super::oracle::{Contents, Oracle, Waiver};
 use super::script::{Layout, NODES, Standby};
 use crate::rng::Rng;
@@ -42,6 +42,8 @@ pub(super) struct World {
     /// The backups of the cluster, each with the writes that were given up at its time.
     pub(super) backups: Vec<(State, Contents)>,
     pub(super) snapshots: Vec<Directory>,
+    /// The last snapshot of a disk, with the index of its machine.
+    pub(super) disk_snapshot: Option<(usize, DiskSnapshot)>,
     pub(super) oracle: Oracle,
     /// The adoptions that the operator has requested.
     pub(super) chosen: BTreeSet<MoveId>,
@@ -73,6 +75,7 @@ impl World {
             standby: Standby::Off,
             backups: Vec::new(),
             snapshots: Vec::new(),
+            disk_snapshot: None,
             oracle: Oracle::default(),
             chosen: BTreeSet::new(),
             deleted: BTreeMap::new(),
@@ -213,6 +216,7 @@ impl World {
     fn facts(&self, node: usize) -> Option<NodeFacts> {
         let machine = &self.machines[node];
         let mut facts = machine.agent.as_ref()?.facts();
+        facts.instance = machine.boot.to_string();
         (facts.conditions).extend(machine.has_disk_pressure.then_some(NodeCondition::DiskPressure));
         if self.bug == Some(InjectedBug::NoLineage) {
             facts.copies.clear();
@@ -317,6 +321,9 @@ impl World {
             if !self.is_on_time() {
                 continue;
             }
+            if action == MoveAction::Replicate {
+                self.raise_checkpoints(node, &transfer);
+            }
             let served = self.served(&transfer, action);
             let machine = &mut self.machines[node];
             if (self.bug, action) == (Some(InjectedBug::DiscardStandby), MoveAction::Discard) {
@@ -348,6 +355,28 @@ impl World {
             if matches!(outcome, Err(Halt::Crashed)) {
                 self.is_active = true;
                 return;
+            }
+        }
+    }
+
+    /// A source raises its checkpoints whenever it freezes for a standby copy. Here that happens only if the copy would get other writes,
+    /// so that the cluster can come to rest.
+    fn raise_checkpoints(&mut self, target: usize, transfer: &Transfer) {
+        let Some(served) = self.served(transfer, MoveAction::Replicate) else {
+            return;
+        };
+        let record = self.machines[target].disk.moves.get(&transfer.id);
+        let complete = record.map(|record| record.complete.clone()).unwrap_or_default();
+        if lacks_data_of(&served, &complete, transfer) {
+            return;
+        }
+        let source = &mut self.machines[Self::index(transfer.source)].disk;
+        for (name, directory) in source.copies.iter_mut().filter(|(name, _)| served.contains_key(*name)) {
+            if complete
+                .get(name)
+                .is_none_or(|copy| copy.contents != directory.contents)
+            {
+                directory.copy.lineage.checkpoint += 1;
             }
         }
     }

@@ -291,6 +291,8 @@ fn node_info(number: usize, node: &crate::world::node::Node) -> NodeInfo {
             labels: node_labels(number),
             devices: Some((0..2).map(|number| format!("{}={number}", specs::GPU)).collect()),
             fences: true,
+            instance: node.boot.to_string(),
+            agent_run: node.incarnation.to_string(),
             volumes: node.volumes.keys().map(|name| (name.clone(), Timestamp(0))).collect(),
             ..NodeFacts::default()
         },

@@ -32,13 +32,14 @@ impl World {
     }
 
     pub(super) fn recover(&mut self, node: usize, item: ReplicaAssignment, mut machine: Machine) {
-        machine.resume(self.node_wall(node));
+        let report = machine.resume(self.node_wall(node));
         let id = item.id;
-        let observed = machine.observed().clone();
         if let Some(agent) = self.agent(node) {
             agent.workers.insert(id, Worker::new(item, machine));
-            agent.observed.insert(id, observed);
-            agent.unreported.insert(id);
+            if let Some(observed) = report {
+                agent.observed.insert(id, observed);
+                agent.unreported.insert(id);
+            }
         }
         let delay = self.rng.between(2, 40);
         self.wait_current(node, id, delay, WorkerEvent::Inspected);

@@ -141,7 +141,8 @@ mod tests {
             first_container: "main".into(),
             removed_at: Timestamp(id),
         };
-        fs::write(dir.join(RECORD_FILE), serde_json::to_vec(&replica).unwrap()).unwrap();
+        let record = with_checksum(&serde_json::to_vec(&replica).unwrap());
+        fs::write(dir.join(RECORD_FILE), record).unwrap();
         let log = fs::File::create(logs.log(replica.id, "main").unwrap()).unwrap();
         log.set_len(bytes).unwrap();
     }

@@ -256,7 +256,8 @@ mod tests {
         let shrink = |max_bytes| contents.shrink(max_bytes, &System).expect("shrinks");
         assert_eq!(shrink(15), 0, "within the limit");
         assert_eq!(shrink(14), 5);
-        assert!(contents.has(new, 5) && !contents.has(old, 5));
+        // `has` would read the file, which counts as a use.
+        assert!(contents.path(new).exists() && !contents.has(old, 5));
         assert_eq!(shrink(0), 5, "recently used files are kept");
         assert!(!contents.has(new, 5) && contents.has(fresh, 5));
     }

@@ -399,6 +399,7 @@ pub fn explain_fault(state: &State, record: &VolumeRecord) -> Option<Explanation
     if standby.is_some_and(|standby| state.standby_taken_at(standby).is_some()) {
         choices.push(format!("`gantry volume promote {volume}` to use the standby copy"));
     }
+    choices.extend(adopt_other_copy(state, record));
     if state.backup_policy(record).is_some() {
         choices.push(format!("`gantry volume restore {volume}` to use the latest snapshot"));
     }
@@ -420,6 +421,36 @@ pub fn explain_fault(state: &State, record: &VolumeRecord) -> Option<Explanation
         ),
         ..Explanation::default()
     })
+}
+
+/// Returns the remedy that uses the newest other copy of a volume, if a node has reported one.
+fn adopt_other_copy(state: &State, record: &VolumeRecord) -> Option<String> {
+    let mut found = Vec::new();
+    for node in state.nodes() {
+        for (name, copy) in &node.facts.copies {
+            let is_bound = node.id == record.node && copy.kind == CopyKind::Current;
+            let known = record.lineages.get(&copy.volume);
+            if !is_bound && known.is_some_and(|known| known.uid == copy.lineage.uid) {
+                found.push((
+                    copy.lineage.generation,
+                    copy.lineage.checkpoint,
+                    copy.kind == CopyKind::Current,
+                    &node.name,
+                    name,
+                ));
+            }
+        }
+    }
+    let (_, _, is_current, node, name) = found.into_iter().max()?;
+    let selection = if is_current {
+        String::new()
+    } else {
+        format!(" --copy {name}")
+    };
+    let volume = argument(record);
+    Some(format!(
+        "`gantry volume adopt {volume} --node {node}{selection}` to use the copy on node {node}"
+    ))
 }
 
 /// Explains why a replica must not start, if the data of one of its volumes is missing or outdated.

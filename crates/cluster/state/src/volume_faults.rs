@@ -39,7 +39,8 @@ impl State {
         let names = changed.chain(before.missing_volumes.union(&after.missing_volumes));
         let mut records = BTreeMap::new();
         for record in names.flat_map(|name| self.records_on(node.id, name)) {
-            let fault = fault_of(record, before, after);
+            let has_left = !before.is_outdated && self.has_left_unrecorded(record, after);
+            let fault = fault_of(record, before, after).or(has_left.then_some(VolumeFault::Missing));
             if fault != record.fault {
                 records.insert(
                     &record.key,
@@ -51,6 +52,16 @@ impl State {
             }
         }
         records.into_values().collect()
+    }
+
+    /// Returns whether a move that this state does not know has taken the volume from its node, as after a rollback of the only server.
+    fn has_left_unrecorded(&self, record: &VolumeRecord, facts: &NodeFacts) -> bool {
+        let is_settled = record.lost.is_none() && record.deleted_at.is_none() && record.renamed_from.is_none();
+        if !is_settled || !record.pinned || record.is_missing || self.move_of(&record.key).is_some() {
+            return false;
+        }
+        let mut lineages = record.lineages.iter();
+        lineages.any(|(name, known)| has_only_old_copy(facts, name, known))
     }
 
     /// Stores the faults that a node's report shows or ends. To be called before `node` is stored.
@@ -109,6 +120,18 @@ fn compare(
         false => has_rebooted || record.fault.is_some() || previous.is_some_and(|previous| previous.at == copy.at),
     };
     (is_outdated && !copy.lineage.includes(known)).then_some(VolumeFault::Outdated)
+}
+
+/// Returns whether a node lacks a volume, but has the copy that a move has left behind. A recovery deals with an unverified one.
+fn has_only_old_copy(facts: &NodeFacts, name: &str, known: &Lineage) -> bool {
+    if facts.copies.contains_key(name) || facts.volumes.contains_key(name) {
+        return false;
+    }
+    let mut verified = facts
+        .copies
+        .iter()
+        .filter(|(name, _)| !facts.unverified_copies.contains(*name));
+    verified.any(|(_, copy)| copy.kind == CopyKind::Old && copy.lineage.includes(known))
 }
 
 /// Returns whether a user or a move has taken the volume's name from the copy with this lineage.

@@ -380,3 +380,23 @@ fn a_claim_is_backed_up_whatever_has_used_it_and_is_not_created_again() {
         assert_ne!(kubernetes.lab.exec("h2", &["test", "-e", path]).code, 0, "{path}");
     }
 }
+
+#[test]
+fn a_volume_that_has_moved_is_not_recreated_after_a_rollback_of_the_only_server() {
+    let manifest = "services: { db: { <<: *base, volumes: ['data:/data'] } }\nvolumes: { data: {} }";
+    let cluster = start(manifest, FileSystem::Ext4);
+    append(&cluster, "db", "monday");
+    until_reported(&cluster, "shop_data");
+    cluster.lab.snapshot_disk("h1");
+    run(&cluster, "volume move shop/shop_data h3");
+    until_days(&cluster, "db", "monday\n");
+    append(&cluster, "db", "tuesday");
+
+    cluster.lab.cut_power(&["h1"]);
+    cluster.lab.roll_back_disk("h1");
+    cluster.power_on("h1");
+    let remedy = cluster.until_remedy("explain db", "is missing on node h2", "--node h3");
+    assert!(!agent_dir(&cluster, "h2").join("volumes/shop_data").exists());
+    run(&cluster, &remedy);
+    until_days(&cluster, "db", "monday\ntuesday\n");
+}

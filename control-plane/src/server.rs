@@ -367,9 +367,8 @@ async fn wait_for_predecessor(raft_dir: &Path) {
     const POLL: Duration = Duration::from_millis(20);
     /// After one minute, proceed and let opening the data directory report the error.
     const POLLS_MAX: u32 = 3000;
-    let lock = gantry_raft::lock_file(raft_dir);
     for _ in 0..POLLS_MAX {
-        if !is_locked_by_exiting_process(&lock) {
+        if !is_locked_by_exiting_process(raft_dir) {
             return;
         }
         tokio::time::sleep(POLL).await;

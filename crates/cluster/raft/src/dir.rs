@@ -2,63 +2,106 @@
 //!
 //! **Invariant:** a directory that this binary does not support is refused before anything in it is written.
 
-use std::fs;
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use gantry_env::{WriteOptions, sync_dir, write_atomic};
+use gantry_model::ApiError;
 use gantry_model::version::{ClusterVersion, VersionRange};
 
 use crate::{OpenError, rocksdb_version};
 
 /// The layout version; other versions are rejected. A change of the content is a cluster version instead.
-const FORMAT: u32 = 5;
+const FORMAT: u32 = 6;
+
+const LOG_DIR: &str = "log";
 
 const FORMAT_FILE: &str = "FORMAT";
 
 const VERSION_FILE: &str = "CLUSTER_VERSION";
 
-/// The paths within a server's directory.
-#[derive(Debug, Clone)]
+/// Holds the log and the snapshots that were set aside, until the server has caught up.
+const SET_ASIDE_DIR: &str = "set-aside";
+
+/// A server's directory, which is locked while this exists.
+#[derive(Debug)]
 pub struct Dir {
     pub log: PathBuf,
     pub snapshots: PathBuf,
-}
-
-/// Returns the file that is locked while a server runs.
-#[must_use]
-pub fn lock_file(root: &Path) -> PathBuf {
-    Dir::at(root).log.join("LOCK")
+    root: PathBuf,
+    lock: File,
 }
 
 impl Dir {
-    fn at(root: &Path) -> Self {
-        Self {
-            log: root.join("log"),
-            snapshots: root.join("snapshots"),
-        }
-    }
-
-    /// Creates the directory if it is new, or checks that this version can read it.
+    /// Locks the directory. Creates it if it is new, or checks that this version can read it.
     pub fn open(root: &Path) -> Result<Self, OpenError> {
-        let dir = Self::at(root);
-        let failed = |source| OpenError::Io {
-            path: root.to_path_buf(),
-            source,
-        };
+        let failed = |source| OpenError::io(root, source);
         fs::create_dir_all(root).map_err(failed)?;
+        let dir = Self {
+            log: root.join(LOG_DIR),
+            snapshots: root.join("snapshots"),
+            root: root.to_path_buf(),
+            lock: File::open(root).map_err(failed)?,
+        };
+        match dir.lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(OpenError::Locked { path: dir.root }),
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
+        }
         let format = root.join(FORMAT_FILE);
-        match fs::read_to_string(&format) {
+        match fs::read(&format) {
             Ok(text) => check_format(&format, &text)?,
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             Err(_) if dir.log.exists() => {
-                return Err(OpenError::corrupt(&format, "the file is missing but a log exists"));
+                return Err(OpenError::InvalidNumber {
+                    path: format,
+                    expected: FORMAT,
+                });
             }
             Err(_) => write_atomic(&format, format!("{FORMAT}\n").as_bytes(), WriteOptions::PUBLIC).map_err(failed)?,
         }
         fs::create_dir_all(&dir.snapshots).map_err(failed)?;
-        sync_dir(root).map_err(failed)?;
+        dir.sync().map_err(failed)?;
         Ok(dir)
+    }
+
+    /// Makes the entries of the directory durable.
+    pub fn sync(&self) -> io::Result<()> {
+        self.lock.sync_all()
+    }
+
+    /// Moves the log out of the way.
+    pub fn set_aside_log(&self) -> io::Result<()> {
+        self.set_aside(&self.log)
+    }
+
+    /// Moves the snapshots and the log out of the way. After a crash in between, the log is found to lack its snapshot.
+    pub fn set_aside_all(&self) -> io::Result<()> {
+        self.set_aside(&self.snapshots)?;
+        fs::create_dir(&self.snapshots)?;
+        self.set_aside(&self.log)
+    }
+
+    /// Deletes what was set aside. It holds secrets that a rotation of the data key would not reach.
+    pub fn delete_set_aside(&self) -> io::Result<()> {
+        match fs::remove_dir_all(self.root.join(SET_ASIDE_DIR)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    fn set_aside(&self, path: &Path) -> io::Result<()> {
+        if !path.try_exists()? {
+            return Ok(());
+        }
+        let parent = self.root.join(SET_ASIDE_DIR);
+        fs::create_dir_all(&parent)?;
+        let name = path.file_name().unwrap_or_default().display();
+        let number = fs::read_dir(&parent)?.count();
+        fs::rename(path, parent.join(format!("{name}.{number}")))?;
+        sync_dir(&parent)?;
+        self.sync()
     }
 }
 
@@ -68,28 +111,33 @@ impl Dir {
 /// Fails if the directory is at another cluster version, or a newer RocksDB wrote its log.
 pub fn check_version(root: &Path, supported: VersionRange) -> Result<(), OpenError> {
     read_version(root, supported)?;
-    rocksdb_version::check(&Dir::at(root).log)
+    rocksdb_version::check(&root.join(LOG_DIR))
 }
 
 /// Returns the cluster version of the directory if it is supported, or `None` if the directory is new.
 fn read_version(root: &Path, supported: VersionRange) -> Result<Option<ClusterVersion>, OpenError> {
     let path = root.join(VERSION_FILE);
-    let object = format!("data directory {}", root.display());
-    match fs::read_to_string(&path) {
+    let object = format!("file {}", path.display());
+    // Neither a changed digit nor a deleted file can be distinguished from the work of another release.
+    let refused = |error: ApiError| {
+        let hint = format!(
+            "{}; if only this release has used the directory, the file is damaged: write the cluster version into it, which \
+             `gantry cluster status` shows and which is at most {}",
+            error.hint, supported.max
+        );
+        OpenError::UnsupportedVersion(error.hint(hint))
+    };
+    match fs::read(&path) {
         Ok(text) => {
-            let version = ClusterVersion(parse_number(&path, &text)?);
-            supported
-                .check_stored(object, version)
-                .map_err(OpenError::UnsupportedVersion)?;
+            let version = ClusterVersion(parse_number(&path, &text, supported.max.0)?);
+            supported.check_stored(object, version).map_err(refused)?;
             Ok(Some(version))
         }
         Err(source) if source.kind() != io::ErrorKind::NotFound => Err(OpenError::Io {
             path: root.to_path_buf(),
             source,
         }),
-        Err(_) if root.join(FORMAT_FILE).exists() => {
-            Err(OpenError::UnsupportedVersion(supported.unversioned_error(object)))
-        }
+        Err(_) if root.join(FORMAT_FILE).exists() => Err(refused(supported.unversioned_error(object))),
         Err(_) => Ok(None),
     }
 }
@@ -137,13 +185,16 @@ impl VersionFile {
     }
 }
 
-fn parse_number(path: &Path, text: &str) -> Result<u32, OpenError> {
-    let number = text.trim().parse();
-    number.map_err(|_| OpenError::corrupt(path, "invalid version number"))
+fn parse_number(path: &Path, text: &[u8], expected: u32) -> Result<u32, OpenError> {
+    let number = str::from_utf8(text).ok().and_then(|text| text.trim().parse().ok());
+    number.ok_or_else(|| OpenError::InvalidNumber {
+        path: path.to_path_buf(),
+        expected,
+    })
 }
 
-fn check_format(path: &Path, text: &str) -> Result<(), OpenError> {
-    let found = parse_number(path, text)?;
+fn check_format(path: &Path, text: &[u8]) -> Result<(), OpenError> {
+    let found = parse_number(path, text, FORMAT)?;
     if found != FORMAT {
         return Err(OpenError::UnsupportedFormat {
             path: path.to_path_buf(),

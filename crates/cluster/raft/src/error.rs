@@ -5,13 +5,23 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::{ApiError, ErrorCode, ServerId};
 
+/// A file that was found damaged at the start.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{} is damaged: {reason}", path.display())]
+pub struct Damage {
+    /// The file, or the directory of the log.
+    pub path: PathBuf,
+    /// What is wrong with it.
+    pub reason: String,
+}
+
 /// A failure to start a server.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The directory cannot be created or read.
-    #[error("failed to open the directory {}: {source}", path.display())]
+    /// A file or directory cannot be created, read or written.
+    #[error("failed to open {}: {source}", path.display())]
     Io {
-        /// The directory.
+        /// The file or directory.
         path: PathBuf,
         /// The cause.
         source: io::Error,
@@ -42,7 +52,7 @@ pub enum OpenError {
     /// Another process holds the lock.
     #[error("{} is in use by another process", path.display())]
     Locked {
-        /// The log directory.
+        /// The directory.
         path: PathBuf,
     },
     /// The data keys are encrypted with an unlock key that was not given.
@@ -76,6 +86,40 @@ pub enum OpenError {
         path: PathBuf,
         /// The cause.
         reason: String,
+    },
+    /// Acknowledged entries are gone, and no other server is known to have them.
+    #[error("{damage}; acknowledged writes may be lost")]
+    Lost {
+        /// The cause.
+        damage: Damage,
+        /// The index of the last entry that remains, if any does.
+        remaining: Option<u64>,
+        /// Whether this server is known to be the only voter. Otherwise it may have peers.
+        is_only_voter: bool,
+    },
+    /// A file that should hold a version number is missing or holds something else.
+    #[error("{} is damaged: it is missing or holds no version number", path.display())]
+    InvalidNumber {
+        /// The file.
+        path: PathBuf,
+        /// The number that this release writes.
+        expected: u32,
+    },
+    /// A file is intact, but has a field or a variant that this binary does not know.
+    #[error("failed to decode {}: {source}", path.display())]
+    Undecodable {
+        /// The file, or the RocksDB directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A file is encrypted, and the server has no data keys.
+    #[error("failed to read {}: {source}", path.display())]
+    KeysMissing {
+        /// The file, or the RocksDB directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
     },
     /// The timing settings are invalid.
     #[error("invalid Raft settings: {0}")]
@@ -182,6 +226,9 @@ pub enum HandleError {
         /// The addressed server.
         expected: ServerId,
     },
+    /// This server's state differs from that of the majority after this entry.
+    #[error("this server's state differs from that of the majority at index {0}")]
+    Diverged(u64),
     /// A snapshot could not be stored here.
     #[error("failed to store the snapshot: {0}")]
     Snapshot(String),
@@ -197,24 +244,84 @@ impl OpenError {
             reason: reason.into(),
         }
     }
+
+    pub(crate) fn io(path: &Path, source: io::Error) -> Self {
+        Self::Io {
+            path: path.to_path_buf(),
+            source,
+        }
+    }
+
+    /// Classifies a failure to read a file. Only wrong content counts as corruption, because that may cause the file to be replaced.
+    pub(crate) fn reading(path: &Path, source: io::Error) -> Self {
+        match source.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Self::corrupt(path, source.to_string()),
+            io::ErrorKind::Unsupported => Self::Undecodable {
+                path: path.to_path_buf(),
+                source,
+            },
+            io::ErrorKind::InvalidInput => Self::KeysMissing {
+                path: path.to_path_buf(),
+                source,
+            },
+            _ => Self::io(path, source),
+        }
+    }
 }
 
-const REJOIN: &str =
-    "move the directory away and rejoin the cluster, or restore it from a backup if this is the only server";
+/// Returns the ways to go on after a loss, with the one that loses least first.
+fn loss_remedy(remaining: Option<u64>, is_only_voter: bool) -> String {
+    let mut ways = vec!["put back an intact copy of the damaged files".to_string()];
+    if !is_only_voter {
+        ways.push("if other servers have a quorum, move the data directory away and join them again".to_string());
+    }
+    if let Some(index) = remaining {
+        ways.push(format!(
+            "copy the data directory, and start once with --force-new-cluster to continue from entry {index} without the later writes"
+        ));
+    }
+    ways.push("use `gantry cluster restore` with a backup".to_string());
+    format!("check the disk; then {}", ways.join(", or "))
+}
+
+const REPLACE: &str = "check the disk; then put back an intact copy of the file, or move the data directory away and join the cluster \
+                       again, or use `gantry cluster restore` if this is the only server";
 const QUORUM: &str = "bring back a majority of the servers; `gantry doctor` shows which do not respond";
 const RESTART: &str = "see the log of this server and restart it";
 
 impl From<OpenError> for ApiError {
     fn from(error: OpenError) -> Self {
+        let composed;
         let (code, hint) = match &error {
             OpenError::UnlockKeyRequired { .. } => (
                 ErrorCode::Denied,
                 "give the cluster's unlock key; a server that was down while it was changed needs the previous one",
             ),
-            OpenError::Io { .. } | OpenError::WriteKeys { .. } => {
-                (ErrorCode::Internal, "check its owner, its mode and the free disk space")
+            OpenError::Io { .. } | OpenError::WriteKeys { .. } => (
+                ErrorCode::Internal,
+                "check its owner and its mode, and that its disk works, is writable and has free space",
+            ),
+            OpenError::UnsupportedFormat { supported, .. } => {
+                composed = format!(
+                    "run the version of gantry that wrote it; if only this release has used the directory, the file is damaged: \
+                     write {supported} into it"
+                );
+                (ErrorCode::Invalid, composed.as_str())
             }
-            OpenError::UnsupportedFormat { .. } => (ErrorCode::Invalid, "run the version of gantry that wrote it"),
+            OpenError::InvalidNumber { expected, .. } => {
+                composed =
+                    format!("check the disk, and write the number into the file; this release writes {expected}");
+                (ErrorCode::Internal, composed.as_str())
+            }
+            OpenError::Lost {
+                remaining,
+                is_only_voter,
+                ..
+            } => {
+                composed = loss_remedy(*remaining, *is_only_voter);
+                (ErrorCode::Internal, composed.as_str())
+            }
+            OpenError::Undecodable { .. } => (ErrorCode::Invalid, "run the version of gantry that wrote it"),
             OpenError::UnsupportedVersion(error) => return error.clone(),
             OpenError::NewerRocksDb { .. } => (
                 ErrorCode::Invalid,
@@ -226,12 +333,12 @@ impl From<OpenError> for ApiError {
                 "stop the other gantry server, or give this one its own directory",
             ),
             OpenError::OtherServer { .. } => (ErrorCode::Invalid, "give every server its own directory"),
-            OpenError::Corrupt { .. } => (ErrorCode::Internal, REJOIN),
+            OpenError::Corrupt { .. } | OpenError::KeysMissing { .. } => (ErrorCode::Internal, REPLACE),
             OpenError::Settings(_) => (
                 ErrorCode::Invalid,
                 "ensure that heartbeat < minimum election timeout < maximum election timeout",
             ),
-            OpenError::Raft(_) => (ErrorCode::Internal, REJOIN),
+            OpenError::Raft(_) => (ErrorCode::Internal, RESTART),
         };
         Self::new(code, "this server", error.to_string()).hint(hint)
     }

@@ -11,6 +11,7 @@ use arc_swap::ArcSwap;
 use gantry_state::{Change, State};
 use tokio::sync::{mpsc, watch};
 
+use crate::checksum::Checksums;
 use crate::resource_history::ResourceHistory;
 
 /// Maximum number of queued updates before a reader is disconnected. Each retains the parts of its state that the next
@@ -79,16 +80,22 @@ pub struct Feed {
     revision: watch::Sender<u64>,
     /// Written before `current`, so it is never behind a state that a reader holds.
     resource_history: Arc<ResourceHistory>,
+    /// Written before `revision`, so that it knows every applied entry.
+    pub checksums: Checksums,
     /// `None` once closed. Also orders publishing against subscribing.
     subscribers: Mutex<Option<Vec<Subscriber>>>,
 }
 
 impl Feed {
     pub fn new(state: State) -> Self {
+        let state = Arc::new(state);
+        let checksums = Checksums::default();
+        checksums.reset(state.clone());
         Self {
+            checksums,
             revision: watch::Sender::new(state.revision()),
             resource_history: Arc::new(ResourceHistory::starting_at(state.revision())),
-            current: ArcSwap::from_pointee(state),
+            current: ArcSwap::new(state),
             subscribers: Mutex::new(Some(Vec::new())),
         }
     }
@@ -125,12 +132,19 @@ impl Feed {
 
     pub fn publish(&self, update: &Update) {
         let (Update::Changes { state, .. } | Update::Reset { state }) = update;
+        let shared = Arc::new(state.clone());
         match update {
-            Update::Changes { changes, .. } => self.resource_history.record(changes, state.revision()),
-            Update::Reset { .. } => self.resource_history.reset(state.revision()),
+            Update::Changes { changes, .. } => {
+                self.resource_history.record(changes, state.revision());
+                self.checksums.record(shared.clone(), changes);
+            }
+            Update::Reset { .. } => {
+                self.resource_history.reset(state.revision());
+                self.checksums.reset(shared.clone());
+            }
         }
         let mut subscribers = self.subscribers.lock().unwrap_or_else(PoisonError::into_inner);
-        self.current.store(Arc::new(state.clone()));
+        self.current.store(shared);
         if let Some(subscribers) = subscribers.as_mut() {
             subscribers.retain(|subscriber| subscriber.offer(update));
         }

@@ -151,6 +151,11 @@ impl Keyring {
         let Some(id) = key_id(stored) else {
             return Ok(None);
         };
+        if self.keys.load().ciphers.is_empty() {
+            // The data is most likely intact, so this must not look like corruption.
+            let reason = "it is encrypted, and the file `keys` of the data directory is missing";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
+        }
         let found = self.keys.load().ciphers.iter().find(|cipher| cipher.id == id).cloned();
         let reason = "it is encrypted with a key that the file `keys` of the data directory does not contain";
         found

@@ -9,10 +9,12 @@
 //! **Invariant:** a term has one leader, so `Precondition::Term` rejects every write of a deposed leader.
 //!
 //! A server's files under [`Options::dir`]: `FORMAT` (layout version), `CLUSTER_VERSION`, `ORIGIN`, `log/` (RocksDB: entries, vote,
-//! committed, purged) and `snapshots/` (the newest state as one checksummed file). [`Options::keys`] encrypts entries and snapshots.
+//! committed, purged) and `snapshots/` (the newest state as one checksummed file). [`Options::watermark`] records how far they
+//! must reach, and [`Options::keys`] encrypts entries and snapshots. The directory itself is locked with `flock`.
 //! Out of scope: gRPC and TLS (the caller supplies a [`Transport`]), what is written (`control-plane`), and its meaning
 //! (`state`).
 
+mod checksum;
 mod cipher;
 mod clock;
 mod codec;
@@ -40,16 +42,19 @@ mod rocksdb_version;
 mod runtime;
 mod segments;
 mod snapshot;
+mod stores;
 #[cfg(test)]
 mod suite;
 mod transport;
 mod types;
+mod watermark;
 pub mod wire;
 mod write_batcher;
 
+pub use checksum::{Checksum, object_hash};
 pub use codec::{decode, encode_into};
-pub use dir::{check_version, lock_file};
-pub use error::{ChangeError, HandleError, OpenError, ProposeError, ReadError};
+pub use dir::check_version;
+pub use error::{ChangeError, Damage, HandleError, OpenError, ProposeError, ReadError};
 pub use feed::{ChangeFeed, FEED_UPDATES_MAX, FeedError, Update};
 pub use keyring::Keyring;
 pub use leadership::{Leader, Leadership};
@@ -57,7 +62,8 @@ pub use log_store::DiskStats;
 pub use members::{Member, Members, Voting};
 pub use new_cluster::{LocalHistory, read_history, write_new_cluster};
 pub use options::Options;
-pub use replicated::{Health, Replicated};
+pub use replicated::{Divergence, Health, Replicated};
 pub use resource_history::{RESOURCE_HISTORY_BYTES, ResourceHistory, Topic};
+pub use stores::discard_state;
 pub use transport::{Peer, Transport, TransportError};
 pub use types::PROPOSAL_BYTES_MAX;

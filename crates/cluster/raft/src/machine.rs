@@ -127,6 +127,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let (entries, responders): (Vec<Entry>, Vec<_>) = batch.into_iter().collect::<io::Result<_>>()?;
             let (replies, changes) = self.apply_batch(&entries);
             self.version.record(self.state.cluster_version())?;
+            if entries
+                .iter()
+                .any(|entry| matches!(entry.payload, EntryPayload::Membership(_)))
+            {
+                self.dir_lock.watermark.record_members(&self.membership)?;
+            }
             clock::configure(&self.state);
             self.feed.publish(&Update::Changes {
                 state: self.state.clone(),
@@ -147,11 +153,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
         let snapshots = self.snapshots.clone();
+        let database = self.dir_lock.clone();
         let meta = meta.clone();
         let file = snapshot.clone();
         let loaded = spawn_blocking(move || file.load()).await??;
         self.version.record(loaded.state.cluster_version())?;
-        spawn_blocking(move || snapshots.install(&meta, &snapshot)).await??;
+        let installed = spawn_blocking(move || {
+            // The snapshot must not outlast a power cut that undoes the truncation of the entries that it contradicts.
+            database.tables.flush()?;
+            snapshots.install(&meta, &snapshot)?;
+            database.record_snapshot(&meta)
+        });
+        installed.await??;
         clock::configure(&loaded.state);
         self.state = loaded.state;
         self.applied = loaded.meta.last_log_id;
@@ -162,10 +175,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        Ok(self
-            .snapshots
-            .current()
-            .map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        match self.snapshots.current() {
+            Some((_, snapshot)) if snapshot.is_damaged() => {
+                tracing::warn!("the snapshot file is damaged; writing a new one. Check the disk");
+                self.builder().build_snapshot().await.map(Some)
+            }
+            current => Ok(current.map(|(meta, snapshot)| Snapshot { meta, snapshot })),
+        }
     }
 }
 
@@ -186,9 +202,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let state = self.state.clone();
         let dir_lock = self.dir_lock.clone();
         let snapshot = spawn_blocking(move || {
-            let written = snapshots.write(&meta, &state);
-            drop(dir_lock);
-            written
+            // An entry may be applied before this server has synced it.
+            dir_lock.tables.flush()?;
+            snapshots.write(&meta, &state)
         })
         .await??;
         Ok(Snapshot {

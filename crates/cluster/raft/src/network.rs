@@ -187,8 +187,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 }
 
-/// Sends the file; stops early if the receiver is dropped.
+/// Sends the file, and stops early if the receiver is dropped. A file that was damaged after it was written is marked, so that the next
+/// attempt sends a new one.
 fn send_chunks(snapshot: &SnapshotFile, chunks: &mpsc::Sender<Vec<u8>>) -> std::io::Result<()> {
+    match read_chunks(snapshot, chunks) {
+        // The follower is unreachable, and is retried twice a second.
+        Ok(()) if chunks.is_closed() => Ok(()),
+        read => snapshot.check().and(read),
+    }
+}
+
+fn read_chunks(snapshot: &SnapshotFile, chunks: &mpsc::Sender<Vec<u8>>) -> std::io::Result<()> {
     let mut reader = snapshot.reader();
     loop {
         let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES);

@@ -12,12 +12,12 @@ use openraft::storage::RaftLogStorage as _;
 use openraft::{EntryPayload, Membership, RaftLogReader as _};
 use tokio::task::spawn_blocking;
 
-use crate::OpenError;
 use crate::log_store::LogStore;
 use crate::options::Options;
-use crate::replicated::{Stores, open_stores};
 use crate::snapshot::LoadedSnapshot;
+use crate::stores::{OnLoss, Stores};
 use crate::types::{LogId, ServerAddress, SnapshotMeta, StoredMembership, Vote};
+use crate::{Damage, OpenError};
 
 /// Everything that a stopped server knows.
 #[derive(Debug)]
@@ -30,26 +30,37 @@ pub struct LocalHistory {
     pub term: u64,
     /// The number of entries in `state` that the server does not know to be committed.
     pub unconfirmed: u64,
+    /// The damage, if any, because of which `state` may lack acknowledged writes.
+    pub damage: Option<Damage>,
 }
 
-/// Replays a stopped server's whole log. Entries that it does not know to be committed are included, since a follower learns of a
+/// Replays all that is readable of a stopped server's log. Entries that it does not know to be committed are included, since a follower learns of a
 /// commit only after the client.
 ///
 /// # Errors
 /// Fails if the directory cannot be used.
 pub async fn read_history(options: &Options) -> Result<LocalHistory, OpenError> {
-    let Stores { mut log, loaded, .. } = open_stores(options.clone()).await?;
-    let history = replay(log.store, loaded).await;
+    let Stores {
+        mut log,
+        loaded,
+        damage,
+        ..
+    } = Stores::open(options.clone(), OnLoss::Accept).await?;
+    let history = replay(log.store, loaded, damage).await;
     log.close_handle.wait().await;
-    history.map_err(|error| OpenError::corrupt(&options.dir, error.to_string()))
+    history.map_err(|error| OpenError::reading(&options.dir, error))
 }
 
-async fn replay(mut store: LogStore, loaded: LoadedSnapshot) -> io::Result<LocalHistory> {
+async fn replay(mut store: LogStore, loaded: LoadedSnapshot, damage: Option<Damage>) -> io::Result<LocalHistory> {
     let mut state = loaded.state;
     let mut membership = loaded.meta.last_membership.membership().clone();
     let committed = store.read_committed().await?.map_or(0, |id| id.index);
     let mut reader = store.get_log_reader().await;
-    let term = reader.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+    let voted_in = reader.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+    let snapshot_term = loaded
+        .meta
+        .last_log_id
+        .map_or(0, |last| last.committed_leader_id().term);
     let first = loaded.meta.last_log_id.map_or(0, |last| last.index + 1);
     let mut unconfirmed = 0;
     for entry in reader.try_get_log_entries(first..).await? {
@@ -70,8 +81,9 @@ async fn replay(mut store: LogStore, loaded: LoadedSnapshot) -> io::Result<Local
         servers: servers
             .map(|(id, node)| (ServerId(*id), node.address.clone()))
             .collect(),
-        term,
+        term: voted_in.max(snapshot_term),
         unconfirmed,
+        damage,
     })
 }
 
@@ -87,7 +99,7 @@ pub async fn write_new_cluster(options: &Options, state: State, term: u64) -> Re
         mut version,
         recovery,
         ..
-    } = open_stores(options.clone()).await?;
+    } = Stores::open(options.clone(), OnLoss::Accept).await?;
     let id = options.id.0;
     let address = options.address.clone();
     let mut store = log.store;
@@ -102,8 +114,15 @@ pub async fn write_new_cluster(options: &Options, state: State, term: u64) -> Re
         // The vote must not be older than the snapshot. Without the snapshot it is only that of an election that failed.
         store.save_vote(&Vote::new(term, id)).await?;
         version.record(state.cluster_version())?;
-        // A copied directory has no other voter left to catch up with.
-        spawn_blocking(move || snapshots.write(&meta, &state).and_then(|_| recovery.complete())).await?
+        let database = store.dir_lock();
+        let written = spawn_blocking(move || {
+            snapshots.write(&meta, &state)?;
+            database.record_snapshot(&meta)?;
+            // No other voter is left to catch up with.
+            recovery.complete()?;
+            database.dir.delete_set_aside()
+        });
+        written.await?
     };
     let written: io::Result<()> = write.await;
     log.close_handle.wait().await;

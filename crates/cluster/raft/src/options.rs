@@ -18,6 +18,10 @@ pub struct Options {
     pub address: String,
     /// The Raft directory; created if missing.
     pub dir: PathBuf,
+    /// The file that records what the server has acknowledged. Outside `dir`, it also reveals the loss of that whole directory.
+    pub watermark: PathBuf,
+    /// The ID of this boot of the machine. A disk can be rolled back between two boots.
+    pub boot: String,
     /// The keys that encrypt the directory.
     pub keys: Keyring,
     /// The cluster versions that this server supports.
@@ -59,10 +63,13 @@ impl Options {
     /// Returns the default options for a server.
     #[must_use]
     pub fn new(id: ServerId, address: impl Into<String>, dir: impl Into<PathBuf>) -> Self {
+        let dir = dir.into();
         Self {
             id,
             address: address.into(),
-            dir: dir.into(),
+            watermark: dir.join("watermark"),
+            dir,
+            boot: String::new(),
             keys: Keyring::default(),
             versions: VersionRange::CURRENT,
             has_run: false,

@@ -1,12 +1,14 @@
-//! A server whose directory is a copy, or was lost, may have forgotten votes and entries that it acknowledged. It is *recovering*
-//! until it has caught up with a leader.
+//! A server whose directory is damaged or a copy may have forgotten votes and entries that it acknowledged. It is *recovering* until it
+//! has caught up with a leader.
 //!
 //! **Invariant:** a recovering server helps to elect only a leader that has every committed entry, and never votes twice in a term. It
 //! first asks enough voters to meet every majority that it may have been part of, and adopts their newest term and entry as a floor.
-//! Servers that were all moved to new disks therefore still elect a leader.
+//! A voter that is recovering too reports its watermark. Servers that were all moved to new disks therefore still elect a leader, and
+//! servers that have all lost an entry do not.
 //!
 //! A copy is recognized by the file `ORIGIN`, which holds its own inode number and creation time, and is replaced at every start.
-//! Out of scope: a block device that was rolled back, which looks like a restart. The leader still resends what is missing.
+//! A block device that was rolled back looks like a reboot. So a server recovers after every reboot too, but only as a precaution that
+//! it drops after a few seconds, because a majority must start without the other servers.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,6 +20,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use gantry_env::{WriteOptions, sync_dir, write_atomic};
 
 use crate::types::LogId;
+use crate::watermark::Record;
 
 const ORIGIN_FILE: &str = "ORIGIN";
 
@@ -35,6 +38,10 @@ pub enum Stage {
 #[derive(Debug)]
 pub struct Recovery {
     pub origin: PathBuf,
+    /// Whether the only reason to recover is a reboot.
+    pub is_precaution: bool,
+    /// The newest entry that the watermark had at the start.
+    pub acknowledged: Option<LogId>,
     stage: Mutex<Stage>,
 }
 
@@ -45,17 +52,27 @@ impl Recovery {
     }
 
     /// Checks the origin of a locked directory. One without the file is new. Blocking.
-    pub fn open(dir: &Path) -> io::Result<Self> {
+    pub fn open(dir: &Path, recorded: &Record, boot: &str) -> io::Result<Self> {
         let origin = dir.join(ORIGIN_FILE);
         let is_copy = match fs::read(&origin) {
             Ok(recorded) => recorded != describe(&File::open(&origin)?)?.as_bytes(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
             Err(error) => return Err(error),
         };
-        let stage = Mutex::new(Stage::Unknown);
-        let recovery = Self { origin, stage };
+        let has_rebooted = recorded.boot != boot && !recorded.is_blank() && !recorded.is_only_voter();
+        let stage = if is_copy || has_rebooted {
+            Stage::Unknown
+        } else {
+            Stage::Complete
+        };
+        let recovery = Self {
+            origin,
+            is_precaution: has_rebooted && !is_copy,
+            acknowledged: recorded.last,
+            stage: Mutex::new(stage),
+        };
         if !is_copy {
-            recovery.complete()?;
+            recovery.write_origin()?;
         }
         Ok(recovery)
     }
@@ -63,6 +80,11 @@ impl Recovery {
     /// Ends the recovery. If the file cannot be written, it is repeated after the next start. Blocking.
     pub fn complete(&self) -> io::Result<()> {
         *self.lock() = Stage::Complete;
+        self.write_origin()
+    }
+
+    /// The content depends on the file itself, so it cannot be passed to `write_atomic`.
+    fn write_origin(&self) -> io::Result<()> {
         let temporary = self.origin.with_extension("part");
         let mut file = File::create(&temporary)?;
         let description = describe(&file)?;
@@ -122,11 +144,12 @@ mod tests {
     fn a_copy_recovers_until_it_is_complete_even_across_restarts() {
         let original = tempfile::tempdir().unwrap();
         let copy = tempfile::tempdir().unwrap();
-        let stage = |dir: &Path| Recovery::open(dir).unwrap().stage();
+        let open = |dir: &Path| Recovery::open(dir, &Record::new(gantry_model::ServerId(1)), "").unwrap();
+        let stage = |dir: &Path| open(dir).stage();
         assert_eq!([stage(original.path()), stage(original.path())], [Stage::Complete; 2]);
         fs::copy(original.path().join(ORIGIN_FILE), copy.path().join(ORIGIN_FILE)).unwrap();
         assert_eq!([stage(copy.path()), stage(copy.path())], [Stage::Unknown; 2]);
-        Recovery::open(copy.path()).unwrap().complete().unwrap();
+        open(copy.path()).complete().unwrap();
         assert_eq!(stage(copy.path()), Stage::Complete);
     }
 }

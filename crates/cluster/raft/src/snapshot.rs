@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_env::sync_dir;
@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 
 use crate::OpenError;
 use crate::cipher::{Cipher, PREFIX_BYTES};
-use crate::codec::decode;
+use crate::codec::decode_verified;
 use crate::keyring::Keyring;
 use crate::segments::{self, Reader, Writer};
 use crate::types::{SnapshotMeta, TypeConfig};
@@ -50,6 +50,8 @@ pub struct SnapshotFile {
     file: Arc<File>,
     cipher: Option<Arc<Cipher>>,
     path: Arc<FilePath>,
+    /// Set when [`SnapshotFile::check`] has failed.
+    is_damaged: Arc<AtomicBool>,
 }
 
 /// A path that is deleted on drop if it is a temporary file that was never installed.
@@ -103,9 +105,9 @@ impl Snapshots {
         let Some(newest) = newest(dir).map_err(failed)? else {
             return Ok((snapshots, LoadedSnapshot::default()));
         };
-        let corrupt = |error: io::Error| OpenError::corrupt(&newest, error.to_string());
-        let file = SnapshotFile::open(newest.clone(), &snapshots.keys).map_err(corrupt)?;
-        let loaded = read(&file).map_err(corrupt)?;
+        let unreadable = |error| OpenError::reading(&newest, error);
+        let file = SnapshotFile::open(newest.clone(), &snapshots.keys).map_err(unreadable)?;
+        let loaded = read(&file).map_err(unreadable)?;
         *snapshots.lock() = Some((loaded.meta.clone(), file));
         Ok((snapshots, loaded))
     }
@@ -135,6 +137,7 @@ impl Snapshots {
             file: Arc::new(file),
             cipher: self.keys.current(),
             path: Arc::new(FilePath { path, temporary: true }),
+            is_damaged: Arc::default(),
         })
     }
 
@@ -170,6 +173,7 @@ impl Snapshots {
         let mut current = self.lock();
         if let Some((current_meta, current_file)) = current.as_ref()
             && current_meta.last_log_id >= meta.last_log_id
+            && (current_meta.last_log_id > meta.last_log_id || !current_file.is_damaged())
         {
             return Ok(current_file.clone());
         }
@@ -199,6 +203,7 @@ impl SnapshotFile {
             file: Arc::new(file),
             cipher: keys.cipher_of(&prefix)?,
             path: Arc::new(FilePath { path, temporary: false }),
+            is_damaged: Arc::default(),
         })
     }
 
@@ -231,7 +236,14 @@ impl SnapshotFile {
 
     /// Verifies the file's checksum. Blocking.
     pub fn check(&self) -> io::Result<()> {
-        check(self).map(|_| ())
+        let checked = check(self).map(drop);
+        self.is_damaged.store(checked.is_err(), Ordering::Relaxed);
+        checked
+    }
+
+    /// Returns whether the last [`SnapshotFile::check`] has failed.
+    pub fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
     }
 
     /// Reads and verifies the snapshot. Blocking.
@@ -268,10 +280,10 @@ fn read(file: &SnapshotFile) -> io::Result<LoadedSnapshot> {
     let (header, state) = rest
         .split_at_checked(u32::from_le_bytes(*length) as usize)
         .ok_or_else(|| corrupt("the header is too long"))?;
-    let header: Header = decode(header)?;
+    let header: Header = decode_verified(header)?;
     Ok(LoadedSnapshot {
         meta: header.meta,
-        state: decode(state)?,
+        state: decode_verified(state)?,
     })
 }
 

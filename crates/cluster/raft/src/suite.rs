@@ -8,13 +8,14 @@ use openraft::type_config::TypeConfigExt as _;
 use std::sync::Arc;
 use tempfile::TempDir;
 
-use crate::dir::VersionFile;
+use crate::dir::{Dir, VersionFile};
 use crate::feed::Feed;
 use crate::keyring::Keyring;
 use crate::log_store::{CloseHandle, LogStore};
 use crate::machine::StateMachine;
 use crate::snapshot::{LoadedSnapshot, Snapshots};
 use crate::types::TypeConfig;
+use crate::watermark::{Record, Watermark};
 
 struct Builder;
 
@@ -39,14 +40,15 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, StoreGuard> for Builder {
         let dir = TempDir::new().expect("create temp dir");
         let keys = Keyring::open(dir.path(), &[]).expect("no key file");
         keys.rotate(&Default::default()).expect("a data key");
-        let log = LogStore::open(&dir.path().join("log"), ServerId(1), keys.clone()).expect("a new log");
-        let snapshots_dir = dir.path().join("snapshots");
-        std::fs::create_dir_all(&snapshots_dir).expect("create snapshot directory");
+        let version = VersionFile::open(dir.path(), VersionRange::CURRENT).expect("no version file");
+        let locked = Dir::open(dir.path()).expect("a new directory");
+        let snapshots_dir = locked.snapshots.clone();
+        let watermark = Watermark::create(&dir.path().join("watermark"), Record::new(ServerId(1)));
+        let log = LogStore::open(locked, watermark.expect("a new file"), keys.clone()).expect("a new log");
         let (snapshots, _) = Snapshots::open(&snapshots_dir, keys).expect("open snapshot directory");
         let loaded = LoadedSnapshot::default();
         let feed = Arc::new(Feed::new(loaded.state.clone()));
         let dir_lock = log.store.dir_lock();
-        let version = VersionFile::open(dir.path(), VersionRange::CURRENT).expect("no version file");
         let dir = StoreGuard {
             close_handle: Some(log.close_handle),
             _dir: dir,

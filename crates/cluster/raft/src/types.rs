@@ -8,6 +8,9 @@ pub use crate::proposal::Proposal;
 /// Maximum encoded size of a transaction. An append carries at least one entry, so it must fit into one message.
 pub const PROPOSAL_BYTES_MAX: usize = 3 * 1024 * 1024;
 
+/// No server has this ID, so a vote for it only uses up the term.
+pub const NO_CANDIDATE: u64 = 0;
+
 openraft::declare_raft_types!(
     /// One leader per term (`leader_id_std`): with openraft's default several could share a term, and a precondition on the
     /// term would let a deposed one write.

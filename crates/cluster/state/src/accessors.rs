@@ -198,6 +198,11 @@ impl State {
         tokens, Token, TokenRecord
     }
 
+    /// All objects.
+    pub fn objects(&self) -> impl Iterator<Item = &Stored> {
+        self.objects.iter()
+    }
+
     /// The objects of one table in key order; replicas are ordered as in [`State::replicas`].
     pub fn table(&self, table: Table) -> impl Iterator<Item = &Stored> {
         self.objects.table(table)

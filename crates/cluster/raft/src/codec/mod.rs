@@ -61,7 +61,13 @@ pub fn decode_checksummed<T: DeserializeOwned>(key: &[u8], stored: &[u8]) -> io:
     if sum != checksum(key, body) {
         return Err(corrupt());
     }
-    decode(body)
+    decode_verified(body)
+}
+
+/// Decodes bytes whose checksum is right. A failure is no corruption then, but the work of another build, and has the kind
+/// [`io::ErrorKind::Unsupported`].
+pub fn decode_verified<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    decode(bytes).map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))
 }
 
 fn checksum(key: &[u8], body: &[u8]) -> [u8; CHECKSUM_BYTES] {

@@ -9,7 +9,8 @@ use openraft::{OptionalSend, RaftLogReader};
 use rocksdb::{Direction, IteratorMode};
 
 use crate::log_cache::LogCache;
-use crate::log_store::{Database, index_of, key_of};
+use crate::log_store::Database;
+use crate::log_store::tables::{index_of, key_of};
 use crate::types::{Entry, TypeConfig, Vote};
 use crate::wire::APPEND_BYTES_MAX;
 
@@ -34,13 +35,18 @@ impl LogReader {
         let mode = IteratorMode::From(&key, Direction::Forward);
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for item in self.database.db().iterator_cf(self.database.entries(), mode) {
+        for item in self
+            .database
+            .tables
+            .db
+            .iterator_cf(self.database.tables.entries(), mode)
+        {
             let (key, stored) = item.map_err(io::Error::other)?;
             bytes += stored.len();
             if !predicate(index_of(&key)?, bytes) {
                 break;
             }
-            entries.push(self.database.decode_entry(&key, &stored)?);
+            entries.push(self.database.tables.decode_entry(&key, &stored)?);
         }
         Ok(entries)
     }
@@ -66,6 +72,6 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        self.database.read_vote()
+        self.database.tables.read_vote()
     }
 }

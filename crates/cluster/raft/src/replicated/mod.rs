@@ -1,5 +1,6 @@
 //! A server's Raft handle: startup, local reads, watches and shutdown.
 
+mod agreement;
 mod catch_up;
 mod change;
 mod fast_failover;
@@ -22,12 +23,11 @@ use openraft::errors::{InitializeError, RaftError};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::spawn_blocking;
 
-use crate::dir::{Dir, VersionFile};
 use crate::feed::{ChangeFeed, Feed};
 use crate::keyring::Keyring;
 use crate::leadership::{Leadership, follow, pace};
 use crate::log_cache::LogCache;
-use crate::log_store::{CloseHandle, Counters, Database, DiskStats, LogStore, OpenedLog};
+use crate::log_store::{CloseHandle, Counters, Database, DiskStats, OpenedLog};
 use crate::machine::StateMachine;
 use crate::members::Members;
 use crate::network::Network;
@@ -36,12 +36,14 @@ use crate::read_index_batcher::ReadIndexBatcher;
 use crate::recovery::{Recovery, Stage};
 use crate::replicated::read::ReadIndexResult;
 use crate::runtime::Runtime;
-use crate::snapshot::{LoadedSnapshot, Snapshots};
+use crate::snapshot::Snapshots;
+use crate::stores::{OnLoss, Stores};
 use crate::transport::Transport;
 use crate::types::{Metrics, ServerAddress, TypeConfig};
 use crate::write_batcher::{self, WRITES_MAX, Write};
-use crate::{ChangeError, OpenError};
+use crate::{ChangeError, Damage, OpenError};
 
+pub use agreement::Divergence;
 pub use health::Health;
 
 /// Timeout of the leadership transfer at shutdown. If it expires, the other servers hold an election.
@@ -63,6 +65,9 @@ pub struct Inner {
     pub snapshots: Arc<Snapshots>,
     pub feed: Arc<Feed>,
     pub recovery: Recovery,
+    damage: Option<Damage>,
+    /// Set when this server is found to differ from the majority.
+    divergence: watch::Sender<Option<Divergence>>,
     counters: Arc<Counters>,
     cache: Arc<LogCache>,
     /// Weak, so that the log closes when Raft stops.
@@ -84,14 +89,6 @@ pub struct Inner {
     runtime: Runtime,
 }
 
-pub struct Stores {
-    pub log: OpenedLog,
-    pub snapshots: Snapshots,
-    pub loaded: LoadedSnapshot,
-    pub version: VersionFile,
-    pub recovery: Recovery,
-}
-
 impl Replicated {
     /// Opens the directory, replays the committed entries onto the newest snapshot, and starts Raft. A new server waits
     /// to be added to a cluster, or for [`Replicated::bootstrap`].
@@ -102,7 +99,7 @@ impl Replicated {
         let mut config = options
             .config()
             .map_err(|error| OpenError::Settings(error.to_string()))?;
-        let stores = open_stores(options.clone()).await?;
+        let stores = Stores::open(options.clone(), OnLoss::Refuse).await?;
         let is_recovering = stores.recovery.stage() != Stage::Complete;
         config.enable_elect = !is_recovering;
         let feed = Arc::new(Feed::new(stores.loaded.state.clone()));
@@ -149,6 +146,8 @@ impl Replicated {
             snapshots,
             feed,
             recovery: stores.recovery,
+            damage: stores.damage,
+            divergence: watch::Sender::new(None),
             counters,
             leadership,
             close_handle: Mutex::new(close_handle),
@@ -163,7 +162,7 @@ impl Replicated {
         };
         let inner = Arc::new(inner);
         if is_recovering {
-            inner.spawn(catch_up::run(Arc::downgrade(&inner)));
+            inner.spawn(catch_up::run(Arc::downgrade(&inner), inner.recovery.is_precaution));
         }
         Ok(Self { inner })
     }
@@ -190,6 +189,18 @@ impl Replicated {
     pub async fn is_member(&self) -> Result<bool, ChangeError> {
         let initialized = self.inner.raft.is_initialized().await;
         initialized.map_err(|error| ChangeError::Stopped(error.to_string()))
+    }
+
+    /// Returns the damage that was found at the start, which this server repairs from the others.
+    #[must_use]
+    pub fn damage(&self) -> Option<&Damage> {
+        self.inner.damage.as_ref()
+    }
+
+    /// Returns whether this server may have lost entries, and restricts its votes until it has caught up with a leader.
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        self.inner.recovery.stage() != Stage::Complete && !self.inner.recovery.is_precaution
     }
 
     /// The state as applied on this server, which may be behind the leader's.
@@ -343,40 +354,4 @@ impl Inner {
     pub fn stopped(&self) -> Option<String> {
         self.metrics(|metrics| metrics.running_state.as_ref().err().map(ToString::to_string))
     }
-}
-
-pub async fn open_stores(options: Options) -> Result<Stores, OpenError> {
-    let opened = spawn_blocking(move || {
-        let version = VersionFile::open(&options.dir, options.versions)?;
-        let dir = Dir::open(&options.dir)?;
-        let failed = |source| OpenError::Io {
-            path: options.dir.clone(),
-            source,
-        };
-        if options.has_run && !dir.log.exists() {
-            Recovery::require(&options.dir).map_err(failed)?;
-        }
-        // Open the log first, because its lock also keeps other processes out of the snapshots.
-        let log = LogStore::open(&dir.log, options.id, options.keys.clone())?;
-        let opened = Snapshots::open(&dir.snapshots, options.keys.clone())
-            .and_then(|snapshots| Ok((snapshots, Recovery::open(&options.dir).map_err(failed)?)));
-        match opened {
-            Ok(((snapshots, loaded), recovery)) => Ok(Stores {
-                log,
-                snapshots,
-                loaded,
-                version,
-                recovery,
-            }),
-            Err(error) => {
-                let OpenedLog {
-                    store, close_handle, ..
-                } = log;
-                drop(store);
-                close_handle.wait_blocking();
-                Err(error)
-            }
-        }
-    });
-    opened.await.map_err(|error| OpenError::Raft(error.to_string()))?
 }

@@ -31,6 +31,7 @@ impl Replicated {
         }
         Ok(match request {
             Request::Append(request) => {
+                inner.check_history(&request)?;
                 inner.appends_received.fetch_add(1, Ordering::Relaxed);
                 Response::Append(match raft.append_entries(request).await.map_err(stopped)? {
                     Ok(_) => AppendResponse::Success,
@@ -65,6 +66,7 @@ impl Replicated {
         S: Stream<Item = Vec<u8>> + Send + Unpin,
     {
         self.inner.check_recipient(to)?;
+        self.inner.check_snapshot(&header)?;
         let received = self.inner.receive(&header, chunks).await?;
         let snapshot = Snapshot {
             meta: header.meta,

@@ -1,4 +1,4 @@
-//! Corrupt, torn and foreign files cause a clear error that names the file, never a wrong state.
+//! On the only server, corrupt and foreign files cause a clear error that names the file, never a wrong state.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -69,14 +69,14 @@ async fn open_error(dir: &Path) -> (OpenError, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_layout_is_rejected_with_a_hint() {
     let dir = stopped_server_dir(3, |_| ()).await;
-    fs::write(dir.path().join("FORMAT"), "6\n").unwrap();
+    fs::write(dir.path().join("FORMAT"), "7\n").unwrap();
     let (error, message) = open_error(dir.path()).await;
     assert!(
         matches!(
             error,
             OpenError::UnsupportedFormat {
-                found: 6,
-                supported: 5,
+                found: 7,
+                supported: 6,
                 ..
             }
         ),
@@ -88,9 +88,9 @@ async fn newer_layout_is_rejected_with_a_hint() {
         "{error}"
     );
     fs::write(dir.path().join("FORMAT"), "what?").unwrap();
-    assert!(open_error(dir.path()).await.1.contains("FORMAT is corrupt"));
+    assert!(open_error(dir.path()).await.1.contains("FORMAT is damaged"));
     fs::remove_file(dir.path().join("FORMAT")).unwrap();
-    assert!(open_error(dir.path()).await.1.contains("FORMAT is corrupt"));
+    assert!(open_error(dir.path()).await.1.contains("FORMAT is damaged"));
 }
 
 /// Returns the content of every file below `dir`.
@@ -148,14 +148,14 @@ async fn snapshot_corruption_is_detected_and_names_the_file() {
         flip(&snapshot, position);
         let (error, message) = open_error(dir.path()).await;
         assert!(
-            matches!(&error, OpenError::Corrupt { path, .. } if *path == snapshot),
+            matches!(&error, OpenError::Lost { damage, .. } if damage.path == snapshot),
             "byte {position}: {message}"
         );
         fs::write(&snapshot, &intact).unwrap();
     }
     for length in [0, 10, intact.len() - 1] {
         fs::write(&snapshot, &intact[..length]).unwrap();
-        assert!(matches!(open_error(dir.path()).await.0, OpenError::Corrupt { path, .. } if path == snapshot));
+        assert!(matches!(open_error(dir.path()).await.0, OpenError::Lost { damage, .. } if damage.path == snapshot));
     }
     fs::write(&snapshot, &intact).unwrap();
     // A partial file left by a power failure was never renamed, and is deleted.
@@ -179,22 +179,51 @@ async fn missing_snapshot_is_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn corruption_within_the_log_is_rejected_and_a_torn_tail_is_tolerated() {
+async fn a_log_that_lacks_an_acknowledged_entry_is_refused_and_left_unchanged() {
     let dir = stopped_server_dir(60, |_| ()).await;
     let wal = largest_file(&dir.path().join("log"), "log");
     let intact = fs::read(&wal).unwrap();
+    let refused = || assert_refused(dir.path(), "was acknowledged", "--force-new-cluster");
     for position in [intact.len() / 4, intact.len() / 2] {
         flip(&wal, position);
-        let (error, message) = open_error(dir.path()).await;
-        assert!(
-            matches!(&error, OpenError::Corrupt { path, .. } if path.ends_with("log")),
-            "byte {position}: {message}"
-        );
+        refused().await;
         fs::write(&wal, &intact).unwrap();
     }
-    // A record that was being written during a power failure was never acknowledged.
-    fs::write(&wal, &intact[..intact.len() - 3]).unwrap();
-    let server = open(dir.path()).await.unwrap();
-    assert!(server.state().tags().count() >= 58);
-    server.shutdown().await;
+    // This cuts the last entry. Only the commit index follows it.
+    fs::write(&wal, &intact[..intact.len() - 150]).unwrap();
+    refused().await;
+    fs::remove_file(&wal).unwrap();
+    assert_refused(dir.path(), "was acknowledged", "cluster restore").await;
+    fs::write(&wal, &intact).unwrap();
+    open(dir.path()).await.unwrap().shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_torn_write_is_dropped_whichever_of_its_blocks_has_reached_the_disk() {
+    let cluster = Cluster::new(1, |_| ()).await;
+    let server = cluster.server(id(1));
+    put_all(&server, 1..=10).await;
+    let watermark = fs::read(cluster.dir(id(1)).join("watermark")).unwrap();
+    let acknowledged = fs::read(largest_file(&cluster.dir(id(1)).join("log"), "log"))
+        .unwrap()
+        .len();
+    put_all(&server, 11..=20).await;
+    cluster.stop(id(1)).await;
+    for is_truncated in [true, false] {
+        // With the earlier watermark, the later entries are writes whose fsync has never returned.
+        let dir = TempDir::new().unwrap();
+        copy_all(cluster.dir(id(1)), dir.path());
+        fs::write(dir.path().join("watermark"), &watermark).unwrap();
+        let wal = largest_file(&dir.path().join("log"), "log");
+        let mut bytes = fs::read(&wal).unwrap();
+        if is_truncated {
+            bytes.truncate(acknowledged + 120);
+        } else {
+            bytes[acknowledged + 120..acknowledged + 200].fill(0);
+        }
+        fs::write(&wal, bytes).unwrap();
+        let server = open(dir.path()).await.unwrap();
+        assert_eq!((server.damage(), server.state().tags().count()), (None, 10));
+        server.shutdown().await;
+    }
 }

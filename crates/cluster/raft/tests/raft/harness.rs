@@ -107,6 +107,8 @@ impl Transport for MemoryTransport {
 
 pub struct Cluster {
     pub net: Arc<Net>,
+    /// The boot in which servers are started.
+    pub boot: u64,
     dirs: BTreeMap<ServerId, TempDir>,
     adjust: fn(&mut Options),
 }
@@ -120,6 +122,7 @@ impl Cluster {
     pub async fn new(count: u64, adjust: fn(&mut Options)) -> Self {
         let mut cluster = Self {
             net: Arc::default(),
+            boot: 0,
             dirs: BTreeMap::new(),
             adjust,
         };
@@ -138,6 +141,7 @@ impl Cluster {
     pub async fn start(&mut self, id: ServerId) -> Replicated {
         let dir = self.dirs.entry(id).or_insert_with(|| TempDir::new().unwrap());
         let mut options = Options::new(id, format!("server-{}", id.0), dir.path());
+        options.boot = self.boot.to_string();
         (self.adjust)(&mut options);
         let transport = MemoryTransport {
             net: self.net.clone(),
@@ -214,6 +218,11 @@ impl Cluster {
             assert_eq!(state.fingerprint(), states[0].fingerprint());
             assert!(keys(state) == keys(&states[0]));
         }
+        let mut checksums = Vec::new();
+        for server in &servers {
+            checksums.extend(server.checksum_at(states[0].revision(), TIMEOUT).await.unwrap());
+        }
+        assert!(checksums.iter().all(|checksum| *checksum == checksums[0]));
         states.into_iter().next().unwrap()
     }
 

@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "a helper that cannot continue fails its test")]
 
 mod corruption;
+mod damage;
 mod disk;
 mod encryption;
 mod feed;

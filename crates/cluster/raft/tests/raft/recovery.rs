@@ -9,13 +9,13 @@ use tempfile::TempDir;
 use crate::corruption::copy_all;
 use crate::harness::{Cluster, put_all};
 
-fn save(cluster: &Cluster, id: ServerId) -> TempDir {
+pub fn save(cluster: &Cluster, id: ServerId) -> TempDir {
     let copy = TempDir::new().unwrap();
     copy_all(cluster.dir(id), copy.path());
     copy
 }
 
-fn restore(cluster: &Cluster, id: ServerId, copy: &Path) {
+pub fn restore(cluster: &Cluster, id: ServerId, copy: &Path) {
     std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     copy_all(copy, cluster.dir(id));
 }

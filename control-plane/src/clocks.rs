@@ -131,7 +131,7 @@ fn disagreement(state: &State, node: NodeId) -> Op {
         "its clock differs from the leader's by more than {CLOCK_TOLERANCE}; nothing is deleted by age until the clocks agree: \
          see `gantry doctor`"
     );
-    let object = ObjectRef::node(&state.node_name(node));
+    let object = ObjectRef::node(state.node_name(node));
     Op::Record(NewEvent::new(object, EventKind::Warning, message))
 }
 

@@ -5,15 +5,13 @@
 
 use std::borrow::Cow;
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use gantry_env::{Env, FreshIds};
+use gantry_env::{Env, FreshIds, WriteOptions, sync_dir, write_atomic};
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
-use gantry_model::{ApiError, DurationMs};
+use gantry_model::{ApiError, DurationMs, ServerId};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Token, Validity};
-use gantry_raft::Keyring;
+use gantry_raft::{Keyring, Options};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{InitConfig, TOKEN_TTL_DEFAULT, host_of};
@@ -117,6 +115,20 @@ pub fn identity_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("identity")
 }
 
+/// Returns the Raft directory of a server.
+pub fn raft_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("raft")
+}
+
+/// Returns the default Raft options for the server in a data directory.
+pub fn raft_options(data_dir: &Path, server: ServerId, advertise: &str) -> Options {
+    Options {
+        watermark: data_dir.join("watermark"),
+        boot: gantry_sys::boot_id().unwrap_or_default(),
+        ..Options::new(server, advertise, raft_dir(data_dir))
+    }
+}
+
 fn bootstrap_file(data_dir: &Path) -> PathBuf {
     data_dir.join(BOOTSTRAP_FILE)
 }
@@ -145,6 +157,7 @@ pub fn read_bootstrap(keys: &Keyring, data_dir: &Path) -> Result<Option<Bootstra
 pub fn delete_bootstrap(data_dir: &Path) -> Result<(), ApiError> {
     let path = bootstrap_file(data_dir);
     fs::remove_file(&path)
+        .and_then(|()| sync_dir(data_dir))
         .map_err(|error| ApiError::internal(path.display().to_string(), format!("failed to delete: {error}")))
 }
 
@@ -157,14 +170,5 @@ fn write_bootstrap(keys: &Keyring, data_dir: &Path, bootstrap: &Bootstrap) -> Re
     let bytes = keys
         .encrypt(BOOTSTRAP_FILE.as_bytes(), bytes)
         .map_err(|error| internal(error.to_string()))?;
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&path)
-        .map_err(|error| internal(format!("failed to create: {error}")))?;
-    file.write_all(&bytes)
-        .and_then(|()| file.sync_all())
-        .map_err(|error| internal(format!("failed to write: {error}")))
+    write_atomic(&path, &bytes, WriteOptions::PRIVATE).map_err(|error| internal(format!("failed to write: {error}")))
 }

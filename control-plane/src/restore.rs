@@ -20,7 +20,7 @@ use gantry_state::{Key, NewEvent, Op, Outcome, State, Transaction};
 use crate::backup::Backup;
 use crate::config::{ServerConfig, host_of};
 use crate::identities::add_revocation;
-use crate::init::{ADMIN_LIFETIME, identity_dir};
+use crate::init::{ADMIN_LIFETIME, identity_dir, raft_dir, raft_options};
 use crate::recovery::liveness;
 
 /// Added to the revision, so that watches, preconditions and revocation lists never mistake a new revision for one of the lost
@@ -48,7 +48,7 @@ pub async fn restore(
     versions: VersionRange,
     env: &dyn Env,
 ) -> Result<Identity, ApiError> {
-    let raft_dir = data_dir.join("raft");
+    let raft_dir = raft_dir(data_dir);
     let marker = data_dir.join(RESTORING_FILE);
     check_unused(data_dir)?;
     let cluster = cluster_of(&backup.state)?;
@@ -93,7 +93,7 @@ pub async fn restore(
     let options = Options {
         versions,
         keys: keys.clone(),
-        ..Options::new(id, advertise, raft_dir)
+        ..raft_options(data_dir, id, advertise)
     };
     gantry_raft::write_new_cluster(&options, state, term).await?;
     // Last, because a server does not start without it.
@@ -118,7 +118,8 @@ fn check_unused(data_dir: &Path) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Makes this server the only member of its cluster if `--force-new-cluster` is given, but only once while it is.
+/// Makes this server the only member of its cluster, with what remains of its log, if `--force-new-cluster` is given. It acts only
+/// once while the flag is given.
 ///
 /// # Errors
 /// Fails without changing the membership if another member is still running or the directory has no state.
@@ -159,22 +160,27 @@ async fn drop_other_members(options: &Options, channels: &Channels, now: Timesta
     }
     let mut former = history.servers;
     former.retain(|(id, _)| *id != options.id);
-    if former.is_empty() {
+    if former.is_empty() && history.damage.is_none() {
         tracing::warn!("--force-new-cluster has no effect: this server is the only member already");
         return Ok(());
     }
     check_stopped(channels, &former).await?;
     let names: Vec<String> = former.iter().map(|(id, address)| format!("{id} ({address})")).collect();
+    let mut causes = Vec::new();
+    if !names.is_empty() {
+        causes.push(format!("and revoked the servers {}", names.join(", ")));
+    }
+    causes.extend(history.damage.as_ref().map(|damage| format!("although {damage}")));
     let last_event = history
         .state
         .events()
         .next_back()
         .map_or(cluster.created_at, |event| event.at);
     let message = format!(
-        "forced a new cluster from server {} and revoked the servers {}; changes that they accepted after revision {} are lost \
+        "forced a new cluster from server {} {}; changes that were accepted after revision {} are lost \
          (the last event here is from {}); kept {} that may never have been acknowledged",
         options.id,
-        names.join(", "),
+        causes.join(", "),
         history.state.revision(),
         time(last_event),
         plural(history.unconfirmed, "write")

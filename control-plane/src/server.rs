@@ -24,7 +24,7 @@ use gantry_proto::api::usage_server::UsageServer;
 use gantry_proto::internal::raft_server::RaftServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_proto::internal::reverse_tunnels_server::ReverseTunnelsServer;
-use gantry_raft::{Keyring, OpenError, Options, Replicated};
+use gantry_raft::{Divergence, Keyring, OpenError, Options, Replicated};
 use gantry_rpc::{AgentRuntime, Channels, Credentials, PodListener, ServeOptions, WithLimits, systemd, task};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_exiting_process;
@@ -41,15 +41,23 @@ use crate::grpc::{
     AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, KeysService, ManifestsService,
     NotificationsService, ResourcesService, SummariesService, UpgradeService, UsageService, with_discovery,
 };
-use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
+use crate::init::{delete_bootstrap, identity_dir, raft_dir, raft_options, read_bootstrap};
 use crate::keys::{self, LocalKeys};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::recovery::Fence;
 use crate::reverse_tunnel::{ReverseTunnelService, ServerTunnels};
 use crate::session::{self, RelayService, SessionService, UdpHeartbeats};
 use crate::{
-    access, address, backup, join, leadership, memory, metrics, notifier, registry, renewal, restore, revocation,
+    access, address, agreement, backup, join, leadership, memory, metrics, notifier, registry, renewal, repairs,
+    restore, revocation,
 };
+
+/// Why a server has stopped serving without an error.
+enum Stopped {
+    Shutdown,
+    /// Its state differs from that of the majority.
+    Diverged(Divergence),
+}
 
 /// Runs a server until `shutdown` is cancelled, then transfers leadership if it is the leader.
 ///
@@ -59,8 +67,7 @@ use crate::{
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<(), ApiError> {
     // An upgrade stops the server, but not the caller.
     let shutdown = shutdown.child_token();
-    let env: Arc<dyn Env> = Arc::new(System);
-    let raft_dir = config.data_dir.join("raft");
+    let raft_dir = raft_dir(&config.data_dir);
     // A path that cannot be read gets a more precise error from the steps below.
     match gantry_raft::check_version(&raft_dir, config.versions) {
         Ok(()) | Err(OpenError::Io { .. }) => {}
@@ -79,13 +86,23 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let Some(keys) = shutdown.run_until_cancelled(opening).await.transpose()? else {
         return Ok(());
     };
+    // A rebuild stays in this process, which has the keys: a new one might have to wait for the unlock key.
+    while let Stopped::Diverged(_) = Box::pin(serve(config.clone(), keys.clone(), &shutdown)).await? {}
+    Ok(())
+}
+
+/// Opens the Raft directory and serves. If the state turns out to differ from that of the majority, it is discarded for the next call.
+async fn serve(config: ServerConfig, keys: Keyring, shutdown: &CancellationToken) -> Result<Stopped, ApiError> {
+    let env: Arc<dyn Env> = Arc::new(System);
+    let raft_dir = raft_dir(&config.data_dir);
+    repairs::check_not_recurring(&config.data_dir)?;
     let listener = bind(config.listen).await?;
     let pod_port = system_ports::pod_port(config.listen.port());
     let pod_listener = bind(SocketAddr::new(config.listen.ip(), pod_port)).await?;
     let has_run = has_run(&config, &keys)?;
     // Enrollment may block for minutes until the cluster is reachable.
     let Some(identity) = shutdown.run_until_cancelled(identity(&config, &keys)).await else {
-        return Ok(());
+        return Ok(Stopped::Shutdown);
     };
     let identity = identity?;
     let server = server_id(&identity)?;
@@ -97,7 +114,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         versions: config.versions,
         keys,
         has_run,
-        ..Options::new(server, config.advertise.clone(), &raft_dir)
+        ..raft_options(&config.data_dir, server, &config.advertise)
     };
     if let Some(entries) = config.snapshot_entries {
         options.snapshot_every = entries.get();
@@ -108,7 +125,13 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let peer_builds = Arc::<PeerBuilds>::default();
     let peer_addresses = Arc::<PeerAddresses>::default();
     let transport = GrpcTransport::new(channels.clone(), peer_builds.clone(), peer_addresses.clone());
-    let raft = Replicated::open(options, Arc::new(transport)).await?;
+    let raft = Replicated::open(options.clone(), Arc::new(transport)).await?;
+    if let Some(damage) = raft.damage()
+        && let Err(error) = repairs::record_damage(&config.data_dir, damage)
+    {
+        raft.shutdown().await;
+        return Err(error);
+    }
     let context = Arc::new_cyclic(|context| {
         Context::from(Components {
             server,
@@ -127,6 +150,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
             peer_builds,
             watches: Default::default(),
             pending_tunnels: Default::default(),
+            comparisons: Default::default(),
             backup_schedule: Default::default(),
             clock_history: Default::default(),
         })
@@ -191,6 +215,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     ));
     let auditing = task::spawn(context.clone().write_audit_batches(stop.clone()));
     let leading = task::spawn(leadership::follow(context.clone(), stop.clone()));
+    let comparing = task::spawn(stop.clone().run_until_cancelled_owned(agreement::run(context.clone())));
     let backing_up = task::spawn(backup::run_schedule(
         context.clone(),
         config.backups.clone(),
@@ -222,7 +247,8 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     };
     let outcome = tokio::select! {
         outcome = systemd::supervised("running", || context.raft.progress(), membership) => outcome,
-        () = shutdown.cancelled() => Ok(()),
+        () = shutdown.cancelled() => Ok(Stopped::Shutdown),
+        divergence = context.raft.diverged() => Ok(Stopped::Diverged(divergence)),
         error = fence.replaced() => Err(error),
         reason = context.raft.stopped() => match gantry_raft::check_version(&raft_dir, config.versions) {
             Ok(()) => Err(store_failed(&config.data_dir, &reason)),
@@ -230,12 +256,24 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         },
     };
     tracing::info!("stopping");
+    if let Ok(Stopped::Diverged(_)) = outcome {
+        // A leader takes a moment to hand over, in which no client may read from it.
+        stop.cancel();
+    }
     context.raft.clone().shutdown().await;
     stop.cancel();
     context.pending_tunnels.stop.cancel();
     let _ = tokio::join!(
-        serving, backing_up, heartbeats, leading, releasing, renewing, rotating, revoking, auditing, notifying, timing
+        serving, backing_up, heartbeats, leading, releasing, renewing, rotating, revoking, auditing, notifying,
+        comparing, timing
     );
+    if let Ok(Stopped::Diverged(divergence)) = outcome {
+        let rebuilding = repairs::rebuild(&context, &config.data_dir, options, divergence);
+        let rebuilding = systemd::supervised("rebuilding the state", || async {}, rebuilding);
+        if shutdown.run_until_cancelled(rebuilding).await.transpose()?.is_none() {
+            return Ok(Stopped::Shutdown);
+        }
+    }
     outcome
 }
 
@@ -250,8 +288,9 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
 /// Raft does not recover from a storage error in a running process, so the server exits and its supervisor restarts it.
 fn store_failed(data_dir: &Path, reason: &str) -> ApiError {
     let object = format!("data directory {}", data_dir.display());
-    ApiError::internal(object, format!("the Raft store failed: {reason}"))
-        .hint("free space on its file system or repair the disk, then restart the server")
+    ApiError::internal(object, format!("the Raft store failed: {reason}")).hint(
+        "if the disk is full, read-only or failing, correct that; then restart the server, which checks its files",
+    )
 }
 
 fn routes(
@@ -319,6 +358,12 @@ fn has_run(config: &ServerConfig, keys: &Keyring) -> Result<bool, ApiError> {
 async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, ApiError> {
     if Identity::exists(&identity_dir(&config.data_dir)) {
         return keys::load_identity(keyring, &config.data_dir);
+    }
+    if raft_dir(&config.data_dir).exists() {
+        return Err(keys::unusable_identity(
+            &config.data_dir,
+            "it is missing, but a Raft directory exists",
+        ));
     }
     let join = config.join.as_ref().ok_or_else(|| {
         let object = config.data_dir.display().to_string();

@@ -368,3 +368,26 @@ tests:
             exp_annotations:
               summary: "The certificate in secret shop/tls expires within a week."
               description: "Replace it. For ACME, `gantry explain` shows why it is not renewed."
+
+  - interval: 1m
+    input_series:
+      - { series: 'gantry_raft_state_differing_servers{instance="s1"}', values: 0x4 1x10 }
+      - { series: 'gantry_raft_repairs{instance="s2",cause="damage"}', values: 0x4 1x10 }
+      - { series: 'gantry_raft_repairs{instance="s2",cause="divergence"}', values: 0x15 }
+    alert_rule_test:
+      - { alertname: GantryServerStatesDiffer, eval_time: 4m }
+      - alertname: GantryServerStatesDiffer
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: s1 }
+            exp_annotations:
+              summary: "The states of the servers differ."
+              description: "Run `gantry doctor`."
+      - { alertname: GantryServerRepaired, eval_time: 4m }
+      - alertname: GantryServerRepaired
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: s2, cause: damage }
+            exp_annotations:
+              summary: "Server s2 was repaired after damage."
+              description: "`gantry doctor` names the directory to review and delete."

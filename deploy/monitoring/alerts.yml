@@ -16,6 +16,19 @@ groups:
         annotations:
           summary: "Server {{ $labels.instance }} does not reach the leader."
           description: "Run `gantry doctor`."
+      - alert: GantryServerStatesDiffer
+        expr: gantry_raft_state_differing_servers > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The states of the servers differ."
+          description: "Run `gantry doctor`."
+      - alert: GantryServerRepaired
+        expr: gantry_raft_repairs > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Server {{ $labels.instance }} was repaired after {{ $labels.cause }}."
+          description: "`gantry doctor` names the directory to review and delete."
       - alert: GantryNoServerScraped
         expr: absent(up{job="gantry-servers"} == 1)
         for: 2m

@@ -4,6 +4,7 @@
 
 mod admission_rules;
 mod audit;
+mod comparisons;
 mod dialer;
 mod instruments;
 mod isolation;
@@ -30,6 +31,7 @@ use tokio::sync::watch;
 use self::admission_rules::AdmissionRules;
 pub use self::admission_rules::{Rules, WebhookClient};
 use self::audit::PendingAudit;
+use self::comparisons::Comparisons;
 pub use self::instruments::Instruments;
 pub(crate) use self::isolation::Cost;
 use self::isolation::Isolation;
@@ -95,6 +97,8 @@ pub struct Components {
     pub watches: Watches,
     /// The connections that wait for a reverse tunnel.
     pub pending_tunnels: PendingTunnels,
+    /// The comparisons of the servers' states.
+    pub comparisons: Comparisons,
     /// The state of this server's scheduled backups, if it has any.
     pub backup_schedule: ArcSwapOption<BackupScheduleReport>,
 }

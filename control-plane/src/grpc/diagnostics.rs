@@ -22,19 +22,19 @@ use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
     BrokenRoute, DiagnoseReply, DiagnoseRequest, Empty, FloatingAddressDiagnosis, GetFindingsReply, GetFindingsRequest,
-    MemberProbe, MemberReport, ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis, VolumeFinding,
+    MemberProbe, MemberReport, ReplicaDiagnosis, ServiceDiagnosis, StateComparison, VolumeDiagnosis, VolumeFinding,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Member;
 use gantry_rpc::status::to_error;
-use gantry_rpc::{Credentials, Remote, diagnostics};
+use gantry_rpc::{Credentials, Remote, diagnostics, task};
 use gantry_state::{Claimant, State};
 use tonic::{Code, Request, Response, Status};
 
 use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::operations::members;
-use crate::volume_backups;
+use crate::{agreement, repairs, volume_backups};
 
 /// Timeout of one probe. An agent's own connection attempts are part of it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,12 +77,21 @@ impl DiagnosticsService {
         let directories = vec![self.data_dir.clone(), self.data_dir.join("raft")];
         let mut report = diagnostics::report(&self.credentials, context.raft.versions(), directories).await;
         report.backup_schedule = context.backup_schedule.load().as_deref().cloned();
+        report.is_recovering = context.raft.is_recovering();
+        let data_dir = self.data_dir.clone();
+        let listed = task::spawn_blocking(move || repairs::list(&data_dir)).await;
+        report.repairs = listed.unwrap_or_default();
         let mut reply = DiagnoseReply {
             server: context.server.to_string(),
             ..DiagnoseReply::default()
         };
         if request.servers {
-            let (status, servers) = tokio::join!(members::status_via_leader(context), probe_servers(context));
+            let (status, servers, comparison) = tokio::join!(
+                members::status_via_leader(context),
+                probe_servers(context),
+                compare_states(context)
+            );
+            reply.state_comparison = comparison;
             reply.status = Some(status);
             reply.servers = servers;
         }
@@ -147,6 +156,22 @@ fn server_target(context: &Context, member: &Member) -> MemberTarget {
         ..MemberProbe::default()
     };
     (Remote::Server(member.id), known)
+}
+
+/// Returns a new comparison of the servers' states, which only the leader can make.
+async fn compare_states(context: &Context) -> Option<StateComparison> {
+    let leader = context.raft.leadership().borrow().leader.clone()?;
+    if leader.id == context.server {
+        return agreement::compare(context).await;
+    }
+    let address = context.peer_addresses.resolve(leader.id, &leader.address);
+    let mut client = DiagnosticsClient::new(context.channels.channel(&address, Remote::Server(leader.id)));
+    let request = DiagnoseRequest {
+        servers: true,
+        ..DiagnoseRequest::default()
+    };
+    let reply = tokio::time::timeout(PROBE_TIMEOUT, client.diagnose(request)).await;
+    reply.ok()?.ok()?.into_inner().state_comparison
 }
 
 async fn probe_servers(context: &Arc<Context>) -> Vec<MemberProbe> {

@@ -17,7 +17,7 @@ use gantry_rpc::{Credentials, task};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub use self::identity::{export_identity, load_identity, save_identity};
+pub use self::identity::{export_identity, load_identity, save_identity, unusable_identity};
 use self::unlock::open_unattended;
 pub use self::unlock::{open, unlock};
 use crate::config::ServerConfig;

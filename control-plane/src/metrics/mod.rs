@@ -117,6 +117,7 @@ impl Exporter {
             describe_process(&mut scrape, &self.credentials.identity(), &self.data_dir);
             context.instruments.describe(&mut scrape);
             raft::describe(&mut scrape, context, health);
+            raft::describe_agreement(&mut scrape, context, is_leader, &self.data_dir);
             cluster::describe_totals(&mut scrape, &state);
             if is_leader {
                 cluster::describe_nodes(&mut scrape, &state);

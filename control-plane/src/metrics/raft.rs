@@ -1,9 +1,12 @@
 //! The metrics of this server's Raft replica.
 
+use std::path::Path;
+
 use gantry_raft::{Health, Member};
 use gantry_telemetry::Scrape;
 
 use crate::context::Context;
+use crate::repairs;
 
 /// Adds the quorum and the log and, on the leader, the progress of each server.
 pub fn describe(scrape: &mut Scrape, context: &Context, health: Health) {
@@ -59,4 +62,35 @@ pub fn describe(scrape: &mut Scrape, context: &Context, health: Health) {
                 .map(|matched| members.last_index.saturating_sub(matched) as f64)
         },
     );
+}
+
+/// Adds this server's repairs and, on the leader, the last comparison of the servers' states.
+pub fn describe_agreement(scrape: &mut Scrape, context: &Context, is_leader: bool, data_dir: &Path) {
+    scrape.gauge(
+        "raft_is_recovering",
+        "Whether this server may have lost entries, and has not caught up yet",
+        f64::from(context.raft.is_recovering()),
+    );
+    let repairs = repairs::list(data_dir);
+    let divergences = repairs.iter().filter(|repair| repair.is_divergence).count();
+    let causes = [("damage", repairs.len() - divergences), ("divergence", divergences)];
+    let causes = scrape.rows(causes.map(|(cause, count)| (vec![("cause", cause.to_string())], count)));
+    scrape.gauges(
+        "raft_repairs",
+        "Repairs of this server that no operator has acknowledged",
+        &causes,
+        |count| Some(*count as f64),
+    );
+    if let Some(comparison) = context.comparisons.last.load_full().filter(|_| is_leader) {
+        scrape.gauge(
+            "raft_state_agreeing_servers",
+            "Servers that had the most common checksum in the last comparison",
+            comparison.agreeing.len() as f64,
+        );
+        scrape.gauge(
+            "raft_state_differing_servers",
+            "Servers that had another checksum in the last comparison",
+            comparison.differing.len() as f64,
+        );
+    }
 }

@@ -88,6 +88,8 @@ fn headline(alert: &Alert) -> String {
     let label = match alert.kind {
         AlertKind::NoQuorum => "no quorum",
         AlertKind::ServerDown | AlertKind::NodeDown => "down",
+        AlertKind::StateDiverged => "state differs",
+        AlertKind::ServerDamaged => "damaged files",
         AlertKind::DiskFull => "disk almost full",
         AlertKind::CertificateExpiring => "certificate expiring",
         AlertKind::CrashLoop => "crash loop",

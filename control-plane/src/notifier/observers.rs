@@ -28,6 +28,8 @@ const DEFERENCE_MAX: DurationMs = DurationMs::secs(300);
 
 /// The kinds that the checks of `gantry doctor` find.
 const SURVEYED: &[AlertKind] = &[
+    AlertKind::StateDiverged,
+    AlertKind::ServerDamaged,
     AlertKind::DiskFull,
     AlertKind::CertificateExpiring,
     AlertKind::BackupFailed,

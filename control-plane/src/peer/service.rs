@@ -7,15 +7,17 @@ use std::time::Duration;
 use gantry_leader::watchers::Watchers;
 use gantry_model::ServerId;
 use gantry_model::object::Role;
+use gantry_proto::api::Empty;
 use gantry_proto::internal::raft_server::Raft;
 use gantry_proto::internal::{
     AnnounceReply, AnnounceRequest, AppendReply, AppendRequest, AwaitWatchReply, AwaitWatchRequest,
-    ChangeMembersRequest, EndpointWatches, ForwardedReply, InstallSnapshotReply, ProposeRequest, RaftServerAddress,
-    ReadIndexRequest, SnapshotFrame, TransferLeaderReply, TransferLeaderRequest, VoteReply, VoteRequest,
+    ChangeMembersRequest, EndpointWatches, ForwardedReply, InstallSnapshotReply, ObjectHashesReply,
+    ObjectHashesRequest, ProposeRequest, RaftServerAddress, ReadIndexRequest, ReportMinorityRequest, SnapshotFrame,
+    StateChecksumReply, StateChecksumRequest, TransferLeaderReply, TransferLeaderRequest, VoteReply, VoteRequest,
 };
 use gantry_proto::{Convert, DecodeError};
-use gantry_raft::HandleError;
 use gantry_raft::wire::{self, Forwarded, Proposal};
+use gantry_raft::{Checksum, HandleError, object_hash};
 use gantry_rpc::task;
 use gantry_rpc::{Caller, Remote, require};
 use tokio::sync::mpsc;
@@ -23,6 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{consensus, forwarding};
+use crate::agreement;
 use crate::context::{Build, Context, Watches};
 use crate::watch_engine::Follower;
 
@@ -31,6 +34,9 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// How long `AwaitWatch` waits. It must not outlast the grace period of a closing connection.
 const AWAIT_WATCH_MAX: Duration = Duration::from_secs(10);
+
+/// Hashes in one message, of 8 bytes each.
+const HASHES_PER_MESSAGE: usize = 64 * 1024;
 
 /// The receiving side of Raft.
 #[derive(Clone)]
@@ -214,6 +220,46 @@ impl Raft for RaftService {
             Err(status) = follower.changed() => return Err(status),
         }
         Ok(Response::new(AwaitWatchReply {}))
+    }
+
+    async fn state_checksum(
+        &self,
+        request: Request<StateChecksumRequest>,
+    ) -> Result<Response<StateChecksumReply>, Status> {
+        let index = request.into_inner().index;
+        let checksum = self.context.raft.checksum_at(index, agreement::APPLY_TIMEOUT).await?;
+        let checksum = checksum.map(|checksum| checksum.value);
+        Ok(Response::new(StateChecksumReply { checksum }))
+    }
+
+    async fn report_minority(&self, request: Request<ReportMinorityRequest>) -> Result<Response<Empty>, Status> {
+        let ReportMinorityRequest { index, checksum, peer } = request.into_inner();
+        let own = Checksum { index, value: checksum };
+        self.context.raft.report_minority(own, ServerId(peer)).await;
+        Ok(Response::new(Empty {}))
+    }
+
+    type ObjectHashesStream = tokio_stream::Iter<std::vec::IntoIter<Result<ObjectHashesReply, Status>>>;
+
+    async fn object_hashes(
+        &self,
+        _: Request<ObjectHashesRequest>,
+    ) -> Result<Response<Self::ObjectHashesStream>, Status> {
+        // The caller discards its state next, so a majority must still be there.
+        let state = self.context.raft.linearizable().await;
+        let state = state.map_err(|error| Status::unavailable(error.to_string()))?;
+        let hashed = task::spawn_blocking(move || {
+            let hashes = state
+                .objects()
+                .map(|stored| object_hash(&stored.object, stored.modified));
+            hashes.collect::<std::io::Result<Vec<u64>>>()
+        });
+        let hashes = hashed.await.map_err(std::io::Error::from)??;
+        let mut messages = Vec::new();
+        for chunk in hashes.chunks(HASHES_PER_MESSAGE) {
+            messages.push(Ok(ObjectHashesReply { hashes: chunk.to_vec() }));
+        }
+        Ok(Response::new(tokio_stream::iter(messages)))
     }
 
     async fn install_snapshot(

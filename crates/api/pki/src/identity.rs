@@ -49,7 +49,7 @@ impl Identity {
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => return Err(PkiError::NotText { path }),
             Err(source) => return Err(PkiError::Read { path, source }),
         };
-        if identity.role != Role::Agent {
+        if !matches!(identity.role, Role::Server | Role::Agent) {
             return Ok(identity);
         }
         let verified = read_checksummed(&path).map_err(|source| PkiError::Read { path, source })?;
@@ -73,10 +73,10 @@ impl Identity {
             // Several commands may use one context at the same time.
             Role::Admin | Role::User => WriteOptions::PRIVATE.concurrent(),
         };
-        // A damaged key or root can still parse, and would only show as failed handshakes of an unattended node.
+        // A damaged key or root can still parse, and would only show as failed handshakes of an unattended machine.
         let content = match self.role {
-            Role::Agent => with_checksum(self.to_text().as_bytes()),
-            Role::Server | Role::Admin | Role::User => self.to_text().into_bytes(),
+            Role::Server | Role::Agent => with_checksum(self.to_text().as_bytes()),
+            Role::Admin | Role::User => self.to_text().into_bytes(),
         };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         let written = created.and_then(|()| write_atomic(&path, &content, options));

@@ -119,6 +119,10 @@ pub enum AlertKind {
     NoQuorum,
     /// A server does not respond to the leader.
     ServerDown,
+    /// A server's state differs from that of the others, or did and was replaced.
+    StateDiverged,
+    /// A server has found its files damaged.
+    ServerDamaged,
     /// A node's lease has expired.
     NodeDown,
     /// A data directory is almost out of space or inodes.

@@ -12,6 +12,7 @@ mod machines;
 mod members;
 mod network;
 mod pools;
+mod state;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -45,13 +46,14 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         members::backup(survey),
         volumes::volumes(survey),
     ];
+    checks.extend(state::state(survey));
     checks.extend(pools::floating_addresses(survey));
     checks.extend(members::routes(survey));
     checks.extend(members::notifications(survey));
     checks
 }
 
-/// Returns the findings about disks, certificates and backups, for notifications.
+/// Returns the findings about disks, certificates, backups and the servers' states, for notifications.
 #[must_use]
 pub fn alerts(survey: &Survey) -> Vec<Alert> {
     let checks = [
@@ -61,7 +63,10 @@ pub fn alerts(survey: &Survey) -> Vec<Alert> {
         (volumes::volumes(survey), None),
     ];
     let mut alerts = Vec::new();
-    for (check, of_all) in checks {
+    for (check, of_all) in checks
+        .into_iter()
+        .chain(state::state(survey).map(|check| (check, None)))
+    {
         alerts.extend(check.findings.iter().filter_map(|finding| {
             let kind = finding.alert.or(of_all)?;
             Some(Alert::new(

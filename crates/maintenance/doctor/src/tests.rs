@@ -5,7 +5,8 @@ use gantry_proto::api::degraded_path::Transport;
 use gantry_proto::api::path_probe::{Outcome, Path};
 use gantry_proto::api::{
     ClusterStatusReply, DataPathReport, DegradedPath, DiagnoseReply, EntryPoint, FailedConnection, FileSystemSpace,
-    FirewallRule, MemberProbe, MemberReport, PathProbe, ServerStatus, VolumeDiagnosis, VolumeProtection,
+    FirewallRule, MemberProbe, MemberReport, PathProbe, RepairReport, ServerStatus, StateComparison, VolumeDiagnosis,
+    VolumeProtection,
 };
 
 use super::findings::{Status, render};
@@ -65,6 +66,12 @@ fn healthy() -> Survey {
         servers: vec![probe("b", ""), probe("c", "")],
         nodes: vec![probe("1", "alpha"), probe("2", "beta")],
         last_backup_at_ms: Some(NOW_MS - DAY_MS),
+        state_comparison: Some(StateComparison {
+            index: 120,
+            agreeing: ["a", "b", "c"].map(String::from).to_vec(),
+            differing: Vec::new(),
+            has_majority: true,
+        }),
         ..DiagnoseReply::default()
     };
     Survey {
@@ -170,7 +177,7 @@ fn nothing_is_ok_that_a_silent_member_could_have_contradicted() {
     let mut survey = healthy();
     assert_eq!(passed(&survey).len(), super::check(&survey).len());
     silence(&mut survey.views[0].reply.nodes[1]);
-    assert_eq!(passed(&survey), ["quorum", "servers", "backup", "volumes"]);
+    assert_eq!(passed(&survey), ["quorum", "servers", "backup", "volumes", "state"]);
 }
 
 #[test]
@@ -455,4 +462,33 @@ fn only_disks_certificates_and_existing_backups_cause_alerts() {
         });
     };
     assert_eq!(alerts(weekly_and_failing), [AlertKind::BackupFailed]);
+}
+
+#[test]
+fn the_state_is_ok_only_if_servers_were_compared_and_none_was_repaired() {
+    let compared = |agreeing: &[&str], differing: &[&str]| {
+        let mut survey = healthy();
+        survey.views[0].reply.state_comparison = Some(StateComparison {
+            agreeing: agreeing.iter().map(ToString::to_string).collect(),
+            differing: differing.iter().map(ToString::to_string).collect(),
+            ..StateComparison::default()
+        });
+        super::state::state(&survey).expect("there are several servers").status
+    };
+    assert_eq!(compared(&["a", "b", "c"], &[]), Status::Ok);
+    assert_eq!(compared(&["a", "b"], &[]), Status::Unknown);
+    assert_eq!(compared(&["a"], &[]), Status::Unknown);
+    assert_eq!(compared(&["a"], &["b"]), Status::Error);
+
+    let mut survey = healthy();
+    let report = survey.views[0].reply.servers[0].report.as_mut().expect("a report");
+    report.repairs = [false, true]
+        .map(|is_divergence| RepairReport {
+            is_divergence,
+            ..RepairReport::default()
+        })
+        .to_vec();
+    let kinds: Vec<_> = super::alerts(&survey).into_iter().map(|alert| alert.kind).collect();
+    use gantry_model::notification::AlertKind::{ServerDamaged, StateDiverged};
+    assert_eq!(kinds, [ServerDamaged, StateDiverged]);
 }

@@ -1,9 +1,10 @@
 //! Real faults of power, disks and clocks: the cluster recovers by itself, and reports no health that it has not seen.
 
 mod agent_files;
-mod lab;
-mod nodes;
 mod clocks;
 mod lab;
-mod volumes;
+mod nodes;
+mod server_files;
+mod servers;
 mod shutdown;
+mod volumes;

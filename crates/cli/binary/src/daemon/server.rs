@@ -1,14 +1,15 @@
 //! `gantry server`: runs a control plane server.
 
-use std::fs;
 use std::net::SocketAddr;
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::Args;
 use gantry_cli_library::{Outcome, address};
 use gantry_control_plane::backup::{BackupSchedule, Recipient};
 use gantry_control_plane::{JoinConfig, SERVER_PORT, ServerConfig};
+use gantry_env::{WriteOptions, read_checksummed, write_checksummed};
 use gantry_model::DurationMs;
 
 use super::{JoinArgs, LogArgs, RemoteUpgradeArgs};
@@ -37,7 +38,7 @@ pub struct ServerArgs {
     /// File with the cluster's unlock key, if it has one; may list several [default: wait for `gantry cluster unlock`]
     #[arg(long, value_name = "FILE")]
     unlock_key_file: Option<PathBuf>,
-    /// After the permanent loss of a majority, make this server the only member and revoke the others; acts only once
+    /// After the permanent loss of a majority or of log entries, make this server the only member and revoke the others; acts only once
     #[arg(long)]
     force_new_cluster: bool,
     /// Log entries between two Raft snapshots
@@ -145,14 +146,21 @@ impl AdvertisedFile {
     /// Saves the address. A failure is not fatal, but the address must then be given again on the next start.
     pub fn write(&self, advertise: &str) {
         let dir = self.0.parent().map_or(Ok(()), fs::create_dir_all);
-        if let Err(error) = dir.and_then(|()| fs::write(&self.0, advertise)) {
+        if let Err(error) = dir.and_then(|()| write_checksummed(&self.0, advertise.as_bytes(), WriteOptions::PRIVATE)) {
             tracing::warn!(%error, file = %self.0.display(), "failed to save the advertised address");
         }
     }
 
     fn read(&self) -> Option<String> {
-        let text = fs::read_to_string(&self.0).ok()?;
-        Some(text.trim().to_string()).filter(|text| !text.is_empty())
+        match read_checksummed(&self.0) {
+            Ok(address) => String::from_utf8(address).ok(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                let file = self.0.display();
+                tracing::warn!(%error, %file, "ignoring the saved address; specify --advertise once to save it again");
+                None
+            }
+        }
     }
 }
 

@@ -530,6 +530,7 @@ fn operations() -> Vec<Op> {
             desired: Desired::Drain,
             reason: reason.clone(),
         },
+        Op::ResetFutureTimes,
         Op::MarkNodeDown {
             node: NODE,
             ready_since: AT,

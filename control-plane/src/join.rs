@@ -33,9 +33,6 @@ pub async fn enroll(join: &JoinConfig, name: &str, secret: &RetrySecret) -> Resu
 /// # Errors
 /// Fails if the cluster rejects the request or has no leader for too long.
 pub async fn ensure_member(context: &Arc<Context>, servers: &[String], advertise: &str) -> Result<(), ApiError> {
-    if context.raft.is_member().await? {
-        return Ok(());
-    }
     let pool = ServerPool::with_channels(servers.to_vec(), context.channels.clone());
     let request = ChangeServerRequest {
         action: Action::Add.into(),
@@ -43,12 +40,17 @@ pub async fn ensure_member(context: &Arc<Context>, servers: &[String], advertise
         address: advertise.to_string(),
         cluster_versions: context.raft.versions().to_proto(),
     };
-    let attempt = || {
-        // Adding an existing member is a no-op.
-        pool.call(Idempotency::Idempotent, |channel| {
+    let attempt = || async {
+        // The reply to an earlier attempt may have been lost. A member must not ask again: the server that it reaches may have been
+        // rolled back to when it was alone, and would replace this server's history with its own.
+        if context.raft.is_member().await? {
+            return Ok(());
+        }
+        let added = pool.call(Idempotency::Idempotent, |channel| {
             let request = request.clone();
             async move { ClusterClient::new(channel).with_limits().change_server(request).await }
-        })
+        });
+        added.await.map(drop)
     };
     // Concurrent joins are serialized, so the change may be rejected or time out until earlier ones complete.
     let is_transient = |error: &ApiError| {
@@ -57,5 +59,5 @@ pub async fn ensure_member(context: &Arc<Context>, servers: &[String], advertise
             ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Conflict
         )
     };
-    RetryPolicy::DAEMON.retry(is_transient, attempt).await.map(|_| ())
+    RetryPolicy::DAEMON.retry(is_transient, attempt).await
 }

@@ -93,7 +93,10 @@ impl Stores {
 
         let mut record = recorded.unwrap_or_else(|| Record::new(options.id));
         let recovery = Recovery::open(&options.dir, &record, &options.boot).map_err(failed)?;
-        record.boot.clone_from(&options.boot);
+        // A server that is restarted during its precaution must repeat it.
+        if !recovery.is_precaution {
+            record.boot.clone_from(&options.boot);
+        }
         let watermark = Watermark::create(&options.watermark, record).and_then(|watermark| {
             watermark.record_members(&loaded.meta.last_membership)?;
             Ok(watermark)

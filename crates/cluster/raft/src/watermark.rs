@@ -37,7 +37,7 @@ const CONTEXT: &[u8] = b"watermark";
 #[serde(deny_unknown_fields)]
 pub struct Record {
     pub server: ServerId,
-    /// The boot in which the server was last started.
+    /// The last boot in which the server has trusted its log.
     pub boot: String,
     /// The term of its newest vote; 0 if it has none.
     pub term: u64,
@@ -150,6 +150,13 @@ impl Watermark {
             return Ok(());
         }
         current.record.members = members.clone();
+        self.write_durably(&mut current)
+    }
+
+    /// Durably records that the server trusts its log in this boot. Blocking.
+    pub fn record_boot(&self, boot: &str) -> io::Result<()> {
+        let mut current = self.lock();
+        current.record.boot = boot.to_string();
         self.write_durably(&mut current)
     }
 

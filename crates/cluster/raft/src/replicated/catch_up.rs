@@ -101,6 +101,7 @@ async fn complete(inner: Arc<Inner>) {
             return Ok(());
         };
         inner.recovery.complete()?;
+        database.watermark.record_boot(&inner.options.boot)?;
         database.dir.delete_set_aside()
     });
     match completed.await.unwrap_or_else(|error| Err(error.into())) {

@@ -136,6 +136,11 @@ async fn a_disk_that_was_rolled_back_loses_nothing_if_the_other_servers_start_wi
     let (mut cluster, copy) = cluster_with_a_lagging_server().await;
     roll_back_disk(&cluster, id(2), copy.path());
     cluster.boot += 1;
+    // A restart must not end the precaution.
+    for server in [id(2), id(3)] {
+        cluster.start(server).await;
+        cluster.stop(server).await;
+    }
     cluster.start(id(2)).await;
     cluster.start(id(3)).await;
     let elected = tokio::time::timeout(Duration::from_secs(2), cluster.leader()).await;

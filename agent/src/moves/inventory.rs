@@ -195,7 +195,7 @@ impl Moves {
 
     /// Returns whether the copy is gone.
     async fn purge(&self, name: String, is_expired: bool) -> bool {
-        let is_adopted = |report: &MoveReport| report.transfer.adopted.values().any(|copy| *copy == name);
+        let is_adopted = |report: &MoveReport| report.transfer.adopts(&name);
         if self.shared.dynamic_info.borrow().volume_moves.values().any(is_adopted) {
             return false;
         }

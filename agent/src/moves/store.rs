@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_env::{Env, System, WriteOptions, sync_dir, write_atomic};
 use gantry_model::volume_copy::{CopyKind, Lineage, RetiredName, VolumeCopy};
-use gantry_model::volume_move::{CopyState, MoveReport, Origin, ReplacedCopy, Transfer};
+use gantry_model::volume_move::{AdoptedCopy, CopyState, MoveReport, Origin, ReplacedCopy, Transfer};
 use gantry_model::{MoveId, Timestamp, Uid};
 use gantry_sys::tree::remove_if_exists;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
@@ -427,20 +427,23 @@ impl MoveStore {
         Ok(MoveId(transfer.id.0 ^ private.0))
     }
 
-    /// Fails unless the copies of an adoption exist.
+    /// Fails unless the copies of an adoption exist, and are as recent as when they were chosen.
     pub(super) fn check_adopted(&self, transfer: &Transfer) -> io::Result<()> {
         let names = self.names()?;
-        let is_invalid = |(volume, copy): &(&String, &String)| {
-            !names.contains(copy) || !transfer.includes(volume) || volume.contains('/') || volume.starts_with('.')
-        };
-        let missing = transfer.adopted.iter().find(is_invalid);
-        missing.map_or(Ok(()), |(_, copy)| {
-            Err(io::Error::other(format!("{copy} does not exist")))
-        })
+        for (volume, copy) in &transfer.adopted {
+            let name = &copy.name;
+            if !names.contains(name) || !transfer.includes(volume) || volume.contains('/') || volume.starts_with('.') {
+                return Err(io::Error::other(format!("{name} does not exist")));
+            }
+            if copy.was_rolled_back(&metadata::lineage(&self.volume(name))?) {
+                return Err(io::Error::other(format!("{name} was rolled back after it was chosen")));
+            }
+        }
+        Ok(())
     }
 
     fn adopt(&self, transfer: &Transfer, replaced: &[ReplacedCopy]) -> io::Result<()> {
-        for (volume, copy) in &transfer.adopted {
+        for (volume, AdoptedCopy { name: copy, .. }) in &transfer.adopted {
             let dir = self.volume(copy);
             let current = self.volume(volume);
             // An earlier attempt has renamed it.

@@ -62,8 +62,7 @@ impl MoveGate {
 
     /// Fails if a move has reserved the name.
     pub(crate) fn check_unreserved(&self, name: &str) -> Result<(), Failure> {
-        let reserves =
-            |transfer: &Transfer| transfer.includes(name) || transfer.adopted.values().any(|copy| copy == name);
+        let reserves = |transfer: &Transfer| transfer.includes(name) || transfer.adopts(name);
         match self.reserved.borrow().values().any(reserves) {
             true => Err(Failure {
                 reason: format!("volume {name} is moving between nodes: wait for the move, or cancel it"),

@@ -70,6 +70,25 @@ fn a_staged_copy_advances_once_and_only_when_it_is_activated() {
 }
 
 #[test]
+fn a_copy_that_was_rolled_back_after_it_was_chosen_is_not_adopted() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = MoveStore::new(dir.path());
+    let volume = store.volume("a");
+    fs::create_dir_all(volume.join("_data")).unwrap();
+    let mut chosen = metadata::ensure_lineage(&volume).unwrap();
+    chosen.checkpoint += 1;
+    let adoption = Transfer {
+        origin: Origin::Adopted,
+        adopted: [("a".to_string(), AdoptedCopy::new("a", &chosen))].into(),
+        ..transfer()
+    };
+    let error = store.check_adopted(&adoption).unwrap_err();
+    assert_eq!(error.to_string(), "a was rolled back after it was chosen");
+    metadata::update_lineage(&volume, |_| chosen.clone()).unwrap();
+    store.check_adopted(&adoption).unwrap();
+}
+
+#[test]
 fn retiring_keeps_the_data_under_another_name() {
     let dir = tempfile::tempdir().unwrap();
     let transfer = transfer();

@@ -4,7 +4,7 @@ use gantry_model::object::BackupObstacle;
 use gantry_model::spec::{BackupPolicy, Retention, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_model::volume_move::{
-    CopyState, MoveAssignment, MovePhase, MoveReport, Origin, ReplacedCopy, Transfer, VolumeMove,
+    AdoptedCopy, CopyState, MoveAssignment, MovePhase, MoveReport, Origin, ReplacedCopy, Transfer, VolumeMove,
 };
 
 use crate::{api, internal};
@@ -16,6 +16,8 @@ enumeration! { CopyKind => api::CopyKind { Current, Deleted, Old, Standby } }
 message! { VolumeCopy => api::VolumeCopy }
 
 message! { ReplacedCopy => api::ReplacedCopy }
+
+message! { AdoptedCopy => api::AdoptedCopy }
 
 message! { Transfer => api::Transfer }
 

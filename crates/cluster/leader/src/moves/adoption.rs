@@ -10,7 +10,7 @@ use gantry_model::object::{Node, Replica, VolumeRecord};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{LocalKind, VolumeRule};
 use gantry_model::volume_copy::{CopyKind, VolumeCopy};
-use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
+use gantry_model::volume_move::{AdoptedCopy, MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies::{self, Located, Verdict};
 use gantry_reconcile::moves::MoveGroup;
@@ -344,10 +344,10 @@ pub(crate) fn new_adoption(
     let target = chosen.first().map_or(record.node, |located| located.node.id);
     let mut adoption = writes::new_move(state, now, id, (record, MoveGroup::alone(record)), target);
     adoption.transfer.origin = Origin::Adopted;
-    let names = chosen
-        .iter()
-        .map(|located| (located.volume_in(record), located.name.to_string()));
-    adoption.transfer.adopted = names.collect();
+    for located in chosen {
+        let copy = AdoptedCopy::new(located.name, &located.copy.lineage);
+        adoption.transfer.adopted.insert(located.volume_in(record), copy);
+    }
     // An unrelated volume of the same name on another node is not replaced, unless it was a candidate.
     let is_replaced = |located: &Located<'_>| {
         let mut known = record

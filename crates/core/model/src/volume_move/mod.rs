@@ -54,9 +54,39 @@ pub struct Transfer {
     pub names: BTreeSet<String>,
     /// The [prefixes](crate::spec::anonymous_prefix) of slots whose anonymous volumes move. The source expands them.
     pub prefixes: BTreeSet<String>,
-    /// For [`Origin::Adopted`]: each volume, with the name of the target's copy that it becomes.
+    /// For [`Origin::Adopted`]: each volume, with the target's copy that it becomes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub adopted: BTreeMap<String, String>,
+    pub adopted: BTreeMap<String, AdoptedCopy>,
+}
+
+/// A copy as it was when it was chosen for an adoption. It has no [step](Lineage::step), which the source must not learn.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AdoptedCopy {
+    /// Its name on the target.
+    pub name: String,
+    /// Its [`Lineage::generation`].
+    pub generation: u32,
+    /// Its [`Lineage::checkpoint`].
+    pub checkpoint: u64,
+}
+
+impl AdoptedCopy {
+    /// Describes the copy with this name and lineage.
+    #[must_use]
+    pub fn new(name: &str, lineage: &Lineage) -> Self {
+        Self {
+            name: name.to_string(),
+            generation: lineage.generation,
+            checkpoint: lineage.checkpoint,
+        }
+    }
+
+    /// Returns whether the copy, which has `current` now, was rolled back since. Its adoption would then supersede newer data.
+    #[must_use]
+    pub fn was_rolled_back(&self, current: &Lineage) -> bool {
+        (current.generation, current.checkpoint) < (self.generation, self.checkpoint)
+    }
 }
 
 impl Transfer {
@@ -78,6 +108,12 @@ impl Transfer {
     #[must_use]
     pub fn includes(&self, volume: &str) -> bool {
         self.names.contains(volume) || self.prefixes.iter().any(|prefix| volume.starts_with(prefix))
+    }
+
+    /// Returns whether the copy with this name on the target is adopted.
+    #[must_use]
+    pub fn adopts(&self, copy: &str) -> bool {
+        self.adopted.values().any(|adopted| adopted.name == copy)
     }
 
     /// Returns whether the volumes are replaced on their own node.

@@ -83,11 +83,11 @@ impl Agent {
 
     pub(super) fn is_reserved(&self, name: &str) -> bool {
         let mut reserved = self.reserved.values();
-        reserved.any(|transfer| transfer.includes(name) || adopts(transfer, name))
+        reserved.any(|transfer| transfer.includes(name) || transfer.adopts(name))
     }
 
     pub(super) fn is_adopting(&self, name: &str) -> bool {
-        self.reports.values().any(|report| adopts(&report.transfer, name))
+        self.reports.values().any(|report| report.transfer.adopts(name))
     }
 
     fn assignment(&self, id: MoveId) -> Option<&MoveAssignment> {
@@ -299,10 +299,6 @@ impl Agent {
     }
 }
 
-fn adopts(transfer: &Transfer, name: &str) -> bool {
-    transfer.adopted.values().any(|copy| copy == name)
-}
-
 /// Returns whether a copy of the `offered` volumes would lack data that the `complete` copy has.
 pub(super) fn lacks_data_of(offered: &Directories, complete: &Directories, transfer: &Transfer) -> bool {
     complete.iter().any(|(name, own)| {
@@ -330,8 +326,16 @@ fn check_names(transfer: &Transfer, disk: &Disk) -> Result<(), Halt> {
 }
 
 fn check_adopted(transfer: &Transfer, disk: &Disk) -> Result<(), Halt> {
-    let exists = transfer.adopted.values().all(|copy| disk.copies.contains_key(copy));
-    exists.then_some(()).ok_or_else(|| failed("the copy does not exist"))
+    for copy in transfer.adopted.values() {
+        let directory = disk
+            .copies
+            .get(&copy.name)
+            .ok_or_else(|| failed("the copy does not exist"))?;
+        if copy.was_rolled_back(&directory.copy.lineage) {
+            return Err(failed("the copy was rolled back"));
+        }
+    }
+    Ok(())
 }
 
 fn failed(reason: &str) -> Halt {

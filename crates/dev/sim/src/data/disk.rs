@@ -263,7 +263,8 @@ impl Disk {
         for volume in complete.chain(transfer.adopted.keys().cloned()).collect::<Vec<_>>() {
             let mut replaced = ReplacedCopy::lineages(replaced, &volume);
             replaced.extend(self.copies.get(&volume).map(|directory| directory.copy.lineage.clone()));
-            let directory = match transfer.adopted.get(&volume) {
+            let adopted = transfer.adopted.get(&volume).map(|copy| &copy.name);
+            let directory = match adopted {
                 Some(copy) => self.copies.remove(copy),
                 None if self.copies.contains_key(&volume) && !transfer.is_in_place() => {
                     return Err(Halt::Failed(format!("{volume} exists")));
@@ -271,7 +272,7 @@ impl Disk {
                 None => self.record(transfer).complete.remove(&volume),
             };
             let Some(mut directory) = directory else { continue };
-            if transfer.adopted.get(&volume) == Some(&volume) {
+            if adopted == Some(&volume) {
                 directory.separate_from_later_data(&replaced, env);
             }
             directory.copy.lineage = directory.copy.lineage.advance(transfer.id, &replaced);

@@ -169,10 +169,7 @@ impl Script {
 }
 
 /// Takes a snapshot of a disk at any point after the first steps, and returns to it a few steps later.
-///
-/// Such a script restores no backup of the cluster: the leader does not notice the rollback of a copy that a recovery has not verified.
 fn add_rollback(steps: &mut Vec<Step>, first: usize, rng: &mut Rng) {
-    steps.retain(|step| !matches!(step.command, Command::Restore | Command::RestoreAndApply));
     let node = rng.below(NODES as u64) as usize;
     let place = if rng.one_in(4) { Place::Node(node) } else { Place::Home };
     let taken = rng.between(first as u64, steps.len() as u64) as usize;

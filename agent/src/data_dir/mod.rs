@@ -538,6 +538,51 @@ pub(crate) fn read_durable<T: DeserializeOwned>(path: &Path, remedy: &str) -> Re
     })
 }
 
+/// Returns the symlink that proves that a record has existed.
+fn witness(record: &Path) -> PathBuf {
+    record.with_added_extension("known")
+}
+
+/// Like [`read_durable`], for a record that need not exist. One that was read before and has been deleted since is damage too.
+///
+/// The symlink that shows this is not synced. It is created after its record is durable, and again by the next read if it is lost.
+pub(crate) fn read_witnessed<T: DeserializeOwned>(path: &Path, remedy: &str) -> Result<Option<T>, ApiError> {
+    let witness = witness(path);
+    let was_known = witness.is_symlink();
+    let record = read_durable(path, remedy)?;
+    if record.is_some() && !was_known {
+        add_witness(path);
+    }
+    // The witness is checked again, because its directory may have been renamed in between.
+    if record.is_none() && was_known && witness.is_symlink() {
+        let remedy = format!(
+            "restore the file and restart the agent; to go on without it, delete {}",
+            witness.display()
+        );
+        faults::record_damage(&witness, &format!("{} is missing", path.display()), &remedy);
+    }
+    Ok(record)
+}
+
+/// Makes [`read_witnessed`] notice the deletion of a durable record.
+pub(crate) fn add_witness(record: &Path) {
+    let target = record.file_name().unwrap_or_default();
+    // A disk that cannot be written is a condition of its own.
+    let _ = std::os::unix::fs::symlink(target, witness(record));
+}
+
+/// Durably deletes a record of [`read_witnessed`]. Succeeds if it does not exist.
+pub(crate) fn delete_witnessed(record: &Path) -> Result<(), ApiError> {
+    let dir = record.parent().unwrap_or(record);
+    for path in [&witness(record), record] {
+        match fs::remove_file(path).and_then(|()| gantry_env::sync_dir(dir)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error("remove", path, &error)),
+            Ok(()) | Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

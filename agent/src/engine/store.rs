@@ -126,38 +126,33 @@ impl RecordStore {
     /// Durably saves a local network in `networks/ID`, next to the containers.
     pub(crate) fn save_network(&self, name: &str, network: &LocalNetwork) -> Result<(), ApiError> {
         let dir = self.network_dir();
-        let save = || -> io::Result<()> {
-            DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-            write_checksummed(
-                &dir.join(network_id(name)),
-                &serde_json::to_vec(&(name, network))?,
-                WriteOptions::PRIVATE,
-            )
-        };
-        save().map_err(|error| io_error("write to", &dir, &error))
+        let path = dir.join(network_id(name));
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+        let save = |()| write_checksummed(&path, &serde_json::to_vec(&(name, network))?, WriteOptions::PRIVATE);
+        created
+            .and_then(save)
+            .map_err(|error| io_error("write to", &dir, &error))?;
+        data_dir::add_witness(&path);
+        Ok(())
     }
 
     /// Durably removes a local network.
     pub(crate) fn remove_network(&self, name: &str) -> Result<(), ApiError> {
-        let path = self.network_dir().join(network_id(name));
-        let removed = fs::remove_file(&path).and_then(|()| sync_dir(&self.network_dir()));
-        ignore_not_found(removed).map_err(|error| io_error("remove", &path, &error))
+        data_dir::delete_witnessed(&self.network_dir().join(network_id(name)))
     }
 
     /// Returns the readable local networks by name.
     pub(crate) fn load_networks(&self) -> BTreeMap<String, LocalNetwork> {
-        let load = |entry: fs::DirEntry| {
-            // An interrupted write leaves a temporary file.
-            let path = Some(entry.path()).filter(|path| path.extension().is_none())?;
-            let remedy = "restore the file and restart the agent, or delete it and create the network again";
-            data_dir::read_durable::<(String, LocalNetwork)>(&path, remedy).ok()?
-        };
-        fs::read_dir(self.network_dir())
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(load)
-            .collect()
+        const REMEDY: &str = "restore the file and restart the agent, or delete it and create the network again";
+        let mut networks = BTreeMap::new();
+        for entry in fs::read_dir(self.network_dir()).into_iter().flatten().flatten() {
+            // Besides the record and its witness, an interrupted write may have left a temporary file.
+            let path = entry.path().with_extension("");
+            if let Ok(Some((name, network))) = data_dir::read_witnessed(&path, REMEDY) {
+                networks.insert(name, network);
+            }
+        }
+        networks
     }
 
     /// Lists the containers that have a directory, each with its record if it is readable.

@@ -21,11 +21,14 @@ const DEVICE_REMEDY: &str = "restore the file, start a service that has the volu
 /// Returns the labels of the volume in `dir`, if it has any that are readable.
 pub(super) fn labels(dir: &Path) -> Option<BTreeMap<String, String>> {
     let remedy = "restore the file, or delete it: the volume keeps its data and loses its labels";
-    data_dir::read_durable(&dir.join(LABELS), remedy).ok()?
+    data_dir::read_witnessed(&dir.join(LABELS), remedy).ok()?
 }
 
 pub(super) fn write_labels(dir: &Path, labels: &BTreeMap<String, String>) -> Result<(), Failure> {
-    data_dir::write(&dir.join(LABELS), labels).map_err(failure)
+    let path = dir.join(LABELS);
+    data_dir::write(&path, labels).map_err(failure)?;
+    data_dir::add_witness(&path);
+    Ok(())
 }
 
 /// Returns the driver options of the volume in `dir`. Fails if they are lost.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Damage, FileSystem, until};
 
-use Outcome::{Lost, Refused, RefusedOnUse, Repaired, Reported};
+use Outcome::{Refused, RefusedOnUse, Repaired, Reported};
 
 const SHAPE: ClusterSpec = ClusterSpec {
     servers: 1,
@@ -43,8 +43,6 @@ enum Outcome {
     Reported,
     /// The command with these arguments fails with the name of the file and a remedy.
     RefusedOnUse(&'static str),
-    /// The agent cannot know that the file existed, and goes on without it.
-    Lost,
 }
 
 /// A class of files.
@@ -100,8 +98,8 @@ const STANDALONE: [Class; 8] = [
     class("containers/$box/bundle/process.json", EXEC, EXEC),
     class("containers/$box/bundle/root.json", DIFF, DIFF),
     repaired("containers/$done/bundle/exit.json"),
-    class("networks/*", Reported, Lost),
-    class("volumes/labelled/labels.json", Reported, Lost),
+    class("networks/*", Reported, Reported),
+    class("volumes/labelled/labels.json", Reported, Reported),
     class("volumes/memory/device.json", Reported, MOUNT),
 ];
 
@@ -321,7 +319,7 @@ impl Node {
         let name = name.iter().take(depth).collect::<PathBuf>().display().to_string();
         until(&format!("{name} is {outcome:?}"), || {
             let (text, has_remedy) = match outcome {
-                Repaired | Lost => return self.check("container ls -a", "box"),
+                Repaired => return self.check("container ls -a", "box"),
                 Refused if self.cluster.process("agent", NODE).is_alive() => return Err("the agent runs".to_string()),
                 Refused => (new_log(), new_log().contains("\nhelp: ")),
                 Reported => {

@@ -52,7 +52,7 @@ fn loss(builder: &PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
 fn evict_tainted(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
     let node = builder.view.state.node(replica.node.filter(|_| replica.is_active())?)?;
     let spec = &*replica.metadata().changes.scheduled(builder.spec_of(replica.revision));
-    let (due, reason) = taint_eviction(node, spec, replica)?;
+    let (due, reason) = taint_eviction(builder.view, node, spec, replica)?;
     if due > builder.view.now {
         builder.requeue_at(due);
         return None;

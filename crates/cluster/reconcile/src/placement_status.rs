@@ -65,7 +65,9 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
     if node.is_shutting_down() && can_run_elsewhere(builder, replica, spec) {
         return PlacementStatus::MustMigrate(format!("node {} is shutting down", node.name).into());
     }
-    if let Some((_, reason)) = taint_eviction(node, spec, replica).filter(|(due, _)| *due <= builder.view.now) {
+    if let Some((_, reason)) =
+        taint_eviction(builder.view, node, spec, replica).filter(|(due, _)| *due <= builder.view.now)
+    {
         return PlacementStatus::MustMigrate(reason);
     }
     match may_stay(node, spec) {
@@ -115,7 +117,12 @@ fn disruption_by(record: &VolumeMove) -> Disruption {
 
 /// Returns when a `NoExecute` taint of the node first evicts a replica of `spec`, and why. A toleration counts from the moment that both
 /// the taint and the replica are there.
-pub(crate) fn taint_eviction(node: &Node, spec: &ServiceSpec, replica: &Replica) -> Option<(Timestamp, StopReason)> {
+pub(crate) fn taint_eviction(
+    view: &View<'_>,
+    node: &Node,
+    spec: &ServiceSpec,
+    replica: &Replica,
+) -> Option<(Timestamp, StopReason)> {
     if node.metadata.tainted_at.is_empty() {
         return None;
     }
@@ -134,7 +141,7 @@ pub(crate) fn taint_eviction(node: &Node, spec: &ServiceSpec, replica: &Replica)
             .get(&taint.key)
             .copied()
             .max(replica.assigned_at.get())?;
-        Some((since.after(toleration.duration?), taint))
+        Some((view.deadline(since, toleration.duration?), taint))
     });
     let (due, taint) = evictions.min()?;
     let message = format!("node {} has the taint {taint}", node.name);

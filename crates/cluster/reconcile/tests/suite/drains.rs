@@ -3,7 +3,7 @@
 use gantry_model::DurationMs;
 use gantry_model::object::{Availability, NodeCondition, NodeStatus};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{Mount, MountKind, PortMode, PortSpec, Protocol};
+use gantry_model::spec::{Mount, MountKind, PortMode, PortSpec, Protocol, Toleration};
 
 use gantry_reconcile::converged;
 use gantry_reconcile::moves::volumes_to_drain;
@@ -104,6 +104,42 @@ fn only_no_execute_taint_evicts_replicas() {
         }
         assert_eq!(world.endpoints(id)[0].node != home, moves, "{effect}");
     }
+}
+
+#[test]
+fn a_step_of_the_clock_does_not_end_a_toleration() {
+    let hour = DurationMs::secs(3600);
+    let (mut world, _) = World::with_nodes(2);
+    let mut spec = replicated(1);
+    spec.placement.tolerations.push(Toleration {
+        key: None,
+        value: None,
+        effect: None,
+        duration: Some(hour),
+    });
+    let id = world.apply_spec("web", spec);
+    world.rounds(6);
+    let first = world.endpoints(id)[0].clone();
+    let now = world.now;
+    world.edit_node(first.node.expect("it is placed"), |node| {
+        node.labels
+            .insert("gantry.taint.repair".to_string(), "no_execute".to_string());
+        node.metadata.tainted_at.insert("repair".to_string(), now);
+    });
+    let is_kept = |world: &World| {
+        world
+            .state
+            .replica(first.id)
+            .is_some_and(|replica| replica.desired == Desired::Run)
+    };
+
+    world.now = world.now.after(hour + hour);
+    world.acks.clock_stepped_at = Some(world.now);
+    world.rounds(10);
+    assert!(is_kept(&world), "{:#?}", world.describe());
+    world.now = world.now.after(hour);
+    world.rounds(10);
+    assert!(!is_kept(&world), "{:#?}", world.describe());
 }
 
 #[test]

@@ -57,6 +57,8 @@ pub struct FakeAcks {
     pub lease_ended: BTreeMap<NodeId, Timestamp>,
     /// What watchers have been sent, if there are any.
     pub watch_status: Option<WatchStatus>,
+    /// The time just after the last step of the leader's clock.
+    pub clock_stepped_at: Option<Timestamp>,
     now: Timestamp,
 }
 
@@ -72,6 +74,10 @@ impl Acks for FakeAcks {
     fn since_lease_expiry(&self, node: NodeId) -> Option<DurationMs> {
         let ended = self.lease_ended.get(&node).filter(|ended| **ended <= self.now)?;
         Some(self.now.since(*ended))
+    }
+
+    fn clock_stepped_at(&self) -> Option<Timestamp> {
+        self.clock_stepped_at
     }
 }
 

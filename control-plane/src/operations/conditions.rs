@@ -22,6 +22,7 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
     }
     let needs_any_node = is_pending || matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
     let mut affected: BTreeMap<&NodeCondition, Vec<&str>> = BTreeMap::new();
+    let mut failing = Vec::new();
     for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
         let affects = |condition: &&NodeCondition| match condition {
             NodeCondition::ShuttingDown | NodeCondition::ShutDown => needs_any_node || hosts.contains(&node.id),
@@ -30,7 +31,6 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
             | NodeCondition::PidPressure
             | NodeCondition::DiskUnwritable(_)
             | NodeCondition::NetworkUnavailable => needs_any_node || hosts.contains(&node.id),
-            // It may name the objects of other namespaces.
             NodeCondition::OperationFailing(_) => false,
             NodeCondition::PortInUse(conflict) => match conflict.service {
                 Some(publisher) => publisher == service.id,
@@ -40,19 +40,38 @@ pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Servic
         for condition in node.facts.conditions.iter().filter(affects) {
             affected.entry(condition).or_default().push(&node.name);
         }
+        if hosts.contains(&node.id) && has_failing_operation(node) {
+            failing.push(node.name.as_str());
+        }
     }
     for (condition, mut names) in affected {
         names.sort_unstable();
-        let named = names[..names.len().min(NODES_NAMED_MAX)].join(", ");
-        let nodes = match names.len() {
-            1 => format!("node {named}"),
-            2..=NODES_NAMED_MAX => format!("nodes {named}"),
-            count => format!("nodes {named} and {} more", count - NODES_NAMED_MAX),
-        };
-        reply.reasons.push(format!("{nodes}: {}", describe(condition)));
-        if reply.hint.is_empty() {
-            reply.hint = hint(condition, names[0]);
-        }
+        add(reply, &names, &describe(condition), hint(condition, names[0]));
+    }
+    failing.sort_unstable();
+    // The cause is left out, because it may name the objects of other namespaces.
+    if let Some(first) = failing.first() {
+        let hint = format!("run 'gantry explain {first}' for the cause");
+        add(reply, &failing, "an operation keeps failing", hint);
+    }
+}
+
+fn has_failing_operation(node: &Node) -> bool {
+    let mut conditions = node.facts.conditions.iter();
+    conditions.any(|condition| matches!(condition, NodeCondition::OperationFailing(_)))
+}
+
+/// Adds a reason that concerns the named nodes, and its hint unless the reply has one.
+fn add(reply: &mut ExplainReply, names: &[&str], reason: &str, hint: String) {
+    let named = names[..names.len().min(NODES_NAMED_MAX)].join(", ");
+    let nodes = match names.len() {
+        1 => format!("node {named}"),
+        2..=NODES_NAMED_MAX => format!("nodes {named}"),
+        count => format!("nodes {named} and {} more", count - NODES_NAMED_MAX),
+    };
+    reply.reasons.push(format!("{nodes}: {reason}"));
+    if reply.hint.is_empty() {
+        reply.hint = hint;
     }
 }
 

@@ -185,6 +185,9 @@ fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Expl
         }
         FilterFailure::ShuttingDown => format!("wait for {name} to reboot, or start it once it is off"),
         FilterFailure::Paused | FilterFailure::Drained => format!("run 'gantry node activate {name}'"),
+        FilterFailure::DiskUnwritable | FilterFailure::NetworkUnavailable => {
+            format!("run 'gantry explain {name}' for the cause")
+        }
         _ => format!("free up resources on {name}, relax the service's placement rules, or use 'gantry volume move'"),
     };
     Explanation {

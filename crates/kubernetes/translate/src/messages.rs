@@ -29,6 +29,9 @@ pub(crate) fn explanation(why: &Explanation) -> String {
             let hint = match filter {
                 Some(Filter::Availability) => format!("run 'kubectl uncordon {node}'"),
                 Some(Filter::Ready) => format!("start node {node} again"),
+                Some(Filter::DiskUnwritable | Filter::NetworkUnavailable) => {
+                    format!("run 'kubectl describe node {node}' for the cause")
+                }
                 _ => format!("free up resources on {node}, or relax the pod's placement rules"),
             };
             format!("waiting for node {node}, which has {data}: {rejections}. ({hint})")

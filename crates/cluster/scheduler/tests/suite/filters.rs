@@ -384,6 +384,22 @@ fn pinned_slot_stays_with_its_volumes() {
 }
 
 #[test]
+fn the_hint_for_a_pinned_replica_leads_to_the_fault_of_its_node() {
+    let conditions = [
+        NodeCondition::NetworkUnavailable,
+        NodeCondition::DiskUnwritable("read-only".into()),
+    ];
+    for condition in conditions {
+        let mut cache = with_node(|node| node.facts.conditions = [condition.clone()].into());
+        let mut pinned = request(1, 1, &spec());
+        pinned.volumes.nodes = Some(vec![NodeId(1)]);
+        let decisions = cache.place(&[pinned], NOW);
+        let why = decisions[0].result.as_ref().expect_err("its node takes no replicas");
+        assert!(why.hint.starts_with("run 'gantry explain "), "{why}");
+    }
+}
+
+#[test]
 fn an_unavailable_network_rejects_replicas() {
     let cache = with_node(|node| node.facts.conditions = [NodeCondition::NetworkUnavailable].into());
     let reason = "has no working network for replicas".to_string();

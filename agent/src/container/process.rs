@@ -89,6 +89,7 @@ impl Process {
                     return Exit {
                         code: EXIT_UNKNOWN,
                         oom_killed: false,
+                        vanished: true,
                         at: self.clock.now(),
                     };
                 }

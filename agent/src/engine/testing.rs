@@ -49,6 +49,11 @@ pub(crate) fn started(record: &mut Record) {
 pub(crate) fn exit(record: &mut Record, code: i32, oom_killed: bool) {
     let attempt = record.lifecycle.attempt();
     let at = Timestamp(5);
-    let exit = Exit { code, oom_killed, at };
+    let exit = Exit {
+        code,
+        oom_killed,
+        vanished: false,
+        at,
+    };
     record.step(ContainerEvent::Exited { attempt, exit }, at);
 }

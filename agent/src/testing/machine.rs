@@ -121,6 +121,7 @@ impl FakeHost {
         let exit = Exit {
             code,
             oom_killed: false,
+            vanished: false,
             at: Timestamp(1),
         };
         if let Some(container) = self.state().containers.get_mut(&replica) {

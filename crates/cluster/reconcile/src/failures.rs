@@ -11,9 +11,6 @@ use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use crate::builder::PlanBuilder;
 use crate::progress::{SlotProgress, is_old_and_alive, progress};
 
-/// The exit code that an agent reports for a container that has ended with its machine.
-const EXIT_VANISHED: i32 = 255;
-
 /// Returns this rollout's replicas that failed within the monitor period and have not been counted yet.
 pub(crate) fn new_failures(builder: &PlanBuilder<'_>, rollout: &Rollout, monitor: DurationMs) -> Vec<ReplicaId> {
     let is_from_rollout =
@@ -75,14 +72,9 @@ fn failed_at(replica: &Replica) -> Option<Timestamp> {
     }
 }
 
-/// Whether a container was restarted, other than once after a power cut. A program that exits with [`EXIT_VANISHED`] itself
-/// therefore counts at its second exit.
+/// Whether a container was restarted, other than after a power cut.
 fn has_crashed(observed: &Observed) -> bool {
-    let is_crash = |restarts: u32, exit: Option<Exit>| match restarts {
-        0 => false,
-        1 => exit.is_none_or(|exit| exit.code != EXIT_VANISHED),
-        _ => true,
-    };
+    let is_crash = |restarts: u32, exit: Option<Exit>| restarts > 0 && exit.is_none_or(|exit| !exit.vanished);
     if observed.containers.is_empty() {
         return is_crash(observed.restarts, *observed.last_exit);
     }

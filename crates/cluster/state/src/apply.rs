@@ -601,6 +601,7 @@ mod tests {
         *unready.last_exit = Some(Exit {
             code: 3,
             oom_killed: false,
+            vanished: false,
             at: Timestamp(1),
         });
         assert_eq!(restart_reason(&unready, &unready), "exited with code 3");
@@ -710,7 +711,12 @@ mod tests {
     fn restart_event_has_a_reason() {
         let exit = |code, oom_killed| {
             let at = Timestamp(1);
-            Some(Exit { code, oom_killed, at })
+            Some(Exit {
+                code,
+                oom_killed,
+                vanished: false,
+                at,
+            })
         };
         let observed = |message: &str, last_exit: Option<Exit>| Observed {
             message: message.to_string().into(),

@@ -137,6 +137,9 @@ pub struct Exit {
     /// Whether the OOM killer killed one of the container's processes.
     #[serde(default)]
     pub oom_killed: bool,
+    /// Whether the container was not found, as after a power cut. Its real code and time are then unknown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub vanished: bool,
     /// Exit time.
     pub at: Timestamp,
 }

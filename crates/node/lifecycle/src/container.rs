@@ -349,6 +349,7 @@ impl ContainerMachine {
         self.last_exit = Some(Exit {
             code: 0,
             oom_killed: false,
+            vanished: false,
             at: now,
         });
         self.end(Ending::Completed, "has run in another replica".to_string());

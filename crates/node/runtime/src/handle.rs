@@ -164,6 +164,7 @@ impl Handle {
         Ok(record.map(|record| Exit {
             code: record.code,
             oom_killed: record.oom_killed,
+            vanished: false,
             at: Timestamp(record.at_ms),
         }))
     }
@@ -198,6 +199,7 @@ impl Handle {
         Ok(Exit {
             code: record.code,
             oom_killed: false,
+            vanished: false,
             at: Timestamp(at_ms),
         })
     }

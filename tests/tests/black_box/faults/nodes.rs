@@ -150,7 +150,7 @@ fn containers_start_again_after_a_power_cut_on_xfs() {
 }
 
 #[test]
-fn a_power_cut_pauses_no_rollout() {
+fn power_cuts_pause_no_rollout() {
     let cluster = start(1, FileSystem::Ext4);
     apply_web(&cluster, "one", 1);
     let old = cluster.until_ready("web", 1);
@@ -160,9 +160,12 @@ fn a_power_cut_pauses_no_rollout() {
         let is_new = replicas[0]["id"] != old[0]["id"];
         is_new.then_some(replicas).ok_or_else(|| "the old replica".to_string())
     });
-    cluster.lab.cut_power(&[NODE]);
-    cluster.power_on(NODE);
-    until_started_again(&cluster, "web", &new);
+    let mut running = new;
+    for _ in 0..2 {
+        cluster.lab.cut_power(&[NODE]);
+        cluster.power_on(NODE);
+        running = until_started_again(&cluster, "web", &running);
+    }
     cluster.until_settled("web", 1);
 }
 
@@ -225,6 +228,7 @@ fn a_replica_that_cannot_be_looked_up_is_not_ready_and_its_node_says_why() {
     for command in [&["explain", NODE][..], &["explain", "web"], &["events"], &["doctor"]] {
         prints(&cluster, command, cause).unwrap_or_else(|text| panic!("{command:?} lacks the cause: {text}"));
     }
+    prints(&cluster, &["explain", "web"], "node h2: an operation keeps failing").expect("the node is named");
 
     let containers = cluster.containers(NODE);
     cluster.process("agent", NODE).signal("STOP");

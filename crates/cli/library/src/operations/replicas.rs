@@ -305,6 +305,7 @@ mod tests {
             last_exit: Some(Exit {
                 code: 1,
                 oom_killed: false,
+                vanished: false,
                 at: Timestamp(0),
             })
             .into(),
@@ -327,6 +328,7 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
         let exit = Exit {
             code: 3,
             oom_killed: false,
+            vanished: false,
             at: Timestamp(2_000),
         };
         let mut read = replica(

@@ -103,6 +103,7 @@ fn oom_kill_is_explained() {
     let exit = Exit {
         code: 137,
         oom_killed: true,
+        vanished: false,
         at: world.now,
     };
     let observed = Observed {

@@ -94,6 +94,7 @@ mod tests {
         let exit = Exit {
             code: 1,
             oom_killed: false,
+            vanished: false,
             at: Timestamp(20),
         };
         *replica.observed.last_exit = Some(exit);

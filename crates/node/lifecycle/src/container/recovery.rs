@@ -85,6 +85,7 @@ impl ContainerMachine {
         let ran = self.record_exit(Exit {
             code: EXIT_UNKNOWN,
             oom_killed: false,
+            vanished: true,
             at: now,
         });
         let reason = "container not found after the agent restarted, possibly due to a host reboot".to_string();

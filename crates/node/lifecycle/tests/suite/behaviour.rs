@@ -52,6 +52,7 @@ impl Fixture {
         let exit = Exit {
             code,
             oom_killed: false,
+            vanished: false,
             at: self.now,
         };
         let attempt = attempt_of(&self.machine);
@@ -113,6 +114,7 @@ fn a_removal_is_saved_once_unless_its_drain_lasts() {
         let exit = Exit {
             code: 0,
             oom_killed: false,
+            vanished: false,
             at: fixture.now,
         };
         let attempt = attempt_of(&fixture.machine);

@@ -52,7 +52,12 @@ impl Fixture {
         let attempt = self.machine.containers()[index].attempt();
         let oom_killed = false;
         let at = self.now;
-        let exit = Exit { code, oom_killed, at };
+        let exit = Exit {
+            code,
+            oom_killed,
+            vanished: false,
+            at,
+        };
         self.step(Event::Container(index, ContainerEvent::Exited { attempt, exit }))
     }
 

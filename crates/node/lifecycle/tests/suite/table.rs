@@ -27,6 +27,7 @@ fn exit(code: i32) -> Exit {
     Exit {
         code,
         oom_killed: false,
+        vanished: false,
         at: NOW,
     }
 }

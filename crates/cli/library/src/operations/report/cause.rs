@@ -164,6 +164,7 @@ fn symptom(culprit: &Culprit, member: &Member) -> Option<String> {
             format!("has lost a process for lack of memory{}", memory_limit(culprit, member))
         }
         _ if observed.is_unhealthy() && observed.pid.is_some() => format!("is unhealthy: {message}"),
+        Some(Exit { vanished: true, .. }) => format!("was not found, possibly after a reboot of its node{again}"),
         Some(Exit { code, .. }) if STOP_CODES.contains(&code) && !message.is_empty() => format!("failed: {message}"),
         Some(Exit {
             code: code @ 129..=192, ..

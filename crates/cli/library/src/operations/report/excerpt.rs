@@ -231,6 +231,7 @@ mod tests {
         let exit = |at| Exit {
             code: 1,
             oom_killed: false,
+            vanished: false,
             at: Timestamp(at),
         };
         assert_eq!(last_lines(&records, Some(exit(4000))), ["start", "FATAL"]);

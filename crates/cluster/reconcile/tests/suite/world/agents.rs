@@ -181,6 +181,7 @@ impl World {
         *next.last_exit = Some(Exit {
             code: 1,
             oom_killed: false,
+            vanished: false,
             at: self.now,
         });
     }

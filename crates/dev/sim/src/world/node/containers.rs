@@ -261,6 +261,7 @@ impl World {
         let exit = Exit {
             code,
             oom_killed: false,
+            vanished: false,
             at,
         };
         match self.nodes[node].containers.get_mut(&key) {

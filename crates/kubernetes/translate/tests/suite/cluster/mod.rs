@@ -170,6 +170,7 @@ impl Cluster {
         *observed.last_exit = Some(Exit {
             code,
             oom_killed: false,
+            vanished: false,
             at: self.env.now(),
         });
         let op = Op::Observe {

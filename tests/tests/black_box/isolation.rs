@@ -245,6 +245,67 @@ fn add_checks_every_submodule_of_a_repository() {
     let add = format!("ADD {site}/bad /r");
     assert_refused(&build(&cluster, "", &add), "--allow network.host");
     let _ = build(&cluster, "--allow network.host", &add).ok();
+    let over_ssh = "ADD ssh://git@203.0.113.1/a.git /r";
+    assert_refused(&build(&cluster, "", over_ssh), "to use the node's SSH keys");
+}
+
+#[test]
+fn the_path_of_a_submodule_need_not_be_text() {
+    let cluster = start();
+    let address = gantry_tests::Lab::address(NODE);
+    let _ = gantry(&cluster, "cluster update --allow-address", &[&address]).ok();
+    let script = r#"mkdir /run/gantry/git; cd /run/gantry/git
+        commit() { git -C $1 add .; git -C $1 -c user.name=t -c user.email=t@example.com commit -qm one; }
+        git init -q leaf; echo leaf > leaf/marker; commit leaf
+        name=$(printf 'caf\351')
+        git init -q top; git clone -q leaf "top/$name"
+        printf '[submodule "%s"]\npath = %s\nurl = ../leaf\n' "$name" "$name" > top/.gitmodules; commit top"#;
+    on_node(&cluster, script);
+    let server = ["git", "daemon", "--export-all", "--base-path=/run/gantry/git"];
+    let _server = cluster.lab.spawn(NODE, "git.log", &server);
+    let check = "grep leaf /r/caf*/marker && test $(stat -c %u:%g /r/caf*/marker) = 0:0";
+    until("the submodule is checked out", || {
+        let result = build(&cluster, "", &format!("ADD git://{address}/top /r\nRUN {check}"));
+        if result.code == 0 { Ok(()) } else { Err(result.err) }
+    });
+}
+
+#[test]
+fn git_runs_without_privileges_and_sees_no_file_of_the_agent() {
+    /// Describes the Git process that connects, and only then closes the connection.
+    const OBSERVER: &str = r#"
+import os, socket, subprocess
+server = socket.create_server(("", 9418))
+while True:
+    connection, _ = server.accept()
+    pid = subprocess.check_output(["pgrep", "-f", "^git .*ls-remote"], text=True).split()[0]
+    with open("/run/gantry/observed", "w") as file:
+        file.write(open(f"/proc/{pid}/status").read())
+        file.write(f"sees the agent: {os.path.exists(f'/proc/{pid}/root/var/lib/gantry')}")
+    connection.close()
+"#;
+    let cluster = start();
+    let address = gantry_tests::Lab::address(NODE);
+    let _ = gantry(&cluster, "cluster update --allow-address", &[&address]).ok();
+    let _server = cluster.lab.spawn(NODE, "git.log", &["python3", "-c", OBSERVER]);
+    let observed = until("Git has connected", || {
+        let result = build(&cluster, "", &format!("ADD git://{address}/a /r"));
+        let observed = cluster.lab.exec(NODE, &["cat", "/run/gantry/observed"]);
+        if observed.code == 0 {
+            Ok(observed.out)
+        } else {
+            Err(result.err)
+        }
+    });
+    for line in [
+        "Uid:\t65522\t65522",
+        "CapPrm:\t0000000000000000",
+        "NoNewPrivs:\t1",
+        "Seccomp:\t2",
+        "sees the agent: False",
+    ] {
+        assert!(observed.contains(line), "{line}: {observed}");
+    }
 }
 
 #[test]

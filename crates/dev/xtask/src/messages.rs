@@ -33,7 +33,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("rpc/src/status.rs", "the errors of tonic, h2 and rustls"),
     ("src/config_file.rs", "the errors of clap"),
     ("raft/src/golden.rs", "the errors of serde, in a test"),
-    ("build/src/add/git.rs", "the output of git"),
+    ("build/src/git/mod.rs", "the output of git"),
     ("docker_config/helper.rs", "the output of credential helpers"),
     ("firewall/diagnosis.rs", "the output of nft"),
     ("datapath/src/program.rs", "the output of nft and iptables"),
@@ -100,7 +100,7 @@ mod tests {
                 0,
             ),
             ("agent/tests/a.rs", "error.reason.contains(\"a\")", 0),
-            ("crates/images/build/src/add/git.rs", "reason.contains(\"a\")", 0),
+            ("crates/images/build/src/git/mod.rs", "reason.contains(\"a\")", 0),
         ] {
             let source = Source {
                 path: path.to_string(),

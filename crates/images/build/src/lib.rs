@@ -27,6 +27,7 @@ mod contents;
 mod copy;
 mod emulation;
 mod error;
+mod git;
 mod layout;
 mod overlay;
 mod permits;

@@ -12,12 +12,13 @@ use gantry_dockerfile::{
 use gantry_image_store::{GcNode, UpperLayer, Workspace};
 use gantry_model::{Digest, Timestamp};
 
-use crate::add::{archive, download, git};
+use crate::add::{archive, download};
 use crate::built::BuiltStep;
 use crate::cache::CacheRecord;
 use crate::copy::{Copier, CopyOptions, Owner, ensure_dir};
 use crate::emulation;
 use crate::error::{BuildError, Result};
+use crate::git;
 use crate::overlay::{Layers, View};
 use crate::run;
 use crate::tree::{ExcludeRules, RootTree, SourceMatch, Tree, digest_matches, digest_subtree, pick, resolve};
@@ -330,19 +331,18 @@ impl BuildJob<'_> {
                 AddSource::Git(source) => {
                     let dir = workspace.create_subdir("repository")?;
                     let commit = self.resolve_commit(source)?;
-                    let part = git::check_out(
-                        source,
-                        &commit,
-                        &dir,
-                        &crate::add::dialer(self.builder, &self.request.spec),
-                        self.cancel,
-                    )?;
+                    let part = git::check_out(self, source, &commit, &dir)?;
                     let tree = RootTree::new(
                         View::dir(&dir)?,
                         format!("repository {}", redact_credentials(&source.remote)),
                     );
                     let inside = part.strip_prefix(&dir).unwrap_or(Path::new(""));
                     let name = inside.to_string_lossy();
+                    let as_root = CopyOptions {
+                        owner: options.owner.or(Some(Owner { uid: 0, gid: 0 })),
+                        ..options.clone()
+                    };
+                    let mut copier = Copier::new(&view, as_root, self.cancel);
                     for place in pick(&tree, &name)? {
                         copier.copy(&tree, &place, &add.destination)?;
                     }
@@ -400,11 +400,7 @@ impl BuildJob<'_> {
         if let Some(commit) = commits.get(&uri) {
             return git::verify_commit(source, commit.clone());
         }
-        let commit = git::resolve_commit(
-            source,
-            &crate::add::dialer(self.builder, &self.request.spec),
-            self.cancel,
-        )?;
+        let commit = git::resolve_commit(self, source)?;
         commits.insert(uri, commit.clone());
         Ok(commit)
     }

@@ -173,6 +173,11 @@ impl<'a> BuildJob<'a> {
         format!("build-{:016x}-{step}", self.id)
     }
 
+    /// Returns a unique ID for a container that runs a program of the node.
+    pub(crate) fn helper_id(&self) -> String {
+        format!("build-{:016x}-helper-{}", self.id, self.number())
+    }
+
     fn number(&self) -> u32 {
         self.paths.fetch_add(1, Ordering::Relaxed)
     }

@@ -1,8 +1,7 @@
-//! Features of `ADD` beyond `COPY`: archive extraction, URL downloads and Git checkouts.
+//! Features of `ADD` beyond `COPY`: archive extraction and URL downloads. Git checkouts are in `git`.
 
 pub(crate) mod archive;
 pub(crate) mod download;
-pub(crate) mod git;
 
 use gantry_dialer::Dialer;
 use gantry_model::spec::BuildSpec;
@@ -10,7 +9,7 @@ use gantry_model::spec::BuildSpec;
 use crate::builder::Builder;
 
 /// The alternative to allowing a refused address in the whole cluster.
-const ENTITLEMENT_HINT: &str =
+pub(crate) const ENTITLEMENT_HINT: &str =
     "a user with host access who trusts the Dockerfile can instead build with --allow network.host";
 
 /// Returns the dialer for the sources of a build, which are fetched from the node's network.

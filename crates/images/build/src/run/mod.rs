@@ -25,7 +25,7 @@ use crate::error::{BuildError, Result};
 use crate::work::BuildJob;
 
 use mounts::PreparedMounts;
-use output::Follower;
+pub(crate) use output::Follower;
 
 /// Default hostname of build containers, as in BuildKit.
 const HOSTNAME: &str = "buildkitsandbox";

@@ -19,13 +19,13 @@ const BATCH_BYTES: usize = 16 << 10;
 const POLL_INTERVAL_MS: u16 = 1000;
 
 /// Follows a container's log file.
-pub(super) struct Follower {
+pub(crate) struct Follower {
     reader: Reader,
     changes: Inotify,
 }
 
 impl Follower {
-    pub(super) fn new(log: &Path) -> Result<Self> {
+    pub(crate) fn new(log: &Path) -> Result<Self> {
         // The shim appends to the file. Create it here so that it can be watched from the first byte.
         File::options()
             .create(true)
@@ -44,7 +44,7 @@ impl Follower {
     }
 
     /// Forwards output and returns the exit status. Kills the command if the build is cancelled.
-    pub(super) fn follow(&mut self, handle: &Handle, cancel: &Cancel, log: &dyn Fn(u8, Vec<u8>)) -> Result<Exit> {
+    pub(crate) fn follow(&mut self, handle: &Handle, cancel: &Cancel, log: &dyn Fn(u8, Vec<u8>)) -> Result<Exit> {
         loop {
             let state = handle.state()?;
             self.forward(log)?;

@@ -1,35 +1,41 @@
-//! Git sources for `ADD`, fetched with the node's `git`.
+//! Git sources for `ADD`, fetched with the node's `git` in a [sandbox].
+//!
+//! **Invariant:** no path in a repository passes through this code. Git itself descends into submodules.
 
-use std::io::{self, Read};
+mod sandbox;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::thread::JoinHandle;
 
 use gantry_dialer::{ConnectError, Dialer, Scheme, Target};
 use gantry_dockerfile::{GitSource, redact_credentials};
 use url::Url;
 
-use super::ENTITLEMENT_HINT;
-use crate::cancel::Cancel;
+use crate::add::{self, ENTITLEMENT_HINT};
 use crate::error::{BuildError, Result};
+use crate::work::BuildJob;
 
-/// Interval for polling a running `git`, which has no descriptor that could be waited on together with [`Cancel`].
-const POLL: std::time::Duration = std::time::Duration::from_millis(20);
+/// Maximum nesting of submodules. A repository can be its own submodule.
+const SUBMODULE_DEPTH_MAX: usize = 16;
 
-/// Maximum size of each output stream of `git`, whose content the remote chooses.
-const OUTPUT_BYTES_MAX: u64 = 16 << 20;
+/// Disables password prompts and the node's Git configuration.
+const VARIABLES: [&str; 4] = [
+    "GIT_TERMINAL_PROMPT=0",
+    "LC_ALL=C",
+    "GIT_CONFIG_NOSYSTEM=1",
+    "GIT_CONFIG_GLOBAL=/dev/null",
+];
 
 /// Resolves the source to its current commit.
-pub(crate) fn resolve_commit(git: &GitSource, dialer: &Dialer, cancel: &Cancel) -> Result<String> {
+pub(crate) fn resolve_commit(work: &BuildJob<'_>, git: &GitSource) -> Result<String> {
     if let Some(commit) = git.reference.as_deref().filter(|reference| is_commit(reference)) {
         return verify_commit(git, commit.to_string());
     }
     let wanted = git.reference.as_deref().unwrap_or("HEAD");
-    let listed = Runner::new(&git.remote, dialer, cancel)?.run(
-        None,
-        &["ls-remote", "--", &git.remote, wanted, &format!("{wanted}^{{}}")],
-    )?;
+    let workspace = work.builder.config.store.workspace();
+    let dir = workspace.create_subdir("empty")?;
+    let runner = Runner::new(work, &git.remote, &dir)?;
+    let listed = runner.run(&["ls-remote", "--", &git.remote, wanted, &format!("{wanted}^{{}}")])?;
     let commit = find_ref(&listed, wanted).ok_or_else(|| BuildError::NotFound {
         path: wanted.to_string(),
         location: redact_credentials(&git.remote),
@@ -39,8 +45,11 @@ pub(crate) fn resolve_commit(git: &GitSource, dialer: &Dialer, cancel: &Cancel) 
 
 /// Finds the commit for a name in `git ls-remote` output, which lists all refs with that suffix: `main` also lists
 /// `refs/heads/feature/main`. As in `git checkout`, a branch takes precedence over a tag.
-fn find_ref<'a>(listed: &'a str, wanted: &str) -> Option<&'a str> {
-    let references: Vec<(&str, &str)> = listed.lines().filter_map(|line| line.split_once('\t')).collect();
+fn find_ref<'a>(listed: &'a [u8], wanted: &str) -> Option<&'a str> {
+    let lines = listed.split(|byte| *byte == b'\n');
+    let references: Vec<(&str, &str)> = lines
+        .filter_map(|line| str::from_utf8(line).ok()?.split_once('\t'))
+        .collect();
     let prefixes = ["", "refs/", "refs/heads/", "refs/tags/"];
     // Prefer the peeled commit to the tag object.
     let names = prefixes
@@ -66,39 +75,26 @@ fn is_commit(reference: &str) -> bool {
     reference.len() == 40 && reference.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Checks out a commit in `dir` and returns the path of the requested subdirectory.
-pub(crate) fn check_out(
-    git: &GitSource,
-    commit: &str,
-    dir: &Path,
-    dialer: &Dialer,
-    cancel: &Cancel,
-) -> Result<PathBuf> {
-    let mut runner = Runner::new(&git.remote, dialer, cancel)?;
-    runner.run(Some(dir), &["init", "--quiet"])?;
-    runner.run(Some(dir), &["remote", "add", "origin", &git.remote])?;
+/// Checks out a commit in `dir` and returns the path of the requested subdirectory. The files belong to the sandbox's user.
+pub(crate) fn check_out(work: &BuildJob<'_>, git: &GitSource, commit: &str, dir: &Path) -> Result<PathBuf> {
+    let mut runner = Runner::new(work, &git.remote, dir)?;
+    runner.run(&["init", "--quiet"])?;
+    runner.run(&["remote", "add", "origin", &git.remote])?;
     // Some servers do not allow fetching a single commit; fall back to fetching all refs.
-    let shallow = runner.run(Some(dir), &["fetch", "--quiet", "--depth=1", "origin", commit]);
-    if let Err(error) = shallow {
-        cancel.check()?;
+    if let Err(error) = runner.run(&["fetch", "--quiet", "--depth=1", "origin", commit]) {
+        work.cancel.check()?;
         tracing::debug!(%error, remote = redact_credentials(&git.remote), "failed to fetch a single commit; fetching all refs");
-        runner.run(
-            Some(dir),
-            &[
-                "fetch",
-                "--quiet",
-                "--tags",
-                "origin",
-                "+refs/heads/*:refs/remotes/origin/*",
-            ],
-        )?;
+        runner.run(&[
+            "fetch",
+            "--quiet",
+            "--tags",
+            "origin",
+            "+refs/heads/*:refs/remotes/origin/*",
+        ])?;
     }
-    runner.run(
-        Some(dir),
-        &["-c", "advice.detachedHead=false", "checkout", "--quiet", commit],
-    )?;
+    runner.run(&["-c", "advice.detachedHead=false", "checkout", "--quiet", commit])?;
     if git.submodules {
-        runner.update_submodules(dir)?;
+        runner.update_submodules()?;
     }
     if !git.keep_git_dir {
         let data = dir.join(".git");
@@ -112,25 +108,29 @@ pub(crate) fn check_out(
 
 /// Runs `git` so that it connects only where the dialer would.
 struct Runner<'a> {
-    dialer: &'a Dialer,
+    work: &'a BuildJob<'a>,
+    dialer: Dialer,
+    /// The working directory.
+    dir: &'a Path,
     /// Arguments of `git -c`.
     settings: Vec<String>,
-    cancel: &'a Cancel,
 }
 
 impl<'a> Runner<'a> {
-    fn new(remote: &str, dialer: &'a Dialer, cancel: &'a Cancel) -> Result<Self> {
+    fn new(work: &'a BuildJob<'a>, remote: &str, dir: &'a Path) -> Result<Self> {
+        let dialer = add::dialer(work.builder, &work.request.spec);
         let mut settings = vec!["protocol.file.allow=user".to_string()];
         if dialer.is_restricted() {
             // Git offers no way to check the target of a redirect.
             settings.push("http.followRedirects=false".to_string());
-            // SSH would authenticate with the keys of the agent's user.
+            // SSH would resolve the name again, and has no keys in the sandbox.
             settings.push("protocol.ssh.allow=never".to_string());
         }
         let mut runner = Self {
+            work,
             dialer,
+            dir,
             settings,
-            cancel,
         };
         runner.admit(remote)?;
         Ok(runner)
@@ -141,112 +141,84 @@ impl<'a> Runner<'a> {
         if !self.dialer.is_restricted() {
             return Ok(());
         }
-        let pin = check_remote(remote, self.dialer).map_err(|reason| BuildError::Tool {
-            tool: "git",
-            what: redact_credentials(remote),
-            reason,
-        })?;
-        self.settings.extend(pin);
+        let pin = check_remote(remote, &self.dialer).map_err(|reason| failed(remote, reason))?;
+        self.settings.extend(pin.filter(|pin| !self.settings.contains(pin)));
         Ok(())
     }
 
-    /// Checks out submodules one level at a time, so that every URL is admitted before it is used.
-    fn update_submodules(&mut self, top: &Path) -> Result<()> {
-        let mut pending = vec![top.to_path_buf()];
-        while let Some(directory) = pending.pop() {
-            let directory = Some(directory.as_path());
-            self.run(directory, &["submodule", "--quiet", "init"])?;
-            let config = self.run(directory, &["config", "--local", "--null", "--list"])?;
-            for (key, value) in config.split('\0').filter_map(|setting| setting.split_once('\n')) {
-                if key.starts_with("submodule.") && key.ends_with(".url") {
-                    self.admit(value)?;
-                }
+    /// Checks out submodules one level at a time, so that every URL is admitted before it is used. An update skips the
+    /// submodules that have not been initialized.
+    fn update_submodules(&mut self) -> Result<()> {
+        const INITIALIZE: &str = "git submodule --quiet init && git config --local --null --list";
+        let mut admitted = 0;
+        for _ in 0..=SUBMODULE_DEPTH_MAX {
+            self.run(&["submodule", "--quiet", "init"])?;
+            let mut config = self.run(&["config", "--local", "--null", "--list"])?;
+            config.push(0);
+            config.extend(self.run(&["submodule", "--quiet", "foreach", "--recursive", INITIALIZE])?);
+            let urls = submodule_urls(&config).map_err(|_| failed("submodule", "a URL is not valid UTF-8"))?;
+            if urls.len() == admitted {
+                return Ok(());
             }
-            self.run(directory, &["submodule", "--quiet", "update", "--depth=1"])?;
-            let nested = self.run(
-                directory,
-                &["submodule", "--quiet", "foreach", r#"printf '%s\0' "$PWD""#],
-            )?;
-            pending.extend(nested.split_terminator('\0').map(PathBuf::from));
+            admitted = urls.len();
+            for url in urls {
+                self.admit(url)?;
+            }
+            self.run(&["submodule", "--quiet", "update", "--recursive", "--depth=1"])?;
         }
-        Ok(())
+        let reason = format!("submodules are nested more than {SUBMODULE_DEPTH_MAX} levels deep");
+        Err(failed("submodule", reason))
     }
 
-    fn run(&self, dir: Option<&Path>, args: &[&str]) -> Result<String> {
-        let failed = |reason: String| BuildError::Tool {
-            tool: "git",
-            what: redact_credentials(&args.join(" ")),
-            reason,
-        };
-        let mut command = Command::new("git");
-        // Disable password prompts and ignore the node's Git configuration.
-        command
-            .env("GIT_TERMINAL_PROMPT", "0")
-            .env("LC_ALL", "C")
-            .env("GIT_CONFIG_NOSYSTEM", "1")
-            .env("GIT_CONFIG_GLOBAL", "/dev/null");
-        if self.dialer.is_restricted() {
-            // Hides the `.netrc` of the agent's user.
-            command.env("HOME", "/dev/null").env_remove("NETRC");
-        }
-        command
-            .args(self.settings.iter().flat_map(|setting| ["-c", setting.as_str()]))
-            .args(args);
-        if let Some(dir) = dir {
-            command.current_dir(dir);
-        }
-        let mut child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .map_err(|error| failed(format!("failed to start on this node: {error}")))?;
-        // Git blocks while a pipe is full.
-        let stdout = read_in_background(child.stdout.take());
-        let stderr = read_in_background(child.stderr.take());
-        let status = loop {
-            if let Some(status) = child.try_wait().map_err(|error| failed(error.to_string()))? {
-                break status;
+    /// Returns the standard output.
+    fn run(&self, args: &[&str]) -> Result<Vec<u8>> {
+        let settings = self.settings.iter().flat_map(|setting| ["-c", setting.as_str()]);
+        let words = std::iter::once("git").chain(settings).chain(args.iter().copied());
+        let what = args.join(" ");
+        let output = match sandbox::run(self.work, words.map(String::from).collect(), &VARIABLES, self.dir) {
+            Err(BuildError::Launch(error)) => {
+                return Err(failed(&what, format!("failed to start on this node: {error}")));
             }
-            if self.cancel.is_set() {
-                // The process may have already exited.
-                let _ = child.kill();
-                let _ = child.wait();
-                return Err(BuildError::Cancelled);
-            }
-            std::thread::sleep(POLL);
+            output => output?,
         };
-        let text = |reader: JoinHandle<io::Result<String>>| match reader.join() {
-            Ok(read) => read.map_err(|error| failed(error.to_string())),
-            Err(panic) => std::panic::resume_unwind(panic),
-        };
-        let output = text(stdout)?;
-        if status.success() {
-            return Ok(output);
+        if output.is_truncated {
+            return Err(failed(&what, format!("printed more than {}", sandbox::OUTPUT_MAX)));
         }
-        let mut reason = text(stderr)?.trim().to_string();
+        if output.is_success {
+            return Ok(output.stdout);
+        }
+        let mut reason = String::from_utf8_lossy(&output.stderr).trim().to_string();
         if self.dialer.is_restricted() && reason.contains("returned error: 30") {
             reason.push_str("; use the URL that it redirects to, or build with --allow network.host");
         }
         if reason.contains("transport 'ssh' not allowed") {
             reason.push_str("; use an HTTPS URL, or build with --allow network.host to use the node's SSH keys");
         }
-        Err(failed(reason))
+        Err(failed(&what, reason))
     }
 }
 
-/// Reads a pipe to its end. The thread is not scoped, because a helper of a cancelled `git` may keep the pipe open.
-fn read_in_background(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<io::Result<String>> {
-    std::thread::spawn(move || {
-        let mut bytes = Vec::new();
-        if let Some(pipe) = pipe {
-            pipe.take(OUTPUT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+fn failed(what: &str, reason: impl Into<String>) -> BuildError {
+    BuildError::Tool {
+        tool: "git",
+        what: redact_credentials(what),
+        reason: reason.into(),
+    }
+}
+
+/// Returns the URLs of submodules in the output of `git config --null --list`. Their names may be any bytes.
+fn submodule_urls(config: &[u8]) -> std::result::Result<Vec<&str>, std::str::Utf8Error> {
+    let mut urls = Vec::new();
+    for setting in config.split(|byte| *byte == 0) {
+        let mut parts = setting.trim_ascii_start().splitn(2, |byte| *byte == b'\n');
+        if let (Some(key), Some(value)) = (parts.next(), parts.next())
+            && key.starts_with(b"submodule.")
+            && key.ends_with(b".url")
+        {
+            urls.push(str::from_utf8(value)?);
         }
-        if bytes.len() as u64 > OUTPUT_BYTES_MAX {
-            return Err(io::Error::other(format!("printed more than {OUTPUT_BYTES_MAX} bytes")));
-        }
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    })
+    }
+    Ok(urls)
 }
 
 /// Checks the host of a remote. Returns the setting that keeps Git from resolving its name again, if it has one.
@@ -350,27 +322,10 @@ mod tests {
     }
 
     #[test]
-    fn ssh_keys_of_the_node_are_not_used() {
-        let cancel = Cancel::new().expect("a cancellation token");
-        let dialer = restricted();
-        let runner = Runner::new("https://203.0.113.1/a.git", &dialer, &cancel).expect("a remote address");
-        let refused = runner.run(None, &["ls-remote", "--", "ssh://git@127.0.0.1:1/a.git"]);
-        let error = refused.expect_err("SSH is disabled").to_string();
-        assert!(error.contains("to use the node's SSH keys"), "{error}");
-    }
-
-    #[test]
-    fn output_may_exceed_the_capacity_of_a_pipe_but_not_the_limit() {
-        let cancel = Cancel::new().expect("a cancellation token");
-        let dialer = restricted();
-        let runner = Runner::new("https://203.0.113.1/a.git", &dialer, &cancel).expect("a remote address");
-        let print = |bytes: u64| {
-            let alias = format!("alias.print=!head -c 200000 /dev/zero >&2; head -c {bytes} /dev/zero");
-            runner.run(None, &["-c", alias.as_str(), "print"])
-        };
-        assert_eq!(print(200_000).expect("it is within the limit").len(), 200_000);
-        let error = print(OUTPUT_BYTES_MAX + 1).expect_err("it is too large").to_string();
-        assert!(error.contains("printed more than"), "{error}");
+    fn the_name_of_a_submodule_may_be_any_bytes_but_not_its_url() {
+        let config = b"core.bare\nfalse\0submodule.caf\xe9.url\ngit://a/b\0\n\0submodule.c.url\ngit://c/d\0";
+        assert_eq!(submodule_urls(config), Ok(vec!["git://a/b", "git://c/d"]));
+        assert!(submodule_urls(b"submodule.a.url\ngit://caf\xe9/b\0").is_err());
     }
 
     #[test]
@@ -386,7 +341,7 @@ mod tests {
             ("v1", Some("ff")),
             ("ain", None),
         ] {
-            assert_eq!(find_ref(listed, wanted), commit, "{wanted}");
+            assert_eq!(find_ref(listed.as_bytes(), wanted), commit, "{wanted}");
         }
     }
 }

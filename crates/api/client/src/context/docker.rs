@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use gantry_env::{WriteOptions, write_atomic};
-use gantry_model::ApiError;
+use gantry_model::{ApiError, NodeId};
 use gantry_pki::{Identity, node_selector};
 
 use crate::error::file_error;
@@ -20,11 +20,12 @@ pub const FILES: [&str; 3] = ["ca.pem", "cert.pem", "key.pem"];
 ///
 /// # Errors
 /// Fails if the context cannot be written.
-pub fn save(context: &Path, identity: &Identity, node: &str) -> Result<PathBuf, ApiError> {
-    let dir = context.join(DOCKER_DIR).join(node);
+pub fn save(context: &Path, identity: &Identity, node: NodeId) -> Result<PathBuf, ApiError> {
+    let node = node.to_string();
+    let dir = context.join(DOCKER_DIR).join(&node);
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     created.map_err(|error| file_error("be created", &dir, &error))?;
-    let chain = format!("{}\n{}", identity.cert_pem.trim_end(), node_selector(node)?);
+    let chain = format!("{}\n{}", identity.cert_pem.trim_end(), node_selector(&node)?);
     for (name, text) in FILES.into_iter().zip([&identity.ca_pem, &chain, &identity.key_pem]) {
         let path = dir.join(name);
         let written = write_atomic(&path, text.as_bytes(), WriteOptions::PRIVATE.concurrent());
@@ -36,8 +37,9 @@ pub fn save(context: &Path, identity: &Identity, node: &str) -> Result<PathBuf, 
 /// Rewrites the files of every node for a changed identity.
 pub(crate) fn refresh(context: &Path, identity: &Identity) -> Result<(), ApiError> {
     for entry in fs::read_dir(context.join(DOCKER_DIR)).into_iter().flatten().flatten() {
-        if entry.path().is_dir() {
-            save(context, identity, &entry.file_name().to_string_lossy())?;
+        let node = entry.file_name().to_str().and_then(|name| name.parse().ok());
+        if let Some(node) = node.filter(|_| entry.path().is_dir()) {
+            save(context, identity, node)?;
         }
     }
     Ok(())
@@ -63,12 +65,12 @@ mod tests {
         };
         let validity = Validity::starting(System.now(), DurationMs::secs(60));
         let issue = || ca.issue(&subject, validity, &System).unwrap();
-        let dir = save(context.path(), &issue(), "alpha").unwrap();
+        let dir = save(context.path(), &issue(), NodeId(7)).unwrap();
         let renewed = issue();
         Context::default().save_in(context.path(), &renewed).unwrap();
         let chain = certificates_der(&fs::read_to_string(dir.join("cert.pem")).unwrap()).unwrap();
         assert_eq!(chain[0], certificate_der(&renewed.cert_pem).unwrap());
-        assert_eq!(selected_node(&chain[1]).as_deref(), Some("alpha"));
+        assert_eq!(selected_node(&chain[1]), Some(NodeId(7).to_string()));
         assert_eq!(fs::read_to_string(dir.join("key.pem")).unwrap(), renewed.key_pem);
     }
 }

@@ -136,7 +136,9 @@ async fn remote(global: &Global, node: Option<&str>) -> Result<Target, ApiError>
     let (identity, _) = Context::load(&config)?;
     let dir = config.read_dir_path();
     let dir = std::path::absolute(&dir).map_err(|error| file_error("be resolved", &dir, &error))?;
-    let tls_dir = docker::save(&dir, &identity, &info.node_id)?;
+    // The ID is from the node, and becomes the name of the directory that gets the private key.
+    let invalid = |_| ApiError::invalid("node", format!("has reported the invalid ID {:?}", info.node_id));
+    let tls_dir = docker::save(&dir, &identity, info.node_id.parse().map_err(invalid)?)?;
     let expiry = age::until(System.now(), identity.peer()?.not_after);
     output::note(&format!(
         "The certificate expires {expiry}; any gantry command renews it in the second half of its lifetime."

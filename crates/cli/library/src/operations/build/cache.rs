@@ -3,6 +3,7 @@
 //! **Invariant:** the old cache is kept until the new one is complete, and a layout that is not a build cache is never
 //! replaced.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -11,7 +12,7 @@ use gantry_model::spec::{BuildCache, BuildSpec};
 use gantry_model::{ApiError, Digest};
 
 use super::sink::Sink;
-use crate::failure::file_error;
+use crate::failure::{Failure, file_error};
 use crate::platform;
 
 /// The entries of an image layout. The index is last, because moving it commits the new cache.
@@ -24,15 +25,61 @@ const STAGING_DIR: &str = ".new";
 /// # Errors
 /// The error names the directory.
 pub fn check(spec: &BuildSpec) -> Result<(), ApiError> {
-    for location in spec.cache_to.iter().filter_map(|location| location.parse().ok()) {
-        if let BuildCache::Local { dir, .. } = location
-            && !may_replace(Path::new(&dir))
-        {
-            let error = ApiError::conflict(format!("directory {dir}"), "contains images that are not a build cache");
-            return Err(error.hint("pass an empty or nonexistent directory to --cache-to"));
+    let Some(dir) = destinations(spec).into_iter().find(|dir| !may_replace(Path::new(dir))) else {
+        return Ok(());
+    };
+    let error = ApiError::conflict(format!("directory {dir}"), "contains images that are not a build cache");
+    Err(error.hint("pass an empty or nonexistent directory to --cache-to"))
+}
+
+fn destinations(spec: &BuildSpec) -> Vec<String> {
+    let mut dirs = Vec::new();
+    for location in &spec.cache_to {
+        if let Ok(BuildCache::Local { dir, .. }) = location.parse() {
+            dirs.push(dir);
         }
     }
-    Ok(())
+    dirs
+}
+
+/// The caches of one build. A node's reply only selects among the directories that the command has named.
+pub struct CacheWriters(BTreeMap<String, Option<CacheWriter>>);
+
+impl CacheWriters {
+    /// Returns the writers for the spec's local caches. None touches its directory before it has data.
+    pub fn new(spec: &BuildSpec) -> Self {
+        Self(destinations(spec).into_iter().map(|dir| (dir, None)).collect())
+    }
+
+    /// Writes the next part of a cache.
+    ///
+    /// # Errors
+    /// Fails if the command has not named the directory, or it cannot be written.
+    pub fn write(&mut self, dir: &str, data: &[u8]) -> Result<(), Failure> {
+        let Some(slot) = self.0.get_mut(dir) else {
+            let reason = format!("the node has sent a cache for {dir:?}, which --cache-to does not name");
+            return Err(ApiError::denied("build", reason)
+                .hint("the node may be compromised")
+                .into());
+        };
+        let writer = match slot {
+            Some(writer) => writer,
+            None => slot.insert(CacheWriter::open(dir)?),
+        };
+        Ok(writer.write(data)?)
+    }
+
+    /// Replaces the previous caches.
+    ///
+    /// # Errors
+    /// The error names the directory.
+    pub fn finish(self) -> Result<(), ApiError> {
+        for (dir, writer) in self.0 {
+            let finished = writer.map_or(Ok(()), CacheWriter::finish);
+            finished.map_err(|error| file_error("store the cache", Path::new(&dir), &error))?;
+        }
+        Ok(())
+    }
 }
 
 fn may_replace(dir: &Path) -> bool {
@@ -115,6 +162,18 @@ fn remove(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_cannot_choose_the_directory() {
+        let parent = tempfile::tempdir().expect("a temporary directory");
+        let spec = BuildSpec {
+            cache_to: vec![format!("type=local,dest={}", parent.path().join("named").display())],
+            ..BuildSpec::default()
+        };
+        let other = parent.path().join("other");
+        let written = CacheWriters::new(&spec).write(&other.to_string_lossy(), b"marker");
+        assert!(written.is_err() && !other.exists());
+    }
 
     /// Returns a tar of an image layout with one index.
     fn layout(annotation: &str) -> Vec<u8> {

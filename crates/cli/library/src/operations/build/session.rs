@@ -1,8 +1,6 @@
 //! The build stream to the node: sends the request and the context listings, then serves the node's requests until it
 //! returns a result.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
@@ -22,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::BuildJob;
-use super::cache::{self, CacheWriter};
+use super::cache::{self, CacheWriters};
 use super::context::ContextListing;
 use super::dir::FileIndex;
 use super::progress::{FailedStep, Progress};
@@ -81,7 +79,7 @@ pub async fn run(
         inputs,
         file_requests,
         sink,
-        caches: BTreeMap::new(),
+        caches: CacheWriters::new(&job.spec),
         progress,
         result: None,
         failures,
@@ -114,10 +112,7 @@ pub async fn run(
     let outcome = outcome?;
     if is_built {
         sink.map_or(Ok(()), Sink::finish)?;
-        for (dir, cache) in caches {
-            let finished = cache.finish();
-            finished.map_err(|error| file_error("store the cache", Path::new(&dir), &error))?;
-        }
+        caches.finish()?;
     }
     Ok(outcome)
 }
@@ -128,7 +123,7 @@ struct Session {
     secrets: Vec<BuildSecret>,
     agents: SshForwarder,
     sink: Option<Sink>,
-    caches: BTreeMap<String, CacheWriter>,
+    caches: CacheWriters,
     progress: Progress,
     result: Option<BuildResult>,
     /// Errors from sending the contexts.
@@ -194,16 +189,7 @@ impl Session {
                     sink.write(&bytes)?;
                 }
             }
-            Output::Cache(part) => {
-                let cache = match self.caches.entry(part.dir) {
-                    Entry::Occupied(cache) => cache.into_mut(),
-                    Entry::Vacant(slot) => {
-                        let cache = CacheWriter::open(slot.key())?;
-                        slot.insert(cache)
-                    }
-                };
-                cache.write(&part.data)?;
-            }
+            Output::Cache(part) => self.caches.write(&part.dir, &part.data)?,
             Output::Result(result) => self.result = Some(BuildResult::from_proto(result)?),
         }
         Ok(())

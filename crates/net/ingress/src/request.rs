@@ -112,10 +112,10 @@ async fn route(
     };
     loop {
         let table = worker.routing.table();
-        if let Some(answer) = table.challenge(&host, &path) {
+        let scope = client.scope(&host);
+        if let Some(answer) = table.challenge(&scope, &host, &path) {
             return Ok(Response::new(ServerBody::text(Bytes::from(answer.to_string()))));
         }
-        let scope = client.scope(&host);
         if scope.is_misdirected {
             return Ok(text(
                 StatusCode::MISDIRECTED_REQUEST,

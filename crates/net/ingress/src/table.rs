@@ -229,8 +229,11 @@ impl Table {
 
     /// Returns the response to a pending ACME challenge of a service or route with a rule for the host. A service chooses its CA and
     /// so its tokens, and could otherwise obtain a certificate for any host of the cluster.
-    pub(crate) fn challenge(&self, host: &str, path: &str) -> Option<&str> {
-        let token = path.strip_prefix(CHALLENGE_PATH)?;
+    ///
+    /// Only the rules of the default listeners have certificates, and they own their hosts only there. On a gateway's own address,
+    /// the same host may belong to another namespace.
+    pub(crate) fn challenge(&self, scope: &Scope, host: &str, path: &str) -> Option<&str> {
+        let token = path.strip_prefix(CHALLENGE_PATH).filter(|_| scope.is_default)?;
         let is_for_host = |rule: &IngressRule| matches!(&rule.host, HostPattern::Exact(own) if own == host);
         self.with_challenges.iter().find_map(|owner| {
             let definition = Definition::of(*owner, &self.snapshot)?;

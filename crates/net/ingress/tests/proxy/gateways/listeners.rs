@@ -237,3 +237,24 @@ fn the_proxy_protocol_is_required_from_load_balancers_and_rejected_from_others()
         .collect();
     assert_eq!(clients, ["192.0.2.7", "127.0.0.1"]);
 }
+
+#[test]
+fn a_gateway_does_not_answer_the_challenge_of_a_rule_that_it_does_not_serve() {
+    const PATH: &str = "/.well-known/acme-challenge/token";
+    let (port, _replicas) = replicas(1);
+    let mut fixture = Fixture::new(|_| {});
+    fixture.listen(80, Http, "bank.test");
+    let backend = fixture.backend(&[1], port);
+    fixture.route("bank.test", vec![backend]);
+    let mut rival = crate::rig::service(vec![crate::rig::rule("bank.test", "/", port)], &[]);
+    rival.id = gantry_model::ServiceId(50);
+    let challenges = &mut rival.ingress.as_mut().expect("it has rules").challenges;
+    challenges.insert("token".to_string(), "answer".to_string());
+    fixture.frontends.push(rival);
+    assert!(fixture.apply().is_empty());
+
+    assert_eq!(fixture.rig.get("bank.test", PATH).1, "answer");
+    let request = format!("GET {PATH} HTTP/1.1\r\nhost: bank.test\r\n\r\n");
+    let (_, body) = exchange(&mut fixture.connect(80), &request).expect("a response");
+    assert_eq!(body, "replica 1");
+}

@@ -251,11 +251,7 @@ impl Guard<'_> {
     /// Returns the headers for the service: those of the client that it may see, and the description of the request.
     fn headers(&self, spec: &ForwardAuth) -> Vec<(HeaderName, HeaderValue)> {
         let is_passed = |name: &str| {
-            let unified = name.replace('_', "-");
-            let is_reserved = unified.starts_with("x-forwarded-")
-                || unified.starts_with("x-original-")
-                || matches!(name, "forwarded" | "te" | "trailer")
-                || DESCRIPTION.iter().any(|(own, _)| *own == unified);
+            let is_reserved = crate::headers::is_reserved(name) || matches!(name, "te" | "trailer");
             let mut wanted = spec.request_headers.iter();
             !is_reserved && (spec.request_headers.is_empty() || wanted.any(|wanted| wanted.eq_ignore_ascii_case(name)))
         };

@@ -1,8 +1,8 @@
 //! Filters forwarded headers and adds proxy headers.
 //!
-//! **Invariant:** hop-by-hop headers are never forwarded (RFC 9110, 7.6.1), and forwarding headers are accepted only
+//! **Invariant:** hop-by-hop headers are never forwarded (RFC 9110, 7.6.1), and [reserved](is_reserved) headers are accepted only
 //! from configured trusted proxies. Of those headers only `X-Forwarded-For`, `-Proto` and `-Host` are used, and the
-//! proxies must set them. All others are regenerated, because many proxies pass on what their own clients sent.
+//! proxies must set them. `Forwarded` and `X-Real-IP` are regenerated, because many proxies pass on what their own clients sent.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,6 +18,21 @@ const PROTO: &str = "x-forwarded-proto";
 const FORWARDED_HOST: &str = "x-forwarded-host";
 const REAL_IP: &str = "x-real-ip";
 const FORWARDED: &str = "forwarded";
+
+/// The families of headers in which proxies describe a request.
+const RESERVED_PREFIXES: [&str; 2] = ["x-forwarded-", "x-original-"];
+/// The other such headers. CGI turns `Proxy` into the variable `HTTP_PROXY` (CVE-2016-5385).
+const RESERVED_NAMES: [&str; 6] = [
+    FORWARDED,
+    REAL_IP,
+    "proxy",
+    "x-auth-request-redirect",
+    "x-rewrite-url",
+    "x-scheme",
+];
+
+/// The protocols of an upgrade that would carry more HTTP requests, past the rules (RFC 9110, 7.8; RFC 2817; RFC 7540, 3.2).
+const HTTP_PROTOCOLS: [&str; 4] = ["h2", "h2c", "http", "tls"];
 
 /// The properties of a client connection.
 #[derive(Debug, Clone)]
@@ -93,6 +108,35 @@ pub(crate) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     headers.get(UPGRADE).filter(|_| has_option(headers, "upgrade")).cloned()
 }
 
+/// Returns whether an `Upgrade` header may be forwarded: each of its protocols has a plain name, which is not that of HTTP.
+pub(crate) fn is_allowed_upgrade(value: &HeaderValue) -> bool {
+    tokens(value).all(is_allowed_protocol)
+}
+
+fn is_allowed_protocol(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._/".contains(&byte);
+    // The drafts of HTTP/2 had names such as `h2c-14`.
+    let name = text.split(['/', '-']).next().unwrap_or_default();
+    let is_http = HTTP_PROTOCOLS
+        .iter()
+        .any(|protocol| name.eq_ignore_ascii_case(protocol));
+    !name.is_empty() && !is_http && text.bytes().all(is_plain)
+}
+
+/// Returns whether applications take a request header, named in lower case, for a statement of their proxy. Many of them do not
+/// distinguish an underscore from a hyphen.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    if name.contains('_') {
+        return is_reserved(&name.replace('_', "-"));
+    }
+    RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || RESERVED_NAMES.contains(&name)
+}
+
+/// Returns whether a trusted proxy may have set a reserved header, rather than passed it on from its own client.
+fn is_set_by_proxies(name: &str) -> bool {
+    name != "proxy" && !name.contains('_')
+}
+
 /// Returns whether the `Connection` header contains an option.
 pub(crate) fn has_option(headers: &HeaderMap, option: &str) -> bool {
     let mut options = headers.get_all(CONNECTION).iter().flat_map(tokens);
@@ -116,6 +160,7 @@ fn is_not_forwarded(name: &str) -> bool {
 /// Returns whether a field is allowed in trailers (RFC 9110, 6.5.1).
 pub(crate) fn is_allowed_in_trailers(name: &str) -> bool {
     !is_not_forwarded(name)
+        && !is_reserved(name)
         && !matches!(
             name,
             "authorization" | "cache-control" | "max-forwards" | "set-cookie" | "trailer"
@@ -229,6 +274,7 @@ impl<'a> Outgoing<'a> {
                 FOR if self.origin.is_trusted => proxies.extend(tokens(value).flat_map(|client| [client, ", "])),
                 FORWARDED_HOST if self.origin.is_trusted => host = host.or(Some(value.as_bytes())),
                 name if is_not_forwarded(name) => {}
+                name if is_reserved(name) && !(self.origin.is_trusted && is_set_by_proxies(name)) => {}
                 name => emit(name, &[value.as_bytes()]),
             }
         }
@@ -396,6 +442,48 @@ mod tests {
                 expected,
                 "{lines:?}"
             );
+        }
+    }
+
+    #[test]
+    fn reserved_headers_are_removed_unless_a_trusted_proxy_has_set_them() {
+        let of_proxies = [
+            "x-forwarded-port",
+            "x-forwarded-tls-client-cert",
+            "x-original-url",
+            "x-scheme",
+        ];
+        let of_clients = ["proxy", "x_forwarded_for", "x_real_ip", "x-forwarded_prefix"];
+        let proxies = ["192.0.2.0/24".parse().expect("a network")];
+        for trusted in [&[][..], &proxies] {
+            let claims = of_proxies.iter().chain(&of_clients).map(|name| (*name, "claim"));
+            let mut sent = headers(&Vec::from_iter(claims.chain([("x_request_id", "1")])));
+            pass(&mut sent, trusted, "a");
+            assert!(
+                of_proxies
+                    .iter()
+                    .all(|name| sent.contains_key(*name) != trusted.is_empty()),
+                "{sent:?}"
+            );
+            assert!(!of_clients.iter().any(|name| sent.contains_key(*name)), "{sent:?}");
+            assert!(sent.contains_key("x_request_id"));
+        }
+    }
+
+    #[test]
+    fn an_upgrade_offers_no_version_of_http() {
+        let is_allowed = |value| is_allowed_upgrade(&HeaderValue::from_static(value));
+        for value in [
+            "websocket",
+            "WebSocket",
+            "SPDY/3.1",
+            "a, b",
+            "tailscale-control-protocol",
+        ] {
+            assert!(is_allowed(value), "{value}");
+        }
+        for value in ["", "h2c", "H2C-14", "HTTP/2.0", "TLS/1.2", "one, http", "one two"] {
+            assert!(!is_allowed(value), "{value}");
         }
     }
 

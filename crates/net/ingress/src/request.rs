@@ -412,11 +412,7 @@ impl UpgradeRequest {
             return None;
         }
         let client = request.extensions.remove()?;
-        let to = headers::upgrade(&request.headers)?;
-        // An h2c upgrade would allow smuggling requests past the rules.
-        if to.as_bytes().to_ascii_lowercase().starts_with(b"h2c") {
-            return None;
-        }
+        let to = headers::upgrade(&request.headers).filter(headers::is_allowed_upgrade)?;
         Some(Self { to, client })
     }
 

@@ -4,6 +4,7 @@
 //! meaning depends on the server.
 
 use std::borrow::Cow;
+use std::net::Ipv6Addr;
 
 use gantry_model::spec::{HOST_LENGTH_MAX, HttpRequest};
 use gantry_model::url_path::{self, PathError};
@@ -121,9 +122,13 @@ fn normalize_host(text: &str) -> Result<Cow<'_, str>, TargetError> {
         Some(rest) => rest.split_once(']').ok_or(TargetError::Host)?,
         None => text.find(':').map_or((text, ""), |colon| text.split_at(colon)),
     };
-    let number = port.strip_prefix(':').unwrap_or("");
-    let is_port = port.is_empty() || (port.len() <= 6 && number.bytes().all(|byte| byte.is_ascii_digit()));
+    let is_number = |digits: &str| digits.len() <= 5 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    let is_port = port.is_empty() || port.strip_prefix(':').is_some_and(is_number);
+    // The host is forwarded as it was written, so it must have no other reading than the one that is matched.
     let is_address = text.starts_with('[');
+    if is_address && host.parse::<Ipv6Addr>().is_err() {
+        return Err(TargetError::Host);
+    }
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) || (is_address && byte == b':');
     // It may have a trailing dot.
     if !(1..=HOST_LENGTH_MAX + 1).contains(&host.len()) || !is_port || !host.bytes().all(allowed) {
@@ -172,6 +177,8 @@ mod tests {
             ("/", &["user@a"], Err(TargetError::Host)),
             ("/", &["a:port"], Err(TargetError::Host)),
             ("/", &["a/b"], Err(TargetError::Host)),
+            ("/", &["[a.test]"], Err(TargetError::Host)),
+            ("/", &["[::1]a"], Err(TargetError::Host)),
             ("/", &[""], Err(TargetError::Host)),
         ] {
             assert_eq!(

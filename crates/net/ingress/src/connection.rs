@@ -228,13 +228,26 @@ where
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades()
     );
+    let mut stalled = pin!(until_stalled(worker, client));
     // The connection is polled first, because hyper closes immediately if it has not read anything yet.
     tokio::select! {
         biased;
         result = connection.as_mut() => return result.map_err(io::Error::other),
         () = client.entrance.closing.cancelled() => connection.as_mut().graceful_shutdown(),
+        error = stalled.as_mut() => return Err(error),
     }
-    connection.await.map_err(io::Error::other)
+    tokio::select! {
+        biased;
+        result = connection => result.map_err(io::Error::other),
+        error = stalled => Err(error),
+    }
+}
+
+/// Completes when the client does not read its responses, and makes the connection end with a reset.
+async fn until_stalled(worker: &Worker, client: &Client) -> io::Error {
+    client.activity.until_stalled(worker.common.limits.send_timeout).await;
+    client.close_state.abort();
+    io::Error::new(io::ErrorKind::TimedOut, "the client does not read its responses")
 }
 
 /// Returns whether the client will send nothing after this request head.
@@ -263,11 +276,13 @@ where
             .serve_connection(TokioIo::new(stream), service)
     );
     let activity = &client.activity;
+    let mut stalled = pin!(until_stalled(worker, &client));
     tokio::select! {
         biased;
         result = connection.as_mut() => return result.map_err(io::Error::other),
         () = client.entrance.closing.cancelled() => {}
         () = activity.until_idle(|| limits.head_timeout) => {}
+        error = stalled.as_mut() => return Err(error),
     }
     // This completes only once the client has acknowledged it.
     connection.as_mut().graceful_shutdown();
@@ -275,5 +290,6 @@ where
         biased;
         result = connection => result.map_err(io::Error::other),
         () = activity.until_idle(|| limits.head_timeout + activity.read_time()) => Err(io::ErrorKind::TimedOut.into()),
+        error = stalled => Err(error),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
 
 use gantry_env::Env;
@@ -26,10 +26,20 @@ pub(crate) struct Shared {
     pub(crate) log: Option<AccessLog>,
     /// Open connections and UDP sessions.
     pub(crate) connections: AtomicU64,
-    /// Number of connections per client address, across all workers.
-    pub(crate) by_client: Mutex<HashMap<IpAddr, usize>>,
+    /// Open HTTP/2 streams.
+    pub(crate) streams: AtomicUsize,
+    /// What each client address has open, across all workers.
+    pub(crate) by_client: Mutex<HashMap<IpAddr, ClientLoad>>,
     /// The HTTPS port for redirects, unless it is 443.
     pub(crate) https_port: Option<u16>,
     pub(crate) rejected_connections: AtomicU64,
     pub(crate) unrouted: AtomicU64,
+}
+
+/// What one client address has open.
+#[derive(Default)]
+pub(crate) struct ClientLoad {
+    pub(crate) connections: usize,
+    /// Each connection has a clone, so that a request takes no lock.
+    pub(crate) streams: Arc<AtomicUsize>,
 }

@@ -106,6 +106,7 @@ impl Ingress {
             protection: ProtectionState::default(),
             log,
             connections: 0.into(),
+            streams: 0.into(),
             by_client: Mutex::default(),
             https_port: config
                 .https

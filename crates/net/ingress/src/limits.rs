@@ -17,6 +17,8 @@ pub struct Limits {
     pub head_timeout: Duration,
     /// Timeout of a request body while neither it nor the response makes progress. It does not apply to streams that may be idle.
     pub body_timeout: Duration,
+    /// Timeout of a connection whose client takes no part of any response, plus the time to read the buffers at a low rate.
+    pub send_timeout: Duration,
     /// Timeout for connecting to a replica.
     pub connect_timeout: Duration,
     /// Maximum size of a request head.
@@ -25,6 +27,10 @@ pub struct Limits {
     pub headers: usize,
     /// Maximum concurrent HTTP/2 streams per connection.
     pub streams: u32,
+    /// Maximum concurrent HTTP/2 streams per client address, unless that is a trusted proxy. Further requests get 429.
+    pub streams_per_client: usize,
+    /// Maximum concurrent HTTP/2 streams across all workers. Further requests get 503.
+    pub streams_total: usize,
     /// Maximum idle connections per replica and worker.
     pub idle_per_replica: usize,
     /// Idle timeout of replica connections, below the 5 s after which some servers close theirs.
@@ -47,10 +53,13 @@ impl Default for Limits {
             connections_per_client: 4_096,
             head_timeout: Duration::from_secs(30),
             body_timeout: Duration::from_secs(60),
+            send_timeout: Duration::from_secs(60),
             connect_timeout: Duration::from_secs(1),
             head_bytes: 64 * 1024,
             headers: 100,
             streams: 200,
+            streams_per_client: 4_096,
+            streams_total: 32_768,
             idle_per_replica: 256,
             idle_timeout: Duration::from_millis(4_500),
             non_retryable_idle_max: Duration::from_millis(500),

@@ -31,6 +31,7 @@ use crate::request_body::{BodyError, ClientBody};
 use crate::response_body::{ReplicaBody, ServerBody};
 use crate::rule::Rule;
 use crate::scope::Scope;
+use crate::slots::StreamLimit;
 use crate::stats::RouteStats;
 use crate::table::Table;
 use crate::target::{self, Target, TargetError};
@@ -44,7 +45,11 @@ pub(crate) async fn handle(
     request: &mut Parts,
     body: Incoming,
 ) -> Response<ServerBody> {
-    let in_flight = InFlight::new(client);
+    let mut in_flight = InFlight::new(client);
+    let admitted = match request.version {
+        Version::HTTP_2 => in_flight.open_stream(),
+        _ => Ok(()),
+    };
     headers::normalize(&mut request.headers);
     let upgrade = UpgradeRequest::of(request);
     let mut progress = Progress {
@@ -58,7 +63,10 @@ pub(crate) async fn handle(
         is_mirrored: false,
         earlier_rule: None,
     };
-    let routed = route(worker, client, request, &mut progress).await;
+    let routed = match admitted {
+        Ok(()) => route(worker, client, request, &mut progress).await,
+        Err(limit) => Ok(too_many_streams(limit)),
+    };
     let mut response = routed.unwrap_or_else(|error| bad_request(request, error));
     let status = response.status().as_u16();
     if status >= 400 && grpc::is_call(request) {
@@ -435,6 +443,17 @@ fn redirection(status: u16, location: String) -> Response<ServerBody> {
     };
     let mut response = text(status, "");
     response.headers_mut().insert(LOCATION, location);
+    response
+}
+
+fn too_many_streams(limit: StreamLimit) -> Response<ServerBody> {
+    let mut response = match limit {
+        StreamLimit::Client => text(StatusCode::TOO_MANY_REQUESTS, "this client has too many open requests"),
+        StreamLimit::Node => text(StatusCode::SERVICE_UNAVAILABLE, "this node has too many open requests"),
+    };
+    response
+        .headers_mut()
+        .insert(RETRY_AFTER, HeaderValue::from_static("1"));
     response
 }
 

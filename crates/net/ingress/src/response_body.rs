@@ -95,7 +95,8 @@ impl ServerBody {
     }
 
     /// Keeps the request in flight until this body is dropped.
-    pub(crate) fn hold(&mut self, in_flight: InFlight) {
+    pub(crate) fn hold(&mut self, mut in_flight: InFlight) {
+        in_flight.set_offered(true);
         self.in_flight = Some(in_flight);
     }
 }
@@ -107,9 +108,6 @@ impl Drop for ServerBody {
         }
         if let Some(request_body) = &self.request_body {
             request_body.response.set(ResponseState::Ended);
-        }
-        if let Some(in_flight) = &self.in_flight {
-            in_flight.add_sent(self.sent);
         }
     }
 }
@@ -128,6 +126,9 @@ impl Body for ServerBody {
         {
             return Poll::Ready(Some(Err("the response exceeded the route's timeout".into())));
         }
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.set_offered(false);
+        }
         let frame = match &mut self.kind {
             Kind::Buffered(rest) => (!rest.is_empty()).then(|| Frame::data(std::mem::take(rest))),
             Kind::Http1(reply, _) => ready!(reply.poll_frame(context)).transpose()?,
@@ -141,10 +142,15 @@ impl Body for ServerBody {
         if let Some(request_body) = &self.request_body {
             request_body.is_response_active.set(true);
         }
-        self.sent += frame
+        let length = frame
             .as_ref()
             .and_then(Frame::data_ref)
             .map_or(0, |data| data.len() as u64);
+        self.sent += length;
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.add_sent(length);
+            in_flight.set_offered(true);
+        }
         Poll::Ready(frame.map(Ok))
     }
 

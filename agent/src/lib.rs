@@ -97,6 +97,7 @@ pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
 pub use gantry_datapath::{run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
+pub use node::ingress_confinement::confine_ingress;
 pub use offline::{halt, mounts_below, run_dir_owner, set_servers};
 pub use session::membership::is_rejected;
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use gantry_daemon::ProcessError;
@@ -18,8 +18,9 @@ use gantry_model::ServiceId;
 use tokio::sync::Mutex;
 
 use crate::config::AgentConfig;
-use crate::host::faults;
+use crate::host::{blocking, faults};
 use crate::node::cluster_view::ClusterView;
+use crate::node::ingress_confinement::{limit_memory, memory_limit};
 use crate::node::ingress_content::{IngressContent, IngressSelection};
 
 /// Manages the node's ingress process.
@@ -34,6 +35,7 @@ pub struct NodeIngress {
 struct ProcessSpec {
     socket: PathBuf,
     config: gantry_ingress::Config,
+    cgroup_parent: String,
 }
 
 /// What the ingress needs to know of the node.
@@ -92,7 +94,7 @@ impl NodeIngress {
     pub async fn is_running(&self) -> bool {
         let Some(spec) = &self.spec else { return false };
         let mut state = self.state.lock().await;
-        state.adopt(&spec.socket).await;
+        state.adopt(spec).await;
         state.process.is_some()
     }
 
@@ -197,7 +199,20 @@ impl ProcessSpec {
     fn of(config: &AgentConfig) -> Self {
         Self {
             socket: config.ingress_socket(),
-            config: config.ingress.clone(),
+            config: gantry_ingress::Config {
+                limits: config.ingress.limits.for_memory(memory_limit().0),
+                ..config.ingress.clone()
+            },
+            cgroup_parent: config.cgroup_parent.clone(),
+        }
+    }
+
+    /// Limits the memory of a process. It serves even if that fails.
+    async fn limit(&self, process: &Handle) {
+        if let Some(pid) = process.pid() {
+            let parent = self.cgroup_parent.clone();
+            let limited = blocking(move || limit_memory(pid, &parent)).await;
+            faults::record("limit the memory of the ingress", &limited);
         }
     }
 }
@@ -211,11 +226,13 @@ impl State {
     }
 
     /// Adopts a process started by a previous agent.
-    async fn adopt(&mut self, socket: &Path) {
+    async fn adopt(&mut self, spec: &ProcessSpec) {
         self.clear_if_exited();
         if self.process.is_none()
-            && let Some(process) = Handle::find(socket).await
+            && let Some(process) = Handle::find(&spec.socket).await
         {
+            // That agent may have been killed before it did this.
+            spec.limit(&process).await;
             // The responses since the previous agent stopped would appear as one burst.
             drop(process.take_responses().await);
             self.process = Some(Arc::new(process));
@@ -228,7 +245,7 @@ impl State {
         content: IngressContent,
         settings: NodeSettings,
     ) -> Result<(), ProcessError> {
-        self.adopt(&spec.socket).await;
+        self.adopt(spec).await;
         let process = match &self.process {
             None if content.is_empty() => return Ok(()),
             Some(process) if content.is_empty() => {
@@ -238,8 +255,8 @@ impl State {
             }
             Some(process) if process.is_current(&spec.config) => Arc::clone(process),
             Some(_) | None => {
-                let started = Handle::start(&spec.socket, spec.config.clone()).await?;
-                let started = Arc::new(started);
+                let started = Arc::new(Handle::start(&spec.socket, spec.config.clone()).await?);
+                spec.limit(&started).await;
                 self.process = Some(Arc::clone(&started));
                 self.applied = None;
                 started

@@ -110,13 +110,19 @@ impl Control {
     }
 
     /// Reports to the agent that the process is ready, and handles requests until `shutdown` is cancelled. A handover
-    /// cancels it.
+    /// cancels it. `confine` runs once the control socket exists, after which the process needs no privileges for it.
     ///
     /// # Errors
-    /// Fails if the control socket cannot be created.
-    pub async fn serve<S: Service>(&self, service: Arc<S>, shutdown: &CancellationToken) -> io::Result<()> {
+    /// Fails if the control socket cannot be created, or `confine` fails.
+    pub async fn serve<S: Service>(
+        &self,
+        service: Arc<S>,
+        confine: impl FnOnce() -> io::Result<()>,
+        shutdown: &CancellationToken,
+    ) -> io::Result<()> {
         let listener = listen(&self.path)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.path.display())))?;
+        confine()?;
         // If the agent has exited in the meantime, the next one finds this process.
         let _ = writeln!(io::stdout(), "{READY}");
         let endpoint = Arc::new(Endpoint {

@@ -92,6 +92,13 @@ impl<Config: Serialize + DeserializeOwned + PartialEq> Handle<Config> {
         self.is_this_build && self.config == *config
     }
 
+    /// Returns the ID of the process; `None` if it is in another PID namespace.
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        let pid = self.liveness.peer_cred().ok()?.pid()?;
+        u32::try_from(pid).ok().filter(|pid| *pid > 0)
+    }
+
     /// Waits until the process exits.
     pub async fn exited(&self) {
         while self.liveness.readable().await.is_ok() && !self.has_exited() {}

@@ -2,13 +2,15 @@
 //!
 //! **Invariant:** a slow or full disk never delays a request. Lines that do not fit in the queue are dropped and
 //! counted.
+//! **Invariant:** the files are opened only at the start, because the process gives up its access to them afterwards.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
 
@@ -65,25 +67,39 @@ pub(crate) struct StreamEntry {
 pub(crate) struct AccessLog {
     lines: SyncSender<Vec<u8>>,
     lost: AtomicU64,
+    /// Taken by [`Self::start`].
+    writer: Mutex<Option<(Writer, Receiver<Vec<u8>>)>>,
 }
 
 impl AccessLog {
-    /// Opens the file and starts the writer thread, which exits when the log is dropped.
+    /// Opens the file and, if that is a regular one, `FILE.1`.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let file = open(path)?;
-        let written = file.metadata()?.len();
-        let (lines, receiver) = sync_channel(LOG_QUEUE_LEN);
-        let mut writer = Writer {
+        let rotation = open_rotation(path).unwrap_or_else(|error| {
+            tracing::warn!(%error, path = %path.display(), "the access log will not be rotated");
+            None
+        });
+        let writer = Writer {
             path: path.to_path_buf(),
+            written: file.metadata()?.len(),
             file: BufWriter::new(file),
-            written,
+            rotation,
         };
-        let run = move || writer.run(&receiver);
-        std::thread::Builder::new().name("access-log".into()).spawn(run)?;
+        let (lines, receiver) = sync_channel(LOG_QUEUE_LEN);
         Ok(Self {
             lines,
             lost: AtomicU64::new(0),
+            writer: Mutex::new(Some((writer, receiver))),
         })
+    }
+
+    /// Starts the writer thread, unless it runs. It exits when the log is dropped.
+    pub(crate) fn start(&self) -> io::Result<()> {
+        let Some((mut writer, lines)) = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+            return Ok(());
+        };
+        let thread = std::thread::Builder::new().name("access-log".into());
+        thread.spawn(move || writer.run(&lines)).map(drop)
     }
 
     pub(crate) fn write(&self, line: &impl Serialize) {
@@ -99,10 +115,13 @@ impl AccessLog {
     }
 }
 
+#[derive(Debug)]
 struct Writer {
     path: PathBuf,
     file: BufWriter<File>,
     written: u64,
+    /// The file for reading, and `FILE.1`.
+    rotation: Option<(File, File)>,
 }
 
 impl Writer {
@@ -129,11 +148,15 @@ impl Writer {
     fn rotate(&mut self) -> io::Result<()> {
         self.written = 0;
         self.file.flush()?;
-        let mut rotated = self.path.clone().into_os_string();
-        rotated.push(".1");
-        fs::rename(&self.path, rotated)?;
-        self.file = BufWriter::new(open(&self.path)?);
-        Ok(())
+        let Some((current, rotated)) = &mut self.rotation else {
+            return Ok(());
+        };
+        rotated.set_len(0)?;
+        current.rewind()?;
+        let copied = io::copy(current, rotated);
+        // On a full disk, the old lines give way to new ones.
+        self.file.get_ref().set_len(0)?;
+        copied.map(drop)
     }
 
     fn check(&mut self, operation: &str, run: impl FnOnce(&mut Self) -> io::Result<()>) {
@@ -143,6 +166,36 @@ impl Writer {
     }
 }
 
+fn open_rotation(path: &Path) -> io::Result<Option<(File, File)>> {
+    if !fs::metadata(path)?.is_file() {
+        return Ok(None);
+    }
+    let rotated = path.canonicalize()?.with_added_extension("1");
+    Ok(Some((File::open(path)?, open(&rotated)?)))
+}
+
 fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(0o640).open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rotation_replaces_the_previous_lines() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("access.log");
+        let log = AccessLog::open(&path)?;
+        let (mut writer, _) = log.writer.lock().expect("not poisoned").take().expect("not started");
+        for line in ["the first line\n", "second\n"] {
+            writer.file.write_all(line.as_bytes())?;
+            writer.rotate()?;
+        }
+        writer.file.write_all(b"third\n")?;
+        writer.file.flush()?;
+        assert_eq!(fs::read_to_string(dir.path().join("access.log.1"))?, "second\n");
+        assert_eq!(fs::read_to_string(path)?, "third\n");
+        Ok(())
+    }
 }

@@ -184,6 +184,9 @@ impl Ingress {
     }
 
     fn start(&self) -> Result<Vec<mpsc::Sender<Command>>, IngressError> {
+        if let Some(log) = &self.common.log {
+            log.start().map_err(IngressError::Worker)?;
+        }
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let count = if self.config.workers == 0 {
             cores.min(WORKERS_MAX)

@@ -70,6 +70,21 @@ impl Default for Limits {
     }
 }
 
+impl Limits {
+    /// Returns the limits with as many HTTP/2 streams as fill half of this memory, and an eighth of those for one client.
+    #[must_use]
+    pub fn for_memory(&self, bytes: u64) -> Self {
+        /// What a stream was measured to take while its client reads nothing.
+        const STREAM_BYTES: u64 = 45 << 10;
+        let streams_total = usize::try_from(bytes / 2 / STREAM_BYTES).unwrap_or(usize::MAX);
+        Self {
+            streams_total,
+            streams_per_client: self.streams_per_client.min(streams_total / 8),
+            ..self.clone()
+        }
+    }
+}
+
 /// Listen backlog. The kernel caps it at `net.core.somaxconn` (4096).
 pub const BACKLOG: i32 = 4_096;
 /// Ends the idle streams of a client or a replica whose machine is gone, after two minutes. Go's servers take about as long.

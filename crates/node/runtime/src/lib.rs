@@ -53,5 +53,5 @@ pub use options::{BindDepth, MountOptions};
 pub use paths::{cgroup_mounts, default_device_rules, default_devices};
 pub use prepare::{prepare, prepare_root};
 pub use process::rlimit_number;
-pub use seccomp::seccomp_plan;
+pub use seccomp::{filter as default_seccomp_filter, seccomp_plan};
 pub use shimless::{ShimlessContainer, ShimlessStatus};

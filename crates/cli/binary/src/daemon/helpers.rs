@@ -38,6 +38,6 @@ async fn serve_ingress() -> Outcome {
     let flags = LogArgs::augment_args(clap::Command::new("serve")).get_matches_from(std::env::args_os().skip(2));
     let log = LogArgs::from_arg_matches(&flags).unwrap_or_else(|error| error.exit());
     let _traces = log.start("gantry-ingress")?;
-    let result = gantry_agent::serve_ingress(Arc::new(System)).await;
+    let result = gantry_agent::serve_ingress(Arc::new(System), gantry_agent::confine_ingress).await;
     result.map_err(|error| ApiError::unavailable("ingress", error.to_string()).into())
 }

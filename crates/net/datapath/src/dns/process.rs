@@ -70,7 +70,8 @@ async fn serve() -> io::Result<()> {
     let shutdown = CancellationToken::new();
     let controlled = async {
         let result = tokio::select! {
-            result = control.serve(service, &shutdown) => result,
+            // It enters the network namespaces of clients, which needs CAP_SYS_ADMIN.
+            result = control.serve(service, || Ok(()), &shutdown) => result,
             () = wait_for_removal(control.path()) => Ok(()),
         };
         shutdown.cancel();

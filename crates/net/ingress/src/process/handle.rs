@@ -36,6 +36,12 @@ impl Handle {
         self.0.is_current(config)
     }
 
+    /// Returns the ID of the process; `None` if it is in another PID namespace.
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        self.0.pid()
+    }
+
     /// Waits until the process exits.
     pub async fn exited(&self) {
         self.0.exited().await;

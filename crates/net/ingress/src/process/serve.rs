@@ -25,11 +25,12 @@ const ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs the process until the agent stops it or another process replaces it. The configuration is read from standard
-/// input.
+/// input. `confine` is called before the process starts a thread or accepts a client, and may take away everything but the right to
+/// bind ports and to read the files for names and CA certificates.
 ///
 /// # Errors
 /// Fails if the ingress cannot start.
-pub async fn run(env: Arc<dyn Env>) -> Result<(), ProcessError> {
+pub async fn run(env: Arc<dyn Env>, confine: fn() -> std::io::Result<()>) -> Result<(), ProcessError> {
     let failed = |detail: String| ProcessError::Start { name: NAME, detail };
     let (control, config, ()) = Control::from_stdin::<Config, ()>().map_err(|error| failed(error.to_string()))?;
     let ingress = Ingress::new(config, env).map_err(|error| failed(with_source(&error)))?;
@@ -39,7 +40,7 @@ pub async fn run(env: Arc<dyn Env>) -> Result<(), ProcessError> {
         certificates: Mutex::default(),
         shutdown: CancellationToken::new(),
     });
-    let served = control.serve(Arc::clone(&server), &server.shutdown).await;
+    let served = control.serve(Arc::clone(&server), confine, &server.shutdown).await;
     served.map_err(|error| failed(error.to_string()))?;
     server.drain().await;
     Ok(())

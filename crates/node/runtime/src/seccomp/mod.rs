@@ -50,7 +50,8 @@ pub(crate) fn plan(profile: Option<&str>, capabilities: u64) -> Result<SeccompPl
 }
 
 /// Returns the packed default filter for a set of capabilities. Compiled once per set.
-pub(crate) fn filter(capabilities: u64) -> Vec<u64> {
+#[must_use]
+pub fn filter(capabilities: u64) -> Vec<u64> {
     static COMPILED: Mutex<BTreeMap<u64, Vec<u64>>> = Mutex::new(BTreeMap::new());
     let mut compiled = COMPILED.lock().unwrap_or_else(PoisonError::into_inner);
     compiled

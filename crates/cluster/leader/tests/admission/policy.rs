@@ -452,6 +452,30 @@ fn host_that_a_rollout_retains_belongs_to_its_namespace() {
 }
 
 #[test]
+fn the_regular_expressions_of_a_namespace_share_one_limit() {
+    let routing = |host: &str, count: usize| {
+        let rule = |number| {
+            let path = format!("~/{number}/[a-z]+").parse().expect("a path");
+            IngressRule::new(host.parse().expect("a host"), path, Some(80))
+        };
+        with(|spec| spec.ingress = (0..count).map(rule).collect())
+    };
+    let mut cluster = Cluster::new();
+    for service in ["a", "b", "c", "d"] {
+        let spec = routing(&format!("{service}.test"), 256);
+        cluster.write(service, spec, EDITOR).expect("it is within the limit");
+    }
+    let refused = cluster.write("e", routing("e.test", 1), EDITOR);
+    assert_fails(refused, ErrorCode::Exhausted, "this would make 1025");
+    cluster
+        .write("d", routing("d.test", 255), EDITOR)
+        .expect("it has fewer");
+    cluster
+        .write("e", routing("e.test", 1), EDITOR)
+        .expect("there is room again");
+}
+
+#[test]
 fn editor_cannot_store_unlimited_configs() {
     let with_config = |index: u32| {
         let config = DataSpec {

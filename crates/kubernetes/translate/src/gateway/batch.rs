@@ -1,11 +1,11 @@
 //! The writes of one step of the controller, which form one transaction.
 
 use gantry_kube_objects::Json;
-use gantry_leader::admission::{resources, unchanged};
+use gantry_leader::admission::{policy, resources, unchanged};
 use gantry_leader::tasks::garbage::encoded_size;
 use gantry_model::resource::{Resource, Spec};
 use gantry_model::{ApiError, Bytes64};
-use gantry_state::{Key, Op, Transaction};
+use gantry_state::{Claimant, Key, Op, Transaction};
 use serde_json::Value;
 
 use super::condition::Stamp;
@@ -32,6 +32,9 @@ impl<'a> Batch<'a> {
     /// Stores a native gateway or route unless it is unchanged. Fails if admission refuses it.
     pub(super) fn put(&mut self, derived: Resource) -> Result<(), ApiError> {
         let admitted = resources::put_derived(self.write.state(), self.write.env, derived)?;
+        if let Some(written) = Claimant::of_resource(&admitted.resource) {
+            policy::check_expressions(self.write.state(), written.namespace, &[written])?;
+        }
         self.add(admitted.transaction)
     }
 

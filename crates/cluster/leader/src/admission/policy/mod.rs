@@ -3,6 +3,7 @@
 //! **Invariant:** the checks read the transaction, not the request, so they cover every method that writes a service.
 //! **Invariant:** a namespace is the unit of trust. Nothing in it is shielded from its editors.
 
+mod expressions;
 mod level;
 mod loopback;
 mod ownership;
@@ -25,6 +26,7 @@ use level::{configured_level, namespace_key};
 use pod_security::violations;
 
 use super::unchanged;
+pub use expressions::check as check_expressions;
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
 pub use quota::quota_usage;
 pub use reserved::names_machine;
@@ -123,6 +125,9 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
                 || writes
                     .active_services()
                     .any(|service| level::gains_host_access(state, service)));
+        let services = writes.services.iter().copied().map(Claimant::from);
+        let routed: Vec<Claimant<'_>> = services.chain(writes.exposed.iter().copied()).collect();
+        rewrites_settings |= expressions::check(state, namespace, &routed)?;
         if let Some(settings) = settings {
             for claimant in &writes.exposed {
                 quota::check_frontends(state, *claimant, &settings.quota)?;

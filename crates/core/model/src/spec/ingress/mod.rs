@@ -155,6 +155,21 @@ impl IngressRule {
         Matcher::new(&self.host, &self.path, &self.conditions)
     }
 
+    /// Returns the number of regular expressions that every ingress node compiles for the rule.
+    #[must_use]
+    pub fn expressions(&self) -> usize {
+        let filters = &self.filters;
+        let conditions = self.conditions.headers.iter().chain(&self.conditions.query);
+        let redirected = filters.redirect.iter().flat_map(|redirect| &redirect.path);
+        let rewrites = filters.rewrite_path.iter().chain(redirected);
+        usize::from(matches!(self.path, PathPattern::Regex(..)))
+            + conditions.filter(|condition| condition.is_regex).count()
+            + rewrites
+                .filter(|rewrite| matches!(rewrite, PathRewrite::Regex { .. }))
+                .count()
+            + filters.url_redirects.len()
+    }
+
     /// Returns the precedence of the rule at `index` in a service or route.
     #[must_use]
     pub fn precedence(&self, source: RuleSource, index: usize) -> Precedence {

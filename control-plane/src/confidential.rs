@@ -43,11 +43,18 @@ pub fn visible_spec<'a>(
 
 /// Returns a service as the caller may see it.
 pub fn visible_service<'a>(call: Option<&Call>, state: &State, service: &'a Service) -> Cow<'a, Service> {
-    match visible_spec(call, state, service, &service.spec) {
-        Cow::Borrowed(_) => Cow::Borrowed(service),
-        Cow::Owned(spec) => Cow::Owned(Service {
-            spec: spec.into(),
-            ..service.clone()
-        }),
+    let name = (service.namespace.as_str(), service.name.as_str());
+    let retains_rules = service.retained().iter().any(|exposure| !exposure.ingress.is_empty());
+    if (service.spec.confidential.is_empty() && !retains_rules) || may_reveal(call, state, SERVICES, name) {
+        return Cow::Borrowed(service);
     }
+    let mut visible = Service {
+        spec: service.spec.concealed().into_owned().into(),
+        ..service.clone()
+    };
+    let retained = visible.rollout.iter_mut().flat_map(|rollout| &mut rollout.retained);
+    for rule in retained.flat_map(|exposure| &mut exposure.ingress) {
+        *rule = service.spec.public_rule(rule).into_owned();
+    }
+    Cow::Owned(visible)
 }

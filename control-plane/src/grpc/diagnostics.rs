@@ -242,7 +242,8 @@ fn broken_routes(state: &State) -> Vec<BrokenRoute> {
     let mut overlaps = Overlaps::of(state);
     let broken = state.claimants_with_routes().filter_map(|route| {
         let mut rules = route.rules().zip(EndpointStatus::of_rules(&mut overlaps, route));
-        let reason = rules.find_map(|(rule, status)| Some(format!("{rule}: {}", status.problem?)))?;
+        let reason =
+            rules.find_map(|(rule, status)| Some(format!("{}: {}", route.public_rule(rule), status.problem?)))?;
         let object = route.object();
         Some(BrokenRoute { object, reason })
     });

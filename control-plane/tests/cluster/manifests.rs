@@ -246,6 +246,13 @@ services:
     labels: {token: '${PASSWORD}'}
     deploy: {labels: {token: '${PASSWORD}'}}
     configs: [settings]
+    x-gantry:
+      ingress:
+        host: shop.test
+        port: 80
+        headers: {x-key: '=${PASSWORD}'}
+        request_headers: {set: {authorization: 'Bearer ${PASSWORD}'}}
+        forward_auth: {url: 'http://web/check?key=${PASSWORD}'}
 configs:
   settings: {content: 'password ${PASSWORD}', labels: {token: '${PASSWORD}'}}
 ";
@@ -258,6 +265,7 @@ async fn everything(client: &Client) -> String {
         Kind::Revision,
         Kind::Replica,
         Kind::Frontend,
+        Kind::Route,
         Kind::Config,
     ] {
         let list = api::ListRequest {
@@ -285,6 +293,10 @@ async fn everything(client: &Client) -> String {
     };
     let events = client.cluster().list_events(client.request(events)).await;
     found.push(events.expect("readable").into_inner().encode_to_vec());
+    let summaries = || client.request(api::SummariesRequest::default());
+    let routes = client.summaries().watch_routes(summaries()).await.expect("readable");
+    let first = routes.into_inner().message().await.expect("a summary");
+    found.extend(first.map(|routes| routes.encode_to_vec()));
     let revision = api::RevisionTextRequest {
         namespace: "shop".to_string(),
         service: "web".to_string(),

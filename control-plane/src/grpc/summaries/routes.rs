@@ -40,6 +40,11 @@ impl<'a> Rule<'a> {
         })
     }
 
+    /// Returns what the rule matches. All readers share a summary, so it has nothing confidential.
+    pub fn matches(self) -> String {
+        self.route.public_rule(self.ingress).to_string()
+    }
+
     /// Returns whether the rule refers to the frontend by its name.
     pub fn names(self, frontend: Frontend<'_>) -> bool {
         self.ingress.backend_refs().any(|reference| {
@@ -82,7 +87,7 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<RouteSumm
     rows.retain(|row| {
         let namespace = row.route.namespace;
         let name = row.route.name;
-        let searched = || format!("{namespace}/{name} {} {}", row.ingress, row.ingress.action(name));
+        let searched = || format!("{namespace}/{name} {} {}", row.matches(), row.ingress.action(name));
         namespaces.contains(namespace.as_str()) && window.finds(searched)
     });
     rows.sort_by_key(|row| (row.route.namespace, row.route.name));
@@ -153,7 +158,7 @@ pub fn problems(reader: &Reader<'_>) -> Vec<Problem> {
             Some((row, status.filter(|status| is_problem(status.condition()))?))
         });
         if let Some((row, mut status)) = statuses.min_by_key(|(_, status)| severity(status.condition())) {
-            status.reason = format!("{}: {}", row.ingress, status.reason);
+            status.reason = format!("{}: {}", row.matches(), status.reason);
             found.push(Problem {
                 kind: api::Kind::Route.into(),
                 namespace: route.namespace.to_string(),
@@ -232,7 +237,7 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
     RouteSummary {
         namespace: row.route.namespace.to_string(),
         name: row.route.name.to_string(),
-        matches: row.ingress.to_string(),
+        matches: row.matches(),
         target: row.ingress.action(row.route.name),
         position: count(row.position),
         gateways: gateways.into_iter().collect(),

@@ -81,11 +81,7 @@ pub fn summary<'a>(state: &State, exposure: &Exposure<'a>, service: &'a Service)
         revision: service.revision,
         images: images(spec),
         ports: ports.map(Convert::to_proto).collect(),
-        routes: exposure
-            .rules(service)
-            .iter()
-            .map(|rule| rule.ingress.to_string())
-            .collect(),
+        routes: exposure.rules(service).iter().map(|rule| rule.matches()).collect(),
         depends_on: dependencies.into_iter().map(ToString::to_string).collect(),
         reservation: Some(reservation(spec)),
         updated_at_ms: service.updated_at.millis(),

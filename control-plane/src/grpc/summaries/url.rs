@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use gantry_kube_translate::gateway::{listener_failure, unattached_routes};
 use gantry_leader::dispatch::{Overlaps, is_ingress_unserved, listeners, service_rules};
 use gantry_model::resource::{Attachment, Kind, Listener, ListenerProtocol};
-use gantry_model::spec::{HostPattern, IngressRule, PlainRequest, Precedence, Protocol, Scheme};
+use gantry_model::spec::{HostPattern, IngressRule, Mismatch, PlainRequest, Precedence, Protocol, Scheme};
 use gantry_model::{ApiError, ErrorCode, Name, url_path};
 use gantry_proto::api::SummaryCondition::{Failed, Inactive};
 use gantry_proto::api::{RuleVerdict, UrlExplanation, UrlRequest};
@@ -249,8 +249,20 @@ impl Candidate<'_> {
         RuleVerdict {
             object: self.owner.object(),
             position: count(self.precedence.index),
-            matches: self.rule.to_string(),
+            matches: self.owner.public_rule(&self.rule).to_string(),
             reason,
+        }
+    }
+
+    /// Describes why the rule does not match, without a confidential value.
+    fn describe(&self, mismatch: &Mismatch<'_>) -> String {
+        let is_public = self.owner.public_rule(&self.rule).conditions == self.rule.conditions;
+        match mismatch {
+            Mismatch::Header(header) if !is_public => format!("the header {} does not match", header.name),
+            Mismatch::Query(parameter) if !is_public => {
+                format!("the query parameter {} does not match", parameter.name)
+            }
+            mismatch => mismatch.to_string(),
         }
     }
 
@@ -426,7 +438,7 @@ impl<'a> Search<'a> {
             (true, false) => Some("it routes connections, not requests".to_string()),
             (false, true) => Some("the connection is forwarded without reading its requests".to_string()),
             (false, false) => match candidate.rule.matcher() {
-                Ok(matcher) => matcher.mismatch(request).map(|mismatch| mismatch.to_string()),
+                Ok(matcher) => matcher.mismatch(request).map(|mismatch| candidate.describe(&mismatch)),
                 Err(error) => Some(error.to_string()),
             },
         }

@@ -151,7 +151,7 @@ impl<'a> Handling<'a> {
             self.steps
                 .push(format!("requires a user and password{}", source.unwrap_or_default()));
         }
-        if let Some(forward) = &protections.forward {
+        if let Some(forward) = &self.owner.public_rule(self.rule).protections.forward {
             let backend = forward
                 .backend
                 .as_ref()
@@ -166,7 +166,8 @@ impl<'a> Handling<'a> {
 
     /// Returns the status and the location if the request is redirected.
     fn redirect(&self) -> Option<(u16, String)> {
-        let filters = &self.rule.filters;
+        let rule = self.owner.public_rule(self.rule);
+        let filters = &rule.filters;
         let scheme = self.visit.scheme?;
         let url = self.visit.url(scheme);
         let mut by_url = filters.url_redirects.iter();

@@ -261,6 +261,15 @@ impl<'a> Claimant<'a> {
             .chain(retained.iter().flat_map(|exposure| &exposure.ingress))
     }
 
+    /// Returns one of its rules as every viewer may see it, for messages and summaries.
+    #[must_use]
+    pub fn public_rule(self, rule: &IngressRule) -> Cow<'_, IngressRule> {
+        match self.source {
+            Source::Service(service) => service.spec.public_rule(rule),
+            Source::Frontend(_) | Source::Route(_) | Source::Gateway(_) => Cow::Borrowed(rule),
+        }
+    }
+
     /// Returns the listeners that serve its rules; empty if the default listeners do.
     #[must_use]
     pub fn attachments(self) -> &'a [Attachment] {

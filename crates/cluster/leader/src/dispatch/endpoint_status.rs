@@ -41,10 +41,15 @@ impl EndpointStatus {
     pub fn of_rules<'a>(overlaps: &mut Overlaps<'a>, route: Claimant<'a>) -> Vec<Self> {
         let mut matches = BTreeSet::new();
         let of_rule = |rule| match overlaps.winner_over(route, rule) {
-            Some(winner) => Self::broken(format!("the older {} gets the requests for {rule}", winner.object())),
-            None if !matches.insert(match_of(rule)) => {
-                Self::broken(format!("an earlier rule gets the requests for {rule}"))
-            }
+            Some(winner) => Self::broken(format!(
+                "the older {} gets the requests for {}",
+                winner.object(),
+                route.public_rule(rule)
+            )),
+            None if !matches.insert(match_of(rule)) => Self::broken(format!(
+                "an earlier rule gets the requests for {}",
+                route.public_rule(rule)
+            )),
             None => Self::of_rule(overlaps.state(), route, rule),
         };
         route.rules().map(of_rule).collect()
@@ -63,7 +68,7 @@ impl EndpointStatus {
         }
         let weighted: Vec<&WeightedBackend> = rule.backends.iter().filter(|backend| backend.weight > 0).collect();
         if weighted.is_empty() && filters.url_redirects.is_empty() && !filters.requires_https {
-            return Self::broken(format!("the rule for {rule} has no backend"));
+            return Self::broken(format!("the rule for {} has no backend", route.public_rule(rule)));
         }
         for backend in weighted {
             let of_backend = Self::of_backend(state, route, rule, backend);

@@ -5,7 +5,10 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Container, EnvValue, HealthTest, Hook, HttpGet, MountKind, ProbeAction, ServiceSpec};
+use super::{
+    BasicAuth, Conditions, Container, EnvValue, Filters, ForwardAuth, HeaderChanges, HealthTest, Hook, HttpGet,
+    IngressRule, MountKind, ProbeAction, Protections, ServiceSpec, WeightedBackend,
+};
 
 /// What replaces a confidential text.
 pub const HIDDEN: &str = "<hidden>";
@@ -23,6 +26,15 @@ impl ServiceSpec {
         }
         let mut found: BTreeSet<String> = self.confidential.iter().cloned().collect();
         self.visit_texts(&mut |text| found.extend(candidates.get(text.as_str()).cloned()));
+        // The text of a rule may be a part of what was written, such as one of a list of users.
+        let mut add_if_part = |text: &mut String| {
+            if candidates.iter().any(|candidate| is_part_of(text, candidate)) {
+                found.insert(text.clone());
+            }
+        };
+        for rule in &mut self.ingress {
+            visit_rule(rule, &mut add_if_part);
+        }
         self.confidential = Vec::from_iter(found).into();
     }
 
@@ -68,6 +80,23 @@ impl ServiceSpec {
         public
     }
 
+    /// Returns an ingress rule of the service with [`HIDDEN`] in place of its confidential texts. This spec does not know those of a
+    /// rule that a rollout has retained from an earlier revision, so such a rule has all its values hidden.
+    #[must_use]
+    pub fn public_rule<'a>(&self, rule: &'a IngressRule) -> Cow<'a, IngressRule> {
+        let is_current = self.ingress.contains(rule);
+        if is_current && self.confidential.is_empty() {
+            return Cow::Borrowed(rule);
+        }
+        let mut public = rule.clone();
+        visit_rule(&mut public, &mut |text| {
+            if !is_current || self.confidential.contains(text) {
+                HIDDEN.clone_into(text);
+            }
+        });
+        Cow::Owned(public)
+    }
+
     /// Visits every text that can be confidential.
     fn visit_texts(&mut self, visit: Visit<'_>) {
         let labels = self.labels.values_mut().chain(self.template.labels.values_mut());
@@ -76,12 +105,25 @@ impl ServiceSpec {
             visit_settings(container, visit);
             visit_actions(container, visit);
         }
+        for rule in &mut self.ingress {
+            visit_rule(rule, visit);
+        }
         if !self.volume_policies.is_empty() {
             let policies = self.volume_policies.iter_mut();
             for backup in policies.filter_map(|policy| policy.backup.as_mut()) {
                 backup.before.iter_mut().chain(&mut backup.after).for_each(&mut *visit);
             }
         }
+    }
+}
+
+/// Returns whether a text of a rule may be from a confidential text. A short one is in many by chance, unless it follows an operator.
+fn is_part_of(text: &str, confidential: &str) -> bool {
+    const BYTES_MIN: usize = 4;
+    match text.len() {
+        0 => false,
+        1..BYTES_MIN => confidential.strip_prefix(['=', '~']) == Some(text),
+        _ => confidential.contains(text),
     }
 }
 
@@ -145,6 +187,132 @@ fn visit_actions(container: &mut Container, visit: Visit<'_>) {
 fn visit_request(request: &mut HttpGet, visit: Visit<'_>) {
     visit(&mut request.path);
     for (_, value) in &mut request.headers {
+        visit(value);
+    }
+}
+
+/// The structs of a rule are destructured, so that a new field does not compile until it is classified.
+fn visit_rule(rule: &mut IngressRule, visit: Visit<'_>) {
+    let IngressRule {
+        conditions,
+        backends,
+        protections,
+        filters,
+        host: _,
+        path: _,
+        is_stream: _,
+        tls: _,
+        sticky: _,
+        timeout: _,
+        request_timeout: _,
+        backend_timeout: _,
+        retries: _,
+        body_max: _,
+    } = rule;
+    if !conditions.is_default() {
+        let Conditions {
+            headers,
+            query,
+            method: _,
+        } = &mut **conditions;
+        for condition in headers.iter_mut().chain(query) {
+            visit(&mut condition.value);
+        }
+    }
+    for backend in backends {
+        visit_backend(backend, visit);
+    }
+    if !protections.is_default() {
+        visit_protections(protections, visit);
+    }
+    if !filters.is_default() {
+        visit_filters(filters, visit);
+    }
+}
+
+fn visit_protections(protections: &mut Protections, visit: Visit<'_>) {
+    let Protections {
+        basic,
+        forward,
+        deny: _,
+        allow: _,
+        rate_limits: _,
+        rate_limit_status: _,
+    } = protections;
+    if let Some(BasicAuth {
+        users,
+        secret: _,
+        realm: _,
+        user_header: _,
+        strips_authorization: _,
+    }) = basic
+    {
+        users.iter_mut().for_each(&mut *visit);
+    }
+    if let Some(ForwardAuth {
+        url,
+        sign_in,
+        backend,
+        method: _,
+        request_headers: _,
+        response_headers: _,
+        relays_denial: _,
+    }) = forward
+    {
+        std::iter::once(url).chain(sign_in).for_each(&mut *visit);
+        if let Some(backend) = backend {
+            visit_backend(backend, visit);
+        }
+    }
+}
+
+/// Hosts and paths are never hidden, and every client sees the values of `hsts` and `cors`.
+fn visit_filters(filters: &mut Filters, visit: Visit<'_>) {
+    let Filters {
+        request_headers,
+        response_headers,
+        url_redirects,
+        mirrors,
+        fixed_response: _,
+        requires_https: _,
+        https_status: _,
+        has_legacy_get_statuses: _,
+        redirect: _,
+        rewrite_host: _,
+        rewrite_path: _,
+        forwards_prefix: _,
+        hsts: _,
+        cors: _,
+    } = filters;
+    visit_headers(request_headers, visit);
+    visit_headers(response_headers, visit);
+    for redirect in url_redirects {
+        visit(&mut redirect.location);
+    }
+    for mirror in mirrors {
+        visit_backend(&mut mirror.backend, visit);
+    }
+}
+
+fn visit_backend(backend: &mut WeightedBackend, visit: Visit<'_>) {
+    let WeightedBackend {
+        request_headers,
+        response_headers,
+        target: _,
+        weight: _,
+        protocol: _,
+        tls: _,
+    } = backend;
+    for headers in [request_headers, response_headers] {
+        if !headers.is_default() {
+            visit_headers(headers, visit);
+        }
+    }
+}
+
+fn visit_headers(headers: &mut HeaderChanges, visit: Visit<'_>) {
+    let HeaderChanges { set, add, remove: _ } = headers;
+    for (_, value) in set.iter_mut().chain(add) {
         visit(value);
     }
 }

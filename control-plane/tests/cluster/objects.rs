@@ -146,6 +146,22 @@ async fn generic_objects_are_keyed_and_authorized_by_their_type() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_object_of_the_gateway_api_cannot_be_written_before_its_definition() {
+    let cluster = Cluster::start(1).await;
+    let editor = cluster.add_user("erin", "edit", "shop").await;
+    let route = api::GenericObject {
+        generic_type: Some(api::GenericType {
+            group: "gateway.networking.k8s.io".into(),
+            kind: "httproutes".into(),
+        }),
+        body: "{}".into(),
+    };
+    let refused = editor.create(resource("shop", "early", Spec::Generic(route))).await;
+    let status = refused.expect_err("it would bypass the validation");
+    assert!(status.message().contains("is a Kubernetes object"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn owners_are_set_only_by_a_user_who_may_delete_the_object() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.admin();

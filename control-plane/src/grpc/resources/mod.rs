@@ -182,6 +182,8 @@ fn reject_document(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
     };
     let is_document = match document::built_in_type(generic) {
         Some(built_in) => built_in.kind != "Lease",
+        // Their definitions may be installed later, and Gantry then trusts what the server has recorded in their objects.
+        None if is_group_of_kubernetes(generic.group.as_str()) => true,
         None => {
             let definitions = ResourceType::named("CustomResourceDefinition");
             let name = ObjectKey::new("", format!("{}.{}", generic.kind, generic.group));
@@ -193,4 +195,10 @@ fn reject_document(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
     }
     let error = ApiError::invalid(key.to_string(), "is a Kubernetes object");
     Err(error.hint("change it through the Kubernetes API"))
+}
+
+/// Returns whether the Kubernetes project owns an API group.
+fn is_group_of_kubernetes(group: &str) -> bool {
+    let is_within = |domain: &&str| group == *domain || group.ends_with(&format!(".{domain}"));
+    ["k8s.io", "x-k8s.io", "kubernetes.io"].iter().any(is_within)
 }

@@ -287,7 +287,7 @@ fn resources(table: &mut Table) {
             EDITORS,
         ),
         (resource(SHOP, MISSING, Spec::Route(api::Route::default())), EDITORS),
-        (resource(SHOP, MISSING, Spec::Gateway(api::Gateway::default())), EDITORS),
+        (resource(SHOP, MISSING, Spec::Gateway(api::Gateway::default())), ADMINS),
         (
             resource("", SHOP, Spec::Namespace(api::Namespace::default())),
             CLUSTER_ADMINS,

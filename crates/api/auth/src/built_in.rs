@@ -117,8 +117,10 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
         Rule::new(&[CREATE, UPDATE, DELETE], &[SERVICES, CONFIGS, SECRETS, IMAGES]),
         Rule::new(
             &[CREATE, UPDATE, DELETE],
-            &[Kind::Frontend.plural(), Kind::Route.plural(), Kind::Gateway.plural()],
+            &[Kind::Frontend.plural(), Kind::Route.plural()],
         ),
+        // Deleting all services of a namespace deletes its native gateways too.
+        Rule::new(&[DELETE], &[Kind::Gateway.plural()]),
         Rule::new(&[GET, LIST, WATCH], &[SECRETS]),
         Rule::new(&[GET], &[IMAGES_CONTENT, SERVICES_LABELS]),
         Rule::new(&[UPDATE], &[SERVICES_SCALE, REPLICAS]),
@@ -143,6 +145,7 @@ static ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
             &[Kind::Role.plural(), Kind::RoleBinding.plural()],
         ),
         Rule::new(&[LIST], &[AUDIT]),
+        Rule::new(&[CREATE, UPDATE], &[Kind::Gateway.plural()]),
     ]);
     rules.extend(in_groups(
         &[GET, LIST, WATCH, CREATE, UPDATE, PATCH, DELETE, DELETE_COLLECTION],

@@ -65,6 +65,7 @@ pub async fn serve(
         denied.await
     };
     let mut response = proxy::exchange(connection, http, sessions, denied.boxed().shared()).await?;
+    proxy::refuse_redirect(&response)?;
     // The response has the origin of the console, so it gets the listener's policy.
     response.headers_mut().remove(CONTENT_SECURITY_POLICY);
     response.headers_mut().remove(SET_COOKIE);

@@ -77,7 +77,8 @@ pub async fn serve(
     let (connection, address) = match backend {
         Backend::Connected(connection, address) => (connection, address),
         Backend::Kubelet(node, address) => {
-            return call_kubelet(&request.context, (node, &address), method.as_str(), &path).await;
+            let response = call_kubelet(&request.context, (node, &address), method.as_str(), &path).await?;
+            return refuse_redirect(&response).map(|()| response);
         }
     };
     let authority = uri.authority().map(|authority| authority.as_str());
@@ -88,6 +89,9 @@ pub async fn serve(
     };
     prepare(&mut http, links.host, &path)?;
     let mut response = exchange(connection, http, sessions, denied.shared()).await?;
+    if request.resource().kind == "Node" {
+        refuse_redirect(&response)?;
+    }
     confine(&request.headers, response.headers_mut());
     if let Some(location) = response.headers_mut().get_mut(LOCATION) {
         let rewritten = location.to_str().ok().and_then(|url| links.rewrite(url));
@@ -102,6 +106,15 @@ pub async fn serve(
         return Ok(response);
     }
     rewrite_page(request, &links, response).await
+}
+
+/// Fails for a redirect, which a client would follow with its credential.
+pub fn refuse_redirect(response: &Response) -> Result<(), Status> {
+    if response.status().is_redirection() && response.headers().contains_key(LOCATION) {
+        let message = "the server behind this path has responded with a redirect, which is not passed on";
+        return Err(Status::new(502, "BadGateway", message.to_string()));
+    }
+    Ok(())
 }
 
 async fn connect(request: &Request) -> Result<Backend, Status> {

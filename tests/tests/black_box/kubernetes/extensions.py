@@ -57,6 +57,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
             kinds = [{"group": "remote.example.com", "version": "v1", "kind": "Caller"}]
             caller = {"type": "object", "properties": {"user": {"type": "string", "description": "Who asks"}}}
             self.respond({"swagger": "2.0", "paths": {}, "definitions": {"Caller": caller | {"x-kubernetes-group-version-kind": kinds}}})
+        elif path == f"{ROOT}/callers/moved":
+            self.send_response(307)
+            self.send_header("location", f"{ROOT}/callers/me")
+            self.send_header("content-length", 0)
+            self.end_headers()
         elif path.endswith("/notes"):
             items = [note for key, note in notes.copy().items() if path == f"{ROOT}/notes" or key.startswith(path)]
             self.respond({"kind": "NoteList", "apiVersion": VERSION, "metadata": {}, "items": items})

@@ -77,6 +77,7 @@ fn custom_resources_are_converted_and_requests_reach_an_aggregated_server() {
     let user = kubectl("get callers me --as=alice --as-group=system:masters -o jsonpath={.user}").ok();
     assert_eq!(user.trim(), "alice");
     assert_contains(&kubectl("get callers me --as=alice").fails_with(1), "Forbidden");
+    assert_contains(&kubectl("get callers moved").fails_with(1), "responded with a redirect");
 
     let _ = kubectl("wait hpa/mail --for=jsonpath={.status.desiredReplicas}=3").ok();
     let pool = kubectl("get pools mail -o jsonpath={.spec.size},{.metadata.generation}").ok();

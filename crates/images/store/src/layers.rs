@@ -20,7 +20,7 @@ use crate::blobs::{check_digest, create_layer_dir};
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedGuard;
-use crate::layer_record::{LayerRecord, LayerStats, chain_ids, measure};
+use crate::layer_record::{LayerRecord, LayerStats, chain_ids, content_digest, measure};
 use crate::limits::Limits;
 use crate::pipeline::{channel, pump};
 use crate::store::{Store, lookup};
@@ -227,7 +227,12 @@ impl Store {
     fn rebuild_record(&self, layer: &LayerPlan) -> Result<()> {
         let path = self.blobs.layer_path(layer.chain);
         let extent = measure(&path).map_err(ImageError::io("read", &path))?;
-        self.blobs.write_record(layer.chain, &layer.record(extent))
+        // The layer may have been synced, after which nothing else adds the digest.
+        let record = LayerRecord {
+            content: Some(content_digest(&path).map_err(ImageError::io("read", &path))?),
+            ..layer.record(extent)
+        };
+        self.blobs.write_record(layer.chain, &record)
     }
 
     /// Stages a layer for extraction. Returns `None` if the layer exists, possibly because another thread has just

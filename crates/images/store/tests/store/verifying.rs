@@ -99,6 +99,20 @@ fn a_damaged_layer_is_unpacked_again() {
 }
 
 #[test]
+fn a_changed_file_is_found_in_a_layer_whose_record_was_rebuilt() {
+    let (world, _, both) = world();
+    world.store.sync_layers().expect("synced");
+    let records = world.dir().join("records");
+    for name in names(&records) {
+        fs::remove_file(records.join(name)).expect("deleted");
+    }
+    let top = world.store.unpack(both).expect("unpacked").remove(0);
+    fs::write(top.join("d/b"), "c").expect("changed");
+    let damaged = world.store.damaged_layers(&[both].into()).expect("read");
+    assert!(matches!(&damaged[..], [(dir, _)] if *dir == top), "{damaged:?}");
+}
+
+#[test]
 fn unsynced_layers_are_dropped_after_a_reboot() {
     let (world, _, both) = world();
     let dir = world.dir();

@@ -90,6 +90,8 @@ impl Campaign {
         self.cluster.process("server", &self.host).signal("CONT");
         self.write(if needs_snapshot { 10 } else { 2 });
         self.kill();
+        // The server may have been killed before it removed the previous snapshot, which would stand in for the newest.
+        self.shell("ls -d raft/snapshots/*.snapshot | head -n -1 | xargs -r rm");
         self.shell("cp -a . ../intact; rm ../intact/raft/ORIGIN");
     }
 

@@ -195,7 +195,7 @@ impl<'a> Handling<'a> {
         let host = filters.rewrite_host.as_ref();
         self.steps
             .extend(host.map(|host| format!("rewrites the host to {host}")));
-        if let Some(rewrite) = &filters.rewrite_path {
+        if let Some(rewrite) = &self.owner.public_rule(rule).filters.rewrite_path {
             self.steps
                 .push(format!("rewrites the path to {}", self.rewritten(Some(rewrite))));
         }

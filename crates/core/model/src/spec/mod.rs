@@ -38,6 +38,7 @@ mod service;
 mod stateful;
 mod taint;
 mod template;
+mod texts;
 mod volume_policy;
 
 pub use application::{Application, DataSpec, NetworkSpec, VolumeSpec};

@@ -94,10 +94,10 @@ use crate::session::identity::{self, Member};
 use crate::session::membership::{self, Rejected};
 use crate::session::{NodeInfo, Session};
 pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
-pub use gantry_datapath::{run_dns_process, run_tunnel_daemon};
+pub use gantry_datapath::{run_dns_broker, run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
-pub use node::ingress_confinement::confine_ingress;
+pub use host::confinement::{confine_dns, confine_dns_broker, confine_ingress};
 pub use offline::{halt, mounts_below, run_dir_owner, set_servers};
 pub use session::membership::is_rejected;
 
@@ -233,6 +233,7 @@ impl Agent {
         let dns = DnsProcess::new(
             config.run_dir.join("dns.sock"),
             config.namespace_dir(),
+            config.cgroup_parent.clone(),
             shutdown.clone(),
         );
         let network = ServiceNetwork::new(datapath, dns);
@@ -583,6 +584,7 @@ async fn engine(
     let forwarder = DnsProcess::new(
         config.run_dir.join("dns-local.sock"),
         config.local_run_dir(),
+        config.cgroup_parent.clone(),
         shutdown.clone(),
     );
     let machine = engine::EngineDrivers {

@@ -9,6 +9,7 @@
 //! `SKIP: reason`, to standard error and returns.
 
 mod cluster;
+mod confinement;
 mod damage;
 mod debian;
 mod docker;

@@ -17,10 +17,15 @@ use gantry_rpc::task;
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
+use crate::host::blocking;
+use crate::host::confinement::limit_memory;
 use crate::host::faults::{self, Attempts};
 
 /// The DNS port (RFC 1035, 4.2).
 pub(crate) const DNS_PORT: u16 = 53;
+
+/// The cgroup of all DNS processes, below the agent's parent cgroup.
+pub(crate) const CGROUP: &str = "dns";
 
 #[cfg(not(test))]
 const ARGUMENTS: &[&str] = &["network", "dns-daemon"];
@@ -56,6 +61,7 @@ pub(crate) async fn stop(socket: PathBuf) {
 pub(crate) struct DnsProcess {
     launcher: Launcher,
     namespaces: PathBuf,
+    cgroup_parent: String,
     state: Mutex<State>,
     /// Notified when `state` has another process.
     replaced: Notify,
@@ -73,10 +79,16 @@ struct State {
 impl DnsProcess {
     /// Creates the manager of the process with the control socket `socket`, whose clients have their network namespaces in
     /// `namespaces`. Until `shutdown`, the process is restarted whenever it exits or hangs.
-    pub(crate) fn new(socket: PathBuf, namespaces: PathBuf, shutdown: CancellationToken) -> Arc<Self> {
+    pub(crate) fn new(
+        socket: PathBuf,
+        namespaces: PathBuf,
+        cgroup_parent: String,
+        shutdown: CancellationToken,
+    ) -> Arc<Self> {
         let manager = Arc::new(Self {
             launcher: launcher(socket),
             namespaces,
+            cgroup_parent,
             state: Mutex::default(),
             replaced: Notify::new(),
         });
@@ -113,9 +125,20 @@ impl DnsProcess {
         if state.process.as_ref().is_none_or(|process| process.has_exited()) {
             state.process = Handle::find(&self.launcher).await.map(Arc::new);
             state.applied = None;
-            if state.process.is_some() {
+            if let Some(process) = &state.process {
                 self.replaced.notify_one();
+                // The previous agent may have exited before it did this.
+                self.limit(process).await;
             }
+        }
+    }
+
+    /// Limits the memory of a process. It serves even if that fails.
+    async fn limit(&self, process: &Handle<DnsConfig>) {
+        if let Some(pid) = process.pid() {
+            let parent = self.cgroup_parent.clone();
+            let limited = blocking(move || limit_memory(pid, &parent, CGROUP)).await;
+            faults::record("limit the memory of the DNS server", &limited);
         }
     }
 
@@ -136,6 +159,7 @@ impl DnsProcess {
         if !is_updated {
             let started = Handle::start(&self.launcher, config, Zone::default().delta_to(&zone)).await;
             let started = started.map_err(|error| ApiError::unavailable("node network", with_source(&error)))?;
+            self.limit(&started).await;
             state.process = Some(Arc::new(started));
             self.replaced.notify_one();
         }

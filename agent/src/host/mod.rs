@@ -3,6 +3,7 @@
 pub(crate) mod capacity;
 mod chunk_reader;
 pub(crate) mod clock;
+pub(crate) mod confinement;
 pub(crate) mod descriptor;
 pub(crate) mod faults;
 pub(crate) mod interfaces;

@@ -18,9 +18,9 @@ use gantry_model::ServiceId;
 use tokio::sync::Mutex;
 
 use crate::config::AgentConfig;
+use crate::host::confinement::{limit_memory, memory_limit};
 use crate::host::{blocking, faults};
 use crate::node::cluster_view::ClusterView;
-use crate::node::ingress_confinement::{limit_memory, memory_limit};
 use crate::node::ingress_content::{IngressContent, IngressSelection};
 
 /// Manages the node's ingress process.
@@ -211,7 +211,7 @@ impl ProcessSpec {
     async fn limit(&self, process: &Handle) {
         if let Some(pid) = process.pid() {
             let parent = self.cgroup_parent.clone();
-            let limited = blocking(move || limit_memory(pid, &parent)).await;
+            let limited = blocking(move || limit_memory(pid, &parent, "ingress")).await;
             faults::record("limit the memory of the ingress", &limited);
         }
     }

@@ -5,7 +5,6 @@ pub(crate) mod context;
 pub(crate) mod docker_sockets;
 pub(crate) mod health;
 pub(crate) mod ingress;
-pub(crate) mod ingress_confinement;
 mod ingress_content;
 pub(crate) mod lease;
 pub(crate) mod one_off;

@@ -63,11 +63,17 @@ fn command(program: &str, arguments: &[&str]) {
     assert!(status.success(), "{program} {arguments:?}");
 }
 
-/// The DNS process of the other tests. Exits when its host's directory is removed.
 #[tokio::test]
 #[ignore = "not a test: the agents of the other tests run it as their DNS process"]
 async fn dns_daemon() {
-    crate::run_dns_process().await;
+    let broker = ["--quiet", "--exact", "tests::real::dns_broker", "--ignored"];
+    crate::run_dns_process(&broker, crate::confine_dns).await;
+}
+
+#[test]
+#[ignore = "not a test: `dns_daemon` runs it as its broker"]
+fn dns_broker() {
+    drop(crate::run_dns_broker(crate::confine_dns_broker));
 }
 
 /// A test host that runs an agent.

@@ -193,25 +193,12 @@ fn certificates_are_served_and_renewed() {
 
 #[test]
 fn every_thread_of_the_ingress_is_confined() {
-    const DESCRIBE: &str = r#"pid=$(pgrep -f '^gantry ingress serve')
-        cat /proc/$pid/task/*/status | grep -E '^(Uid|CapPrm|CapBnd|NoNewPrivs|Seccomp):' | sort -u
-        group=$(sed -n 's/^[0-9]*:memory://p' /proc/$pid/cgroup)
-        if [ "$group" ]; then cat /sys/fs/cgroup/memory$group/memory.limit_in_bytes
-        else cat /sys/fs/cgroup$(sed -n 's/^0:://p' /proc/$pid/cgroup)/memory.max; fi
-        sed -n 's/^MemTotal: *\([0-9]*\).*/\1/p' /proc/meminfo"#;
+    const CAP_NET_BIND_SERVICE: u64 = 1 << 10;
     let site = Site::start(SHAPE, FIRST);
-    let described = site.cluster.lab.exec("h2", &["sh", "-ec", DESCRIBE]).ok();
-    let lines: Vec<&str> = described.lines().collect();
-    let expected = [
-        "CapBnd:\t0000000000000400",
-        "CapPrm:\t0000000000000400",
-        "NoNewPrivs:\t1",
-        "Seccomp:\t2",
-        "Uid:\t65520\t65520\t65520\t65520",
-    ];
-    assert_eq!(lines[..5], expected);
-    let [limit, total_kib] = [lines[5], lines[6]].map(|line| line.parse::<u64>().expect("a number"));
-    assert!(limit <= (total_kib * 1024 / 4).max(512 << 20), "{described}");
+    let lab = &site.cluster.lab;
+    let pid = lab.exec("h2", &["pgrep", "-f", "^gantry ingress serve"]).ok();
+    lab.assert_confined("h2", pid.trim(), 65_520, CAP_NET_BIND_SERVICE);
+    lab.until_memory_is_limited("h2", pid.trim());
 }
 
 #[test]

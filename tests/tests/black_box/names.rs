@@ -62,6 +62,13 @@ fn glibc_resolves_names_as_in_docker_with_and_without_an_agent() {
     // musl applies no search domain with `ndots:0`.
     assert_eq!(lookup(cluster, "plain.1", "db"), EXTERNAL);
     assert_no_lookup_fails_without_an_agent(cluster);
+    assert_confined(cluster);
+
+    // A process cannot work without its broker.
+    let before = dns_processes(cluster);
+    let _ = shell(cluster, &format!("kill -KILL {}", brokers(cluster).join(" ")));
+    until_replaced(cluster, &before);
+    until_lookups_continue(cluster);
 
     let before = dns_processes(cluster);
     let _ = shell(cluster, &format!("kill -KILL {}", before.join(" ")));
@@ -194,6 +201,27 @@ fn assert_no_lookup_fails_without_an_agent(cluster: &Cluster) {
         let lookups = lookups_of(cluster, client);
         assert!(!lookups.contains("failed"), "{client}: {lookups}");
     }
+}
+
+fn assert_confined(cluster: &Cluster) {
+    /// `CAP_SYS_ADMIN` and `CAP_DAC_READ_SEARCH`.
+    const BROKER_CAPABILITIES: u64 = (1 << 21) | (1 << 2);
+    for pid in dns_processes(cluster) {
+        cluster.lab.assert_confined(NODE, &pid, 65_521, 0);
+        cluster.lab.until_memory_is_limited(NODE, &pid);
+    }
+    let brokers = until("the previous brokers have exited", || match brokers(cluster) {
+        brokers if brokers.len() == 2 => Ok(brokers),
+        brokers => Err(brokers.join(" ")),
+    });
+    for pid in brokers {
+        cluster.lab.assert_confined(NODE, &pid, 65_533, BROKER_CAPABILITIES);
+    }
+}
+
+fn brokers(cluster: &Cluster) -> Vec<String> {
+    let found = cluster.lab.exec(NODE, &["pgrep", "-fx", "gantry network dns-broker"]);
+    found.out.lines().map(str::to_string).collect()
 }
 
 fn until_lookups_continue(cluster: &Cluster) {

@@ -57,7 +57,7 @@ pub use config::Config;
 pub use datapath::{NetworkProblems, NodeDatapath, Report};
 #[cfg(feature = "fuzzing")]
 pub use dns::fuzzing;
-pub use dns::{DnsConfig, DnsServer, Upstreams, ZoneUpdate, run_dns_process};
+pub use dns::{Broker, DnsConfig, DnsServer, Upstreams, ZoneUpdate, run_dns_broker, run_dns_process};
 pub use encrypted::TunnelStatus;
 pub use error::NetworkError;
 pub use firewall::{BlockingRule, FirewallReport, Packet, PacketPath};

@@ -18,9 +18,12 @@ pub fn run_if_invoked() -> Option<Outcome> {
             gantry_agent::run_tunnel_daemon().await.map_err(Failure::from)
         })),
         ("network", "dns-daemon") => Some(block_on(async {
-            gantry_agent::run_dns_process().await;
+            gantry_agent::run_dns_process(&["network", "dns-broker"], gantry_agent::confine_dns).await;
             Ok(())
         })),
+        ("network", "dns-broker") => {
+            Some(gantry_agent::run_dns_broker(gantry_agent::confine_dns_broker).map_err(Failure::from))
+        }
         _ => None,
     }
 }

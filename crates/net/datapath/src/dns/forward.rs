@@ -11,21 +11,20 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use gantry_env::{Env, System};
 use gantry_model::{DurationMs, ReplicaId};
 use hickory_proto::op::{Message, MessageType, ResponseCode};
 use nix::net::if_::if_nametoindex;
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 
+use super::broker::{Broker, SocketKind};
 use super::cache::Cache;
 use super::responder::{Query, Transport};
 use super::{read_framed, write_framed};
-use crate::namespace;
 
 /// Timeout per resolver. glibc allows 5 s, but by then its clients would have given up on this server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -93,8 +92,7 @@ pub(super) struct Forwarder {
     upstreams: Upstreams,
     /// This server's own address, which is never used as an upstream.
     own: SocketAddr,
-    /// The directory of the clients' network namespaces.
-    pub(super) namespaces: Option<PathBuf>,
+    pub(super) broker: Option<Arc<Broker>>,
     cache: Mutex<Cache>,
     /// Resolvers whose last query failed.
     failures: Mutex<BTreeMap<Resolver, UpstreamFailures>>,
@@ -112,7 +110,7 @@ impl Forwarder {
         Self {
             upstreams,
             own,
-            namespaces: None,
+            broker: None,
             cache: Mutex::default(),
             failures: Mutex::default(),
         }
@@ -199,20 +197,11 @@ impl Forwarder {
 
     /// Creates a socket in the network namespace of the resolver's owner.
     async fn open_socket(&self, (owner, address): Resolver, transport: Transport) -> io::Result<OwnedFd> {
-        let family = match address {
-            SocketAddr::V4(_) => AddressFamily::Inet,
-            SocketAddr::V6(_) => AddressFamily::Inet6,
-        };
-        let kind = match transport {
-            Transport::Udp => SockType::Datagram,
-            Transport::Tcp => SockType::Stream,
-        };
-        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let open = move || socket(family, kind, flags, None).map_err(io::Error::from);
-        let Some(replica) = owner else { return open() };
-        let dir = self.namespaces.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        let opened = namespace::inside(&dir.join(replica.to_string()), open).await;
-        opened.map_err(io::Error::other)
+        let is_ipv6 = address.is_ipv6();
+        let kind = SocketKind { is_ipv6, transport };
+        let Some(replica) = owner else { return kind.open() };
+        let broker = self.broker.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        broker.open(replica, kind).await
     }
 
     fn record_failure(&self, resolver: Resolver) {

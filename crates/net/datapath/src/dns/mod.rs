@@ -5,6 +5,7 @@
 //! **Invariant:** each query is resolved from one consistent zone, because the zone is swapped atomically.
 //! **Invariant:** only cluster addresses are served, so the node is not an open resolver.
 
+mod broker;
 mod cache;
 mod datagrams;
 mod forward;
@@ -17,7 +18,6 @@ mod slots;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ use datagrams::QueryBatch;
 use forward::Forwarder;
 use responder::{Decision, Query, Responder, Transport};
 
+pub use broker::{Broker, run_dns_broker};
 pub use forward::Upstreams;
 pub use process::{DnsConfig, ZoneUpdate, run_dns_process};
 use slots::{Slot, Slots};
@@ -128,11 +129,10 @@ impl DnsServer {
         Self { udp, tcp, service }
     }
 
-    /// Sets the directory of the clients' network namespaces ([`Config::run_dir`](crate::Config::run_dir)). Without it, queries
-    /// to a client's own servers fail.
+    /// Sets the source of sockets in the clients' network namespaces. Without it, queries to a client's own servers fail.
     #[must_use]
-    pub fn with_namespaces(mut self, dir: PathBuf) -> Self {
-        self.service.forwarder.namespaces = Some(dir);
+    pub fn with_broker(mut self, broker: Arc<Broker>) -> Self {
+        self.service.forwarder.broker = Some(broker);
         self
     }
 

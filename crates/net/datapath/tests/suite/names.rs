@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use gantry_datapath::{DnsServer, Upstreams};
+use gantry_datapath::{Broker, DnsServer, Upstreams};
 use gantry_model::ReplicaId;
 use gantry_model::assignment::{Endpoint, FrontendAssignment};
 use gantry_model::object::Slot;
@@ -73,7 +73,8 @@ fn serve(lab: &Lab, zone: &Arc<ArcSwap<Zone>>, upstreams: Upstreams) -> oneshot:
     let namespaces = lab.nodes[0].config.run_dir.clone();
     lab.nodes[0].machine.run(move || async move {
         let server = DnsServer::bind(gateway(), zone, upstreams).await;
-        let server = server.expect("bind the gateway address").with_namespaces(namespaces);
+        let broker = Arc::new(Broker::on_thread(&namespaces).expect("the broker starts"));
+        let server = server.expect("bind the gateway address").with_broker(broker);
         tokio::task::spawn_local(server.run(async {
             let _ = stopped.await;
         }));

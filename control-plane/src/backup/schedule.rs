@@ -83,7 +83,8 @@ async fn back_up(context: &Context, schedule: &BackupSchedule) -> Result<(), Api
     let stored = spawn_blocking(move || store(&own, server, taken_at, &taken.file));
     let (path, from_future) = stored.await.map_err(internal)?.map_err(|error| {
         let object = format!("backup directory {}", schedule.dir.display());
-        ApiError::internal(object, error.to_string()).hint("check its permissions and free space")
+        ApiError::internal(object, error.to_string())
+            .hint("check its free space, and that the server's user may write to it: `chown gantry-server: DIR`")
     })?;
     tracing::info!(path = %path.display(), "wrote a backup");
     if let Some(other) = from_future {

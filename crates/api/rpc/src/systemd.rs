@@ -20,15 +20,22 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long calls may finish when the machine shuts down.
 const CALLS_GRACE_AT_POWEROFF: Duration = Duration::from_millis(100);
 
+/// The server's unit creates this file before it stops the server, if the machine is shutting down.
+const STOPPING_FILE: &str = "/run/gantry-server.stopping";
+
 /// Returns whether systemd is shutting the machine down, as opposed to stopping only this unit. Both send the same signal.
 ///
-/// For root, `systemctl` uses a private socket of systemd, so this needs neither D-Bus nor logind.
+/// For root, `systemctl` uses a private socket of systemd, so this needs neither D-Bus nor logind. For another user it would need
+/// D-Bus, which may be absent or stopped, so the unit of an unprivileged server reports it in a file.
 ///
 /// # Errors
 /// Fails if `systemctl` cannot be run, or reports no state within 5 s.
 pub async fn is_system_stopping() -> io::Result<bool> {
     if ServiceManager::from_environment().is_none() {
         return Ok(false);
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return tokio::fs::try_exists(STOPPING_FILE).await;
     }
     let mut command = tokio::process::Command::new("systemctl");
     command

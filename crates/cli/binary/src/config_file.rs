@@ -19,7 +19,7 @@ use crate::daemon::server::ServerArgs;
 use crate::docker_aliases;
 
 /// Flags that are not keys. A recovery flag in the file would take effect on every restart.
-const COMMAND_LINE_ONLY: [&str; 2] = ["config", "force-new-cluster"];
+const COMMAND_LINE_ONLY: [&str; 3] = ["config", "force-new-cluster", "install-upgrade"];
 
 /// A key of the file, with its value or list of values.
 struct Setting {

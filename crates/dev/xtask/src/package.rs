@@ -141,7 +141,12 @@ fn stage(workspace: &Path, binary: &Path, architecture: Architecture, tree: &Pat
         &tree.join("usr/share/doc/gantry/copyright"),
         0o644,
     )?;
-    for unit in ["gantry-server.service", "gantry-agent.service"] {
+    for unit in [
+        "gantry-agent.service",
+        "gantry-server.service",
+        "gantry-upgrade.socket",
+        "gantry-upgrade@.service",
+    ] {
         let installed = tree.join("usr/lib/systemd/system").join(unit);
         copy(&workspace.join("deploy/systemd").join(unit), &installed, 0o644)?;
     }

@@ -11,6 +11,9 @@ use gantry_model::Digest;
 /// The binary of this process, even if its file has been replaced.
 pub const RUNNING_BINARY: &str = "/proc/self/exe";
 
+/// Several times the size of a debug build.
+pub(crate) const BINARY_BYTES_MAX: usize = 1 << 30;
+
 /// Returns the architecture of a little-endian ELF file from its first 20 bytes.
 #[must_use]
 pub fn architecture(start: &[u8]) -> Option<String> {

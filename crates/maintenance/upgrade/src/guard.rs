@@ -19,6 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::binary::{self, RUNNING_BINARY};
+use crate::installer_client;
 
 /// Holds a [`Step`] as JSON.
 const STEP_VARIABLE: &str = "GANTRY_UPGRADE_STEP";
@@ -60,9 +61,12 @@ pub(crate) enum Step {
 pub(crate) struct Plan {
     /// The path that the daemon is started from.
     pub(crate) installed: PathBuf,
-    /// The new binary, in the same directory.
+    /// The new binary, in the same directory unless there is an installer.
     pub(crate) staged: PathBuf,
     pub(crate) digest: Digest,
+    pub(crate) signature: String,
+    /// The socket of the installer, if the daemon may not write the installed file.
+    pub(crate) installer: Option<PathBuf>,
     pub(crate) timeout: DurationMs,
     pub(crate) data_dir: PathBuf,
 }
@@ -209,8 +213,9 @@ fn conclude(plan: &Plan, verdict: Result<(), String>) -> PathBuf {
     // A server and an agent may share the file, and the other one may have replaced it.
     let is_installed = binary::has_digest(&plan.installed, plan.digest);
     let outcome = match verdict {
-        Ok(()) if !is_installed => binary::replace(&plan.staged, &plan.installed)
-            .map_err(|error| format!("failed to replace {}: {error}", plan.installed.display())),
+        Ok(()) if !is_installed => {
+            install(plan).map_err(|error| format!("failed to replace {}: {error}", plan.installed.display()))
+        }
         verdict => verdict,
     };
     // This also frees the space for the old binary.
@@ -230,7 +235,19 @@ fn conclude(plan: &Plan, verdict: Result<(), String>) -> PathBuf {
     program
 }
 
+fn install(plan: &Plan) -> io::Result<()> {
+    match &plan.installer {
+        Some(socket) => installer_client::request(socket, &plan.signature, &plan.staged),
+        None => binary::replace(&plan.staged, &plan.installed),
+    }
+}
+
 fn restore(plan: &Plan) -> io::Result<()> {
+    if plan.installer.is_some() {
+        return Err(io::Error::other(
+            "only root may downgrade it; install the previous release before this server restarts",
+        ));
+    }
     fs::copy(RUNNING_BINARY, &plan.staged)?;
     File::open(&plan.staged)?.sync_all()?;
     binary::replace(&plan.staged, &plan.installed)
@@ -247,6 +264,8 @@ mod tests {
             installed: dir.path().join("gantry"),
             staged: dir.path().join("staged"),
             digest: binary::digest(b"new".as_slice()).unwrap(),
+            signature: String::new(),
+            installer: None,
             timeout: DurationMs::secs(5),
             data_dir: dir.path().to_path_buf(),
         };

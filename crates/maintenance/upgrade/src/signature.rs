@@ -18,6 +18,9 @@ pub const RELEASE_KEYS_FILE: &str = "/etc/gantry/release.pub";
 /// The size of the parts in which a binary is hashed.
 const PART_BYTES: usize = 256 << 10;
 
+/// Several times the size of a signature. It has to fit into the environment of the guard.
+const SIGNATURE_BYTES_MAX: usize = 8 << 10;
+
 /// The public keys whose releases a member accepts.
 #[derive(Debug)]
 pub struct ReleaseKeys(Vec<PublicKey>);
@@ -93,6 +96,9 @@ impl SignedRelease {
     /// Finds the key of a signature. The file is read every time, so that a change needs no restart.
     pub(crate) fn new(keys_file: &Path, signature: &str) -> Result<Self, Rejection> {
         let keys = ReleaseKeys::read(keys_file)?;
+        if signature.len() > SIGNATURE_BYTES_MAX {
+            return Err(Rejection::Malformed);
+        }
         let signature = Signature::decode(signature).map_err(|_| Rejection::Malformed)?;
         let release = signature.trusted_comment().strip_prefix("gantry ");
         let release = release.and_then(|release| Version::parse(release).ok());

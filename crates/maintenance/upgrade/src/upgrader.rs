@@ -18,12 +18,11 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-use crate::binary::{self, RUNNING_BINARY};
+use crate::binary::{self, BINARY_BYTES_MAX, RUNNING_BINARY};
 use crate::guard::{Description, Plan, Step, TRIAL_VARIABLE, failure_file, same_command};
+use crate::installer_client;
 use crate::signature::{Rejection, ReleaseKeys, SignedRelease};
 
-/// Several times the size of a debug build.
-const BINARY_BYTES_MAX: usize = 1 << 30;
 /// How long the next part of a binary, or its description, may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much is read from each output of a step.
@@ -96,6 +95,9 @@ impl Upgrader {
     /// Returns the installed binary and the place for a new one, which differs between the daemons of a machine.
     fn paths(&self) -> io::Result<(PathBuf, PathBuf)> {
         let installed = binary::installed_path()?;
+        if installer_client::socket().is_some() {
+            return Ok((installed, self.data_dir.join("upgrade-binary")));
+        }
         let member = binary::digest(self.data_dir.as_os_str().as_bytes())?.hex();
         let staged = installed.with_file_name(format!(".gantry-upgrade-{}", &member[..12]));
         Ok((installed, staged))
@@ -147,7 +149,13 @@ impl Upgrader {
         let refusal = match &self.policy {
             RemoteUpgrade::Refused(reason) => (*reason).to_string(),
             RemoteUpgrade::SignedBy(keys_file) => match ReleaseKeys::read(keys_file) {
-                Ok(_) => String::new(),
+                Ok(_) => match installer_client::socket().filter(|socket| !socket.exists()) {
+                    Some(socket) => format!(
+                        "has no installer at {} (run `systemctl start gantry-upgrade.socket`)",
+                        socket.display()
+                    ),
+                    None => String::new(),
+                },
                 Err(rejection) => format!("{rejection} (pin one with `gantry node add --release-key FILE USER@HOST`)"),
             },
         };
@@ -171,7 +179,7 @@ impl Upgrader {
         Ok(status)
     }
 
-    /// Stores a binary next to the installed one, and checks its digest, its signature, its architecture and its versions.
+    /// Stores a binary, and checks its digest, its signature, its architecture and its versions.
     ///
     /// # Errors
     /// Fails if the daemon accepts no binary, is being upgraded, or cannot use this one.
@@ -198,6 +206,8 @@ impl Upgrader {
                 installed,
                 staged: path.clone(),
                 digest,
+                signature: options.signature.clone(),
+                installer: installer_client::socket(),
                 timeout: DurationMs(options.timeout_ms),
                 data_dir: self.data_dir.clone(),
             },
@@ -315,7 +325,7 @@ impl Upgrader {
     fn io_error(&self, action: &str, path: &Path, error: &io::Error) -> ApiError {
         let reason = format!("failed to {action} {}: {error}", path.display());
         ApiError::internal(self.object.as_str(), reason)
-            .hint("the directory of the binary must be writable and have space for a second one")
+            .hint("its directory must be writable and have space for a binary")
     }
 }
 

@@ -165,6 +165,7 @@ impl Site {
             .expect("the binary can be copied");
         // The lab's copy of the journal ends when a shutdown begins, so the daemons write to that file themselves.
         let prepare = "mkdir /srv/out /etc/gantry /etc/systemd/system/gantry-.service.d; ln -s /srv/gantry /usr/bin/gantry
+            id gantry-server || useradd --system --user-group gantry-server
             printf '[Service]\\nStandardOutput=append:/var/log/journal.log\\n' >/etc/systemd/system/gantry-.service.d/log.conf";
         self.on(host, prepare);
         let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");

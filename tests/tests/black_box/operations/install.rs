@@ -291,7 +291,7 @@ fn package_is_installed_manually(site: &Site) {
     assert_eq!(
         site.on(
             "h5",
-            "systemd-analyze verify --man=no gantry-server.service gantry-agent.service 2>&1"
+            "systemd-analyze verify --man=no gantry-server.service gantry-agent.service gantry-upgrade.socket 2>&1"
         ),
         ""
     );

@@ -25,14 +25,14 @@ impl Machine {
             .or_else(|_| fs::copy(&binary, &installed).map(drop))
             .expect("the binary can be copied");
         let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
-        for unit in ["gantry-server.service", "gantry-agent.service"] {
+        for unit in [
+            "gantry-agent.service",
+            "gantry-server.service",
+            "gantry-upgrade.socket",
+            "gantry-upgrade@.service",
+        ] {
             let text = fs::read_to_string(Path::new(&package).join("../deploy/systemd").join(unit));
-            machine.write(
-                unit,
-                &text
-                    .expect("the unit is readable")
-                    .replace("/usr/bin/gantry", "/srv/gantry"),
-            );
+            machine.write(unit, &text.expect("the unit is readable").replace("/usr/bin", "/srv"));
         }
         let dir = tempfile::tempdir().expect("temporary directory");
         fs::copy(busybox_rootfs(dir.path()), machine.srv("busybox.tar")).expect("the image can be copied");
@@ -42,7 +42,8 @@ impl Machine {
         let report: Value = serde_json::from_str(&report).expect("cluster init prints JSON");
         machine.write("token", report["agent_token"].as_str().expect("a token"));
         machine.write("agent.yaml", "join: 10.77.0.1:7600\ntoken-file: /srv/token\nname: h1\n");
-        let start = "mkdir -p /etc/gantry; touch /etc/gantry/server.yaml; cp agent.yaml /etc/gantry; cp *.service /etc/systemd/system
+        let start = "mkdir -p /etc/gantry; touch /etc/gantry/server.yaml; cp agent.yaml /etc/gantry; cp *.service *.socket /etc/systemd/system
+            id gantry-server || useradd --system --user-group gantry-server
             systemctl daemon-reload; systemctl start gantry-server gantry-agent";
         let _ = machine.sh(start).ok();
         machine.until_output("gantry node ls -o json", "\"ready\"");

@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 
 use super::repository;
 use crate::daemon;
+use crate::daemon::data_owner::AsOwner;
 use crate::daemon::server::AdvertisedFile;
 
 // Arguments of `gantry cluster backup`.
@@ -207,6 +208,7 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     };
     // The snapshot holds the CA key and every secret.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    let as_owner = AsOwner::of(&args.data_dir)?;
     let admin = gantry_control_plane::restore(
         backup,
         &args.data_dir,
@@ -219,6 +221,7 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     if args.advertise.is_some() {
         AdvertisedFile::of(&args.data_dir).write(&advertise);
     }
+    drop(as_owner);
     if cluster.keys.unlock_key.is_some() && !args.remove_unlock_key {
         output::note(
             "the server needs the unlock key that the cluster had when the backup was taken; if that is lost, empty the data \

@@ -1,6 +1,7 @@
 //! Code shared by `server`, `agent` and `dev`: addresses, join tokens, logging and shutdown.
 
 pub mod agent;
+pub mod data_owner;
 pub mod helpers;
 pub mod server;
 

@@ -10,8 +10,10 @@ use gantry_cli_library::{Outcome, address};
 use gantry_control_plane::backup::{BackupSchedule, Recipient};
 use gantry_control_plane::{JoinConfig, SERVER_PORT, ServerConfig};
 use gantry_env::{WriteOptions, read_checksummed, write_checksummed};
-use gantry_model::DurationMs;
+use gantry_model::{ApiError, DurationMs};
+use gantry_upgrade::RemoteUpgrade;
 
+use super::data_owner::become_owner;
 use super::{JoinArgs, LogArgs, RemoteUpgradeArgs};
 use crate::daemon;
 
@@ -45,6 +47,10 @@ pub struct ServerArgs {
     // For tests, which would otherwise need 20,000 writes to see one.
     #[arg(long, value_name = "COUNT", env = "GANTRY_SNAPSHOT_ENTRIES", hide = true)]
     snapshot_entries: Option<NonZeroU64>,
+    /// Instead of serving, install the signed release on stdin
+    // For `gantry-upgrade@.service`. As a flag of this command, it gets the release keys from the server's configuration file.
+    #[arg(long, hide = true)]
+    install_upgrade: bool,
     #[command(flatten)]
     backups: ScheduleArgs,
     #[command(flatten)]
@@ -92,12 +98,16 @@ fn parse_interval(text: &str) -> Result<DurationMs, &'static str> {
 
 /// Runs the server until it receives a signal.
 pub async fn run(args: ServerArgs) -> Outcome {
+    if args.install_upgrade {
+        return install_upgrade(&args.upgrade.policy());
+    }
     // The Raft log and snapshots hold the CA key and every secret.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let _traces = args.log.start("gantry-server")?;
     daemon::check_not_dev(&args.data_dir)?;
     gantry_pki::ensure_private_dir(&args.data_dir)?;
     let join = args.join.resolve(SERVER_PORT, &args.data_dir)?;
+    become_owner(&args.data_dir)?;
     let servers = join.as_ref().map(|(servers, _)| servers.clone()).unwrap_or_default();
     let config = ServerConfig {
         advertise: advertised(&args, &servers),
@@ -118,6 +128,14 @@ pub async fn run(args: ServerArgs) -> Outcome {
     let shutdown = daemon::shutdown_on_signal()?;
     gantry_control_plane::run(config, shutdown.clone()).await?;
     Ok(daemon::restart_if_upgrading(&shutdown)?)
+}
+
+fn install_upgrade(policy: &RemoteUpgrade) -> Outcome {
+    let keys_file = match policy {
+        RemoteUpgrade::SignedBy(keys_file) => Ok(keys_file.as_path()),
+        RemoteUpgrade::Refused(reason) => Err(*reason),
+    };
+    gantry_upgrade::run_installer(keys_file).map_err(|reason| ApiError::invalid("upgrade", reason).into())
 }
 
 /// Returns the advertised address. An address given here or to `cluster init` is saved and used until another one is

@@ -16,6 +16,7 @@ use gantry_model::{ApiError, DurationMs};
 use serde_json::json;
 
 use super::InitArgs;
+use crate::daemon::data_owner::AsOwner;
 use crate::daemon::server::AdvertisedFile;
 use crate::pools::{self, Pools};
 use crate::{daemon, dev};
@@ -161,11 +162,13 @@ fn initialize(global: &Global, args: &InitArgs) -> Outcome {
             allowed_addresses: Vec::new(),
         },
     };
+    let as_owner = AsOwner::of(&args.data_dir)?;
     let report = init(&config, &System)?;
     // Save only an explicit address, because a detected one may change.
     if args.advertise.is_some() {
         AdvertisedFile::of(&args.data_dir).write(&advertise);
     }
+    drop(as_owner);
     let context = Context {
         cluster: args.name.clone(),
         servers: vec![advertise.clone()],

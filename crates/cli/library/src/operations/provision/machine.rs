@@ -20,8 +20,25 @@ use crate::failure::file_error;
 use crate::operations::tokens;
 use crate::output;
 
-const SERVER_UNIT: &str = include_str!("../../../../../../deploy/systemd/gantry-server.service");
-const AGENT_UNIT: &str = include_str!("../../../../../../deploy/systemd/gantry-agent.service");
+/// The name and the content of each unit.
+const UNITS: [[&str; 2]; 4] = [
+    [
+        "gantry-agent.service",
+        include_str!("../../../../../../deploy/systemd/gantry-agent.service"),
+    ],
+    [
+        "gantry-server.service",
+        include_str!("../../../../../../deploy/systemd/gantry-server.service"),
+    ],
+    [
+        "gantry-upgrade.socket",
+        include_str!("../../../../../../deploy/systemd/gantry-upgrade.socket"),
+    ],
+    [
+        "gantry-upgrade@.service",
+        include_str!("../../../../../../deploy/systemd/gantry-upgrade@.service"),
+    ],
+];
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -227,12 +244,12 @@ impl<'a> Machine<'a> {
         let unreadable = |error: std::io::Error| file_error("be read", path, &error);
         let file = tokio::fs::File::open(path).await.map_err(unreadable)?;
         let size = file.metadata().await.map_err(unreadable)?.len().to_string();
-        let words: &[&str] = if self.args.package.is_some() {
-            &["install_package", &size]
+        let words = if self.args.package.is_some() {
+            vec!["install_package", &size]
         } else {
-            &["install_binary", &size, SERVER_UNIT, AGENT_UNIT]
+            [&["install_binary", &size], UNITS.as_flattened()].concat()
         };
-        self.ssh.run("install Gantry", words, file).await.map(drop)
+        self.ssh.run("install Gantry", &words, file).await.map(drop)
     }
 
     /// Enables and starts the unit of an existing member.

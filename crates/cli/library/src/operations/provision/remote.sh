@@ -80,7 +80,7 @@ apt_install() { apt-get -o DPkg::Lock::Timeout=300 install -y -qq --no-install-r
 # The same packages as in deploy/debian/control.
 install_dependencies() {
     local package missing=()
-    for package in nftables procps ca-certificates; do
+    for package in nftables passwd procps ca-certificates; do
         [ "$(dpkg-query -W -f '${db:Status-Status}' $package 2>/dev/null)" = installed ] || missing+=("$package")
     done
     [ ${#missing[@]} -gt 0 ] || return 0
@@ -107,7 +107,7 @@ install_package() {
     apt_install --reinstall --allow-downgrades "$received"
 }
 
-# install_binary SIZE SERVER_UNIT AGENT_UNIT
+# install_binary SIZE [UNIT CONTENT]...
 install_binary() {
     lock
     receive /usr/bin/.gantry.received "$1"
@@ -117,10 +117,15 @@ install_binary() {
     sync "$received"
     mv "$received" /usr/bin/gantry
     if [ "$(dpkg-query -W -f '${db:Status-Status}' gantry 2>/dev/null)" != installed ]; then
-        printf %s "$2" >$units/gantry-server.service
-        printf %s "$3" >$units/gantry-agent.service
-        sync $units/gantry-{server,agent}.service
+        shift
+        while [ $# -gt 0 ]; do
+            printf %s "$2" >"$units/$1"
+            sync "$units/$1"
+            shift 2
+        done
     fi
+    getent passwd gantry-server >/dev/null ||
+        useradd --system --user-group --home-dir /nonexistent --shell /usr/sbin/nologin gantry-server
     systemctl daemon-reload
 }
 
@@ -154,6 +159,9 @@ configure() {
     sync "$file"
 }
 
+# The unit creates only the default directory, and the server may not create another.
+create_server_dir() { [ -e "$(data_dir server)" ] || install -d -m 700 -o gantry-server -g gantry-server "$(data_dir server)"; }
+
 # join ROLE SERVERS TOKEN SECONDS CERTIFICATE: starts the unit and waits for a new identity. CERTIFICATE is the line that `facts` printed,
 # if any. A unit that ends up without any identity is left disabled.
 join() {
@@ -175,6 +183,10 @@ join() {
     trap 'rm -f "$token_file"' EXIT
     rm -f "$token_file"
     (umask 077 && printf '%s\n' "$3" >"$token_file")
+    if [ "$role" = server ]; then
+        chown gantry-server "$token_file"
+        create_server_dir
+    fi
     systemctl enable --quiet "$unit"
     if systemctl restart "$unit" 2>/dev/null; then
         pid=$(systemctl show --value -p MainPID "$unit")
@@ -191,6 +203,7 @@ join() {
 # init ARGUMENT...: creates a cluster. Root's admin identity on this machine issues the caller's token.
 init() {
     lock
+    create_server_dir
     gantry cluster init --data-dir "$(data_dir server)" "$@" >/dev/null
 }
 

@@ -2,11 +2,10 @@
 
 use std::borrow::Cow;
 
-use gantry_model::spec::{IngressRule, PathPattern, PathRewrite, RegexError, Scheme, UrlRedirect};
+use gantry_model::spec::{Expression, IngressRule, PathPattern, PathRewrite, RegexScope, Scheme, compile_regex};
 use gantry_model::url_path::{self, PathError};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::uri::Authority;
-use regex::bytes::Regex;
 
 use crate::backends::{Backend, Order, Setting};
 use crate::edits::HeaderEdits;
@@ -22,7 +21,7 @@ pub(crate) struct Filters {
     pub(crate) mirrors: Vec<Mirror>,
     rewrite: Option<Rewrite>,
     redirect_path: Option<Rewrite>,
-    url_patterns: Vec<Regex>,
+    url_patterns: Vec<Expression>,
 }
 
 /// A backend that gets copies of some requests.
@@ -41,22 +40,26 @@ impl Mirror {
 
 struct Rewrite {
     spec: PathRewrite,
-    regex: Option<Regex>,
+    regex: Option<Expression>,
 }
 
 /// A path and a query.
 pub(crate) type PathAndQuery<'a> = (Cow<'a, str>, Option<&'a str>);
 
 impl Rewrite {
-    fn new(spec: &PathRewrite) -> Result<Self, String> {
+    fn new(spec: &PathRewrite, previous: Option<&Filters>) -> Result<Self, String> {
         let (PathRewrite::Full(text) | PathRewrite::Prefix(text) | PathRewrite::Regex { replacement: text, .. }) = spec;
         // It becomes a part of the request line.
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(format!("invalid path '{text}'"));
         }
+        let regex = match spec {
+            PathRewrite::Regex { pattern, .. } => Some(expression(pattern, previous)?),
+            PathRewrite::Full(_) | PathRewrite::Prefix(_) => None,
+        };
         Ok(Self {
             spec: spec.clone(),
-            regex: spec.regex().map_err(|error| error.to_string())?,
+            regex,
         })
     }
 
@@ -72,12 +75,13 @@ impl Rewrite {
 }
 
 impl Filters {
-    /// Compiles the filters of the rule at `index`.
+    /// Compiles the filters of the rule at `index`. They share the expressions that `previous` has too.
     pub(crate) fn new(
         rule: &IngressRule,
         setting: &Setting,
         index: usize,
         snapshot: &IngressSnapshot,
+        previous: Option<&Self>,
     ) -> Result<Self, String> {
         let spec = &*rule.filters;
         if let Some(host) = &spec.rewrite_host {
@@ -93,16 +97,24 @@ impl Filters {
         }
         let hsts = spec.hsts.as_deref().map(HeaderValue::try_from).transpose();
         let redirect_path = spec.redirect.as_ref().and_then(|redirect| redirect.path.as_ref());
-        let url_patterns: Result<Vec<Regex>, RegexError> = spec.url_redirects.iter().map(UrlRedirect::regex).collect();
+        let redirects = spec.url_redirects.iter();
+        let url_patterns = redirects.map(|redirect| expression(&redirect.pattern, previous));
+        let rewrite = |spec: &PathRewrite| Rewrite::new(spec, previous);
         Ok(Self {
             request_headers: HeaderEdits::new(&spec.request_headers)?,
             response_headers: HeaderEdits::new(&spec.response_headers)?,
             hsts: hsts.map_err(|_| "invalid value of the header Strict-Transport-Security")?,
             mirrors,
-            rewrite: spec.rewrite_path.as_ref().map(Rewrite::new).transpose()?,
-            redirect_path: redirect_path.map(Rewrite::new).transpose()?,
-            url_patterns: url_patterns.map_err(|error| error.to_string())?,
+            rewrite: spec.rewrite_path.as_ref().map(rewrite).transpose()?,
+            redirect_path: redirect_path.map(rewrite).transpose()?,
+            url_patterns: url_patterns.collect::<Result<_, _>>()?,
         })
+    }
+
+    /// Iterates over the regular expressions.
+    pub(crate) fn expressions(&self) -> impl Iterator<Item = &Expression> {
+        let rewrites = self.rewrite.iter().chain(&self.redirect_path);
+        rewrites.flat_map(|rewrite| &rewrite.regex).chain(&self.url_patterns)
     }
 
     /// Returns the path and query for the backend. Fails if a rewrite has formed a `..` segment, as that of `/files(.*)` to
@@ -122,11 +134,12 @@ impl Filters {
     /// Returns `earlier` with the change of `X-Forwarded-Prefix` for a path, if the rule has one.
     pub(crate) fn with_prefix(&self, rule: &IngressRule, path: &str, earlier: &HeaderEdits) -> Option<HeaderEdits> {
         let rewrite = self.rewrite.as_ref().filter(|_| rule.filters.forwards_prefix)?;
-        let groups = rewrite.regex.as_ref()?.captures(path.as_bytes());
-        let prefix = groups
-            .and_then(|groups| groups.get(1))
+        let prefix = rewrite
+            .regex
+            .as_ref()?
+            .group(path, 1)
             .filter(|prefix| !prefix.is_empty());
-        let value = prefix.and_then(|prefix| HeaderValue::from_bytes(prefix.as_bytes()).ok());
+        let value = prefix.and_then(|prefix| HeaderValue::from_bytes(prefix).ok());
         let name = HeaderName::from_static("x-forwarded-prefix");
         let mut edits = earlier.clone();
         edits.append.extend(value.map(|value| (name.clone(), value)));
@@ -161,5 +174,14 @@ impl Filters {
             (path, None) => format!("{origin}{path}"),
         };
         Some((redirect.status, location))
+    }
+}
+
+/// Compiles an expression unless `previous` has it, so that a rule on many listeners has only one copy.
+fn expression(text: &str, previous: Option<&Filters>) -> Result<Expression, String> {
+    let mut known = previous.into_iter().flat_map(Filters::expressions);
+    match known.find(|known| known.text() == text) {
+        Some(known) => Ok(known.clone()),
+        None => compile_regex(text, RegexScope::Anywhere).map_err(|error| error.to_string()),
     }
 }

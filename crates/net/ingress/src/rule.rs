@@ -58,7 +58,8 @@ impl Rule {
         let backends = spec.backends.iter();
         let backends = backends.map(|backend| Backend::new(backend, setting, index, snapshot));
         let backends: Vec<Backend> = keep_error(backends.collect(), &mut error).unwrap_or_default();
-        let filters = (!spec.filters.is_default()).then(|| Filters::new(spec, setting, index, snapshot));
+        let known = previous.and_then(|previous| previous.filters.as_deref());
+        let filters = (!spec.filters.is_default()).then(|| Filters::new(spec, setting, index, snapshot, known));
         let filters = filters.and_then(|filters| keep_error(filters, &mut error));
         let authentication = Authentication::new(&spec.protections, setting, index, snapshot);
         let authentication = keep_error(authentication, &mut error).flatten();

@@ -453,26 +453,25 @@ fn host_that_a_rollout_retains_belongs_to_its_namespace() {
 
 #[test]
 fn the_regular_expressions_of_a_namespace_share_one_limit() {
-    let routing = |host: &str, count: usize| {
+    const RULES: usize = 256;
+    let routing = |host: &str, repetitions: usize| {
         let rule = |number| {
-            let path = format!("~/{number}/[a-z]+").parse().expect("a path");
+            let path = format!("~/{number}/[a-z]{{{repetitions}}}").parse().expect("a path");
             IngressRule::new(host.parse().expect("a host"), path, Some(80))
         };
-        with(|spec| spec.ingress = (0..count).map(rule).collect())
+        with(|spec| spec.ingress = (0..RULES).map(rule).collect())
     };
     let mut cluster = Cluster::new();
-    for service in ["a", "b", "c", "d"] {
-        let spec = routing(&format!("{service}.test"), 256);
-        cluster.write(service, spec, EDITOR).expect("it is within the limit");
-    }
-    let refused = cluster.write("e", routing("e.test", 1), EDITOR);
-    assert_fails(refused, ErrorCode::Exhausted, "this would make 1025");
     cluster
-        .write("d", routing("d.test", 255), EDITOR)
-        .expect("it has fewer");
+        .write("a", routing("a.test", 800), EDITOR)
+        .expect("it is within the limit");
+    let refused = cluster.write("b", routing("b.test", 800), EDITOR);
+    assert_fails(refused, ErrorCode::Exhausted, "may compile to 64 MiB");
     cluster
-        .write("e", routing("e.test", 1), EDITOR)
-        .expect("there is room again");
+        .write("b", routing("b.test", 2), EDITOR)
+        .expect("as many small ones fit");
+    let grown = cluster.write("b", routing("b.test", 800), EDITOR);
+    assert_fails(grown, ErrorCode::Exhausted, "may compile to 64 MiB");
 }
 
 #[test]

@@ -58,7 +58,7 @@ pub use image_mount::ImageMount;
 pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};
 pub use ingress::{
     ACME_DIRECTORY, Acme, AcmeDns, BACKEND_WEIGHT_MAX, BackendRef, BackendTls, BackendTrust, BasicAuth, Conditions,
-    Cors, Filters, FixedResponse, ForwardAuth, HOST_LENGTH_MAX, HeaderChanges, HostPattern, HttpRequest,
+    Cors, Expression, Filters, FixedResponse, ForwardAuth, HOST_LENGTH_MAX, HeaderChanges, HostPattern, HttpRequest,
     INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRule, IngressTls, Matcher, Mirror, Mismatch,
     PathPattern, PathRewrite, PatternError, PlainRequest, Precedence, Protections, REDIRECT_STATUSES, RateLimit,
     Redirect, RegexError, RegexScope, ResolvedBackend, RuleSource, Scheme, SecretRef, StickyCookie, SubjectAltName,

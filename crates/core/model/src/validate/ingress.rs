@@ -18,7 +18,7 @@ use crate::spec::{
 };
 use crate::{DurationMs, NAME_LENGTH_MAX, Name};
 
-/// Maximum number of regular expressions in one service or route. Each takes up to 64 KiB on every ingress node.
+/// Maximum number of regular expressions in one service or route. It bounds the time for compiling them.
 const EXPRESSIONS_MAX: usize = 1024;
 /// Maximum number of backends, mirrors, conditions, headers or certificates in one list.
 const ENTRIES_MAX: usize = 64;

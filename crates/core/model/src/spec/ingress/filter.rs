@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use regex::bytes::Regex;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{HeaderChanges, Mirror};
-use super::pattern::{PathPattern, RegexError, RegexScope, compile_regex};
+use super::expression::{Expression, RegexError, RegexScope, compile_regex};
+use super::pattern::PathPattern;
 use crate::DurationMs;
 use crate::boxed_or_default::{is_default, static_default};
 
@@ -190,24 +190,15 @@ impl UrlRedirect {
     ///
     /// # Errors
     /// Fails if it is invalid or too large.
-    pub fn regex(&self) -> Result<Regex, RegexError> {
+    pub fn regex(&self) -> Result<Expression, RegexError> {
         compile_regex(&self.pattern, RegexScope::Anywhere)
     }
 
     /// Returns the location for a URL, or `None` if it does not match. `regex` is the result of [`Self::regex`].
     #[must_use]
-    pub fn apply(&self, regex: &Regex, url: &str) -> Option<String> {
-        replace(regex, url, &self.location)
+    pub fn apply(&self, regex: &Expression, url: &str) -> Option<String> {
+        regex.replace(url, &self.location)
     }
-}
-
-fn replace(regex: &Regex, text: &str, replacement: &str) -> Option<String> {
-    let groups = regex.captures(text.as_bytes())?;
-    let found = groups.get(0)?;
-    let mut replaced = text.as_bytes()[..found.start()].to_vec();
-    groups.expand(replacement.as_bytes(), &mut replaced);
-    replaced.extend_from_slice(&text.as_bytes()[found.end()..]);
-    Some(String::from_utf8_lossy(&replaced).into_owned())
 }
 
 /// A change of a path.
@@ -232,7 +223,7 @@ impl PathRewrite {
     ///
     /// # Errors
     /// Fails if it is invalid or too large.
-    pub fn regex(&self) -> Result<Option<Regex>, RegexError> {
+    pub fn regex(&self) -> Result<Option<Expression>, RegexError> {
         match self {
             Self::Regex { pattern, .. } => compile_regex(pattern, RegexScope::Anywhere).map(Some),
             Self::Full(_) | Self::Prefix(_) => Ok(None),
@@ -241,7 +232,7 @@ impl PathRewrite {
 
     /// Returns the new form of a path that has matched a pattern. It starts with `/`. `regex` is the result of [`Self::regex`].
     #[must_use]
-    pub fn apply<'a>(&'a self, regex: Option<&Regex>, matched: &PathPattern, path: &'a str) -> Cow<'a, str> {
+    pub fn apply<'a>(&'a self, regex: Option<&Expression>, matched: &PathPattern, path: &'a str) -> Cow<'a, str> {
         let rewritten = match self {
             Self::Full(replacement) => Cow::Borrowed(replacement.as_str()),
             Self::Prefix(replacement) => {
@@ -255,7 +246,7 @@ impl PathRewrite {
                 }
             }
             Self::Regex { replacement, .. } => {
-                let replaced = regex.and_then(|regex| replace(regex, path, replacement));
+                let replaced = regex.and_then(|regex| regex.replace(path, replacement));
                 replaced.map_or(Cow::Borrowed(path), Cow::Owned)
             }
         };

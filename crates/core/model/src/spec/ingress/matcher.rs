@@ -6,10 +6,10 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::fmt;
 
-use regex::bytes::Regex;
 use serde::{Deserialize, Serialize};
 
-use super::pattern::{HostPattern, PathPattern, RegexError, RegexScope, compile_regex};
+use super::expression::{Expression, RegexError, RegexScope, compile_regex};
+use super::pattern::{HostPattern, PathPattern};
 use crate::boxed_or_default::static_default;
 use crate::{BoxedOrDefault, Name, Timestamp};
 
@@ -57,12 +57,12 @@ impl ValueMatch {
     ///
     /// # Errors
     /// Fails if it is invalid or too large.
-    pub fn regex(&self) -> Result<Option<Regex>, RegexError> {
+    pub fn regex(&self) -> Result<Option<Expression>, RegexError> {
         let compile = || compile_regex(&self.value, RegexScope::Whole);
         self.is_regex.then(compile).transpose()
     }
 
-    fn accepts(&self, regex: Option<&Regex>, value: Option<&[u8]>) -> bool {
+    fn accepts(&self, regex: Option<&Expression>, value: Option<&[u8]>) -> bool {
         value.is_some_and(|value| regex.map_or_else(|| value == self.value.as_bytes(), |regex| regex.is_match(value)))
     }
 }
@@ -160,9 +160,9 @@ pub struct Matcher {
     host: HostPattern,
     path: PathPattern,
     conditions: BoxedOrDefault<Conditions>,
-    path_regex: Option<Regex>,
+    path_regex: Option<Expression>,
     /// One entry for each header, then one for each query parameter.
-    value_regexes: Vec<Option<Regex>>,
+    value_regexes: Vec<Option<Expression>>,
 }
 
 impl Matcher {
@@ -183,6 +183,11 @@ impl Matcher {
             },
             value_regexes: values.map(ValueMatch::regex).collect::<Result<_, _>>()?,
         })
+    }
+
+    /// Iterates over the regular expressions.
+    pub fn expressions(&self) -> impl Iterator<Item = &Expression> {
+        self.path_regex.iter().chain(self.value_regexes.iter().flatten())
     }
 
     /// Returns whether the request matches.

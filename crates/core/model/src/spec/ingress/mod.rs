@@ -3,6 +3,7 @@
 //! `x-gantry`, Ingresses and the Gateway API all translate to [`IngressRule`]. See `docs/design/ingress.md`.
 
 mod backend;
+mod expression;
 mod filter;
 mod matcher;
 mod pattern;
@@ -18,9 +19,10 @@ pub use backend::{
     BACKEND_WEIGHT_MAX, BackendRef, BackendTls, BackendTrust, HeaderChanges, Mirror, ResolvedBackend, SubjectAltName,
     UpstreamProtocol, WeightedBackend,
 };
+pub use expression::{Expression, RegexError, RegexScope, compile_regex};
 pub use filter::{Cors, Filters, FixedResponse, PathRewrite, REDIRECT_STATUSES, Redirect, Scheme, UrlRedirect};
 pub use matcher::{Conditions, HttpRequest, Matcher, Mismatch, PlainRequest, Precedence, RuleSource, ValueMatch};
-pub use pattern::{HOST_LENGTH_MAX, HostPattern, PathPattern, PatternError, RegexError, RegexScope, compile_regex};
+pub use pattern::{HOST_LENGTH_MAX, HostPattern, PathPattern, PatternError};
 pub use protection::{BasicAuth, ForwardAuth, Protections, RateLimit};
 pub use tls::{ACME_DIRECTORY, Acme, AcmeDns, IngressTls, SecretRef};
 
@@ -155,19 +157,28 @@ impl IngressRule {
         Matcher::new(&self.host, &self.path, &self.conditions)
     }
 
-    /// Returns the number of regular expressions that every ingress node compiles for the rule.
+    /// Lists the regular expressions that every ingress node compiles for the rule.
     #[must_use]
-    pub fn expressions(&self) -> usize {
-        let filters = &self.filters;
-        let conditions = self.conditions.headers.iter().chain(&self.conditions.query);
-        let redirected = filters.redirect.iter().flat_map(|redirect| &redirect.path);
-        let rewrites = filters.rewrite_path.iter().chain(redirected);
-        usize::from(matches!(self.path, PathPattern::Regex(..)))
-            + conditions.filter(|condition| condition.is_regex).count()
-            + rewrites
-                .filter(|rewrite| matches!(rewrite, PathRewrite::Regex { .. }))
-                .count()
-            + filters.url_redirects.len()
+    pub fn expressions(&self) -> Vec<(&str, RegexScope)> {
+        let mut expressions = Vec::new();
+        if let PathPattern::Regex(text, scope) = &self.path {
+            expressions.push((text.as_str(), *scope));
+        }
+        for condition in self.conditions.headers.iter().chain(&self.conditions.query) {
+            if condition.is_regex {
+                expressions.push((condition.value.as_str(), RegexScope::Whole));
+            }
+        }
+        let redirected = self.filters.redirect.iter().flat_map(|redirect| &redirect.path);
+        for rewrite in self.filters.rewrite_path.iter().chain(redirected) {
+            if let PathRewrite::Regex { pattern, .. } = rewrite {
+                expressions.push((pattern.as_str(), RegexScope::Anywhere));
+            }
+        }
+        for redirect in &self.filters.url_redirects {
+            expressions.push((redirect.pattern.as_str(), RegexScope::Anywhere));
+        }
+        expressions
     }
 
     /// Returns the precedence of the rule at `index` in a service or route.

@@ -1,18 +1,13 @@
-//! Patterns for hosts and paths, and the regular expressions of rules.
-//!
-//! **Invariant:** every regular expression of a rule is compiled by [`compile_regex`], so it has a bounded size and runs in linear time.
+//! Patterns for hosts and paths.
 
 use std::fmt;
 use std::str::FromStr;
 
-use regex::bytes::{Regex, RegexBuilder};
-
+use super::expression::RegexScope;
 use crate::text_serde::serde_as_text;
 
 /// Longest host name (RFC 1035, 2.3.4).
 pub const HOST_LENGTH_MAX: usize = 253;
-/// Maximum size of a compiled regular expression, and of its cache in each thread, in bytes.
-const REGEX_BYTES_MAX: usize = 64 << 10;
 
 /// The error for an invalid host or path pattern.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,58 +16,6 @@ pub struct PatternError {
     text: String,
     what: &'static str,
     hint: &'static str,
-}
-
-/// The error for an invalid regular expression.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid regular expression '{text}': {cause}")]
-pub struct RegexError {
-    text: String,
-    cause: String,
-}
-
-/// The part of a text that a regular expression must match.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum RegexScope {
-    /// All of it.
-    Whole,
-    /// Its start.
-    Start,
-    /// Its start, in upper or lower case.
-    StartIgnoringCase,
-    /// Any part.
-    Anywhere,
-}
-
-/// Compiles a regular expression that matches bytes; classes such as `\w` contain only ASCII.
-///
-/// # Errors
-/// Fails if the syntax is invalid, or the compiled expression exceeds 64 KiB.
-pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Regex, RegexError> {
-    let build = |source: &str| {
-        let built = RegexBuilder::new(source)
-            .unicode(false)
-            .case_insensitive(scope == RegexScope::StartIgnoringCase)
-            .size_limit(REGEX_BYTES_MAX)
-            .dfa_size_limit(REGEX_BYTES_MAX)
-            .build();
-        built.map_err(|error| {
-            // The preceding lines of a syntax error repeat the expression.
-            let message = error.to_string();
-            let cause = message.lines().last().unwrap_or_default();
-            RegexError {
-                text: text.to_string(),
-                cause: cause.trim_start_matches("error: ").trim_end_matches('.').to_lowercase(),
-            }
-        })
-    };
-    // Compiled alone first, because `a)|(b` would escape the anchors.
-    let unanchored = build(text)?;
-    match scope {
-        RegexScope::Whole => build(&format!("^(?:{text})$")),
-        RegexScope::Start | RegexScope::StartIgnoringCase => build(&format!("^(?:{text})")),
-        RegexScope::Anywhere => Ok(unanchored),
-    }
 }
 
 /// A host pattern: `shop.example.com`, `*.example.com` for any single label, `**.example.com` for one or more labels, or `*` for all
@@ -324,16 +267,5 @@ mod tests {
         for text in ["", "api", "/a?b", "/a/../b", "= /a", "/a b"] {
             assert!(text.parse::<PathPattern>().is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn expressions_are_bounded_and_cannot_escape_their_anchors() {
-        for text in ["a)|(b", "(a{1000}){1000}", r"(a)\1", "(?=a)"] {
-            assert!(compile_regex(text, RegexScope::Whole).is_err(), "{text}");
-        }
-        let error = compile_regex("(", RegexScope::Start).expect_err("invalid syntax");
-        assert_eq!(error.to_string(), "invalid regular expression '(': unclosed group");
-        let either = compile_regex("a|b", RegexScope::Whole).expect("valid expression");
-        assert!(either.is_match(b"b") && !either.is_match(b"ab"));
     }
 }

@@ -285,3 +285,23 @@ fn a_backend_with_a_policy_never_gets_plain_text() {
     cluster.delete_custom("HTTPRoute/a");
     assert_eq!(policy(&cluster, "again"), "");
 }
+
+#[test]
+fn the_expressions_of_routes_count_against_the_limit_of_their_namespace() {
+    const LARGE: &str = "type: RegularExpression, value: '/[a-z]{800}'";
+    let entry = format!("{{headers: [{{name: a, {LARGE}}}, {{name: b, {LARGE}}}]}}");
+    let rule = format!("{{matches: [{}], {TO_WEB}}}", [entry.as_str(); 64].join(", "));
+    // They take more than half of the limit.
+    let rules = format!("{rule}, {rule}");
+    let mut cluster = start(HTTP);
+    set_rules(&mut cluster, "a", &rules);
+    assert_eq!(verdict(&cluster, "HTTPRoute/a"), HEALTHY);
+    for kind in ["HTTPRoute", "GRPCRoute"] {
+        let route = format!("{kind}/b");
+        cluster.set_spec(&route, &format!("{{{PARENT}, rules: [{rules}]}}"));
+        let accepted = status(&cluster, &route)["parents"][0]["conditions"][0].take();
+        assert_eq!(accepted["status"], "False", "{accepted}");
+        assert!(accepted.text("message").contains("may compile to 64 MiB"), "{accepted}");
+        assert!(native_route(&cluster, "default", &format!("{}_b", kind.to_lowercase())).is_none());
+    }
+}

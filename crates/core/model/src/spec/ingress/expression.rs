@@ -1,0 +1,222 @@
+//! The regular expressions of rules.
+//!
+//! **Invariant:** every regular expression of a rule is compiled by [`compile_regex`], so it runs in linear time, and its memory is known
+//! before it has matched anything. The `regex` crate does not report that size, and keeps caches of up to megabytes for each thread.
+
+use std::sync::{Arc, Mutex};
+
+use regex_automata::Input;
+use regex_automata::meta::{BuildError, Cache, Regex};
+use regex_automata::nfa::thompson::WhichCaptures;
+use regex_automata::util::captures::Captures;
+use regex_automata::util::syntax;
+
+use crate::ByteSize;
+
+/// Maximum size of each automaton of an expression, in bytes.
+const AUTOMATON_BYTES_MAX: usize = 64 << 10;
+/// The cache of a lazy DFA besides the size of its expression: about 50 states, each for one character of a path.
+const CACHE_BYTES_MIN: usize = 16 << 10;
+/// The structures of an expression that the library does not count.
+const OVERHEAD_BYTES: usize = 6 << 10;
+/// Maximum number of groups of an expression for a replacement. A search takes memory for each of them in each state.
+const GROUPS_MAX: usize = 64;
+
+/// The error for an invalid regular expression.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid regular expression '{text}': {cause}")]
+pub struct RegexError {
+    text: String,
+    cause: String,
+}
+
+/// The part of a text that a regular expression must match.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum RegexScope {
+    /// All of it.
+    Whole,
+    /// Its start.
+    Start,
+    /// Its start, in upper or lower case.
+    StartIgnoringCase,
+    /// Any part. Only such an expression captures its groups.
+    Anywhere,
+}
+
+/// A compiled regular expression. Clones share all of its memory.
+#[derive(Debug, Clone)]
+pub struct Expression(Arc<Compiled>);
+
+#[derive(Debug)]
+struct Compiled {
+    text: String,
+    regex: Regex,
+    /// One for all threads, so that the size does not depend on their number. No thread waits for it.
+    cache: Mutex<Option<Box<Cache>>>,
+    cache_bytes_max: usize,
+}
+
+/// Compiles a regular expression that matches bytes; classes such as `\w` contain only ASCII.
+///
+/// # Errors
+/// Fails if the syntax is invalid, the automaton exceeds 64 KiB, or more than 64 groups would be captured.
+pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexError> {
+    let invalid = |cause| RegexError {
+        text: text.to_string(),
+        cause,
+    };
+    // Compiled alone first, because `a)|(b` would escape the anchors.
+    let dfa_bytes = CACHE_BYTES_MIN + build(text, scope, 0).map_err(invalid)?.memory_usage();
+    let source = match scope {
+        RegexScope::Whole => format!("^(?:{text})$"),
+        RegexScope::Start | RegexScope::StartIgnoringCase => format!("^(?:{text})"),
+        RegexScope::Anywhere => text.to_string(),
+    };
+    let regex = build(&source, scope, dfa_bytes).map_err(invalid)?;
+    if regex.captures_len() > GROUPS_MAX + 1 {
+        return Err(invalid(format!(
+            "has more than {GROUPS_MAX} groups; write (?:...) for those that the replacement does not use"
+        )));
+    }
+    Ok(Expression(Arc::new(Compiled {
+        text: text.to_string(),
+        regex,
+        cache: Mutex::default(),
+        // There is a lazy DFA for each direction.
+        cache_bytes_max: 2 * dfa_bytes,
+    })))
+}
+
+fn build(source: &str, scope: RegexScope, dfa_bytes: usize) -> Result<Regex, String> {
+    let syntax = syntax::Config::new()
+        .unicode(false)
+        .utf8(false)
+        .case_insensitive(scope == RegexScope::StartIgnoringCase);
+    let captures = match scope {
+        RegexScope::Anywhere => WhichCaptures::All,
+        RegexScope::Whole | RegexScope::Start | RegexScope::StartIgnoringCase => WhichCaptures::Implicit,
+    };
+    let config = Regex::config()
+        .utf8_empty(false)
+        .which_captures(captures)
+        .nfa_size_limit(Some(AUTOMATON_BYTES_MAX))
+        .onepass(scope == RegexScope::Anywhere)
+        .onepass_size_limit(Some(AUTOMATON_BYTES_MAX))
+        .hybrid_cache_capacity(dfa_bytes)
+        .dfa(false)
+        // Its stack is missing from the size that a cache reports.
+        .backtrack(false);
+    let built = Regex::builder().syntax(syntax).configure(config).build(source);
+    built.map_err(|error| cause(&error))
+}
+
+fn cause(error: &BuildError) -> String {
+    if let Some(limit) = error.size_limit() {
+        return format!("compiled regex exceeds size limit of {limit} bytes");
+    }
+    let message = error
+        .syntax_error()
+        .map_or_else(|| error.to_string(), ToString::to_string);
+    // The preceding lines of a syntax error repeat the expression.
+    let last = message.lines().last().unwrap_or_default();
+    last.trim_start_matches("error: ").trim_end_matches('.').to_lowercase()
+}
+
+impl Expression {
+    /// Returns the text that was compiled, without anchors.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.0.text
+    }
+
+    /// Returns the memory that the expression takes once its cache is full: about 40 KiB for a short one.
+    #[must_use]
+    pub fn size(&self) -> ByteSize {
+        let compiled = &self.0;
+        let bytes = OVERHEAD_BYTES + compiled.text.len() + compiled.regex.memory_usage() + compiled.cache_bytes_max;
+        ByteSize(bytes as u64)
+    }
+
+    /// Returns whether the expression matches.
+    #[must_use]
+    pub fn is_match(&self, text: &[u8]) -> bool {
+        let input = Input::new(text).earliest(true);
+        self.with_cache(|cache| self.0.regex.search_half_with(cache, &input).is_some())
+    }
+
+    /// Returns what a group of the first match has captured.
+    #[must_use]
+    pub fn group<'a>(&self, text: &'a str, index: usize) -> Option<&'a [u8]> {
+        text.as_bytes().get(self.captures(text).get_group(index)?.range())
+    }
+
+    /// Replaces the first match, or returns `None` if there is none. In `replacement`, `${1}` is the first group.
+    #[must_use]
+    pub fn replace(&self, text: &str, replacement: &str) -> Option<String> {
+        let groups = self.captures(text);
+        let found = groups.get_match()?;
+        let text = text.as_bytes();
+        let mut replaced = text[..found.start()].to_vec();
+        groups.interpolate_bytes_into(text, replacement.as_bytes(), &mut replaced);
+        replaced.extend_from_slice(&text[found.end()..]);
+        Some(String::from_utf8_lossy(&replaced).into_owned())
+    }
+
+    fn captures(&self, text: &str) -> Captures {
+        let mut groups = self.0.regex.create_captures();
+        self.with_cache(|cache| self.0.regex.search_captures_with(cache, &Input::new(text), &mut groups));
+        groups
+    }
+
+    /// Runs a search with the shared cache, or with a temporary one while another thread has it.
+    fn with_cache<T>(&self, search: impl FnOnce(&mut Cache) -> T) -> T {
+        let Ok(mut kept) = self.0.cache.try_lock() else {
+            return search(&mut self.0.regex.create_cache());
+        };
+        let cache = kept.get_or_insert_with(|| Box::new(self.0.regex.create_cache()));
+        let result = search(cache);
+        if cache.memory_usage() > self.0.cache_bytes_max {
+            *kept = None;
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn compiled(text: &str, scope: RegexScope) -> Expression {
+        compile_regex(text, scope).expect("valid expression")
+    }
+
+    #[test]
+    fn expressions_are_bounded_and_cannot_escape_their_anchors() {
+        for text in ["a)|(b", "(a{1000}){1000}", r"(a)\1", "(?=a)"] {
+            assert!(compile_regex(text, RegexScope::Whole).is_err(), "{text}");
+        }
+        assert!(compile_regex(&"(a)".repeat(GROUPS_MAX + 1), RegexScope::Anywhere).is_err());
+        let error = compile_regex("(", RegexScope::Start).expect_err("invalid syntax");
+        assert_eq!(error.to_string(), "invalid regular expression '(': unclosed group");
+        let either = compiled("a|b", RegexScope::Whole);
+        assert!(either.is_match(b"b") && !either.is_match(b"ab"));
+    }
+
+    #[test]
+    fn the_size_follows_the_automaton_and_not_the_text() {
+        let kib = |text| compiled(text, RegexScope::Start).size().0 >> 10;
+        assert!((38..48).contains(&kib("/[a-z]{002}")), "{}", kib("/[a-z]{002}"));
+        assert!(kib("/[a-z]{800}") > 120, "{}", kib("/[a-z]{800}"));
+    }
+
+    #[test]
+    fn a_cache_is_kept_only_within_the_size() {
+        let is_kept = |text: &str, path: &str| {
+            let expression = compiled(text, RegexScope::Anywhere);
+            assert!(expression.group(path, 1).is_some(), "{text}");
+            expression.0.cache.lock().expect("not poisoned").is_some()
+        };
+        assert!(is_kept("^/app(/|$)(.*)", "/app/orders/17"));
+        assert!(!is_kept(&"([a-z]*)".repeat(GROUPS_MAX), "orders"));
+    }
+}

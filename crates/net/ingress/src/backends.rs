@@ -9,6 +9,7 @@ use gantry_model::spec::{Protocol, RuleSource, SecretRef, UpstreamProtocol, Weig
 use gantry_model::{ReplicaId, ServiceId};
 
 use crate::backend_tls::BackendTls;
+use crate::budget::Account;
 use crate::edits::HeaderEdits;
 use crate::snapshot::{IngressSnapshot, external_name};
 use crate::stats::RouteStats;
@@ -18,6 +19,8 @@ use crate::upstream::Address;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Setting {
     pub(crate) source: RuleSource,
+    /// The open requests of the namespace.
+    pub(crate) account: Account,
     /// The service that has the rule, unless a route has it.
     pub(crate) service: Option<ServiceId>,
     /// Whether a gateway serves the rule.

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use rustls_pki_types::CertificateDer;
 
+use crate::budget::{Account, Usage};
 use crate::headers::Origin;
 use crate::limits::{BUFFERED_BYTES_MAX, READ_BYTES_PER_SECOND_MIN};
 use crate::port::{Entrance, Responder};
 use crate::scope::Scope;
 use crate::server_tls::ClientPolicy;
-use crate::slots::{Slot, StreamLimit};
+use crate::slots::Slot;
 use crate::socket::CloseState;
 
 /// State shared by the requests of one connection.
@@ -56,6 +57,15 @@ impl Client {
         }
         scope
     }
+
+    /// Returns the balances for a request to a namespace.
+    pub(crate) fn usage(&self, namespace: &Account) -> Usage {
+        let mut usage = self.slot.usage(namespace);
+        if self.origin.is_trusted {
+            usage.client = 0;
+        }
+        usage
+    }
 }
 
 impl TlsClient {
@@ -76,8 +86,6 @@ pub(crate) struct Activity {
     /// Whether a request has ended since the last check.
     has_ended: Cell<bool>,
     sent_bytes: Cell<u64>,
-    /// The number of responses that wait for the client to take their next part.
-    offered: Cell<usize>,
 }
 
 impl Activity {
@@ -92,17 +100,9 @@ impl Activity {
         }
     }
 
-    /// Completes when a response has waited for the client, which has taken no part of any response for `timeout` and the
-    /// [time to read](Self::read_time) what it has taken before.
-    pub(crate) async fn until_stalled(&self, timeout: Duration) {
-        let mut stalled = Duration::ZERO;
-        while stalled < timeout + self.read_time() {
-            let before = self.sent_bytes.get();
-            let was_offered = self.offered.get() > 0;
-            tokio::time::sleep(timeout).await;
-            let is_stalled = was_offered && self.offered.get() > 0 && self.sent_bytes.get() == before;
-            stalled = if is_stalled { stalled + timeout } else { Duration::ZERO };
-        }
+    /// Counts the written bytes of a response body.
+    pub(crate) fn add_sent(&self, bytes: u64) {
+        self.sent_bytes.set(self.sent_bytes.get().saturating_add(bytes));
     }
 
     /// Returns how long a slow client may need for the parts of responses that are still in buffers.
@@ -113,9 +113,7 @@ impl Activity {
 
 /// Keeps a connection from counting as idle. A request's body and its response each hold one.
 pub(crate) struct InFlight {
-    client: Rc<Client>,
-    is_stream: bool,
-    is_offered: bool,
+    pub(crate) client: Rc<Client>,
 }
 
 impl InFlight {
@@ -124,38 +122,12 @@ impl InFlight {
         in_flight.set(in_flight.get() + 1);
         Self {
             client: Rc::clone(client),
-            is_stream: false,
-            is_offered: false,
         }
-    }
-
-    /// Counts the request as an HTTP/2 stream, for as long as this exists.
-    pub(crate) fn open_stream(&mut self) -> Result<(), StreamLimit> {
-        self.client.slot.open_stream(self.client.origin.is_trusted)?;
-        self.is_stream = true;
-        Ok(())
-    }
-
-    /// Records whether the response waits for the client, as opposed to the replica.
-    pub(crate) fn set_offered(&mut self, is_offered: bool) {
-        let offered = &self.client.activity.offered;
-        offered.set(offered.get() + usize::from(is_offered) - usize::from(self.is_offered));
-        self.is_offered = is_offered;
-    }
-
-    /// Counts the bytes of a response body.
-    pub(crate) fn add_sent(&self, bytes: u64) {
-        let sent_bytes = &self.client.activity.sent_bytes;
-        sent_bytes.set(sent_bytes.get().saturating_add(bytes));
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.set_offered(false);
-        if self.is_stream {
-            self.client.slot.close_stream();
-        }
         let activity = &self.client.activity;
         activity.in_flight.set(activity.in_flight.get() - 1);
         activity.has_ended.set(true);

@@ -24,6 +24,7 @@ use tokio_rustls::server::{StartHandshake, TlsStream};
 
 use crate::certificates::Certificate;
 use crate::client::{Activity, Client, TlsClient};
+use crate::delivery::{DeliveredBody, Deliveries, StreamExecutor};
 use crate::headers::{self, Origin};
 use crate::limits::SHUTDOWN_READ_TIMEOUT;
 use crate::peek::Peeked;
@@ -31,15 +32,15 @@ use crate::port::{Entrance, Listener, Mode, Responder};
 use crate::proxy_protocol;
 use crate::relay::Relay;
 use crate::request;
-use crate::response_body::ServerBody;
 use crate::server_tls::{self, UNRECOGNIZED_NAME};
 use crate::slots::Slot;
 use crate::socket::Socket;
-use crate::upstream::LocalExecutor;
 use crate::worker::Worker;
 
 /// HTTP/2 flow control windows of a stream and of a connection.
 const WINDOWS_BYTES: (u32, u32) = (256 << 10, 1 << 20);
+/// What may be queued for an HTTP/2 stream before its next part is taken: one frame. Hyper's default is 400 KiB.
+const SEND_BUFFER_BYTES: usize = 16 << 10;
 /// Hyper's default header limit. Setting any limit explicitly makes it copy 6 KiB per request.
 const HYPER_HEADERS_MAX: usize = 100;
 
@@ -202,6 +203,7 @@ where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let limits = &worker.common.limits;
+    let deliveries = &Deliveries::new(client);
     let service = service_fn(|request: Request<Incoming>| {
         let (mut request, body) = request.into_parts();
         let is_last = is_last(&request.headers, &body);
@@ -209,11 +211,11 @@ where
             client.close_state.last_request();
         }
         async move {
-            let response = request::handle(worker, client, &mut request, body).await;
-            if is_last && response.body().is_buffered() {
+            let response = request::handle(worker, deliveries.start(), &mut request, body).await;
+            if is_last && response.body().body.is_buffered() {
                 client.close_state.last_response();
             }
-            Ok::<Response<ServerBody>, Infallible>(response)
+            Ok::<Response<DeliveredBody>, Infallible>(response)
         }
     });
     let mut builder = http1::Builder::new();
@@ -228,7 +230,7 @@ where
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades()
     );
-    let mut stalled = pin!(until_stalled(worker, client));
+    let mut stalled = pin!(deliveries.end_unread(limits.send_timeout));
     // The connection is polled first, because hyper closes immediately if it has not read anything yet.
     tokio::select! {
         biased;
@@ -243,13 +245,6 @@ where
     }
 }
 
-/// Completes when the client does not read its responses, and makes the connection end with a reset.
-async fn until_stalled(worker: &Worker, client: &Client) -> io::Error {
-    client.activity.until_stalled(worker.common.limits.send_timeout).await;
-    client.close_state.abort();
-    io::Error::new(io::ErrorKind::TimedOut, "the client does not read its responses")
-}
-
 /// Returns whether the client will send nothing after this request head.
 fn is_last(headers: &HeaderMap, body: &Incoming) -> bool {
     headers::has_option(headers, "close") && body.is_end_stream() && headers::upgrade(headers).is_none()
@@ -260,23 +255,25 @@ where
     T: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     let limits = &worker.common.limits;
+    let deliveries = Rc::new(Deliveries::new(&client));
     let service = service_fn(|request: Request<Incoming>| {
         let worker = Rc::clone(worker);
-        let client = Rc::clone(&client);
+        let delivery = deliveries.start();
         let (mut request, body) = request.into_parts();
-        async move { Ok::<_, Infallible>(request::handle(&worker, &client, &mut request, body).await) }
+        async move { Ok::<_, Infallible>(request::handle(&worker, delivery, &mut request, body).await) }
     });
     let mut connection = pin!(
-        http2::Builder::new(LocalExecutor)
+        http2::Builder::new(StreamExecutor(Rc::clone(&deliveries)))
             .timer(TokioTimer::new())
             .max_concurrent_streams(limits.streams)
+            .max_send_buf_size(SEND_BUFFER_BYTES)
             .max_header_list_size(u32::try_from(limits.head_bytes).unwrap_or(u32::MAX))
             .initial_stream_window_size(WINDOWS_BYTES.0)
             .initial_connection_window_size(WINDOWS_BYTES.1)
             .serve_connection(TokioIo::new(stream), service)
     );
     let activity = &client.activity;
-    let mut stalled = pin!(until_stalled(worker, &client));
+    let mut stalled = pin!(deliveries.end_unread(limits.send_timeout));
     tokio::select! {
         biased;
         result = connection.as_mut() => return result.map_err(io::Error::other),

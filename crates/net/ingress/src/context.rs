@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use gantry_env::Env;
 use gantry_model::net::Cidr;
 
 use crate::access_log::AccessLog;
+use crate::budget::Account;
 use crate::limits::Limits;
 use crate::protection::ProtectionState;
 use crate::server_tls::ClientPolicy;
@@ -26,9 +27,11 @@ pub(crate) struct Shared {
     pub(crate) log: Option<AccessLog>,
     /// Open connections and UDP sessions.
     pub(crate) connections: AtomicU64,
-    /// Open HTTP/2 streams.
-    pub(crate) streams: AtomicUsize,
-    /// What each client address has open, across all workers.
+    /// All open requests.
+    pub(crate) requests: Account,
+    /// Stands for the namespace of the requests without a rule.
+    pub(crate) unrouted_requests: Account,
+    /// What each client has open, across all workers.
     pub(crate) by_client: Mutex<HashMap<IpAddr, ClientLoad>>,
     /// The HTTPS port for redirects, unless it is 443.
     pub(crate) https_port: Option<u16>,
@@ -36,10 +39,10 @@ pub(crate) struct Shared {
     pub(crate) unrouted: AtomicU64,
 }
 
-/// What one client address has open.
+/// What one client has open.
 #[derive(Default)]
 pub(crate) struct ClientLoad {
     pub(crate) connections: usize,
     /// Each connection has a clone, so that a request takes no lock.
-    pub(crate) streams: Arc<AtomicUsize>,
+    pub(crate) requests: Account,
 }

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::access_log::AccessLog;
+use crate::budget::Account;
 use crate::certificates::Certificates;
 use crate::context::Shared;
 use crate::event_loop::{self, Command, Position};
@@ -106,7 +107,8 @@ impl Ingress {
             protection: ProtectionState::default(),
             log,
             connections: 0.into(),
-            streams: 0.into(),
+            requests: Account::default(),
+            unrouted_requests: Account::default(),
             by_client: Mutex::default(),
             https_port: config
                 .https
@@ -115,10 +117,14 @@ impl Ingress {
             rejected_connections: 0.into(),
             unrouted: 0.into(),
         });
+        let state = State {
+            table: Table::with_expression_bytes(config.limits.expression_bytes),
+            ..State::default()
+        };
         Ok(Self {
             config,
             common,
-            state: Mutex::default(),
+            state: Mutex::new(state),
         })
     }
 

@@ -11,13 +11,13 @@ use socket2::TcpKeepalive;
 pub struct Limits {
     /// Maximum concurrent connections across all workers. Further connections wait in the accept queue.
     pub connections: usize,
-    /// Maximum concurrent connections per client address. Further connections are closed.
+    /// Maximum concurrent connections per client: an IPv4 address or an IPv6 /64 network. Further connections are closed.
     pub connections_per_client: usize,
     /// Timeout of a TLS handshake or request head. Also the idle timeout of client connections.
     pub head_timeout: Duration,
     /// Timeout of a request body while neither it nor the response makes progress. It does not apply to streams that may be idle.
     pub body_timeout: Duration,
-    /// Timeout of a connection whose client takes no part of any response, plus the time to read the buffers at a low rate.
+    /// Timeout of a response whose client takes no part of it, plus the time to read the buffers at a low rate.
     pub send_timeout: Duration,
     /// Timeout for connecting to a replica.
     pub connect_timeout: Duration,
@@ -27,10 +27,11 @@ pub struct Limits {
     pub headers: usize,
     /// Maximum concurrent HTTP/2 streams per connection.
     pub streams: u32,
-    /// Maximum concurrent HTTP/2 streams per client address, unless that is a trusted proxy. Further requests get 429.
-    pub streams_per_client: usize,
-    /// Maximum concurrent HTTP/2 streams across all workers. Further requests get 503.
-    pub streams_total: usize,
+    /// The memory for open requests and their buffered responses, of which each namespace and each client has a share. Further requests
+    /// get 503 and 429.
+    pub request_bytes: u64,
+    /// The memory for compiled regular expressions. The rules for which it has no room answer 503.
+    pub expression_bytes: u64,
     /// Maximum idle connections per replica and worker.
     pub idle_per_replica: usize,
     /// Idle timeout of replica connections, below the 5 s after which some servers close theirs.
@@ -58,8 +59,8 @@ impl Default for Limits {
             head_bytes: 64 * 1024,
             headers: 100,
             streams: 200,
-            streams_per_client: 4_096,
-            streams_total: 32_768,
+            request_bytes: 1 << 30,
+            expression_bytes: 512 << 20,
             idle_per_replica: 256,
             idle_timeout: Duration::from_millis(4_500),
             non_retryable_idle_max: Duration::from_millis(500),
@@ -71,15 +72,12 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Returns the limits with as many HTTP/2 streams as fill half of this memory, and an eighth of those for one client.
+    /// Returns the limits with half of this memory for requests, and a quarter for regular expressions.
     #[must_use]
     pub fn for_memory(&self, bytes: u64) -> Self {
-        /// What a stream was measured to take while its client reads nothing.
-        const STREAM_BYTES: u64 = 45 << 10;
-        let streams_total = usize::try_from(bytes / 2 / STREAM_BYTES).unwrap_or(usize::MAX);
         Self {
-            streams_total,
-            streams_per_client: self.streams_per_client.min(streams_total / 8),
+            request_bytes: bytes / 2,
+            expression_bytes: bytes / 4,
             ..self.clone()
         }
     }
@@ -121,7 +119,7 @@ pub const TRAILERS_MAX: usize = 100;
 pub const CHUNK_LINE_BYTES_MAX: usize = 4 << 10;
 /// Initial size of the read buffer for a replica, which an idle connection keeps.
 pub const READ_BYTES_MIN: usize = 8 << 10;
-/// Maximum size of that buffer. Smaller buffers need more system calls; larger ones need more memory per slow client.
+/// Maximum size of that buffer, for a response that has the budget. Smaller buffers need more system calls; larger ones need more memory per slow client.
 pub const READ_BYTES_MAX: usize = 256 << 10;
 /// Maximum default number of threads, since the ingress shares the node with workloads.
 pub const WORKERS_MAX: usize = 8;

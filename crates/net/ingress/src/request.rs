@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use gantry_model::ReplicaId;
 use gantry_model::spec::{Redirect, Scheme, UpstreamProtocol};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{
     ALLOW, CONNECTION, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, STRICT_TRANSPORT_SECURITY, UPGRADE,
 };
@@ -21,7 +21,9 @@ use hyper::{Method, Response, StatusCode, Version};
 
 use crate::access_record::{AccessRecord, RequestTrace};
 use crate::backends::Backend;
-use crate::client::{Client, InFlight};
+use crate::budget::Exceeded;
+use crate::client::Client;
+use crate::delivery::{DeliveredBody, Delivery};
 use crate::edits::HeaderEdits;
 use crate::forward::{ForwardError, Forwarded, Forwarding, Policy, forward};
 use crate::guard::{Admission, Guard};
@@ -31,7 +33,6 @@ use crate::request_body::{BodyError, ClientBody};
 use crate::response_body::{ReplicaBody, ServerBody};
 use crate::rule::Rule;
 use crate::scope::Scope;
-use crate::slots::StreamLimit;
 use crate::stats::RouteStats;
 use crate::table::Table;
 use crate::target::{self, Target, TargetError};
@@ -41,15 +42,11 @@ use crate::{cors, grpc, mirror, upgrade};
 /// Handles a request. Always produces a response.
 pub(crate) async fn handle(
     worker: &Worker,
-    client: &Rc<Client>,
+    delivery: Rc<Delivery>,
     request: &mut Parts,
     body: Incoming,
-) -> Response<ServerBody> {
-    let mut in_flight = InFlight::new(client);
-    let admitted = match request.version {
-        Version::HTTP_2 => in_flight.open_stream(),
-        _ => Ok(()),
-    };
+) -> Response<DeliveredBody> {
+    let client = delivery.client();
     headers::normalize(&mut request.headers);
     let upgrade = UpgradeRequest::of(request);
     let mut progress = Progress {
@@ -63,16 +60,19 @@ pub(crate) async fn handle(
         is_mirrored: false,
         earlier_rule: None,
     };
-    let routed = match admitted {
-        Ok(()) => route(worker, client, request, &mut progress).await,
-        Err(limit) => Ok(too_many_streams(limit)),
-    };
+    let routed = route(worker, &delivery, request, &mut progress).await;
     let mut response = routed.unwrap_or_else(|error| bad_request(request, error));
+    // An HTTP/1 connection has one response at a time, which its limit covers.
+    if request.version == Version::HTTP_2
+        && !response.body().is_end_stream()
+        && let Err(exceeded) = delivery.admit(&worker.common.unrouted_requests, request)
+    {
+        response = too_many_requests(exceeded, request.version);
+    }
     let status = response.status().as_u16();
     if status >= 400 && grpc::is_call(request) {
         reply::translate_to_grpc(&mut response);
     }
-    response.body_mut().hold(in_flight);
     let trace = &mut progress.trace;
     trace.first_byte_us = (worker.clock)();
     match &trace.stats {
@@ -83,7 +83,7 @@ pub(crate) async fn handle(
         let record = AccessRecord::new(&worker.common, client, request, trace, status);
         response.body_mut().record(Box::new(record));
     }
-    response
+    response.map(|body| DeliveredBody::new(body, delivery))
 }
 
 /// The state of a request that outlasts a change of its rule.
@@ -100,10 +100,11 @@ struct Progress {
 
 async fn route(
     worker: &Worker,
-    client: &Rc<Client>,
+    delivery: &Delivery,
     parts: &Parts,
     progress: &mut Progress,
 ) -> Result<Response<ServerBody>, TargetError> {
+    let client = delivery.client();
     let host = target::host(parts.version, &parts.uri, &parts.headers)?;
     let path = target::path(&parts.uri)?;
     let protocol = progress.upgrade.as_ref().map(|upgrade| upgrade.to.clone());
@@ -142,6 +143,9 @@ async fn route(
             target: &target,
             request: &request,
         };
+        if let Err(exceeded) = delivery.admit(&rule.setting.account, parts) {
+            return Ok(matched.own(too_many_requests(exceeded, parts.version), progress));
+        }
         if let Some(mut response) = matched.respond(progress).await {
             if let Some(filters) = &rule.filters {
                 if let Some(cors) = &rule.spec.filters.cors {
@@ -446,11 +450,15 @@ fn redirection(status: u16, location: String) -> Response<ServerBody> {
     response
 }
 
-fn too_many_streams(limit: StreamLimit) -> Response<ServerBody> {
-    let mut response = match limit {
-        StreamLimit::Client => text(StatusCode::TOO_MANY_REQUESTS, "this client has too many open requests"),
-        StreamLimit::Node => text(StatusCode::SERVICE_UNAVAILABLE, "this node has too many open requests"),
+fn too_many_requests(exceeded: Exceeded, version: Version) -> Response<ServerBody> {
+    let mut response = match exceeded {
+        Exceeded::Client => text(StatusCode::TOO_MANY_REQUESTS, "this client has too many open requests"),
+        Exceeded::Namespace => text(StatusCode::SERVICE_UNAVAILABLE, "this site has too many open requests"),
     };
+    // A client could leave the body unread, and keep the stream in memory outside the budget.
+    if version == Version::HTTP_2 {
+        *response.body_mut() = ServerBody::text(Bytes::new());
+    }
     response
         .headers_mut()
         .insert(RETRY_AFTER, HeaderValue::from_static("1"));

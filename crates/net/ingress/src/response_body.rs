@@ -9,7 +9,6 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
 use crate::access_record::AccessRecord;
-use crate::client::InFlight;
 use crate::http1::ResponseBody;
 use crate::request_body::{BodyProgress, ResponseState};
 use crate::upstream::Lease;
@@ -28,7 +27,6 @@ pub(crate) struct ServerBody {
     record: Option<Box<AccessRecord>>,
     /// The request's body, whose timeout depends on the response.
     request_body: Option<Rc<BodyProgress>>,
-    in_flight: Option<InFlight>,
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -49,7 +47,6 @@ impl ServerBody {
             sent: 0,
             record: None,
             request_body: None,
-            in_flight: None,
             deadline: None,
         }
     }
@@ -94,10 +91,12 @@ impl ServerBody {
         self.deadline = deadline;
     }
 
-    /// Keeps the request in flight until this body is dropped.
-    pub(crate) fn hold(&mut self, mut in_flight: InFlight) {
-        in_flight.set_offered(true);
-        self.in_flight = Some(in_flight);
+    /// Returns the connection of an HTTP/1 replica that has more to send.
+    pub(crate) fn http1_reply(&mut self) -> Option<&mut ResponseBody> {
+        match &mut self.kind {
+            Kind::Http1(reply, _) => Some(reply),
+            Kind::Buffered(_) | Kind::Http2 { .. } => None,
+        }
     }
 }
 
@@ -126,9 +125,6 @@ impl Body for ServerBody {
         {
             return Poll::Ready(Some(Err("the response exceeded the route's timeout".into())));
         }
-        if let Some(in_flight) = &mut self.in_flight {
-            in_flight.set_offered(false);
-        }
         let frame = match &mut self.kind {
             Kind::Buffered(rest) => (!rest.is_empty()).then(|| Frame::data(std::mem::take(rest))),
             Kind::Http1(reply, _) => ready!(reply.poll_frame(context)).transpose()?,
@@ -147,10 +143,6 @@ impl Body for ServerBody {
             .and_then(Frame::data_ref)
             .map_or(0, |data| data.len() as u64);
         self.sent += length;
-        if let Some(in_flight) = &mut self.in_flight {
-            in_flight.add_sent(length);
-            in_flight.set_offered(true);
-        }
         Poll::Ready(frame.map(Ok))
     }
 

@@ -14,6 +14,9 @@ use crate::filters::Filters;
 use crate::protection::Basic;
 use crate::snapshot::IngressSnapshot;
 
+const NO_ROOM: &str = "its namespace has used up its share of this node's memory for regular expressions; use prefixes or exact values, \
+    delete unused rules of any namespace, or give the node more memory";
+
 /// A compiled rule.
 pub(crate) struct Rule {
     pub(crate) spec: IngressRule,
@@ -21,6 +24,8 @@ pub(crate) struct Rule {
     pub(crate) precedence: Precedence,
     /// If set, every request is answered with this status, and every connection is closed.
     pub(crate) refusal: Option<StatusCode>,
+    /// Whether the node had no room for its regular expressions.
+    pub(crate) lacks_room: bool,
     /// Why the rule could not be compiled.
     error: Option<String>,
     pub(crate) backends: Backends,
@@ -46,7 +51,8 @@ impl Rule {
         let named = spec.secrets().chain(&setting.client_certificate);
         let secrets: Vec<_> = named.map(|name| secret(snapshot, name).ok().cloned()).collect();
         let is_current = |rule: &&Arc<Self>| {
-            (rule.precedence.index, &rule.spec, &rule.setting, &rule.secrets) == (index, spec, setting, &secrets)
+            !rule.lacks_room
+                && (rule.precedence.index, &rule.spec, &rule.setting, &rule.secrets) == (index, spec, setting, &secrets)
         };
         if let Some(current) = previous.filter(is_current) {
             return Arc::clone(current);
@@ -70,6 +76,7 @@ impl Rule {
             setting: Arc::clone(setting),
             precedence: spec.precedence(setting.source.clone(), index),
             refusal: refusal.map(|status| StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)),
+            lacks_room: false,
             error,
             backends: Backends::new(backends, &setting.source, previous.map(|previous| &previous.backends)),
             filters: filters.map(Box::new),
@@ -77,6 +84,30 @@ impl Rule {
             matcher,
             secrets,
         })
+    }
+
+    /// Returns the rule at `index` without its regular expressions, for which the node has no room.
+    pub(crate) fn without_room(spec: &IngressRule, setting: &Arc<Setting>, index: usize) -> Arc<Self> {
+        Arc::new(Self {
+            spec: spec.clone(),
+            setting: Arc::clone(setting),
+            precedence: spec.precedence(setting.source.clone(), index),
+            refusal: Some(StatusCode::SERVICE_UNAVAILABLE),
+            lacks_room: true,
+            error: Some(NO_ROOM.to_string()),
+            backends: Backends::new(Vec::new(), &setting.source, None),
+            filters: None,
+            authentication: None,
+            matcher: None,
+            secrets: Vec::new(),
+        })
+    }
+
+    /// Returns the memory of its regular expressions.
+    pub(crate) fn expression_bytes(&self) -> u64 {
+        let matched = self.matcher.iter().flat_map(Matcher::expressions);
+        let replaced = self.filters.iter().flat_map(|filters| filters.expressions());
+        matched.chain(replaced).map(|expression| expression.size().0).sum()
     }
 
     /// Iterates over the reasons why the rule or one of its backends is not served.

@@ -1,22 +1,16 @@
-//! Counts a worker's connections and HTTP/2 streams, to limit them and to wait for their end.
+//! Counts a worker's connections, to limit them and to wait for their end.
 
 use std::cell::Cell;
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
+use crate::budget::{Account, Usage};
 use crate::context::{ClientLoad, Shared};
-
-/// The limit that a stream would exceed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StreamLimit {
-    Client,
-    Node,
-}
 
 /// The connections of one worker.
 pub(crate) struct Slots {
@@ -71,14 +65,15 @@ impl Slots {
 /// A connection slot, released on drop.
 pub(crate) struct Slot {
     slots: Rc<Slots>,
-    /// Its address, and the number of its streams.
-    client: Option<(IpAddr, Arc<AtomicUsize>)>,
+    /// Its [`network`], and the account of its requests.
+    client: Option<(IpAddr, Account)>,
     is_upgraded: Cell<bool>,
 }
 
 impl Slot {
     /// Counts the connection for its client. Returns `false` if the client has reached its limit.
-    pub(crate) fn admit(&mut self, client: IpAddr) -> bool {
+    pub(crate) fn admit(&mut self, address: IpAddr) -> bool {
+        let client = network(address);
         let common = &self.slots.common;
         let mut by_client = self.slots.by_client();
         let load = by_client.entry(client).or_default();
@@ -87,37 +82,38 @@ impl Slot {
             return false;
         }
         load.connections += 1;
-        self.client = Some((client, Arc::clone(&load.streams)));
+        self.client = Some((client, load.requests.clone()));
         true
     }
 
-    /// Counts an HTTP/2 stream, unless it exceeds a limit. A trusted proxy stands for many clients, so only the node's limit
-    /// applies to it.
-    pub(crate) fn open_stream(&self, is_trusted: bool) -> Result<(), StreamLimit> {
-        let common = &self.slots.common;
-        let total = common.streams.fetch_add(1, Relaxed);
-        let own = self
-            .client
-            .as_ref()
-            .map_or(0, |(_, streams)| streams.fetch_add(1, Relaxed));
-        let exceeded = if own >= common.limits.streams_per_client && !is_trusted {
-            StreamLimit::Client
-        } else if total >= common.limits.streams_total {
-            StreamLimit::Node
-        } else {
-            return Ok(());
-        };
-        // Otherwise the refusals that one client does not read would use up the node's limit.
-        self.close_stream();
-        Err(exceeded)
+    /// Charges a request to the node, a namespace and the client.
+    pub(crate) fn charge(&self, namespace: &Account, bytes: u64) {
+        self.slots.common.requests.add(bytes);
+        namespace.add(bytes);
+        self.account().add(bytes);
     }
 
-    /// Ends the count of [`Self::open_stream`].
-    pub(crate) fn close_stream(&self) {
-        self.slots.common.streams.fetch_sub(1, Relaxed);
-        if let Some((_, streams)) = &self.client {
-            streams.fetch_sub(1, Relaxed);
+    /// Reverts [`Self::charge`].
+    pub(crate) fn release(&self, namespace: &Account, bytes: u64) {
+        self.slots.common.requests.subtract(bytes);
+        namespace.subtract(bytes);
+        self.account().subtract(bytes);
+    }
+
+    /// Returns what has been charged to the node, a namespace and the client.
+    pub(crate) fn usage(&self, namespace: &Account) -> Usage {
+        let common = &*self.slots.common;
+        Usage {
+            limit: common.limits.request_bytes,
+            node: common.requests.bytes(),
+            namespace: namespace.bytes(),
+            client: self.account().bytes(),
         }
+    }
+
+    fn account(&self) -> &Account {
+        let (_, account) = self.client.as_ref().expect("only an admitted connection has requests");
+        account
     }
 
     /// Marks the connection as upgraded or relayed, so that it needs no more routing.
@@ -148,5 +144,13 @@ impl Drop for Slot {
         }
         slots.common.connections.fetch_sub(1, Relaxed);
         slots.freed.notify_waiters();
+    }
+}
+
+/// Returns what counts as one client. An IPv6 host can use any address of its /64 network (RFC 8981).
+fn network(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
     }
 }

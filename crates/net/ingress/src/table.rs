@@ -14,7 +14,9 @@ use gantry_model::{ServiceId, url_path};
 use imbl::{OrdMap, OrdSet};
 
 use crate::backends::{Backend, Setting};
+use crate::budget::Account;
 use crate::index::Index;
+use crate::namespaces::Namespaces;
 use crate::rule::Rule;
 use crate::scope::Scope;
 use crate::snapshot::{IngressSnapshot, SnapshotDelta};
@@ -35,6 +37,9 @@ pub struct Table {
     with_tls: OrdSet<Owner>,
     with_challenges: OrdSet<Owner>,
     with_errors: OrdSet<Owner>,
+    /// The owners with a rule for whose regular expressions there was no room.
+    without_room: OrdSet<Owner>,
+    namespaces: Namespaces,
 }
 
 /// What has rules.
@@ -94,6 +99,13 @@ impl<'a> Definition<'a> {
 }
 
 impl Table {
+    /// Returns an empty table whose successors keep at most this many bytes of regular expressions. The default has no limit.
+    pub(crate) fn with_expression_bytes(bytes_max: u64) -> Self {
+        let mut table = Self::default();
+        table.namespaces.expression_bytes_max = Some(bytes_max);
+        table
+    }
+
     /// Returns the table after a change. The rules that remain keep their counters.
     #[must_use]
     pub fn updated(&self, delta: SnapshotDelta) -> Self {
@@ -109,6 +121,11 @@ impl Table {
         let mut table = self.clone();
         for owner in changed {
             table.update(owner, &snapshot);
+        }
+        if table.namespaces.expression_bytes < self.namespaces.expression_bytes {
+            for owner in table.without_room.clone() {
+                table.update(owner, &snapshot);
+            }
         }
         table.snapshot = snapshot;
         table
@@ -149,8 +166,14 @@ impl Table {
         let definition = Definition::of(owner, snapshot);
         let compiled = definition
             .as_ref()
-            .map(|definition| compile(owner, definition, snapshot, &before));
+            .map(|definition| compile(owner, definition, snapshot, &before, &self.namespaces));
         let after = compiled.unwrap_or_default();
+        if let Some(setting) = setting_of(&after) {
+            self.namespaces.add(setting, expression_bytes(&after));
+        }
+        if let Some(setting) = setting_of(&before) {
+            self.namespaces.remove(setting, expression_bytes(&before));
+        }
         self.for_each_missing(&before, &after, Index::remove);
         self.for_each_missing(&after, &before, Index::insert);
 
@@ -159,6 +182,7 @@ impl Table {
         let has_challenges = definition.is_some_and(|definition| !definition.challenges.is_empty());
         for (set, is_member) in [
             (&mut self.with_tls, has_tls),
+            (&mut self.without_room, rules().any(|rule| rule.lacks_room)),
             (&mut self.with_challenges, has_challenges),
             (
                 &mut self.with_errors,
@@ -372,7 +396,12 @@ fn compile(
     definition: &Definition<'_>,
     snapshot: &IngressSnapshot,
     before: &[Placement],
+    namespaces: &Namespaces,
 ) -> Vec<Placement> {
+    let namespace = &definition.source.namespace;
+    let account = namespaces.account(namespace);
+    // An owner keeps the room that it has, whatever others have taken since.
+    let mut room = expression_bytes(before) + namespaces.expression_room(namespace);
     let default = definition.attachments.is_empty().then_some(None);
     let mut placements: Vec<Placement> = Vec::with_capacity(definition.attachments.len().max(1));
     for listener in definition.attachments.iter().map(Some).chain(default) {
@@ -382,7 +411,7 @@ fn compile(
         {
             continue;
         }
-        let setting = Arc::new(setting(owner, &definition.source, listener, snapshot));
+        let setting = Arc::new(setting(owner, &definition.source, &account, listener, snapshot));
         // The first placement takes over the counters, and the others take them from there.
         let mut known: BTreeMap<_, Vec<&Arc<Rule>>> = BTreeMap::new();
         let previous = placements.first().or(before.first());
@@ -391,7 +420,14 @@ fn compile(
         }
         let rules = definition.rules.iter().enumerate().map(|(index, spec)| {
             let previous = known.get_mut(&match_of(spec)).and_then(Vec::pop);
-            Rule::compile(spec, &setting, index, snapshot, previous)
+            let compile = || Rule::compile(spec, &setting, index, snapshot, previous);
+            let compiled = if placements.is_empty() {
+                compile_within(&mut room, spec, compile)
+            } else {
+                // It shares the expressions of the first placement.
+                previous.filter(|first| !first.lacks_room).map(|_| compile())
+            };
+            compiled.unwrap_or_else(|| Rule::without_room(spec, &setting, index))
         });
         let rules = rules.collect();
         placements.push(Placement {
@@ -402,11 +438,38 @@ fn compile(
     placements
 }
 
+/// Compiles a rule and subtracts its regular expressions from `room`. Once a rule does not fit, no further expression is compiled.
+fn compile_within(room: &mut u64, spec: &IngressRule, compile: impl FnOnce() -> Arc<Rule>) -> Option<Arc<Rule>> {
+    if *room == 0 && !spec.expressions().is_empty() {
+        return None;
+    }
+    let rule = compile();
+    let rest = room.checked_sub(rule.expression_bytes());
+    *room = rest.unwrap_or(0);
+    rest.map(|_| rule)
+}
+
+/// Returns the memory of an owner's regular expressions, which its placements share.
+fn expression_bytes(placements: &[Placement]) -> u64 {
+    let rules = placements.first().into_iter().flat_map(|placement| &placement.rules);
+    rules.map(|rule| rule.expression_bytes()).sum()
+}
+
+fn setting_of(placements: &[Placement]) -> Option<&Setting> {
+    Some(&placements.first()?.rules.first()?.setting)
+}
+
 fn match_of(rule: &IngressRule) -> (&HostPattern, &PathPattern, &Conditions) {
     (&rule.host, &rule.path, &rule.conditions)
 }
 
-fn setting(owner: Owner, source: &RuleSource, listener: Option<&Attachment>, snapshot: &IngressSnapshot) -> Setting {
+fn setting(
+    owner: Owner,
+    source: &RuleSource,
+    account: &Account,
+    listener: Option<&Attachment>,
+    snapshot: &IngressSnapshot,
+) -> Setting {
     let gateway = listener.and_then(|listener| {
         let mut gateways = snapshot.gateways.values();
         gateways.find(|gateway| (&gateway.namespace, &gateway.name) == (&listener.namespace, &listener.gateway))
@@ -415,6 +478,7 @@ fn setting(owner: Owner, source: &RuleSource, listener: Option<&Attachment>, sna
     let own = listeners.find(|own| listener.is_some_and(|listener| listener.listener == own.name));
     Setting {
         source: source.clone(),
+        account: account.clone(),
         service: match owner {
             Owner::Service(id) => Some(id),
             Owner::Route(_) => None,

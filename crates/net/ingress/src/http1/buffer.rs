@@ -22,8 +22,9 @@ pub(super) struct ReadBuffer {
     bytes: BytesMut,
     /// Scan state of the incomplete head.
     scanner: SectionScanner,
-    /// Capacity reserved for reads. It grows while reads fill it.
+    /// Capacity reserved for reads. It grows while reads fill it, if it may.
     read_size: usize,
+    pub(super) may_grow: bool,
 }
 
 impl ReadBuffer {
@@ -33,6 +34,7 @@ impl ReadBuffer {
             bytes: BytesMut::new(),
             scanner: SectionScanner::default(),
             read_size: READ_BYTES_MIN,
+            may_grow: false,
         }
     }
 
@@ -80,7 +82,7 @@ impl ReadBuffer {
             context,
             &mut self.bytes
         ))?;
-        if self.spare() == 0 {
+        if self.may_grow && self.spare() == 0 {
             self.read_size = (self.read_size * 4).min(READ_BYTES_MAX);
         }
         Poll::Ready(Ok(count))
@@ -97,7 +99,8 @@ impl ReadBuffer {
     }
 
     /// Prepares the buffer for the next response and shrinks it while idle. Returns `None` if unconsumed bytes remain.
-    pub(super) fn reset(self) -> Option<Self> {
+    pub(super) fn reset(mut self) -> Option<Self> {
+        self.may_grow = false;
         let is_small = self.read_size == READ_BYTES_MIN;
         self.bytes
             .is_empty()

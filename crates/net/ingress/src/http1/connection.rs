@@ -147,6 +147,11 @@ impl ResponseBody {
             .map(Result::transpose)
     }
 
+    /// Lets the buffer grow for the rest of this response.
+    pub(crate) const fn allow_large_reads(&mut self) {
+        self.buffer.may_grow = true;
+    }
+
     /// Takes the whole body if it arrived with the head.
     pub(crate) fn take_buffered(&mut self) -> Option<Bytes> {
         let whole = self.buffer.take(self.size_hint().exact()?)?;

@@ -1,5 +1,6 @@
 //! End-to-end tests of the data plane over real sockets.
 
+mod budgets;
 mod exchange;
 mod gateways;
 mod hostile;

@@ -142,57 +142,6 @@ fn an_http2_connection_is_closed_only_without_requests() {
     }
 }
 
-#[test]
-fn an_http2_response_that_the_client_does_not_take_is_ended() {
-    /// The preface, and settings with a stream window of zero.
-    const START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x04\0\0\0\0";
-    const GET: &[u8] = b"\0\0\x06\x01\x05\0\0\0\x01\x82\x86\x84\x01\x01a";
-    let (rig, replica) = start(UpstreamProtocol::Http);
-    let mut client = rig.client();
-    client
-        .reader
-        .get_mut()
-        .write_all(&[START, GET].concat())
-        .expect("a connection");
-    let mut at_replica = respond_early(&replica, &format!("{OPEN_RESPONSE}6\r\nmarker\r\n"));
-    let closed = at_replica.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
-    assert!(
-        matches!(closed, Ok(_) | Err(std::io::ErrorKind::ConnectionReset)),
-        "{closed:?}"
-    );
-}
-
-#[test]
-fn the_streams_of_a_client_are_limited_across_its_connections() {
-    let replica = TcpListener::bind((address(1), 0)).expect("a port");
-    let rig = Rig::new(|config| {
-        config.limits.streams_per_client = 2;
-        config.limits.connect_timeout = TIMEOUT;
-    });
-    let port = replica.local_addr().expect("bound").port();
-    rig.apply(&[service(vec![rule("a", "/", port)], &[1])]);
-    let get = |host: &'static str| {
-        let address = rig.http();
-        rig.runtime.spawn(async move {
-            let stream = tokio::net::TcpStream::connect(address).await.expect("a connection");
-            let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
-            let (mut client, connection) = handshake.await.expect("HTTP/2");
-            tokio::spawn(connection);
-            let request = Request::get(format!("http://{host}/")).body(String::new());
-            client
-                .send_request(request.expect("a request"))
-                .await
-                .expect("a response")
-        })
-    };
-    let status = |host| rig.runtime.block_on(get(host)).expect("no panic").status().as_u16();
-    let mut open = vec![get("a"), get("a")];
-    let _at_replica = [0, 1].map(|_| respond_early(&replica, OPEN_RESPONSE));
-    assert_eq!(status("b"), 429);
-    drop(rig.runtime.block_on(open.remove(0)));
-    super::rig::until("the stream is released", || status("b") == 404);
-}
-
 /// A body that lasts until its sender is dropped.
 struct ChannelBody(mpsc::UnboundedReceiver<&'static [u8]>);
 

@@ -21,6 +21,8 @@ pub(crate) struct Shared {
     pub(crate) trusted: Vec<Cidr>,
     /// The peers whose connections start with a PROXY protocol header.
     pub(crate) proxy_protocol: Vec<Cidr>,
+    /// The protocols besides WebSocket to which a connection may be upgraded.
+    pub(crate) upgrades: Vec<String>,
     /// The policy of the listeners that do not ask for a client certificate.
     pub(crate) any_client: ClientPolicy,
     pub(crate) protection: ProtectionState,

@@ -181,6 +181,7 @@ impl Guard<'_> {
             "forwarded",
             "x-forwarded-for",
             "x-forwarded-host",
+            "x-forwarded-port",
             "x-forwarded-proto",
             "x-real-ip",
         ];

@@ -16,23 +16,37 @@ use crate::edits::{HeaderEdits, is_framing};
 const FOR: &str = "x-forwarded-for";
 const PROTO: &str = "x-forwarded-proto";
 const FORWARDED_HOST: &str = "x-forwarded-host";
+const PORT: &str = "x-forwarded-port";
 const REAL_IP: &str = "x-real-ip";
 const FORWARDED: &str = "forwarded";
 
-/// The families of headers in which proxies describe a request.
-const RESERVED_PREFIXES: [&str; 2] = ["x-forwarded-", "x-original-"];
-/// The other such headers. CGI turns `Proxy` into the variable `HTTP_PROXY` (CVE-2016-5385).
-const RESERVED_NAMES: [&str; 6] = [
+/// The families of headers in which proxies describe a request, its client or the client's certificate.
+const RESERVED_PREFIXES: [&str; 6] = [
+    "ssl-client-",
+    "x-auth-request-",
+    "x-forwarded-",
+    "x-original-",
+    "x-real-",
+    "x-ssl-",
+];
+/// The other such headers, which common frameworks prefer to those that the ingress sets. CGI turns `Proxy` into the variable
+/// `HTTP_PROXY` (CVE-2016-5385).
+const RESERVED_NAMES: [&str; 14] = [
+    "client-cert",
+    "client-cert-chain",
+    "client-ip",
     FORWARDED,
-    REAL_IP,
+    "forwarded-for",
+    "front-end-https",
     "proxy",
-    "x-auth-request-redirect",
+    "true-client-ip",
+    "x-client-ip",
+    "x-cluster-client-ip",
+    "x-forwarded",
     "x-rewrite-url",
     "x-scheme",
+    "x-url-scheme",
 ];
-
-/// The protocols of an upgrade that would carry more HTTP requests, past the rules (RFC 9110, 7.8; RFC 2817; RFC 7540, 3.2).
-const HTTP_PROTOCOLS: [&str; 4] = ["h2", "h2c", "http", "tls"];
 
 /// The properties of a client connection.
 #[derive(Debug, Clone)]
@@ -108,33 +122,29 @@ pub(crate) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     headers.get(UPGRADE).filter(|_| has_option(headers, "upgrade")).cloned()
 }
 
-/// Returns whether an `Upgrade` header may be forwarded: each of its protocols has a plain name, which is not that of HTTP.
-pub(crate) fn is_allowed_upgrade(value: &HeaderValue) -> bool {
-    tokens(value).all(is_allowed_protocol)
+/// Returns whether an `Upgrade` header offers only WebSocket and the `named` protocols. No rule applies inside an upgraded connection,
+/// so one for another version of HTTP would reach every path of the replica.
+pub(crate) fn is_allowed_upgrade(value: &HeaderValue, named: &[String]) -> bool {
+    let is_named = |protocol: &str| named.iter().any(|name| name.eq_ignore_ascii_case(protocol));
+    tokens(value).all(|protocol| protocol.eq_ignore_ascii_case("websocket") || is_named(protocol))
 }
 
-fn is_allowed_protocol(text: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._/".contains(&byte);
-    // The drafts of HTTP/2 had names such as `h2c-14`.
-    let name = text.split(['/', '-']).next().unwrap_or_default();
-    let is_http = HTTP_PROTOCOLS
-        .iter()
-        .any(|protocol| name.eq_ignore_ascii_case(protocol));
-    !name.is_empty() && !is_http && text.bytes().all(is_plain)
-}
-
-/// Returns whether applications take a request header, named in lower case, for a statement of their proxy. Many of them do not
-/// distinguish an underscore from a hyphen.
+/// Returns whether applications take a request header, named in lower case, for a statement of their proxy.
 pub(crate) fn is_reserved(name: &str) -> bool {
-    if name.contains('_') {
-        return is_reserved(&name.replace('_', "-"));
+    if has_hyphen_alias(name) {
+        return is_reserved(&name.replace(['_', '.'], "-"));
     }
     RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || RESERVED_NAMES.contains(&name)
 }
 
+/// Returns whether the name of a header has a character that CGI or PHP do not distinguish from a hyphen.
+fn has_hyphen_alias(name: &str) -> bool {
+    name.as_bytes().contains(&b'_') || name.as_bytes().contains(&b'.')
+}
+
 /// Returns whether a trusted proxy may have set a reserved header, rather than passed it on from its own client.
 fn is_set_by_proxies(name: &str) -> bool {
-    name != "proxy" && !name.contains('_')
+    name != "proxy" && !has_hyphen_alias(name)
 }
 
 /// Returns whether the `Connection` header contains an option.
@@ -267,12 +277,14 @@ impl<'a> Outgoing<'a> {
         let mut takes_trailers = false;
         let mut proxies = String::new();
         let mut host = None;
+        let mut port = None;
         for (name, value) in &self.parts.headers {
             match name.as_str() {
                 // gRPC requires `te: trailers`, the only value that may be forwarded (RFC 9113, 8.2.2).
                 "te" => takes_trailers |= tokens(value).any(|token| token == "trailers"),
                 FOR if self.origin.is_trusted => proxies.extend(tokens(value).flat_map(|client| [client, ", "])),
                 FORWARDED_HOST if self.origin.is_trusted => host = host.or(Some(value.as_bytes())),
+                PORT if self.origin.is_trusted => port = port.or(Some(value.as_bytes())),
                 name if is_not_forwarded(name) => {}
                 name if is_reserved(name) && !(self.origin.is_trusted && is_set_by_proxies(name)) => {}
                 name => emit(name, &[value.as_bytes()]),
@@ -294,6 +306,10 @@ impl<'a> Outgoing<'a> {
         emit(REAL_IP, &[client]);
         emit(PROTO, &[scheme]);
         emit(FORWARDED_HOST, &[host]);
+        emit(
+            PORT,
+            &[port.unwrap_or_else(|| port_of(host, self.client_info.is_https))],
+        );
         emit(FORWARDED, &[before, client, after, host, b"\";proto=", scheme]);
     }
 
@@ -309,6 +325,19 @@ impl<'a> Outgoing<'a> {
             }
         });
         headers
+    }
+}
+
+/// Returns the port that the client has asked for, as Traefik does. That of the listener would be wrong behind a translation of ports.
+fn port_of(host: &[u8], is_https: bool) -> &[u8] {
+    let mut rest = host;
+    while let [before @ .., b'0'..=b'9'] = rest {
+        rest = before;
+    }
+    match rest {
+        [.., b':'] if rest.len() < host.len() => &host[rest.len()..],
+        _ if is_https => b"443",
+        _ => b"80",
     }
 }
 
@@ -396,6 +425,7 @@ mod tests {
                 "te: trailers",
                 "x-forwarded-for: 192.0.2.7",
                 "x-forwarded-host: shop:8443",
+                "x-forwarded-port: 8443",
                 "x-forwarded-proto: https",
                 "x-real-ip: 192.0.2.7",
             ]
@@ -423,6 +453,7 @@ mod tests {
                 "forwarded: for=10.0.0.1;host=\"a\";proto=http",
                 "x-forwarded-for: 198.51.100.66, 10.0.0.1, 192.0.2.9, 192.0.2.7",
                 "x-forwarded-host: a",
+                "x-forwarded-port: 80",
                 "x-forwarded-proto: http",
                 "x-real-ip: 10.0.0.1",
             ]
@@ -448,12 +479,19 @@ mod tests {
     #[test]
     fn reserved_headers_are_removed_unless_a_trusted_proxy_has_set_them() {
         let of_proxies = [
-            "x-forwarded-port",
+            "true-client-ip",
+            "ssl-client-verify",
             "x-forwarded-tls-client-cert",
             "x-original-url",
             "x-scheme",
         ];
-        let of_clients = ["proxy", "x_forwarded_for", "x_real_ip", "x-forwarded_prefix"];
+        let of_clients = [
+            "proxy",
+            "x_forwarded_for",
+            "x_real_ip",
+            "x-forwarded_prefix",
+            "x.real.ip",
+        ];
         let proxies = ["192.0.2.0/24".parse().expect("a network")];
         for trusted in [&[][..], &proxies] {
             let claims = of_proxies.iter().chain(&of_clients).map(|name| (*name, "claim"));
@@ -467,22 +505,20 @@ mod tests {
             );
             assert!(!of_clients.iter().any(|name| sent.contains_key(*name)), "{sent:?}");
             assert!(sent.contains_key("x_request_id"));
+            let mut sent = headers(&[(PORT, "666")]);
+            pass(&mut sent, trusted, "[::1]");
+            assert_eq!(sent[PORT], if trusted.is_empty() { "443" } else { "666" });
         }
     }
 
     #[test]
-    fn an_upgrade_offers_no_version_of_http() {
-        let is_allowed = |value| is_allowed_upgrade(&HeaderValue::from_static(value));
-        for value in [
-            "websocket",
-            "WebSocket",
-            "SPDY/3.1",
-            "a, b",
-            "tailscale-control-protocol",
-        ] {
+    fn an_upgrade_offers_only_named_protocols() {
+        let named = ["spdy/3.1".to_string()];
+        let is_allowed = |value| is_allowed_upgrade(&HeaderValue::from_static(value), &named);
+        for value in ["websocket", "WebSocket", "SPDY/3.1", "websocket, SPDY/3.1"] {
             assert!(is_allowed(value), "{value}");
         }
-        for value in ["", "h2c", "H2C-14", "HTTP/2.0", "TLS/1.2", "one, http", "one two"] {
+        for value in ["", "h2c", "tcp", "SPDY/3", "websocket, other", "websocket other"] {
             assert!(!is_allowed(value), "{value}");
         }
     }

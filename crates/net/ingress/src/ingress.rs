@@ -46,6 +46,9 @@ pub struct Config {
     /// Networks of load balancers, whose connections must start with a PROXY protocol header.
     #[serde(default)]
     pub proxy_protocol: Vec<Cidr>,
+    /// The protocols besides WebSocket to which a connection may be upgraded, such as `SPDY/3.1`.
+    #[serde(default)]
+    pub upgrades: Vec<String>,
     /// Resource limits and timeouts.
     pub limits: Limits,
 }
@@ -103,6 +106,7 @@ impl Ingress {
             limits: config.limits.clone(),
             trusted: config.trusted.clone(),
             proxy_protocol: config.proxy_protocol.clone(),
+            upgrades: config.upgrades.clone(),
             any_client: ClientPolicy::new(None),
             protection: ProtectionState::default(),
             log,

@@ -48,7 +48,7 @@ pub(crate) async fn handle(
 ) -> Response<DeliveredBody> {
     let client = delivery.client();
     headers::normalize(&mut request.headers);
-    let upgrade = UpgradeRequest::of(request);
+    let upgrade = UpgradeRequest::of(request, &worker.common.upgrades);
     let mut progress = Progress {
         trace: RequestTrace {
             started_us: (worker.clock)(),
@@ -381,7 +381,7 @@ impl Matched<'_> {
         let replica = forwarded.lease.replica();
         let mut response = if forwarded.response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let joined = upgrade.and_then(|upgrade| upgrade.join(self.client, forwarded, &forwarding.backend.stats));
-            // The client did not request an upgrade.
+            // The client did not request this upgrade.
             joined.unwrap_or_else(|| error_response(&ForwardError::Broken))
         } else {
             forwarded.into_response()
@@ -419,20 +419,36 @@ struct UpgradeRequest {
 }
 
 impl UpgradeRequest {
-    fn of(request: &mut Parts) -> Option<Self> {
+    /// A request that offers another protocol is served without an upgrade (RFC 9110, 7.8), as clients that offer `h2c` expect.
+    fn of(request: &mut Parts, named: &[String]) -> Option<Self> {
         if request.version != Version::HTTP_11 {
             return None;
         }
         let client = request.extensions.remove()?;
-        let to = headers::upgrade(&request.headers).filter(headers::is_allowed_upgrade)?;
+        let to = headers::upgrade(&request.headers)?;
+        if !headers::is_allowed_upgrade(&to, named) {
+            tracing::debug!(protocol = ?to, "ignored an upgrade that --ingress-upgrade does not name");
+            return None;
+        }
         Some(Self { to, client })
     }
 
-    /// Connects the client to a replica that has switched protocols.
+    /// Connects the client to a replica that has switched to a protocol that it was offered.
     fn join(self, client: &Rc<Client>, handle: Forwarded, stats: &RouteStats) -> Option<Response<ServerBody>> {
         let (mut head, ReplicaBody::Http1(reply)) = handle.response.into_parts() else {
             return None;
         };
+        let is_offered =
+            |protocol: &str| headers::tokens(&self.to).any(|offered| offered.eq_ignore_ascii_case(protocol));
+        if !head
+            .headers
+            .get_all(UPGRADE)
+            .iter()
+            .flat_map(headers::tokens)
+            .all(is_offered)
+        {
+            return None;
+        }
         upgrade::join(Rc::clone(client), self.client, reply.into_stream()?, handle.lease);
         stats.upgrades.fetch_add(1, Relaxed);
         head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));

@@ -111,6 +111,9 @@ pub struct NodeArgs {
     /// Require a PROXY protocol header from load balancers in this CIDR
     #[arg(long, value_name = "NETWORK/PREFIX")]
     ingress_proxy_protocol: Vec<Cidr>,
+    /// Also let the ingress upgrade connections to this protocol, besides websocket
+    #[arg(long, value_name = "PROTOCOL")]
+    ingress_upgrade: Vec<String>,
 }
 
 /// A listen address, or `off`.
@@ -199,6 +202,7 @@ impl NodeArgs {
                 access_log: self.ingress_log,
                 trusted: self.ingress_trusted,
                 proxy_protocol: self.ingress_proxy_protocol,
+                upgrades: self.ingress_upgrade,
                 ..IngressConfig::default()
             },
             ..AgentConfig::default()

@@ -34,6 +34,7 @@ impl Fixture {
         rule.retries = 0;
         let rig = Rig::new(|config| {
             config.workers = 1;
+            config.upgrades = vec!["a".to_string(), "b".to_string()];
             config.limits.idle_timeout = 10 * TIMEOUT;
             config.limits.non_retryable_idle_max = 10 * TIMEOUT;
             change(&mut config.limits, &mut rule);
@@ -283,6 +284,18 @@ fn bytes_directly_after_an_upgrade_are_forwarded() {
     assert_eq!(header(&head(&mut client), "upgrade").as_deref(), Some("b"));
     drop(replica);
     assert_eq!(rest(&mut client), "hello");
+}
+
+#[test]
+fn a_replica_cannot_switch_to_a_protocol_that_is_not_named_and_offered() {
+    for (offered, forwarded) in [("a, c", None), ("a", Some("a"))] {
+        let fixture = Fixture::new();
+        let request = format!("GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: {offered}\r\n\r\n");
+        let (mut client, mut replica, seen) = fixture.begin(&request);
+        assert_eq!(header(&seen, "upgrade").as_deref(), forwarded);
+        replica.send("HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: c\r\n\r\n");
+        assert_eq!(response(&mut client).0, 502);
+    }
 }
 
 #[test]

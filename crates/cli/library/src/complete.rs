@@ -70,7 +70,8 @@ fn names(
     };
     let fits = |name: &String| {
         let short = name.split_once('/').map_or(name.as_str(), |(_, short)| short);
-        name.starts_with(current) || short.starts_with(current)
+        // The shell prints candidates as they are.
+        !name.contains(char::is_control) && (name.starts_with(current) || short.starts_with(current))
     };
     let found = query(list).unwrap_or_default();
     found.into_iter().filter(fits).map(CompletionCandidate::new).collect()

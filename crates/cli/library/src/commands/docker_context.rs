@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use gantry_client::{AGENT_RUN_DIR, Client, Config, Context, DOCKER_SOCKET, Engine, docker, file_error};
 use gantry_env::{Env, System, WriteOptions, write_atomic};
-use gantry_model::ApiError;
-use gantry_proto::api::Empty;
+use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_proto::api::{Empty, EngineInfo};
 use gantry_registry_client::DockerConfig;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -132,13 +132,13 @@ async fn remote(global: &Global, node: Option<&str>) -> Result<Target, ApiError>
     let engine = Engine::open(global, node).await?;
     // This also checks the caller's permission.
     let info = engine.describe_engine(Empty {}).await?;
-    let server = Client::open(global).await?.reachable_server().await?;
+    let client = Client::open(global).await?;
+    let (id, name) = identify(&client, node, &info).await?;
+    let server = client.reachable_server().await?;
     let (identity, _) = Context::load(&config)?;
     let dir = config.read_dir_path();
     let dir = std::path::absolute(&dir).map_err(|error| file_error("be resolved", &dir, &error))?;
-    // The ID is from the node, and becomes the name of the directory that gets the private key.
-    let invalid = |_| ApiError::invalid("node", format!("has reported the invalid ID {:?}", info.node_id));
-    let tls_dir = docker::save(&dir, &identity, info.node_id.parse().map_err(invalid)?)?;
+    let tls_dir = docker::save(&dir, &identity, id)?;
     let expiry = age::until(System.now(), identity.peer()?.not_after);
     output::note(&format!(
         "The certificate expires {expiry}; any gantry command renews it in the second half of its lifetime."
@@ -148,10 +148,23 @@ async fn remote(global: &Global, node: Option<&str>) -> Result<Target, ApiError>
          lists all servers avoids that."
     ));
     Ok(Target {
-        default_name: format!("gantry-{}", info.node),
+        default_name: format!("gantry-{name}"),
         host: format!("tcp://{server}"),
         tls_dir: Some(tls_dir),
     })
+}
+
+/// Returns the ID and the name of the node. They select where Docker's clients connect and which context is replaced, so they come
+/// from a server if the caller may read nodes.
+async fn identify(client: &Client, given: Option<&str>, info: &EngineInfo) -> Result<(NodeId, String), ApiError> {
+    let invalid = |_| ApiError::invalid("node", format!("has reported the invalid ID {:?}", info.node_id));
+    let reported: NodeId = info.node_id.parse().map_err(invalid)?;
+    let selector = given.map_or_else(|| reported.to_string(), String::from);
+    match client.node(&selector).await {
+        Ok(node) => Ok((node.id, node.name)),
+        Err(error) if error.code == ErrorCode::Denied => Ok((reported, selector)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Writes a context into the docker CLI's store, which names its directories after the digest of the name.

@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use clap::Args;
-use gantry_archive::limits::Limits;
+use gantry_archive::limits::{Limits, TAR_EXTENSION_BYTES_MAX};
 use gantry_archive::{Kind, Member, TarReader, TarWriter};
 use gantry_client::{Engine, next_message};
 use gantry_model::{ApiError, ErrorCode};
@@ -132,6 +132,9 @@ pub async fn save(chunks: Streaming<Chunk>, to: Option<&Path>) -> Outcome {
     upload::save(chunks, to, None).await
 }
 
+/// Maximum size of the headers of one member: a long name, a long link target and pax records, and room for the rest.
+const HEADERS_BYTES_MAX: usize = 4 * TAR_EXTENSION_BYTES_MAX as usize;
+
 /// Capacity of the chunk queue. Receiving waits for the disk when it is full.
 const CHUNKS_MAX: usize = 4;
 
@@ -158,16 +161,17 @@ impl Read for PipeReader {
 struct Destination {
     /// The existing directory to unpack into.
     base: PathBuf,
-    /// A replacement name for the top-level entry.
+    /// The name of the top-level entry, whatever the node calls it. `None` if the command asks for the contents of a directory.
     rename: Option<String>,
 }
 
 impl Destination {
     fn resolve(target: &Path, source: &str) -> Result<Self, ApiError> {
         if target.is_dir() {
+            let name = Path::new(source).file_name().filter(|_| !source.ends_with("/."));
             return Ok(Self {
                 base: target.to_path_buf(),
-                rename: None,
+                rename: name.and_then(OsStr::to_str).map(String::from),
             });
         }
         // Write to the symlink's target instead of replacing the link.
@@ -320,6 +324,12 @@ async fn stat_remote(
             if let Poll::Ready(member) = first_member(&prefix) {
                 return Ok(member);
             }
+            if prefix.len() > HEADERS_BYTES_MAX {
+                let reason = format!("the node has sent more than {HEADERS_BYTES_MAX} bytes of tar headers");
+                return Err(
+                    ApiError::internal(format!("{container}:{path}"), reason).hint("the node may be compromised")
+                );
+            }
         }
         Ok::<Option<Member>, ApiError>(None)
     };
@@ -428,6 +438,22 @@ mod tests {
         assert_eq!(inode("a"), inode("b"));
         let pipe = std::fs::metadata(target.join("pipe")).expect("pipe exists");
         assert!(pipe.file_type().is_fifo());
+    }
+
+    #[test]
+    fn a_source_keeps_its_name_in_an_existing_directory() {
+        let location = tempfile::tempdir().expect("temporary directory");
+        let name = |source: &str| {
+            Destination::resolve(location.path(), source)
+                .expect("a directory")
+                .rename
+        };
+        for source in ["/etc/app", "/etc/app/", "app"] {
+            assert_eq!(name(source).as_deref(), Some("app"), "{source}");
+        }
+        for source in ["/etc/app/.", "/", ".", "/etc/.."] {
+            assert_eq!(name(source), None, "{source}");
+        }
     }
 
     #[test]

@@ -12,10 +12,14 @@ use super::Extraction;
 pub use gantry_image_store::archive_references;
 pub use gantry_sys::tree::remove_all;
 
+/// The permission bits and the sticky bit.
+const WITHOUT_SET_ID: u32 = 0o1777;
+
 /// Extracts a tar stream into `directory`, which is created if necessary. `adjust` may change each member first.
 ///
 /// Extended attributes are dropped. Device nodes become empty files, because they would give access to this machine's
-/// devices.
+/// devices. Set-ID bits would give a program the user's privileges, so only a copy with its owners and a build context, which is in a
+/// private directory, keep them.
 ///
 /// # Errors
 /// Fails if the archive is invalid or escapes the directory, or on a filesystem error.
@@ -36,14 +40,29 @@ pub fn extract(
     let mut extractor = Extractor::new(&root, options(purpose));
     while let Some(mut member) = next {
         adjust(&mut member)?;
-        member.xattrs.clear();
-        if matches!(member.kind, Kind::CharDevice { .. } | Kind::BlockDevice { .. }) {
-            member.kind = Kind::File;
-        }
+        restrict(&mut member, purpose)?;
         extractor.extract(&member, &mut tar)?;
         next = tar.next_member().map_err(ExtractError::Tar)?;
     }
     extractor.finish()?;
+    Ok(())
+}
+
+fn restrict(member: &mut Member, purpose: Extraction) -> io::Result<()> {
+    member.xattrs.clear();
+    if matches!(member.kind, Kind::CharDevice { .. } | Kind::BlockDevice { .. }) {
+        member.kind = Kind::File;
+    }
+    member.mode = match (purpose, member.kind) {
+        (Extraction::Context | Extraction::Copy { preserve_owners: true }, _) => member.mode,
+        (Extraction::BuildOutput | Extraction::Copy { .. }, _) => member.mode & WITHOUT_SET_ID,
+        (Extraction::Cache, Kind::Directory) => 0o755,
+        (Extraction::Cache, Kind::File) => 0o644,
+        (Extraction::Cache, _) => {
+            let reason = format!("'{}' in the cache is neither a file nor a directory", member.name());
+            return Err(io::Error::other(reason));
+        }
+    };
     Ok(())
 }
 
@@ -54,7 +73,7 @@ fn options(purpose: Extraction) -> ExtractOptions {
     };
     match purpose {
         Extraction::Context => options.overwrite = Overwrite::Anything,
-        Extraction::BuildOutput => {
+        Extraction::BuildOutput | Extraction::Cache => {
             options.resolve = Resolve::NoSymlinks;
             options.overwrite = Overwrite::NonDirectories;
         }

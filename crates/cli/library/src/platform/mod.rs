@@ -17,6 +17,8 @@ pub enum Extraction {
     Context,
     /// The files of a build, which replace existing ones.
     BuildOutput,
+    /// A build cache, which consists of directories and data.
+    Cache,
     /// `gantry cp`.
     Copy { preserve_owners: bool },
 }

@@ -239,6 +239,7 @@ impl BuildArgs {
             node: self.node,
             progress: if is_quiet { Mode::Quiet } else { self.progress },
             target,
+            result_files: self.iidfile.into_iter().chain(self.metadata_file).collect(),
         })
     }
 }

@@ -13,7 +13,7 @@ use gantry_model::{ApiError, Digest};
 
 use super::sink::Sink;
 use crate::failure::{Failure, file_error};
-use crate::platform;
+use crate::platform::{self, Extraction};
 
 /// The entries of an image layout. The index is last, because moving it commits the new cache.
 const PARTS: [&str; 3] = ["blobs", "oci-layout", "index.json"];
@@ -32,7 +32,8 @@ pub fn check(spec: &BuildSpec) -> Result<(), ApiError> {
     Err(error.hint("pass an empty or nonexistent directory to --cache-to"))
 }
 
-fn destinations(spec: &BuildSpec) -> Vec<String> {
+/// Returns the directories of the spec's local caches.
+pub fn destinations(spec: &BuildSpec) -> Vec<String> {
     let mut dirs = Vec::new();
     for location in &spec.cache_to {
         if let Ok(BuildCache::Local { dir, .. }) = location.parse() {
@@ -118,7 +119,7 @@ impl CacheWriter {
         let dir = PathBuf::from(dir);
         remove(&dir.join(STAGING_DIR)).map_err(|error| file_error("be written", &dir, &error))?;
         Ok(Self {
-            sink: Sink::unpacking(&dir.join(STAGING_DIR))?,
+            sink: Sink::unpacking(&dir.join(STAGING_DIR), Extraction::Cache, &[])?,
             dir,
         })
     }

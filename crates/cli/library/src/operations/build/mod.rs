@@ -15,6 +15,7 @@ pub mod sink;
 mod ssh;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use gantry_client::Engine;
@@ -49,6 +50,8 @@ pub struct BuildJob {
     pub progress: Mode,
     /// The output destination.
     pub target: Target,
+    /// The files that the caller writes after the build.
+    pub result_files: Vec<PathBuf>,
 }
 
 /// Builds one image and displays progress. Returns `None` if the output was only written to a file.

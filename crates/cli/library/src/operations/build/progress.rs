@@ -18,6 +18,9 @@ const LIVE_LINES: usize = 6;
 /// Number of output lines retained per command, to be shown if it fails.
 const RETAINED_LINES: usize = 60;
 
+/// A longer line of output is split, so that a command that prints no newline does not fill the memory.
+const LINE_BYTES_MAX: usize = 64 << 10;
+
 /// Interval between transfer progress lines in plain mode.
 const TRANSFER_INTERVAL: DurationMs = DurationMs(2000);
 
@@ -185,11 +188,14 @@ impl Progress {
 
     fn log(&mut self, id: u32, data: &[u8], now: DurationMs) {
         let Some(step) = self.steps.get_mut(&id) else { return };
-        step.partial.extend_from_slice(data);
         let mut lines = Vec::new();
-        while let Some(end) = step.partial.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = step.partial.drain(..=end).collect();
-            lines.push(sanitize(&line[..end]));
+        for &byte in data {
+            if byte != b'\n' {
+                step.partial.push(byte);
+            }
+            if byte == b'\n' || step.partial.len() == LINE_BYTES_MAX {
+                lines.push(sanitize(&std::mem::take(&mut step.partial)));
+            }
         }
         let since = now.saturating_sub(step.began);
         for line in lines {
@@ -386,6 +392,14 @@ mod tests {
             progress.apply(event, DurationMs(index as u64 * 1000));
         }
         progress
+    }
+
+    #[test]
+    fn output_without_a_newline_is_not_kept_whole() {
+        let text = "x".repeat(LINE_BYTES_MAX + 3);
+        let shown = progress(Mode::Quiet, vec![step(0, "RUN make"), log(0, &text)]);
+        assert_eq!(shown.steps[&0].partial, b"xxx");
+        assert_eq!(shown.steps[&0].lines.len(), 1);
     }
 
     #[test]

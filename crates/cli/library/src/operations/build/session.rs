@@ -1,15 +1,20 @@
 //! The build stream to the node: sends the request and the context listings, then serves the node's requests until it
 //! returns a result.
+//!
+//! **Invariant:** an output directory may contain the build's inputs, which the node can then replace with links. So once the output
+//! has begun, the node gets no secret, no connection to an SSH agent, no listing, and only files that match their digest.
 
 use std::fs::File;
-use std::io::Read;
-use std::path::Path;
+use std::io::{self, Read, Seek};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use gantry_client::{Engine, next_message, stream_error};
 use gantry_env::{Env, System};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult};
 use gantry_model::spec::BuildSecret;
-use gantry_model::{ApiError, DurationMs};
+use gantry_model::{ApiError, Digest, DurationMs};
 use gantry_proto::api::build_input::Input;
 use gantry_proto::api::build_output::Output;
 use gantry_proto::api::{BuildInput, BuildOutput, FileChunk, SecretReply};
@@ -62,13 +67,17 @@ pub async fn run(
     progress: Progress,
 ) -> Result<BuildOutcome, Failure> {
     cache::check(&job.spec)?;
-    let sink = job.target.open()?;
+    let mut reserved = job.result_files.clone();
+    reserved.extend(cache::destinations(&job.spec).into_iter().map(PathBuf::from));
+    let sink = job.target.open(&reserved)?;
+    let has_output = Arc::new(AtomicBool::new(false));
+    let sees_output = Arc::clone(&has_output);
     let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
     let (file_requests, requests) = mpsc::channel(REQUESTS_MAX);
     let sender = inputs.clone();
     let (failed, failures) = mpsc::channel(1);
     let sending = tokio::task::spawn_blocking(move || {
-        if let Err(error) = send_all(&sender, &request, walk, requests) {
+        if let Err(error) = send_all(&sender, &request, walk, requests, &sees_output) {
             // A closed channel means that the call has ended with its own error.
             let _ = failed.blocking_send(error);
         }
@@ -79,6 +88,7 @@ pub async fn run(
         inputs,
         file_requests,
         sink,
+        has_output,
         caches: CacheWriters::new(&job.spec),
         progress,
         result: None,
@@ -123,6 +133,8 @@ struct Session {
     secrets: Vec<BuildSecret>,
     agents: SshForwarder,
     sink: Option<Sink>,
+    /// Set before the first byte of the output is written.
+    has_output: Arc<AtomicBool>,
     caches: CacheWriters,
     progress: Progress,
     result: Option<BuildResult>,
@@ -180,24 +192,59 @@ impl Session {
                 let _ = self.file_requests.send(files.digests).await;
             }
             Output::NeedSecret(id) => {
+                self.check_no_output("a secret")?;
                 let reply = secret(&self.secrets, &id)?;
                 self.send(Input::Secret(reply)).await;
             }
-            Output::Ssh(data) => self.agents.apply(data).await,
+            Output::Ssh(data) => {
+                if self.agents.would_connect(&data) {
+                    self.check_no_output("an SSH agent")?;
+                }
+                self.agents.apply(data).await;
+            }
             Output::Data(bytes) => {
                 if let Some(sink) = &mut self.sink {
+                    self.has_output.store(true, Ordering::SeqCst);
                     sink.write(&bytes)?;
                 }
             }
             Output::Cache(part) => self.caches.write(&part.dir, &part.data)?,
-            Output::Result(result) => self.result = Some(BuildResult::from_proto(result)?),
+            Output::Result(result) => self.result = Some(checked(BuildResult::from_proto(result)?)?),
         }
         Ok(())
+    }
+
+    fn check_no_output(&self, what: &str) -> Result<(), ApiError> {
+        match self.has_output.load(Ordering::SeqCst) {
+            true => Err(unexpected(format!(
+                "the node has asked for {what} after the output began"
+            ))),
+            false => Ok(()),
+        }
     }
 
     async fn send(&self, input: Input) {
         let _ = self.inputs.send(BuildInput { input: Some(input) }).await;
     }
+}
+
+fn unexpected(reason: String) -> ApiError {
+    ApiError::denied("build", reason).hint("the node may be compromised")
+}
+
+/// Checks the digests of a result, which scripts read from `--iidfile` and pass to other commands. They are empty if there is no image.
+fn checked(result: BuildResult) -> Result<BuildResult, ApiError> {
+    for digest in [&result.digest, &result.config_digest]
+        .into_iter()
+        .chain(&result.pushed_digest)
+    {
+        if !digest.is_empty() && digest.parse::<Digest>().is_err() {
+            return Err(unexpected(format!(
+                "the node has reported the invalid digest {digest:?}"
+            )));
+        }
+    }
+    Ok(result)
 }
 
 /// Reads a secret from its file or environment variable.
@@ -238,6 +285,7 @@ fn send_all(
     request: &BuildRequest,
     walk: impl FnOnce() -> Result<ContextListing, ApiError>,
     mut requests: mpsc::Receiver<Vec<String>>,
+    has_output: &AtomicBool,
 ) -> Result<(), ApiError> {
     // A closed channel means that the call has ended, and its response has the better error.
     let send = |input: Input| inputs.blocking_send(BuildInput { input: Some(input) }).is_ok();
@@ -245,6 +293,9 @@ fn send_all(
         return Ok(());
     }
     let ContextListing { entries, files } = walk()?;
+    if has_output.load(Ordering::SeqCst) {
+        return Ok(());
+    }
     for (context, entries) in &entries {
         if !context_messages(context, entries).all(|message| send(Input::Entries(message))) {
             return Ok(());
@@ -253,7 +304,7 @@ fn send_all(
     while let Some(digests) = requests.blocking_recv() {
         for digest in digests {
             let sent = match files.get(&digest) {
-                Some(path) => send_file(&digest, path, &files, &send),
+                Some(path) => send_file(&digest, path, &files, has_output, &send),
                 None => send(Input::File(error_chunk(
                     &digest,
                     "is not part of any context".to_string(),
@@ -276,10 +327,30 @@ fn error_chunk(digest: &str, error: String) -> FileChunk {
     }
 }
 
+/// Opens a file of a context. The export of a cache may need one after the output, which may have replaced it.
+fn open_listed(path: &Path, digest: &str, has_output: &AtomicBool) -> io::Result<File> {
+    let mut file = File::open(path)?;
+    if has_output.load(Ordering::SeqCst) {
+        let mut hasher = Sha256::new();
+        io::copy(&mut file, &mut hasher)?;
+        if Digest::from_bytes(hasher.finalize().into()).to_string() != digest {
+            return Err(io::Error::other("it has changed since the build began"));
+        }
+        file.rewind()?;
+    }
+    Ok(file)
+}
+
 /// Sends a file in chunks. The last chunk carries an error if the content does not match its digest.
-fn send_file(digest: &str, path: &Path, files: &FileIndex, send: &dyn Fn(Input) -> bool) -> bool {
-    let failed = |error: std::io::Error| error_chunk(digest, format!("{} cannot be read: {error}", path.display()));
-    let mut file = match File::open(path) {
+fn send_file(
+    digest: &str,
+    path: &Path,
+    files: &FileIndex,
+    has_output: &AtomicBool,
+    send: &dyn Fn(Input) -> bool,
+) -> bool {
+    let failed = |error: io::Error| error_chunk(digest, format!("{} cannot be read: {error}", path.display()));
+    let mut file = match open_listed(path, digest, has_output) {
         Ok(file) => file,
         Err(error) => return send(Input::File(failed(error))),
     };
@@ -292,7 +363,7 @@ fn send_file(digest: &str, path: &Path, files: &FileIndex, send: &dyn Fn(Input) 
         }
         hasher.update(&data);
         let last = data.len() < CHUNK_BYTES;
-        if last && gantry_model::Digest::from_bytes(hasher.finalize_reset().into()).to_string() != digest {
+        if last && Digest::from_bytes(hasher.finalize_reset().into()).to_string() != digest {
             files.invalidate_caches();
             let error = format!(
                 "{} changed while being read, or is corrupt: retry the build",
@@ -321,7 +392,7 @@ mod tests {
 
     fn chunks(digest: &str, path: &Path) -> Vec<FileChunk> {
         let sent = RefCell::new(Vec::new());
-        send_file(digest, path, &FileIndex::default(), &|input| {
+        send_file(digest, path, &FileIndex::default(), &AtomicBool::new(false), &|input| {
             if let Input::File(chunk) = input {
                 sent.borrow_mut().push(chunk);
             }
@@ -351,6 +422,18 @@ mod tests {
                 .error
                 .contains("cannot be read")
         );
+    }
+
+    #[test]
+    fn after_the_output_a_file_is_verified_before_it_is_sent() {
+        let slot = tempfile::tempdir().expect("temporary directory");
+        let path = slot.path().join("listed");
+        std::fs::write(&path, "listed").expect("written");
+        let digest = digests::digest(&path).expect("read");
+        let open = || open_listed(&path, &digest, &AtomicBool::new(true));
+        assert_eq!(io::read_to_string(open().expect("unchanged")).expect("read"), "listed");
+        std::fs::write(&path, "private").expect("written");
+        assert!(open().is_err());
     }
 
     #[test]

@@ -1,10 +1,13 @@
 //! Writes build output to a local directory or file.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
 use std::thread::JoinHandle;
 
+use gantry_archive::{Kind, Member};
 use gantry_model::ApiError;
 
 use crate::failure::file_error;
@@ -79,14 +82,14 @@ impl Target {
         }
     }
 
-    /// Opens a sink for the output sent by the node.
+    /// Opens a sink for the output sent by the node. `reserved` are the other paths that the command writes.
     ///
     /// # Errors
     /// Fails if the file or directory cannot be created.
-    pub fn open(&self) -> Result<Option<Sink>, ApiError> {
+    pub fn open(&self, reserved: &[PathBuf]) -> Result<Option<Sink>, ApiError> {
         match self {
             Self::Image | Self::Discard => Ok(None),
-            Self::Dir(path) => Sink::unpacking(path).map(Some),
+            Self::Dir(path) => Sink::unpacking(path, Extraction::BuildOutput, reserved).map(Some),
             Self::Tar(path) | Self::Oci(path) | Self::Docker(path) if path.as_os_str() == "-" => {
                 Ok(Some(Sink::Stream(Box::new(archive_writer()))))
             }
@@ -131,26 +134,19 @@ pub enum Sink {
 }
 
 impl Sink {
-    /// Returns a sink that extracts a tar into a directory, creating it if needed.
+    /// Returns a sink that extracts a tar into a directory, creating it if needed. The tar cannot put a link on the way to one of
+    /// the `reserved` paths, which would redirect a later write.
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub fn unpacking(dir: &Path) -> Result<Self, ApiError> {
+    pub fn unpacking(dir: &Path, purpose: Extraction, reserved: &[PathBuf]) -> Result<Self, ApiError> {
         fs::create_dir_all(dir).map_err(|error| file_error("be created", dir, &error))?;
         let (mut reader, writer) = io::pipe().map_err(|error| file_error("be written", dir, &error))?;
+        let reserved: Vec<PathBuf> = reserved.iter().filter_map(|path| relative_to(dir, path)).collect();
         let dir = dir.to_path_buf();
         let thread = std::thread::spawn(move || {
-            let extracted = extract(
-                io::BufReader::new(&mut reader),
-                &dir,
-                Extraction::BuildOutput,
-                |member| {
-                    // The files are owned by the user, so drop set-id bits that would give a built program the user's
-                    // privileges.
-                    member.mode &= 0o1777;
-                    Ok(())
-                },
-            );
+            let check = |member: &mut Member| check_reserved(member, &reserved);
+            let extracted = extract(io::BufReader::new(&mut reader), &dir, purpose, check);
             // Drain the pipe, so that the writer gets the error from `finish` instead of a broken pipe.
             extracted.and(io::copy(&mut reader, &mut io::sink()).map(drop))
         });
@@ -181,6 +177,49 @@ impl Sink {
             }
         }
     }
+}
+
+/// Returns `path` relative to `dir`, if it is below that.
+fn relative_to(dir: &Path, path: &Path) -> Option<PathBuf> {
+    let dir = dir.canonicalize().ok()?;
+    let path = std::path::absolute(path).ok()?;
+    let is_dir = |ancestor: &&Path| ancestor.canonicalize().is_ok_and(|resolved| resolved == dir);
+    let below = path.strip_prefix(path.ancestors().find(is_dir)?).ok()?;
+    Some(normalized(below))
+}
+
+/// Resolves `.` and `..` without following links, and drops a leading `/`, as the extractor does.
+fn normalized(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => normalized.push(name),
+            Component::ParentDir => {
+                normalized.pop();
+            }
+            Component::CurDir | Component::RootDir | Component::Prefix(_) => {}
+        }
+    }
+    normalized
+}
+
+/// Fails for a link that is a reserved path, a parent of one, or below one.
+fn check_reserved(member: &Member, reserved: &[PathBuf]) -> io::Result<()> {
+    if !matches!(member.kind, Kind::Symlink | Kind::HardLink) {
+        return Ok(());
+    }
+    let link = normalized(Path::new(OsStr::from_bytes(&member.path)));
+    let Some(path) = reserved
+        .iter()
+        .find(|path| path.starts_with(&link) || link.starts_with(path))
+    else {
+        return Ok(());
+    };
+    Err(io::Error::other(format!(
+        "the link '{}' in the output would redirect '{}', which this command also writes; export to another directory",
+        link.display(),
+        path.display()
+    )))
 }
 
 #[cfg(test)]
@@ -227,7 +266,7 @@ mod tests {
             .append_data(&mut header, "dir/file", &b"hi"[..])
             .expect("packed");
         let bytes = archive.into_inner().expect("packed");
-        let mut sink = target.open().expect("opened").expect("a sink");
+        let mut sink = target.open(&[]).expect("opened").expect("a sink");
         sink.write(&bytes).expect("written");
         sink.finish().expect("unpacked");
         assert_eq!(fs::read(temp.path().join("out/dir/file")).expect("read"), b"hi");

@@ -46,13 +46,18 @@ impl SshForwarder {
         }
     }
 
+    /// Returns whether the data opens a connection.
+    pub fn would_connect(&self, data: &SshData) -> bool {
+        !data.closed && !data.id.is_empty() && !self.connections.contains_key(&data.connection)
+    }
+
     /// Handles data from a container connection.
     pub async fn apply(&mut self, data: SshData) {
         if data.closed {
             self.connections.remove(&data.connection);
             return;
         }
-        if !data.id.is_empty() && !self.connections.contains_key(&data.connection) {
+        if self.would_connect(&data) {
             let connected = match self.sockets.get(&data.id) {
                 Some(path) => UnixStream::connect(path).await.ok(),
                 None => None,

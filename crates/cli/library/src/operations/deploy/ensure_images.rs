@@ -370,6 +370,7 @@ async fn build_one(global: &Global, image: String, spec: BuildSpec, progress: Mo
         node: None,
         progress,
         target: Target::Image,
+        result_files: Vec::new(),
     };
     let result = build::build(global, job).await?;
     Ok(result.map(|result| result.images).unwrap_or_default())

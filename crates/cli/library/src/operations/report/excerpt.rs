@@ -17,6 +17,9 @@ const LINE_LENGTH_MAX: usize = 300;
 /// Number of records that are read. Those of a later run may follow the failure.
 const RECORDS_READ: i64 = 200;
 
+/// Bounds the memory for a node that ignores [`RECORDS_READ`].
+const READ_BYTES_MAX: usize = 16 << 20;
+
 /// How much later than the exit a record of the same run may be stamped. The first restart takes twice as long.
 const EXIT_SLACK: DurationMs = DurationMs(50);
 
@@ -148,7 +151,11 @@ async fn records(client: &Client, culprit: &Culprit) -> Result<Vec<LogRecord>, A
     };
     let mut stream = client.cluster().logs(&request).await?;
     let mut records = Vec::new();
-    while let Some(record) = next_message(&mut stream).await? {
+    let mut bytes = 0;
+    while bytes < READ_BYTES_MAX
+        && let Some(record) = next_message(&mut stream).await?
+    {
+        bytes += size_of::<LogRecord>() + record.line.len();
         records.push(record);
     }
     Ok(records)

@@ -154,6 +154,12 @@ impl AgentConfig {
                 ));
             }
         }
+        // They become the sources of bind mounts, which are text.
+        for path in [&self.data_dir, &self.run_dir].into_iter().chain(&self.docker_socket) {
+            if path.to_str().is_none() {
+                errors.push(format!("invalid path '{}': expected UTF-8", path.display()));
+            }
+        }
         if self.advertise.is_empty() {
             if self.listen.port() == 0 {
                 errors.push("an advertised address is required when listening on port 0".to_string());
@@ -260,12 +266,13 @@ mod tests {
         assert_eq!(AgentConfig::default().check(), Ok(()));
         let errors = AgentConfig {
             data_dir: "data".into(),
+            run_dir: <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(b"/run/\xff").into(),
             advertise: "alpha".into(),
             cgroup_parent: "../up".into(),
             ..AgentConfig::default()
         };
-        let error = errors.check().expect_err("three errors");
-        for word in ["data directory", "'alpha'", "'../up'"] {
+        let error = errors.check().expect_err("four errors");
+        for word in ["data directory", "UTF-8", "'alpha'", "'../up'"] {
             assert!(error.reason.contains(word), "{error}");
         }
     }

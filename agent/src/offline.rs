@@ -3,8 +3,10 @@
 //! **Invariant:** links, rules and cgroups are removed only for the agent that has last used the run directory, because agents with
 //! different data directories have the same default names for them.
 
+use std::ffi::OsString;
 use std::fs;
 use std::io;
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
@@ -194,17 +196,29 @@ pub fn mounts_below(dir: &Path) -> Result<Vec<PathBuf>, ApiError> {
     };
     let table = Path::new("/proc/self/mounts");
     let table = fs::read(table).map_err(|error| io_error("read", table, &error))?;
-    Ok(points_below(&String::from_utf8_lossy(&table), &dir))
+    Ok(points_below(&table, &dir))
 }
 
-fn points_below(table: &str, dir: &Path) -> Vec<PathBuf> {
-    let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-    let unescape = |field: &str| {
-        let replace = |text: String, (escape, plain): (&str, &str)| text.replace(escape, plain);
-        PathBuf::from(escapes.into_iter().fold(field.to_string(), replace))
-    };
-    let points = table.lines().filter_map(|line| line.split(' ').nth(1)).map(unescape);
+fn points_below(table: &[u8], dir: &Path) -> Vec<PathBuf> {
+    let lines = table.split(|byte| *byte == b'\n');
+    let points = lines
+        .filter_map(|line| line.split(|byte| *byte == b' ').nth(1))
+        .map(unescape);
     points.filter(|point| point.starts_with(dir) && point != dir).collect()
+}
+
+/// Decodes a field of the mount table, in which every backslash begins three octal digits (getmntent(3)).
+fn unescape(mut field: &[u8]) -> PathBuf {
+    let mut path = Vec::new();
+    loop {
+        let (byte, rest) = match field {
+            [b'\\', high, middle, low, rest @ ..] => (((high & 3) << 6) | ((middle & 7) << 3) | (low & 7), rest),
+            [byte, rest @ ..] => (*byte, rest),
+            [] => return OsString::from_vec(path).into(),
+        };
+        path.push(byte);
+        field = rest;
+    }
 }
 
 #[cfg(test)]
@@ -213,8 +227,10 @@ mod tests {
 
     #[test]
     fn only_mounts_beneath_the_directory_are_listed() {
-        let table = "a /my\\040data ext4 rw\nb /my\\040data/nfs nfs rw\nc /my\\040data2/nfs nfs rw\n";
+        let table = b"a /my\\040data ext4 rw\nb /my\\040data/nfs nfs rw\nc /my\\040data2/nfs nfs rw\n";
         assert_eq!(points_below(table, Path::new("/my data")), [Path::new("/my data/nfs")]);
+        let found = points_below(b"a /data/\xff nfs rw\n", Path::new("/data"));
+        assert_eq!(found[0].as_os_str().as_encoded_bytes(), b"/data/\xff");
     }
 
     #[tokio::test]

@@ -56,7 +56,7 @@ pub(crate) fn purge(volumes: &Path, copy: RetiredName<'_>) -> io::Result<()> {
 /// Completes the purges that the previous agent has begun.
 pub(crate) fn resume_purges(volumes: &Path) -> io::Result<()> {
     let entries = fs::read_dir(volumes).into_iter().flatten().flatten();
-    let mut begun = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PURGING));
+    let mut begun = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(PURGING.as_bytes()));
     begun.try_for_each(|entry| gantry_sys::tree::remove_all(entry.path()))
 }
 

@@ -2,9 +2,11 @@
 //!
 //! **Invariant:** neither a path nor a symlink leads out of that directory, and no device or pipe is opened.
 
+use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use axum::body::Body;
@@ -49,8 +51,9 @@ pub(super) async fn serve(request: Request) -> Response {
 
 /// `url_path` starts with `/logs`.
 fn respond(root: &Path, url_path: &str) -> io::Result<Response> {
-    let relative = percent_decode_str(url_path.strip_prefix("/logs").unwrap_or_default()).decode_utf8_lossy();
-    let opened = File::from(open_subpath(root, Path::new(&format!("./{relative}")))?);
+    let mut relative = b"./".to_vec();
+    relative.extend(percent_decode_str(url_path.strip_prefix("/logs").unwrap_or_default()));
+    let opened = File::from(open_subpath(root, Path::new(OsStr::from_bytes(&relative)))?);
     let metadata = opened.metadata()?;
     if metadata.is_file() {
         // A log may grow as fast as it is read.
@@ -110,7 +113,12 @@ mod tests {
         symlink("../key", root.join("relative")).unwrap();
         symlink(parent.path().join("key"), root.join("absolute")).unwrap();
         let page = "<pre>\n<a href=\"%3Ca%3E.log\">&lt;a>.log</a>\n</pre>\n";
-        for (path, expected) in [("/logs/pods/", page), ("/logs/pods/%3Ca%3E.log", "line")] {
+        fs::write(root.join(OsStr::from_bytes(b"\xff")), "bytes").unwrap();
+        for (path, expected) in [
+            ("/logs/pods/", page),
+            ("/logs/pods/%3Ca%3E.log", "line"),
+            ("/logs/%FF", "bytes"),
+        ] {
             let body = respond(&root, path).unwrap().into_body();
             assert_eq!(body.collect().await.unwrap().to_bytes(), expected);
         }

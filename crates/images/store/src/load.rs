@@ -194,7 +194,8 @@ fn archive_path(path: &[u8], dir: &[u8]) -> std::result::Result<String, &'static
     } else {
         [dir, path].join(&b'/')
     };
-    Ok(String::from_utf8_lossy(&clean(&whole)?.join(&b'/')).into_owned())
+    // With replacement characters, one member could stand for another.
+    String::from_utf8(clean(&whole)?.join(&b'/')).map_err(|_| "path is not UTF-8")
 }
 
 fn unsafe_path(member: &str, reason: &'static str) -> ImageError {
@@ -437,5 +438,16 @@ fn no_platform(index: &Index) -> ImageError {
                 host_architecture()
             ),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_that_is_not_text_is_refused() {
+        assert_eq!(archive_path(b"../b", b"blobs/a").as_deref(), Ok("blobs/b"));
+        assert!(archive_path(b"layer\xff", b"").is_err());
     }
 }

@@ -5,8 +5,8 @@
 mod architecture;
 mod bindings;
 mod commands;
-mod connections;
 mod cycles;
+mod given_input;
 mod headers;
 mod kubernetes_schema;
 mod layers;
@@ -39,9 +39,9 @@ commands:
               --compression LEVEL  gzip level, or 0 for none; default: 9
   rocksdb DIR
             Compile RocksDB into DIR/librocksdb.a
-  tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, connections,
-            searches in messages, writes of files, the tests that SECURITY.md names, the dependencies between crates and
-            import cycles";
+  tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, searches in
+            messages, the daemons' file writes, programs, connections and lossy conversions, the tests that SECURITY.md
+            names, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -73,10 +73,10 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(stored::check));
     findings.extend(sources.iter().flat_map(printing::check));
     findings.extend(sources.iter().flat_map(commands::check));
-    findings.extend(sources.iter().flat_map(connections::check));
     findings.extend(sources.iter().flat_map(messages::check));
     findings.extend(promises::check(&sources));
     findings.extend(writers::check(&sources));
+    findings.extend(given_input::check(&sources));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));
     if findings.is_empty() {

@@ -65,7 +65,8 @@ pub fn check(sources: &[Source]) -> Vec<String> {
     findings
 }
 
-fn is_daemon_code(path: &str) -> bool {
+/// Returns whether a file belongs to the server or the agent.
+pub fn is_daemon_code(path: &str) -> bool {
     let is_test = [
         "/tests/",
         "/testing",

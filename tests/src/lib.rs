@@ -1,8 +1,8 @@
 //! Black-box test harness: runs the real binary on several simulated hosts on this machine.
 //!
 //! A [`Lab`] is a set of hosts in namespaces (`deploy/lab`); a [`Cluster`] is servers and agents running on them. Both
-//! clean up on drop, including when a test fails. Apart from the history checker, no project crate is used: tests see
-//! only what a user sees, the command line and the network.
+//! clean up on drop, including when a test fails. Apart from the history checker and the double of a hostile node, no
+//! project crate is used: tests see only what a user sees, the command line and the network.
 //!
 //! Tests run concurrently in separate processes. Addresses, ports, `/run/gantry`, `/var/lib/gantry` and `/srv` are
 //! private to a lab; any other file belongs in [`Cluster::dir`]. A test that cannot run on this machine prints one line,

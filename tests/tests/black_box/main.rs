@@ -24,6 +24,7 @@ mod frontends;
 mod gallery;
 mod history;
 mod host_ports;
+mod hostile;
 mod identities;
 mod images;
 mod ingress;

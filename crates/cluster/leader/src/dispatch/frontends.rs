@@ -197,7 +197,7 @@ pub fn is_routed_everywhere(state: &State, frontend: Frontend<'_>) -> bool {
 
 /// Whether the service has a policy, or can get one without being changed.
 pub(super) fn may_be_policed(service: &Service) -> bool {
-    service.spec.policy.is_some() || network_policy::is_on_pod_network(service)
+    service.spec.policy.is_some() || network_policy::has_networks(service)
 }
 
 fn publishes(frontend: Frontend<'_>) -> bool {

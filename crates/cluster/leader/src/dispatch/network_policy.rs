@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::assignment::ReplicaPolicy;
-use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{MapDiff, Service};
 use gantry_model::resource::{Kind, NetworkPolicy, ResourceKey, Spec};
 use gantry_model::{Name, ServiceId};
@@ -18,8 +17,8 @@ use gantry_state::{Change, Key, Object, State};
 use self::compile::{Compiled, compile, groups};
 
 /// Returns whether the network policies of its namespace apply to the service.
-pub(super) fn is_on_pod_network(service: &Service) -> bool {
-    service.networks.contains_key(POD_NETWORK)
+pub(super) fn has_networks(service: &Service) -> bool {
+    !service.networks.is_empty()
 }
 
 /// The policies of each namespace. They are parsed once per change, and their peers are resolved once per state.
@@ -41,7 +40,7 @@ impl PolicyCache {
     /// applies. Those of the namespace apply only while a replica is placed.
     pub(super) fn of(&mut self, state: &State, service: &Service) -> Vec<ReplicaPolicy> {
         let namespace = &service.namespace;
-        let stored = is_on_pod_network(service).then(|| self.resolve(state, namespace));
+        let stored = has_networks(service).then(|| self.resolve(state, namespace));
         let is_placed = || state.replicas_of(service.id).any(|replica| replica.holds_resources());
         let stored = stored.flatten().filter(|_| is_placed());
         let own = service.spec.policy.as_deref();
@@ -164,7 +163,7 @@ impl PolicyNamespaces {
         });
         let services = affected.iter().flat_map(|namespace| state.services_in(namespace));
         services
-            .filter(|service| is_on_pod_network(service))
+            .filter(|service| has_networks(service))
             .map(|service| service.id)
             .collect()
     }
@@ -182,9 +181,7 @@ impl<'a> Cause<'a> {
     /// Returns the cause if a change can alter which services a selector matches.
     fn of_change(change: &'a Change) -> Option<Self> {
         let [before, after] = [&change.before, &change.after].map(|object| match object.as_deref() {
-            Some(Object::Service(service)) if is_on_pod_network(service) => {
-                Some((&service.namespace, service.revision))
-            }
+            Some(Object::Service(service)) if has_networks(service) => Some((&service.namespace, service.revision)),
             _ => None,
         });
         let is_namespace = matches!(&change.key, Key::Resource(key) if key.kind == Kind::Namespace);
@@ -196,7 +193,7 @@ impl<'a> Cause<'a> {
 
     /// Returns the cause if a policy may match only some replicas of a changed service, and so lists their addresses.
     fn of_replicas(state: &'a State, id: ServiceId) -> Option<Self> {
-        let service = state.service(id).filter(|service| is_on_pod_network(service))?;
+        let service = state.service(id).filter(|service| has_networks(service))?;
         let current = &service.spec.template;
         let mut keys = BTreeSet::new();
         let mut add = |diff: &MapDiff| keys.extend(diff.set.keys().chain(&diff.removed).cloned());

@@ -225,7 +225,9 @@ fn policy_of_a_selected_service_reaches_the_nodes_that_publish_the_port() {
     cluster.apply(&application(&[("blue", closed)]));
     let published = frontend("shop/web", ("app", "web"), Some(8080));
     let admitted = resources::create(&cluster.state, &cluster.env, &published).expect("it is valid");
-    let expected = [cluster.service("blue").id, ServiceId(admitted.resource.metadata.uid.0)];
+    // The other selected service can get a NetworkPolicy without being changed.
+    let [blue, green] = ["blue", "green"].map(|name| cluster.service(name).id);
+    let expected = [blue, green, ServiceId(admitted.resource.metadata.uid.0)];
     let pending = cluster.pending_after(&admitted.transaction, NodeId(2));
     assert_eq!(pending, BTreeSet::from(expected.map(AssignmentKey::Frontend)));
 }

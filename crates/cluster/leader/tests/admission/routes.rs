@@ -50,7 +50,9 @@ fn a_new_frontend_or_route_resends_no_other_route() {
     let web = frontend("shop/web", ("app", "web"), None);
     let created = resources::create(&cluster.state, &cluster.env, &web).expect("it is valid");
     let web = ServiceId(created.resource.metadata.uid.0);
-    let expected = [AssignmentKey::Frontend(web), AssignmentKey::Route(site)];
+    // The selected services are checked too, because their policies would admit the ingress.
+    let [blue, green] = ["blue", "green"].map(|name| AssignmentKey::Frontend(cluster.service(name).id));
+    let expected = [blue, green, AssignmentKey::Frontend(web), AssignmentKey::Route(site)];
     assert_eq!(
         cluster.pending_after(&created.transaction, NodeId(1)),
         BTreeSet::from(expected)
@@ -62,7 +64,7 @@ fn a_new_frontend_or_route_resends_no_other_route() {
     let second = route("shop/second", "second.test", "web");
     let created = resources::create(&cluster.state, &cluster.env, &second).expect("it is valid");
     let second = ServiceId(created.resource.metadata.uid.0);
-    let expected = [AssignmentKey::Frontend(web), AssignmentKey::Route(second)];
+    let expected = [blue, green, AssignmentKey::Frontend(web), AssignmentKey::Route(second)];
     assert_eq!(
         cluster.pending_after(&created.transaction, NodeId(1)),
         BTreeSet::from(expected)

@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gantry_model::cluster_network::{DNS_NAMESPACE, DNS_PORT, DNS_SERVICE, POD_NETWORK};
+use gantry_model::cluster_network::{DNS_NAMESPACE, DNS_PORT, DNS_SERVICE};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Service;
 use gantry_model::resource::{
@@ -54,7 +54,7 @@ struct Compiler<'a> {
     keys: BTreeSet<String>,
     /// The groups of each service that a peer has matched.
     groups: BTreeMap<ServiceId, Vec<Group<'a>>>,
-    /// The labels of the namespaces on the pod network, once a peer needs them.
+    /// The labels of the namespaces that have services, once a peer needs them.
     namespaces: Option<BTreeMap<&'a Name, BTreeMap<String, String>>>,
 }
 
@@ -299,7 +299,7 @@ impl<'a> Compiler<'a> {
             };
             let namespaces = self.namespaces_matching(namespaces.as_ref());
             let services = state.services_matching(&namespaces, replicas).into_iter();
-            for service in services.filter(|service| service.networks.contains_key(POD_NETWORK)) {
+            for service in services.filter(|service| !service.networks.is_empty()) {
                 let known = self
                     .groups
                     .entry(service.id)
@@ -317,10 +317,7 @@ impl<'a> Compiler<'a> {
             return vec![self.namespace];
         };
         let all = self.namespaces.get_or_insert_with(|| {
-            let names: BTreeSet<&Name> = state
-                .network_users(POD_NETWORK)
-                .map(|service| &service.namespace)
-                .collect();
+            let names: BTreeSet<&Name> = state.services().map(|service| &service.namespace).collect();
             names
                 .into_iter()
                 .map(|name| (name, namespace_labels(state, name)))

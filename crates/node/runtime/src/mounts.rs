@@ -62,6 +62,10 @@ pub(crate) fn plan(mount: &ResolvedMount) -> Result<MountPlan, LaunchError> {
     };
     // Also applies to submounts of a bind, as in Docker since Engine 25.
     plan.recursive_attributes.set |= read_only;
+    // The mount of an image is an overlay, which cannot be mapped. To read it, the permissions of other users usually suffice.
+    if let Some(idmap) = &mut plan.idmap {
+        idmap.is_optional = mount.read_only;
+    }
     Ok(plan)
 }
 

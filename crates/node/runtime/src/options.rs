@@ -92,6 +92,7 @@ impl MountOptions {
                 self.idmap = Some(IdmapPlan {
                     ranges: None,
                     recursive: option == "ridmap",
+                    is_optional: false,
                 });
             }
             _ => {

@@ -130,6 +130,7 @@ pub(crate) fn apply_idmap(
         (None, None) => return Ok(()),
     };
     match result {
+        Err(Errno::EINVAL | Errno::EOPNOTSUPP) if idmap.is_optional => Ok(()),
         Err(Errno::EINVAL | Errno::EOPNOTSUPP) => Err(Failure {
             reason:
                 "its file system does not support ID-mapped mounts (such as overlayfs and some network file systems)"

@@ -115,6 +115,7 @@ fn idmap(mount: &Mount, options: &MountOptions) -> Result<Option<IdmapPlan>, Str
     Ok(Some(IdmapPlan {
         ranges: Some(id_ranges(&mount.uid_mappings, &mount.gid_mappings)),
         recursive: options.idmap.as_ref().is_some_and(|idmap| idmap.recursive),
+        is_optional: false,
     }))
 }
 

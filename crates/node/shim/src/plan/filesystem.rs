@@ -79,6 +79,8 @@ pub struct IdmapPlan {
     pub ranges: Option<IdRanges>,
     /// Whether to also map submounts.
     pub recursive: bool,
+    /// Whether a file system that cannot be mapped is mounted without the mapping. The container then owns none of its files.
+    pub is_optional: bool,
 }
 
 impl IdmapPlan {
@@ -86,6 +88,7 @@ impl IdmapPlan {
     pub const CONTAINER: Self = Self {
         ranges: None,
         recursive: true,
+        is_optional: false,
     };
 }
 

@@ -103,7 +103,7 @@ impl Containers {
                 cgroup_parent: config.cgroup_parent.clone(),
                 userns: config.userns,
                 default_pids_limit: config.default_pids_limit,
-                user_ids: Arc::default(),
+                user_ids: Arc::new(UserRanges::open(&config.run_dir)),
                 device_lock: Mutex::default(),
                 handles: Mutex::default(),
                 spare: Arc::default(),
@@ -429,7 +429,7 @@ impl Inner {
 
     /// Returns the user IDs of a container that has a user namespace.
     fn own_ids(&self, launch: &LaunchSpec, container: &ContainerSpec) -> Result<Option<UserIds>, LaunchError> {
-        match self.shared_ids(launch)? {
+        match self.shared_ids(launch)?.or(launch.options.user_ids) {
             Some(shared) => Ok(Some(shared)),
             None => self.allocate_ids(container.userns, self.dir(launch.id)),
         }
@@ -438,6 +438,7 @@ impl Inner {
     /// Returns the user IDs of the replica, if its containers share them. They are stored with the first container.
     fn shared_ids(&self, launch: &LaunchSpec) -> Result<Option<UserIds>, LaunchError> {
         match launch.sandbox.as_ref().filter(|sandbox| sandbox.shares_users) {
+            Some(_) if launch.options.user_ids.is_some() => Ok(launch.options.user_ids),
             Some(sandbox) => self.allocate_ids(UserNamespace::Auto { size: None }, self.dir(sandbox.replica)),
             None => Ok(None),
         }
@@ -745,6 +746,10 @@ impl Runtime for Containers {
         let sources: Vec<PathBuf> = predecessors.into_iter().map(|id| self.inner.dir(id)).collect();
         let inherited = blocking(move || kept_layer::inherit(&dir, &sources)).await;
         inherited.map_err(|error| kept_layer::failure(replica, &error))
+    }
+
+    fn shared_user_ids(&self, namespace: Option<&gantry_model::Name>) -> std::io::Result<UserIds> {
+        self.inner.user_ids.shared(namespace)
     }
 
     async fn forget_layer(&self, replica: ReplicaId) {

@@ -315,6 +315,14 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(true)
     }
 
+    /// Returns the user IDs of an isolated namespace, or for `None` those of the programs that the builds of others run on the node.
+    ///
+    /// # Errors
+    /// Fails if no range is free, or it cannot be recorded.
+    fn shared_user_ids(&self, _namespace: Option<&gantry_model::Name>) -> std::io::Result<gantry_runtime::UserIds> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
     /// Frees the user IDs of a kept layer, before the container's directory is removed.
     async fn forget_layer(&self, _replica: ReplicaId) {}
 

@@ -1,13 +1,17 @@
 //! Allocates host user ID ranges to containers with their own user namespace. Ranges never overlap, and a container
 //! keeps its range for its lifetime because those IDs own the files in its writable layer.
+//!
+//! The containers and builds of an isolated namespace share one range until the node reboots. Files on disk have the IDs that containers
+//! see, so a volume needs no change for another range on another node.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use gantry_env::{WriteOptions, write_checksummed};
+use gantry_model::Name;
 use gantry_model::spec::UserNamespace;
 use gantry_runtime::UserIds;
 
@@ -29,9 +33,28 @@ pub(super) const FILE: &str = "user-ids";
 #[derive(Debug, Default)]
 pub(super) struct UserRanges {
     taken: Mutex<BTreeMap<u32, u32>>,
+    /// The directory, on an in-memory file system, that has a subdirectory for each shared range.
+    shared_dir: PathBuf,
 }
 
 impl UserRanges {
+    /// Adopts the shared ranges under the agent's run directory.
+    pub(super) fn open(run_dir: &Path) -> Self {
+        let ranges = Self {
+            taken: Mutex::default(),
+            shared_dir: run_dir.join("user-ids"),
+        };
+        ranges.adopt(&ranges.shared_dir);
+        ranges
+    }
+
+    /// Returns the range of an isolated namespace, or for `None` that of the programs which other builds run on the node.
+    pub(super) fn shared(&self, namespace: Option<&Name>) -> io::Result<UserIds> {
+        // No name starts with a dot.
+        let dir = self.shared_dir.join(namespace.map_or(".builds", Name::as_str));
+        self.allocate_range(COUNT_DEFAULT, &dir)
+    }
+
     /// Adopts the ranges of all containers under a directory.
     pub(super) fn adopt(&self, dir: &Path) {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
@@ -48,11 +71,14 @@ impl UserRanges {
         let UserNamespace::Auto { size } = userns else {
             return Ok(None);
         };
-        let count = size.unwrap_or(COUNT_DEFAULT).max(1);
+        self.allocate_range(size.unwrap_or(COUNT_DEFAULT).max(1), dir).map(Some)
+    }
+
+    fn allocate_range(&self, count: u32, dir: &Path) -> io::Result<UserIds> {
         // Containers that share a range ask for it concurrently.
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(range) = read(dir).filter(|range| range.count == count) {
-            return Ok(Some(range));
+            return Ok(range);
         }
         let first = find_gap(&taken, count).ok_or_else(|| io::Error::other("no user ID range is available"))?;
         fs::create_dir_all(dir)?;
@@ -63,7 +89,7 @@ impl UserRanges {
             WriteOptions::PRIVATE,
         )?;
         taken.insert(first, count);
-        Ok(Some(UserIds { first, count }))
+        Ok(UserIds { first, count })
     }
 
     /// Frees the range of a container whose files have been deleted.
@@ -99,6 +125,19 @@ mod tests {
     use super::*;
 
     const AUTO: UserNamespace = UserNamespace::Auto { size: None };
+
+    #[test]
+    fn a_namespace_keeps_its_own_range_when_the_agent_restarts() {
+        let dir = tempfile::tempdir().expect("a temp dir");
+        let first = |ranges: &UserRanges, name: &str| {
+            let name = Name::new(name).expect("a name");
+            ranges.shared(Some(&name)).expect("allocated").first
+        };
+        let ranges = UserRanges::open(dir.path());
+        assert_eq!([first(&ranges, "a"), first(&ranges, "a")], [FIRST; 2]);
+        let next = UserRanges::open(dir.path());
+        assert_eq!([first(&next, "b"), first(&next, "a")], [FIRST + COUNT_DEFAULT, FIRST]);
+    }
 
     #[test]
     fn ranges_never_overlap_and_stay_with_their_container() {

@@ -70,6 +70,17 @@ impl Guest {
         Ok(guest)
     }
 
+    /// Returns the destinations of the node's own routes, which a step reaches through the node.
+    pub(crate) async fn routed_networks(engine: &Engine) -> Result<Vec<gantry_model::net::Ipv4Net>, ApiError> {
+        engine.context().shared.drivers.network.routed_networks().await
+    }
+
+    /// Returns the subnet of the default network.
+    pub(crate) async fn default_subnet(engine: &Engine) -> Result<gantry_model::net::Ipv4Net, ApiError> {
+        let context = engine.context();
+        Ok(context.bridge.ready(context.taken_subnets()).await?.subnet)
+    }
+
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         self.record.on_networks().map(|(_, address)| address).collect()
     }

@@ -14,18 +14,22 @@ use gantry_build::{Builder, BuilderConfig, Cancel};
 use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
 use gantry_image_store::{ImageError, Selector};
-use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
-use gantry_model::{ApiError, DurationMs, ImageReference};
+use gantry_model::build::{BuildEvent, BuildLimits, BuildOutputKind, BuildRequest, BuildResult};
+use gantry_model::{ApiError, DurationMs, ImageReference, Name};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     self, BuildInput, BuildOutput, PruneImagesReply, PruneImagesRequest, PushImageRequest, build_input, build_output,
 };
+use gantry_proto::internal::AdmitBuildRequest;
+use gantry_proto::internal::session_client::SessionClient;
 use gantry_rpc::status::{from_error, to_error};
 use gantry_rpc::task::{self, JoinSetExt};
+use gantry_rpc::{Idempotency, ServerPool, WithLimits};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::registry::Registries;
@@ -34,8 +38,14 @@ use crate::drivers::containers::Containers;
 use crate::drivers::images::{NodeImages, wire_info};
 use crate::engine::Engine;
 use crate::host::blocking;
-use providers::{BaseImageProvider, LocalNetworks};
+use providers::{BaseImageProvider, LocalNetworks, NodeUserRanges};
 use remote::RemoteClient;
+
+/// Time for a server to admit a build, which includes an election.
+const ADMISSION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// How often a build compares its limits with the node's assignments.
+const REVOCATION_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The agent's dependencies of the build executor.
 pub(crate) struct BuilderDeps<'a> {
@@ -60,7 +70,8 @@ pub(crate) async fn builder(deps: BuilderDeps<'_>) -> Result<Arc<Builder>, ApiEr
         run_dir: deps.run_dir.to_path_buf(),
         store: Arc::clone(deps.images.store()),
         images: Arc::new(BaseImageProvider::new(deps.images.clone(), deps.registries.clone())),
-        networks: Arc::new(LocalNetworks::new(deps.engine)),
+        networks: Arc::new(LocalNetworks::new(deps.engine, deps.dialer.clone())),
+        user_ranges: Arc::new(NodeUserRanges(deps.containers.clone())),
         dialer: deps.dialer,
         env: Arc::new(System),
         layout,
@@ -83,16 +94,17 @@ pub(super) async fn open(
     let Some(build_input::Input::Start(start)) = first_message(&mut input, "build").await?.input else {
         return Err(no_start("build"));
     };
-    let request = BuildRequest {
-        is_local: service.registries.is_for_root(),
-        ..BuildRequest::from_proto(start)?
-    };
+    let mut request = BuildRequest::from_proto(start)?;
+    request.is_local = service.registries.is_for_root();
+    if let Some(namespace) = request.namespace() {
+        request.limits = admit(&service.diagnostics.servers, &namespace).await?;
+    }
     let cancel = Cancel::new().map_err(|error| error.into_api_error("build"))?;
     let (output, responses) = mpsc::channel(STREAM_BUFFER);
     let remote = RemoteClient::new(
         &request,
         output.clone(),
-        Arc::clone(service.builder.contents()),
+        service.builder.contents(&request),
         cancel.clone(),
     );
     // This task keeps the response stream open while the client can send, so it must end with the build, even on a
@@ -107,6 +119,22 @@ pub(super) async fn open(
         receiving.abort_all();
     });
     Ok(ReceiverStream::new(responses))
+}
+
+/// Asks a server whether this node may build for a namespace, and within which limits.
+async fn admit(servers: &ServerPool, namespace: &Name) -> Result<BuildLimits, ApiError> {
+    let call = |channel: Channel| {
+        let request = AdmitBuildRequest {
+            namespace: namespace.to_string(),
+        };
+        async move {
+            let mut client = SessionClient::new(channel).with_limits();
+            let response = tokio::time::timeout(ADMISSION_TIMEOUT, client.admit_build(request)).await;
+            response.unwrap_or_else(|_| Err(Status::unavailable("no response in time")))
+        }
+    };
+    let limits = servers.call(Idempotency::Idempotent, call).await?;
+    Ok(BuildLimits::from_proto(limits)?)
 }
 
 async fn build(
@@ -127,6 +155,13 @@ async fn build(
             cancel.set();
             running.await
         }
+        error = revoked(service, &request) => {
+            // A client reports the first failed step, which would otherwise be a cancelled one.
+            report_failure(remote, "check the namespace's limits", &error).await;
+            cancel.set();
+            drop(running.await);
+            Err(error)
+        }
     }?;
     if request.output == BuildOutputKind::Image {
         publish(service, &mut result).await;
@@ -141,6 +176,61 @@ async fn build(
     Ok(BuildOutput {
         output: Some(build_output::Output::Result(result.to_proto())),
     })
+}
+
+/// Resolves if the build's namespace is isolated, or loses this node or an address, since a running step cannot be confined further.
+async fn revoked(service: &NodeService, request: &BuildRequest) -> ApiError {
+    let Some(namespace) = request.namespace() else {
+        return std::future::pending().await;
+    };
+    let mut checked = request.limits.isolation.clone();
+    loop {
+        tokio::time::sleep(REVOCATION_INTERVAL).await;
+        let known = service.shared.cluster_view.load().isolation(&namespace).cloned();
+        if known == checked {
+            continue;
+        }
+        // The assignments may be older than the build's admission, so a server decides.
+        match admit(&service.diagnostics.servers, &namespace).await {
+            Ok(limits) if !is_stricter(&limits, &request.limits) => checked = known,
+            Ok(_) => {
+                let reason = "its isolation has changed during the build";
+                return ApiError::conflict(format!("namespace {namespace}"), reason).hint("build again");
+            }
+            Err(error) => return error,
+        }
+    }
+}
+
+/// Returns whether the isolation of `new` forbids something that a build with `old` may do.
+fn is_stricter(new: &BuildLimits, old: &BuildLimits) -> bool {
+    match (&new.isolation, &old.isolation) {
+        (None, _) => false,
+        (Some(_), None) => true,
+        (Some(new), Some(old)) => old
+            .allowed_addresses
+            .iter()
+            .any(|range| !new.allowed_addresses.contains(range)),
+    }
+}
+
+/// Sends a step that has failed at once.
+async fn report_failure(remote: &RemoteClient, title: &str, error: &ApiError) {
+    let id = remote.next_step_id();
+    let at = System.now();
+    let title = title.to_string();
+    remote.emit(BuildEvent::Step { id, title, line: None }).await;
+    remote.emit(BuildEvent::Started { id, at }).await;
+    let reason = format!("{} {}", error.object, error.reason);
+    let exit_code = None;
+    remote
+        .emit(BuildEvent::Failed {
+            id,
+            at,
+            reason,
+            exit_code,
+        })
+        .await;
 }
 
 /// Resolves when the client disconnects or the agent shuts down.

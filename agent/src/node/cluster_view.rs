@@ -9,6 +9,7 @@ use gantry_model::assignment::{
 };
 use gantry_model::object::DataRecord;
 use gantry_model::phase::Desired;
+use gantry_model::resource::Isolation;
 use gantry_model::{DataId, Name, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -47,6 +48,12 @@ impl ClusterView {
             routes: set.routes().clone(),
             gateways: set.gateways().clone(),
         }
+    }
+
+    /// Returns what a namespace has been given, if it is isolated.
+    #[must_use]
+    pub fn isolation(&self, namespace: &Name) -> Option<&Isolation> {
+        self.node.as_ref()?.isolated.get(namespace)
     }
 
     /// Returns the latest assignment of a pod.

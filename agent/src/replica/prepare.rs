@@ -13,10 +13,10 @@ use gantry_model::cluster_network::CLUSTER_DOMAIN;
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
     Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, Mount, MountKind, Propagation, UNUSED_TARGET_PREFIX,
-    WritableLayer, anonymous_prefix,
+    UserNamespace, WritableLayer, anonymous_prefix,
 };
 use gantry_model::{DurationMs, Name, ReplicaId};
-use gantry_runtime::{HostFile, LaunchOptions};
+use gantry_runtime::{HostFile, LaunchOptions, UserIds};
 
 use super::error::PrepareError;
 use super::template::TemplateContext;
@@ -116,6 +116,15 @@ pub(super) async fn prepare_container(
     let host_files = host_files(named, &container, &node, &hostname);
     let hostname = qualified_hostname(named, hostname);
     let data_files = files::data(&container, &shared.cluster_view.load().data)?;
+    let mut sandbox = Sandbox::of(item.id, &item.spec.behavior);
+    let user_ids = isolated_user_ids(shared, item, &node)?;
+    if user_ids.is_some() {
+        container.userns = UserNamespace::Auto { size: None };
+        // Containers that see each other's processes expect their capabilities to apply to those too.
+        if let Some(sandbox) = &mut sandbox {
+            sandbox.shares_users |= sandbox.shares_processes;
+        }
+    }
     Ok(LaunchSpec {
         id,
         name,
@@ -127,8 +136,9 @@ pub(super) async fn prepare_container(
         mounts,
         host_files,
         data_files,
-        sandbox: Sandbox::of(item.id, &item.spec.behavior),
+        sandbox,
         options: LaunchOptions {
+            user_ids,
             lease: shared.lease.plan(&item.spec),
             adds_image_groups: item.spec.behavior.adds_image_groups,
             termination_log: target
@@ -138,6 +148,23 @@ pub(super) async fn prepare_container(
             ..LaunchOptions::default()
         },
     })
+}
+
+/// Returns the user IDs of the replica's namespace, if that is isolated.
+fn isolated_user_ids(
+    shared: &Shared,
+    item: &ReplicaAssignment,
+    node: &NodeAssignment,
+) -> Result<Option<UserIds>, Failure> {
+    if !node.isolated.contains_key(&item.namespace) {
+        return Ok(None);
+    }
+    match shared.drivers.runtime.shared_user_ids(Some(&item.namespace)) {
+        Ok(ids) => Ok(Some(ids)),
+        Err(error) => Err(joins::retry(format!(
+            "failed to allocate the user IDs of its namespace: {error}"
+        ))),
+    }
 }
 
 /// Gives a container the writable layer that it had in the replica's predecessor.

@@ -318,6 +318,13 @@ impl Session for Server {
         Ok(Response::new(AuthorizeScrapeReply::default()))
     }
 
+    async fn admit_build(
+        &self,
+        _: Request<gantry_proto::internal::AdmitBuildRequest>,
+    ) -> Result<Response<gantry_proto::internal::BuildLimits>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
     async fn list_pods(&self, _: Request<gantry_proto::api::Empty>) -> Result<Response<ListPodsReply>, Status> {
         Err(Status::unimplemented("this server renders no pods"))
     }

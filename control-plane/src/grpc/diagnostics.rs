@@ -4,6 +4,7 @@
 //! Out of scope: judging the measurements (`gantry-doctor`).
 
 mod findings;
+mod isolation;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -106,6 +107,7 @@ impl DiagnosticsService {
             reply.stored_time_lead_ms = state.latest_future_time(now).map_or(0, |at| at.since(now).0);
             reply.broken_routes = broken_routes(&state);
             reply.floating_addresses = floating_addresses(&state);
+            reply.isolated_namespaces = isolation::diagnose(&state, WORKLOADS_MAX);
             reply.is_ingress_unserved = is_ingress_unserved(&state);
         }
         if request.workloads {

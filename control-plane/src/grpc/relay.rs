@@ -63,6 +63,7 @@ impl EngineRelay {
         let call = Call::required().map_err(|error| from_error(&error))?;
         let node = match &call.replica {
             Some(replica) => node_of_replica(&self.context, &state, replica, &method, &call).await,
+            None if method == "Build" && requested.is_empty() => select_builder(&state, &call),
             None => select_node(&state, &requested, &method),
         };
         let node = node.map_err(|error| from_error(&error))?;
@@ -123,6 +124,17 @@ async fn node_of_replica<'a>(
     }
     check_connection(context, state, replica, subresource, submitted).await?;
     Ok(node)
+}
+
+/// Selects the node for a build. The agent asks a server again whether it may run it.
+fn select_builder<'a>(state: &'a State, call: &Call) -> Result<&'a Node, ApiError> {
+    let namespace = call.audited_namespace.as_deref().and_then(|name| Name::new(name).ok());
+    if let Some(namespace) = namespace
+        && let Some(node) = gantry_leader::builds::isolated_builder(state, &namespace)?
+    {
+        return Ok(node);
+    }
+    image_transfer::select_storage_node(state, "", None)
 }
 
 fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'a Node, ApiError> {

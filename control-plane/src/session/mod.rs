@@ -21,14 +21,14 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
 use futures::future::BoxFuture;
-use gantry_model::NodeId;
+use gantry_model::{ApiError, NodeId};
 use gantry_proto::api::{Empty, ListNetworksReply};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply, AuthorizeScrapeRequest,
-    IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply,
-    PingRequest, PullAtStartReply, PullAtStartRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply,
-    SyncImageNamesRequest, relay_server, session_server,
+    AdmitBuildRequest, AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply,
+    AuthorizeScrapeRequest, BuildLimits, IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply, LocateImageReply,
+    LocateImageRequest, PingReply, PingRequest, PullAtStartReply, PullAtStartRequest, RecordImagesRequest,
+    ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};
@@ -151,6 +151,15 @@ fn agent_id<T>(request: &Request<T>) -> Result<NodeId, Status> {
     gantry_proto::parse_id("node", &peer.id).map_err(|error| from_error(&error))
 }
 
+/// Returns the limits of a namespace's build on a node, if it may run there.
+async fn admit_build(context: &Context, node: NodeId, namespace: &str) -> Result<BuildLimits, ApiError> {
+    let namespace = gantry_proto::parse_id("namespace", namespace)?;
+    let state = context.raft.linearizable().await?;
+    let removed = || ApiError::not_found(format!("node {node}"), "is not in the cluster");
+    let limits = gantry_leader::builds::admit(&state, &namespace, state.node(node).ok_or_else(removed)?)?;
+    Ok(gantry_proto::Convert::to_proto(&limits))
+}
+
 #[tonic::async_trait]
 impl Session for SessionService {
     type OpenStream = futures::stream::Empty<Result<ServerMessage, Status>>;
@@ -226,6 +235,12 @@ impl Session for SessionService {
         let node = agent_id(&request)?;
         let reply = self.0.pulls.serve(&self.0.context, node, request.get_ref()).await;
         Ok(Response::new(reply))
+    }
+
+    async fn admit_build(&self, request: Request<AdmitBuildRequest>) -> Result<Response<BuildLimits>, Status> {
+        let node = agent_id(&request)?;
+        let limits = admit_build(&self.0.context, node, &request.get_ref().namespace).await;
+        limits.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {

@@ -144,7 +144,7 @@ fn members(table: &mut Table) {
     table.add_empty("Offer Forward", NODE);
     table.service = "gantry.internal.v1.Session";
     table.add_empty(
-        "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape ListPods IssuePodToken PullAtStart \
+        "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape ListPods IssuePodToken PullAtStart AdmitBuild \
         ListAttachableNetworks",
         NODE,
     );

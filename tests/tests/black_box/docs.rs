@@ -250,6 +250,11 @@ fn containers_guide_runs() {
 }
 
 #[test]
+fn isolated_namespaces_guide_runs() {
+    follow("isolated-namespaces.md", 1, &[("nginx:alpine", WEB)]);
+}
+
+#[test]
 fn users_guide_runs() {
     follow("users.md", 1, &[("nginx:alpine", WEB)]);
 }

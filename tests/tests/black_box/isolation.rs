@@ -281,6 +281,7 @@ while True:
     pid = subprocess.check_output(["pgrep", "-f", "^git .*ls-remote"], text=True).split()[0]
     with open("/run/gantry/observed", "w") as file:
         file.write(open(f"/proc/{pid}/status").read())
+        file.write(f"shares the network: {os.path.samefile(f'/proc/{pid}/ns/net', '/proc/self/ns/net')}")
         file.write(f"sees the agent: {os.path.exists(f'/proc/{pid}/root/var/lib/gantry')}")
     connection.close()
 "#;
@@ -298,7 +299,9 @@ while True:
         }
     });
     for line in [
-        "Uid:\t65522\t65522",
+        // The user 65522 of the node's first range of user IDs.
+        "Uid:\t1073807346\t1073807346",
+        "shares the network: False",
         "CapPrm:\t0000000000000000",
         "NoNewPrivs:\t1",
         "Seccomp:\t2",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use gantry_build::{BaseImageRequest, BaseImages, CacheRequest, NetworkAttachment, Networks};
-use gantry_model::build::RegistryAuth;
+use gantry_model::build::{BuildLimits, RegistryAuth};
 use gantry_model::{ApiError, Digest};
 use gantry_proto::Convert;
 use gantry_proto::api::{ImportImageReply, PullImageRequest, TransferProgress};
@@ -141,15 +141,35 @@ impl BaseImages for BaseImageProvider {
 /// Attaches build steps to the standalone container network.
 pub(super) struct LocalNetworks {
     engine: Engine,
+    /// Knows the addresses of the cluster.
+    dialer: gantry_dialer::Dialer,
     runtime: Handle,
 }
 
 impl LocalNetworks {
-    pub(super) fn new(engine: &Engine) -> Self {
+    pub(super) fn new(engine: &Engine, dialer: gantry_dialer::Dialer) -> Self {
         Self {
             engine: engine.clone(),
+            dialer,
             runtime: Handle::current(),
         }
+    }
+
+    /// Restricts the connections of a step before it starts.
+    fn restrict(&self, guest: &Guest, limits: &BuildLimits) -> Result<(), ApiError> {
+        let unknown = |error: gantry_dialer::ConnectError| ApiError::unavailable("build network", error.to_string());
+        let mut internal = self.dialer.internal_networks().map_err(unknown)?;
+        internal.extend(self.runtime.block_on(Guest::routed_networks(&self.engine))?);
+        let servers = guest
+            .resolv_conf
+            .lines()
+            .filter_map(|line| line.strip_prefix("nameserver "));
+        let resolvers: Vec<_> = servers.filter_map(|server| server.trim().parse().ok()).collect();
+        let own = self.runtime.block_on(Guest::default_subnet(&self.engine))?;
+        let rules = gantry_netplan::render_build_rules(limits, &internal, own, &resolvers);
+        Ok(self
+            .runtime
+            .block_on(gantry_datapath::load_build_rules(&guest.namespace, rules))?)
     }
 }
 
@@ -167,12 +187,16 @@ impl std::fmt::Debug for Namespace {
 }
 
 impl Networks for LocalNetworks {
-    fn attach(&self, network: Option<&str>) -> Result<Box<dyn NetworkAttachment>, ApiError> {
-        Ok(Box::new(Namespace {
+    fn attach(&self, network: Option<&str>, limits: &BuildLimits) -> Result<Box<dyn NetworkAttachment>, ApiError> {
+        let attached = Namespace {
             guest: self.runtime.block_on(Guest::attach(&self.engine, network))?,
             engine: self.engine.clone(),
             runtime: self.runtime.clone(),
-        }))
+        };
+        if limits.restricts_network() {
+            self.restrict(&attached.guest, limits)?;
+        }
+        Ok(Box::new(attached))
     }
 }
 
@@ -197,5 +221,14 @@ impl NetworkAttachment for Namespace {
 impl Drop for Namespace {
     fn drop(&mut self) {
         self.runtime.block_on(self.guest.release(&self.engine));
+    }
+}
+
+/// Provides the node's ranges of user IDs.
+pub(super) struct NodeUserRanges(pub(super) crate::drivers::containers::Containers);
+
+impl gantry_build::UserRanges for NodeUserRanges {
+    fn range(&self, namespace: Option<&gantry_model::Name>) -> std::io::Result<gantry_runtime::UserIds> {
+        crate::drivers::Runtime::shared_user_ids(&self.0, namespace)
     }
 }

@@ -149,6 +149,11 @@ pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiErro
 /// image, which replaces the replicas that use it.
 #[must_use]
 pub fn default_builder(state: &State) -> Option<&Node> {
+    best_builder(state.nodes())
+}
+
+/// Like [`default_builder`], among some nodes.
+pub(crate) fn best_builder<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<&'a Node> {
     let rank = |node: &&Node| {
         (
             !node.is_trusted_for_images(),
@@ -158,12 +163,12 @@ pub fn default_builder(state: &State) -> Option<&Node> {
             node.id,
         )
     };
-    let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
+    let ready = nodes.filter(|node| node.status == NodeStatus::Ready);
     ready.min_by_key(rank)
 }
 
 /// Returns whether a node has a reason to fetch an image from other nodes: its replicas need the image, the image is shared, or the node
-/// builds for all namespaces.
+/// builds for a namespace that may use it.
 #[must_use]
 pub fn may_fetch(state: &State, node: NodeId, digest: &str) -> bool {
     let digests = with_indexes(state, digest);
@@ -189,4 +194,12 @@ pub fn may_fetch(state: &State, node: NodeId, digest: &str) -> bool {
         || is_needed_for_move()
         || state.node(node).is_some_and(Node::is_trusted_for_images)
         || default_builder(state).is_some_and(|builder| builder.id == node)
+        || state.node(node).is_some_and(|node| builds_with(state, node, digest))
+}
+
+/// Returns whether the image is available to an isolated namespace that may build on the node.
+fn builds_with(state: &State, node: &Node, digest: &str) -> bool {
+    state.isolated_namespaces().any(|(namespace, isolation)| {
+        gantry_scheduler::is_given(node, Some(isolation)) && is_available(state, namespace, digest)
+    })
 }

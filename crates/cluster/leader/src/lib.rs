@@ -17,6 +17,7 @@
 //! Out of scope: planning a service (`reconcile`), placement (`scheduler`), consensus.
 
 pub mod admission;
+pub mod builds;
 pub mod catalog;
 pub mod clocks;
 mod controller;

@@ -52,6 +52,8 @@ pub(crate) enum Disposition {
 pub(crate) struct PlanBuilder<'a> {
     pub(crate) view: &'a View<'a>,
     pub(crate) service: &'a Service,
+    /// What the service's namespace has been given, if it is isolated.
+    pub(crate) isolation: Option<&'a gantry_model::resource::Isolation>,
     by_slot: &'a ReplicasBySlot<'a>,
     /// What new replicas of the current revision wait for.
     pub(crate) gate: Option<Arc<Explanation>>,
@@ -101,6 +103,7 @@ impl<'a> PlanBuilder<'a> {
         let wake_at = dispute.as_ref().map(|_| view.now.after(DISPUTE_POLL_INTERVAL));
         let gate = depends::gate(view.state, service).or(dispute).map(Arc::new);
         Self {
+            isolation: view.state.isolation(&service.namespace),
             view,
             service,
             by_slot,
@@ -645,7 +648,9 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn would_free_node(&self, old_replica: &Replica, revision: u32) -> bool {
         let node = old_replica.node.and_then(|id| self.view.state.node(id));
         let spec = self.spec_of(revision);
-        node.is_some_and(|node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, None).is_ok())
+        node.is_some_and(|node| {
+            node.is_schedulable_for(&spec.placement) && eligible(node, spec, self.isolation, None).is_ok()
+        })
     }
 
     /// Whether a replica must not be placed yet, because it could start on data that its predecessor still writes to.

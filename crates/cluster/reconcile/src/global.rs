@@ -19,9 +19,10 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
     let platform = digest
         .and_then(|digest| state.image(digest))
         .map(|image| image.platform.as_str());
+    let isolation = state.isolation(&service.namespace);
     let mut wanted = DesiredSlots::default();
     for node in state.nodes() {
-        let eligible = eligible(node, &service.spec, platform).is_ok();
+        let eligible = eligible(node, &service.spec, isolation, platform).is_ok();
         match (node.status, node.availability) {
             (NodeStatus::Down, _) => {
                 wanted.frozen.insert(Slot::Node(node.id));
@@ -31,7 +32,7 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
             }
             // A `NoSchedule` taint does not evict existing replicas.
             (NodeStatus::Ready, Availability::Pause | Availability::Active)
-                if may_stay(node, &service.spec).is_ok() =>
+                if may_stay(node, &service.spec, isolation).is_ok() =>
             {
                 wanted.frozen.insert(Slot::Node(node.id));
             }

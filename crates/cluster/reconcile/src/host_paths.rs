@@ -77,7 +77,10 @@ fn host_paths<'a>(state: &State, service: &'a Service) -> Vec<HostPath<'a>> {
     let written: BTreeSet<String> = data
         .filter_map(|(kind, path)| (kind == LocalKind::Bind).then_some(path))
         .collect();
-    let allowed = state.nodes().filter(|node| meets_constraints(node, spec).is_ok());
+    let isolation = state.isolation(&service.namespace);
+    let allowed = state
+        .nodes()
+        .filter(|node| meets_constraints(node, spec, isolation).is_ok());
     let nodes: Vec<NodeId> = allowed.map(|node| node.id).take(2).collect();
     let mut paths = Vec::new();
     for mount in spec.containers().flat_map(|container| &container.mounts) {

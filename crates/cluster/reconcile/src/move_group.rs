@@ -242,7 +242,13 @@ impl MoveGroup {
         for service in self.services(state) {
             let digest = service.spec.template.first().spec.image_digest.as_deref();
             let image = digest.and_then(|digest| state.image(digest));
-            if let Err(reason) = eligible(node, &service.spec, image.map(|image| image.platform.as_str())) {
+            let isolation = state.isolation(&service.namespace);
+            if let Err(reason) = eligible(
+                node,
+                &service.spec,
+                isolation,
+                image.map(|image| image.platform.as_str()),
+            ) {
                 return Err(format!(
                     "node {} cannot run {}: it {reason}",
                     node.name,

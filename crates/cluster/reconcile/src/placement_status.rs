@@ -70,7 +70,7 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
     {
         return PlacementStatus::MustMigrate(reason);
     }
-    match may_stay(node, spec) {
+    match may_stay(node, spec, builder.isolation) {
         Ok(()) => PlacementStatus::Valid,
         Err(reason) => PlacementStatus::MustMigrate(format!("node {} {reason}", node.name).into()),
     }
@@ -79,7 +79,8 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
 /// Whether another node could take over the slot. If not, the replica waits for the boot of its node, which then needs no server to
 /// start it.
 fn can_run_elsewhere(builder: &PlanBuilder<'_>, replica: &Replica, spec: &ServiceSpec) -> bool {
-    let is_candidate = |node: &Node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, None).is_ok();
+    let is_candidate =
+        |node: &Node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, builder.isolation, None).is_ok();
     replica.slot.index().is_some() && builder.recovers_replicas() && builder.view.state.nodes().any(is_candidate)
 }
 

@@ -48,7 +48,7 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
     let begins_at = created.fold(now, Timestamp::max);
     let rollout = Rollout::new(service.revision, to.number, RolloutKind::Rollback, begins_at);
     let mut back = Service {
-        ports: addresses.ports(&object, service.id, &spec.ports)?,
+        ports: addresses.ports(&object, service.id, &service.namespace, &spec.ports)?,
         networks: addresses.attach(&object, &service.name, &spec, Some(service))?,
         revision: to.number,
         rollout: Some(Box::new(rollout)),

@@ -86,6 +86,11 @@ impl<'a> Group<'a> {
         members.chain(self.global.iter().map(|service| &*service.spec))
     }
 
+    /// What the service's namespace has been given, if it is isolated. Only an administrator can add members of another one.
+    fn isolation(&self) -> Option<&'a gantry_model::resource::Isolation> {
+        self.state.isolation(&self.members[0].0.namespace)
+    }
+
     /// The node that has the data: the recorded one, or else the one that reports the most recently used volume of that name, such as
     /// one created with `gantry volume create`.
     fn locate(&self, claim: &VolumeClaim) -> Option<NodeId> {
@@ -97,7 +102,9 @@ impl<'a> Group<'a> {
                     .volumes
                     .get(&claim.name)
                     .filter(|_| !occupied.contains(&node.id))?;
-                let is_allowed = self.specs().all(|spec| meets_constraints(node, spec).is_ok());
+                let is_allowed = self
+                    .specs()
+                    .all(|spec| meets_constraints(node, spec, self.isolation()).is_ok());
                 Some((is_allowed, *last_used, node.id))
             };
             let holders = claim.is_shared().then(|| self.state.nodes().filter_map(rank))?;
@@ -108,7 +115,11 @@ impl<'a> Group<'a> {
     /// The nodes on which the other services can run; `None` if that is all of them.
     fn allowed_nodes(&self) -> Option<Vec<NodeId>> {
         self.specs().nth(1)?;
-        let is_eligible = |node: &&Node| self.specs().skip(1).all(|spec| eligible(node, spec, None).is_ok());
+        let is_eligible = |node: &&Node| {
+            self.specs()
+                .skip(1)
+                .all(|spec| eligible(node, spec, self.isolation(), None).is_ok())
+        };
         let (allowed, excluded): (Vec<&Node>, Vec<&Node>) = self.state.nodes().partition(is_eligible);
         (!excluded.is_empty()).then(|| allowed.iter().map(|node| node.id).collect())
     }
@@ -136,7 +147,8 @@ impl<'a> Group<'a> {
             is_other
                 && other.is_active()
                 && state.claims_of(other).iter().any(|other| other.key == claim.key)
-                && revision.is_some_and(|revision| may_stay(node, &revision.spec).is_ok())
+                && revision
+                    .is_some_and(|revision| may_stay(node, &revision.spec, state.isolation(&other.namespace)).is_ok())
         };
         let is_usable = node.status == NodeStatus::Ready && node.availability != Availability::Drain;
         is_usable && claim.is_shared() && state.replicas_on(node.id).any(holds)
@@ -369,7 +381,11 @@ pub fn unconfirmed_volumes(state: &State, service: &Service, spec: &ServiceSpec,
     if !group.specs().any(has_secrets) {
         return Vec::new();
     }
-    let is_eligible = |node: &Node| group.specs().all(|spec| meets_constraints(node, spec).is_ok());
+    let is_eligible = |node: &Node| {
+        group
+            .specs()
+            .all(|spec| meets_constraints(node, spec, group.isolation()).is_ok())
+    };
     let unconfirmed = |claim: VolumeClaim| {
         let mut external = group.specs().flat_map(|spec| spec.external_volumes.iter());
         let is_known = claim.kind != LocalKind::Named
@@ -478,7 +494,10 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
             "is drained".to_string(),
             format!("updates of pinned replicas wait for 'gantry node activate {name}'; "),
         ),
-        Availability::Active | Availability::Pause => (may_stay(node, spec).err()?, String::new()),
+        Availability::Active | Availability::Pause => (
+            may_stay(node, spec, state.isolation(&replica.namespace)).err()?,
+            String::new(),
+        ),
     };
     Some((
         format!("stays on node {name}, which {state}: pinned by {what}"),
@@ -658,7 +677,10 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
         let here = place(claim, node);
         let reason = match separated {
             Some((other, elsewhere)) => format!("is pinned to two nodes, by {here} and by {}", place(other, elsewhere)),
-            None => format!("is pinned by {here}, which {}", meets_constraints(node, spec).err()?),
+            None => format!(
+                "is pinned by {here}, which {}",
+                meets_constraints(node, spec, group.isolation()).err()?
+            ),
         };
         Some((reason, hint, Some(Cause::LocalData)))
     })
@@ -668,7 +690,7 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
 fn constraint_conflict(group: &Group<'_>) -> Option<Conflict> {
     let (service, spec) = group.members[0];
     group.specs().nth(1)?;
-    let meets = |node: &Node, spec: &ServiceSpec| meets_constraints(node, spec).is_ok();
+    let meets = |node: &Node, spec: &ServiceSpec| meets_constraints(node, spec, group.isolation()).is_ok();
     let nodes = || group.state.nodes();
     let own: Vec<&Node> = nodes().filter(|node| meets(node, spec)).collect();
     // The service is at fault only if it excludes nodes that would otherwise do. Rejecting it for a conflict among the others would

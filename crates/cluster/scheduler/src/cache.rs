@@ -9,7 +9,7 @@ use gantry_model::id_map::IdMap;
 use gantry_model::object::{MapDiff, Node, Replica, Service};
 use gantry_model::panic::contain;
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::resource::Kind;
+use gantry_model::resource::{Isolation, Kind, Resource};
 use gantry_model::spec::{ConstraintKey, PortSpec, ServiceAffinityRule, ServiceSpec, Strategy};
 use gantry_model::{ByteSize, MilliCpu, Name, NodeId, ReplicaId, ServiceId};
 use gantry_state::{Change, Key, Object, State};
@@ -46,6 +46,8 @@ pub struct SchedulerCache {
     pub(crate) anti_affine_across_namespaces: BTreeSet<ServiceId>,
     /// The labels of the namespaces that have any.
     pub(crate) namespace_labels: BTreeMap<String, BTreeMap<String, String>>,
+    /// The settings of the isolated namespaces.
+    pub(crate) isolated: BTreeMap<String, Arc<Isolation>>,
     /// How the labels of placed replicas differ from those of their templates, if they do.
     pub(crate) own_labels: BTreeMap<(ServiceId, ReplicaId), MapDiff>,
     /// What the replicas that wait for their victims will hold.
@@ -115,7 +117,7 @@ impl SchedulerCache {
             cache.nodes.set_record(node.id, Some(node.clone()));
         }
         for namespace in state.resources(Kind::Namespace) {
-            cache.set_namespace_labels(namespace.metadata.name.as_str(), Some(&namespace.metadata.labels));
+            cache.set_namespace(namespace.metadata.name.as_str(), Some(namespace));
         }
         for image in state.images().filter(|image| admit(Key::Image(image.digest.clone()))) {
             cache.images.insert(image.digest.clone(), Image::of(image));
@@ -175,10 +177,7 @@ impl SchedulerCache {
                 self.recompute_unknown(key);
             }
             (Key::Resource(key), after) if key.kind == Kind::Namespace => {
-                let labels = after
-                    .and_then(Object::as_resource)
-                    .map(|namespace| &namespace.metadata.labels);
-                self.set_namespace_labels(key.name.as_str(), labels);
+                self.set_namespace(key.name.as_str(), after.and_then(Object::as_resource));
             }
             (Key::Cluster, None) => self.strategy = Strategy::default(),
             (Key::Node(id), None) => self.nodes.set_record(*id, None),
@@ -252,7 +251,12 @@ impl SchedulerCache {
         found
     }
 
-    fn set_namespace_labels(&mut self, name: &str, labels: Option<&BTreeMap<String, String>>) {
+    fn set_namespace(&mut self, name: &str, namespace: Option<&Resource>) {
+        match namespace.and_then(Resource::isolation) {
+            Some(isolation) => self.isolated.insert(name.to_string(), Arc::new(isolation.clone())),
+            None => self.isolated.remove(name),
+        };
+        let labels = namespace.map(|namespace| &namespace.metadata.labels);
         match labels.filter(|labels| !labels.is_empty()) {
             Some(labels) => self.namespace_labels.insert(name.to_string(), labels.clone()),
             None => self.namespace_labels.remove(name),

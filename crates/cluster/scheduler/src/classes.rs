@@ -6,11 +6,12 @@
 use gantry_model::ServiceId;
 use gantry_model::id_map::IdMap;
 use gantry_model::object::Node;
+use gantry_model::resource::Isolation;
 use gantry_model::spec::{Placement, ServiceSpec, TaintEffect, WEIGHT_MAX};
 use std::collections::HashMap;
 
 use crate::NodeIx;
-use crate::constraint::{holds, missing_device, static_failure, untolerated};
+use crate::constraint::{holds, is_given, missing_device, static_failure, untolerated};
 use crate::nodes::Nodes;
 
 /// Maximum number of cached classes. A class for 10,000 nodes takes 1 to 21 KB.
@@ -24,12 +25,23 @@ pub(crate) struct Classes {
     by_service: IdMap<(ServiceId, u32), usize>,
 }
 
+/// What decides the class of a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClassKey<'a> {
+    /// The service, and the number of its revision.
+    pub(crate) revision: (ServiceId, u32),
+    pub(crate) spec: &'a ServiceSpec,
+    pub(crate) platform: Option<&'a str>,
+    pub(crate) isolation: Option<&'a Isolation>,
+}
+
 /// Eligibility and affinity of each node for one equivalence class.
 #[derive(Debug, Clone)]
 pub(crate) struct Class {
     placement: Placement,
     devices: Vec<String>,
     platform: Option<String>,
+    isolation: Option<Isolation>,
     /// Bitset of eligible nodes.
     eligible: Vec<u64>,
     /// Affinity score per node; empty if all scores are zero.
@@ -44,20 +56,14 @@ impl Classes {
     }
 
     /// Returns the up-to-date class of a service revision.
-    pub(crate) fn of(
-        &mut self,
-        key: (ServiceId, u32),
-        spec: &ServiceSpec,
-        platform: Option<&str>,
-        nodes: &Nodes,
-    ) -> &Class {
-        let known = self.by_service.get(&key).copied();
-        let same = known.filter(|index| self.classes[*index].is_for(spec, platform));
+    pub(crate) fn of(&mut self, key: ClassKey<'_>, nodes: &Nodes) -> &Class {
+        let known = self.by_service.get(&key.revision).copied();
+        let same = known.filter(|index| self.classes[*index].is_for(key));
         let index = match same {
             Some(index) => index,
             None => {
-                let index = self.find(spec, platform);
-                self.by_service.insert(key, index);
+                let index = self.find(key);
+                self.by_service.insert(key.revision, index);
                 index
             }
         };
@@ -66,14 +72,20 @@ impl Classes {
         class
     }
 
-    fn find(&mut self, spec: &ServiceSpec, platform: Option<&str>) -> usize {
+    fn find(&mut self, key: ClassKey<'_>) -> usize {
+        let ClassKey {
+            spec,
+            platform,
+            isolation,
+            ..
+        } = key;
         if self.classes.len() >= CLASSES_MAX {
             *self = Self::default();
         }
         let placement = &spec.placement;
         let devices = spec.named_devices().map(str::to_string).collect();
         let content = format!(
-            "{:?} {:?} {:?} {:?} {} {devices:?} {platform:?}",
+            "{:?} {:?} {:?} {:?} {} {devices:?} {platform:?} {isolation:?}",
             placement.constraints,
             placement.alternatives,
             placement.tolerations,
@@ -94,6 +106,7 @@ impl Classes {
             },
             devices,
             platform: platform.map(str::to_string),
+            isolation: isolation.cloned(),
             eligible: Vec::new(),
             affinity_scores: Vec::new(),
             seen: None,
@@ -105,7 +118,13 @@ impl Classes {
 }
 
 impl Class {
-    fn is_for(&self, spec: &ServiceSpec, platform: Option<&str>) -> bool {
+    fn is_for(&self, key: ClassKey<'_>) -> bool {
+        let ClassKey {
+            spec,
+            platform,
+            isolation,
+            ..
+        } = key;
         let placement = &spec.placement;
         self.placement.constraints == placement.constraints
             && self.placement.alternatives == placement.alternatives
@@ -114,6 +133,7 @@ impl Class {
             && self.placement.ignores_cordon == placement.ignores_cordon
             && self.devices.iter().map(String::as_str).eq(spec.named_devices())
             && self.platform.as_deref() == platform
+            && self.isolation.as_ref() == isolation
     }
 
     fn catch_up(&mut self, nodes: &Nodes) {
@@ -161,6 +181,7 @@ impl Class {
     fn admits(&self, record: &Node) -> bool {
         let platform = self.platform.as_deref();
         record.is_schedulable_for(&self.placement)
+            && is_given(record, self.isolation.as_ref())
             && static_failure(record, &self.placement, platform, TaintEffect::NoSchedule).is_none()
             && missing_device(record, self.devices.iter().map(String::as_str)).is_none()
     }

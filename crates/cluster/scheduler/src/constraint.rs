@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Node;
+use gantry_model::resource::Isolation;
 use gantry_model::spec::{
     Constraint, ConstraintKey, ConstraintOp, ConstraintSet, Placement, ServiceSpec, Taint, TaintEffect, Toleration,
     version_parts,
@@ -70,6 +71,8 @@ pub(crate) fn holds(constraint: &Constraint, node: &Node) -> bool {
 /// A filter failure that does not depend on what runs on the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StaticFilterFailure {
+    /// The namespace is isolated, and has not been given the node.
+    NotGiven,
     /// The constraint at this index in the spec; beyond the last one, the alternatives.
     Constraint(usize),
     /// A taint that the service does not tolerate.
@@ -94,6 +97,17 @@ pub(crate) fn missing_device<'a>(
 pub fn satisfies_any(node: &Node, sets: &[ConstraintSet]) -> bool {
     let satisfies = |set: &ConstraintSet| set.constraints.iter().all(|constraint| holds(constraint, node));
     sets.is_empty() || sets.iter().any(satisfies)
+}
+
+/// Whether a namespace may use the node. `isolation` is that of the namespace, if it is isolated.
+#[must_use]
+pub fn is_given(node: &Node, isolation: Option<&Isolation>) -> bool {
+    isolation.is_none_or(|isolation| isolation.nodes.iter().any(|constraint| holds(constraint, node)))
+}
+
+/// Returns the failure for a node that the namespace may not use.
+pub(crate) fn not_given(node: &Node, isolation: Option<&Isolation>) -> Option<StaticFilterFailure> {
+    (!is_given(node, isolation)).then_some(StaticFilterFailure::NotGiven)
 }
 
 /// Returns the index of the first constraint that does not hold, or the number of constraints if no alternative does.
@@ -144,6 +158,7 @@ pub(crate) fn describe(
             Some(constraint) => format!("{does} not satisfy {constraint}"),
             None => format!("{does} not satisfy any of the alternative constraints"),
         },
+        StaticFilterFailure::NotGiven => format!("{has} not been given to the isolated namespace"),
         StaticFilterFailure::Taint(taint) => format!("{has} the taint {taint}"),
         StaticFilterFailure::Device(name) => format!("{has} no device {name}"),
         StaticFilterFailure::Platform => format!(
@@ -156,25 +171,33 @@ pub(crate) fn describe(
 }
 
 /// Checks whether the node is eligible for new replicas of `spec`: constraints, taints, devices, agent version and image platform.
-/// `platform` is the image's platform, such as `linux/amd64`, if known.
+/// `isolation` is that of its namespace, and `platform` the image's platform, such as `linux/amd64`, if known.
 ///
 /// # Errors
 /// Returns a human-readable reason.
-pub fn eligible(node: &Node, spec: &ServiceSpec, platform: Option<&str>) -> Result<(), String> {
-    let failure = static_failure(node, &spec.placement, platform, TaintEffect::NoSchedule);
-    let failure = failure.or_else(|| missing_device(node, spec.named_devices()));
+pub fn eligible(
+    node: &Node,
+    spec: &ServiceSpec,
+    isolation: Option<&Isolation>,
+    platform: Option<&str>,
+) -> Result<(), String> {
+    let failure = not_given(node, isolation)
+        .or_else(|| static_failure(node, &spec.placement, platform, TaintEffect::NoSchedule))
+        .or_else(|| missing_device(node, spec.named_devices()));
     failure.map_or(Ok(()), |failure| {
         Err(describe(Verbs::SINGULAR, &failure, node, &spec.placement, platform))
     })
 }
 
-/// Checks whether a running replica of `spec` may stay on the node: constraints and `NoExecute` taints. Platform and
+/// Checks whether a running replica of `spec` may stay on the node: its namespace's nodes, constraints and `NoExecute` taints. Platform and
 /// devices are ignored because the replica is already running.
 ///
 /// # Errors
 /// Returns a human-readable reason.
-pub fn may_stay(node: &Node, spec: &ServiceSpec) -> Result<(), String> {
-    let failure = if spec.behavior.constraints_only_at_placement {
+pub fn may_stay(node: &Node, spec: &ServiceSpec, isolation: Option<&Isolation>) -> Result<(), String> {
+    let failure = if !is_given(node, isolation) {
+        Some(StaticFilterFailure::NotGiven)
+    } else if spec.behavior.constraints_only_at_placement {
         let mut taints = untolerated(node, &spec.placement.tolerations);
         taints
             .find(|taint| taint.effect == TaintEffect::NoExecute)
@@ -187,19 +210,15 @@ pub fn may_stay(node: &Node, spec: &ServiceSpec) -> Result<(), String> {
     })
 }
 
-/// Whether the node satisfies the placement constraints of `spec`, regardless of taints and availability.
+/// Whether the node satisfies the placement constraints of `spec` and of its namespace, regardless of taints and availability.
 ///
 /// # Errors
 /// Describes the first unsatisfied constraint.
-pub fn meets_constraints(node: &Node, spec: &ServiceSpec) -> Result<(), String> {
-    broken_constraint(node, &spec.placement).map_or(Ok(()), |index| {
-        Err(describe(
-            Verbs::SINGULAR,
-            &StaticFilterFailure::Constraint(index),
-            node,
-            &spec.placement,
-            None,
-        ))
+pub fn meets_constraints(node: &Node, spec: &ServiceSpec, isolation: Option<&Isolation>) -> Result<(), String> {
+    let failure = not_given(node, isolation)
+        .or_else(|| broken_constraint(node, &spec.placement).map(StaticFilterFailure::Constraint));
+    failure.map_or(Ok(()), |failure| {
+        Err(describe(Verbs::SINGULAR, &failure, node, &spec.placement, None))
     })
 }
 

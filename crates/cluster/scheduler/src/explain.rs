@@ -206,7 +206,7 @@ fn most_helpful<'g, 'a>(groups: &'g [FailureGroup<'a>]) -> Option<&'g FailureGro
     let is_meant = |group: &&FailureGroup<'_>| {
         !matches!(
             group.closest.0,
-            FilterFailure::Static(StaticFilterFailure::Constraint(_))
+            FilterFailure::Static(StaticFilterFailure::Constraint(_) | StaticFilterFailure::NotGiven)
         )
     };
     groups.iter().find(is_meant).or(groups.first())
@@ -392,7 +392,10 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
             | FilterFailure::NetworkUnavailable
             | FilterFailure::DiskUnwritable
             | FilterFailure::Static(
-                StaticFilterFailure::Constraint(_) | StaticFilterFailure::Taint(_) | StaticFilterFailure::Device(_)
+                StaticFilterFailure::NotGiven
+                    | StaticFilterFailure::Constraint(_)
+                    | StaticFilterFailure::Taint(_)
+                    | StaticFilterFailure::Device(_)
             )
             | FilterFailure::Volume
             | FilterFailure::MaxPerNode { .. }
@@ -432,6 +435,10 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
         ),
         FilterFailure::Paused | FilterFailure::Drained => {
             format!("activate {name} with 'gantry node activate {name}', or add a node")
+        }
+        FilterFailure::Static(StaticFilterFailure::NotGiven) => {
+            let namespace = &ctx.request.namespace;
+            format!("ask a cluster admin to run 'gantry namespace update {namespace} --add-node {name}'")
         }
         FilterFailure::MemoryPressure => format!("free memory on {name}, or add a node"),
         FilterFailure::PidPressure => format!("stop processes on {name}, or add a node"),

@@ -9,7 +9,7 @@ use gantry_model::{ByteSize, MilliCpu};
 
 use crate::NodeIx;
 use crate::affinity_term::TermKind;
-use crate::constraint::{StaticFilterFailure, missing_device, static_failure};
+use crate::constraint::{StaticFilterFailure, missing_device, not_given, static_failure};
 use crate::context::SchedulingContext;
 use crate::node_usage::NodeUsage;
 use crate::nodes::Nodes;
@@ -69,7 +69,7 @@ impl FilterFailure {
             Self::PidPressure => Filter::PidPressure,
             Self::NetworkUnavailable => Filter::NetworkUnavailable,
             Self::DiskUnwritable => Filter::DiskUnwritable,
-            Self::Static(StaticFilterFailure::Constraint(_)) => Filter::Constraint,
+            Self::Static(StaticFilterFailure::Constraint(_) | StaticFilterFailure::NotGiven) => Filter::Constraint,
             Self::Static(StaticFilterFailure::Taint(_)) => Filter::Taint,
             Self::Static(StaticFilterFailure::Platform) => Filter::Platform,
             Self::Static(StaticFilterFailure::Device(_)) => Filter::Device,
@@ -122,6 +122,7 @@ impl SchedulingContext<'_> {
         let is_position_independent =
             self.is_plain && other.is_plain && placement.preferences.is_empty() && placement.max_replicas_per_node == 0;
         is_position_independent
+            && self.isolation == other.isolation
             && *placement == other.request.spec.placement
             && self.request.spec.named_devices().eq(other.request.spec.named_devices())
             && (&self.reservation, &self.platform) == (&other.reservation, &other.platform)
@@ -161,8 +162,8 @@ impl SchedulingContext<'_> {
     pub(crate) fn filter_static(&self, used: &NodeUsage) -> Option<FilterFailure> {
         let node = used.node.as_ref()?;
         let spec = &self.request.spec;
-        let static_result = static_failure(node, &spec.placement, self.platform.as_deref(), TaintEffect::NoSchedule);
-        static_result
+        not_given(node, self.isolation.as_deref())
+            .or_else(|| static_failure(node, &spec.placement, self.platform.as_deref(), TaintEffect::NoSchedule))
             .or_else(|| missing_device(node, spec.named_devices()))
             .map(FilterFailure::Static)
     }

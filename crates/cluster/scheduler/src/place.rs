@@ -354,10 +354,7 @@ impl SchedulerCache {
             return SpreadDomains::none();
         }
         let keys = ctx.spread_keys();
-        let service = (ctx.request.service, ctx.request.revision);
-        let class = self
-            .classes
-            .of(service, &ctx.request.spec, ctx.platform.as_deref(), &self.nodes);
+        let class = self.classes.of(ctx.class_key(), &self.nodes);
         let topology = self.topologies.of(&keys, &self.nodes);
         let counts = ctx.counts_in(topology);
         SpreadDomains::new(topology, counts, &placement.preferences, class.eligible())

@@ -3,7 +3,7 @@
 use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::resource::{
-    AccessTokenSpec, ClusterNetwork, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec,
+    AccessTokenSpec, ClusterNetwork, Isolation, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec,
 };
 use gantry_model::{DataId, Name, ObjectKind, ObjectRef, ServiceId, Timestamp, TokenId};
 
@@ -122,6 +122,18 @@ impl State {
         Some(spec)
     }
 
+    /// Returns what a namespace has been given, if it is isolated.
+    #[must_use]
+    pub fn isolation(&self, name: &Name) -> Option<&Isolation> {
+        self.namespace(name)?.isolation.as_ref()
+    }
+
+    /// Iterates over the isolated namespaces.
+    pub fn isolated_namespaces(&self) -> impl Iterator<Item = (&Name, &Isolation)> {
+        let namespaces = self.resources(Kind::Namespace);
+        namespaces.filter_map(|namespace| Some((&namespace.metadata.name, namespace.isolation()?)))
+    }
+
     /// Records the end of a namespace that was deleted with its contents. A successor may have no resource that shows its age.
     pub(crate) fn record_namespace_removal(&mut self, key: &ResourceKey, at: Timestamp) {
         let is_deleted = |stored: &Resource| stored.metadata.deleted_at.is_some();
@@ -167,6 +179,16 @@ impl State {
             return None;
         };
         Some(spec)
+    }
+}
+
+impl crate::Change {
+    /// Returns the namespace whose isolation this changes, if any.
+    #[must_use]
+    pub fn isolation_of(&self) -> Option<&Name> {
+        let [before, after] = [&self.before, &self.after].map(|object| object.as_deref()?.as_resource());
+        let is_changed = before.and_then(Resource::isolation) != after.and_then(Resource::isolation);
+        Some(&before.or(after).filter(|_| is_changed)?.metadata.name)
     }
 }
 

@@ -11,9 +11,9 @@ use crate::text_serde::serde_as_text;
 /// One port of an address (`10.0.0.5:5000`), all of its ports (`10.0.0.5`), or all ports of a network (`10.0.0.0/24`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AddressRange {
-    network: IpNet,
+    pub(crate) network: IpNet,
     /// Set only if the network has one address.
-    port: Option<u16>,
+    pub(crate) port: Option<u16>,
 }
 
 /// The error for an invalid range.

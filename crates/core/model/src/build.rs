@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::spec::BuildSpec;
-use crate::{Bytes64, Timestamp};
+use crate::resource::{Isolation, image_namespace};
+use crate::spec::{BuildSpec, PolicyRule};
+use crate::{ByteSize, Bytes64, ImageReference, MilliCpu, Name, Timestamp};
 
 /// The name of the default context of `COPY`.
 pub const MAIN_CONTEXT: &str = "";
@@ -56,6 +57,40 @@ pub struct BuildRequest {
     /// Whether root on the node requested the build, which may then pull from any address. Only the agent sets it.
     #[serde(skip)]
     pub is_local: bool,
+    /// What the build's namespace permits. Only the agent sets it, from a server's reply.
+    #[serde(skip)]
+    pub limits: BuildLimits,
+}
+
+impl BuildRequest {
+    /// Returns the namespace that the build's tags belong to, if any.
+    #[must_use]
+    pub fn namespace(&self) -> Option<Name> {
+        let tags = self.tags.iter().chain(&self.spec.tags);
+        let mut references = tags.filter_map(|tag| tag.parse::<ImageReference>().ok());
+        references.find_map(|reference| Name::new(image_namespace(&reference.to_string())?).ok())
+    }
+}
+
+/// What a namespace permits its builds. The default restricts nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BuildLimits {
+    /// Set if the namespace is isolated.
+    pub isolation: Option<Isolation>,
+    /// The connections that its network policies allow a pod without labels; `None` for all.
+    pub egress: Option<Vec<PolicyRule>>,
+    /// The CPU that its builds share; `None` is unlimited.
+    pub cpu: Option<MilliCpu>,
+    /// The memory that its builds share; `None` is unlimited.
+    pub memory: Option<ByteSize>,
+}
+
+impl BuildLimits {
+    /// Returns whether they forbid any connection.
+    #[must_use]
+    pub const fn restricts_network(&self) -> bool {
+        self.isolation.is_some() || self.egress.is_some()
+    }
 }
 
 /// The output type of a build.

@@ -33,6 +33,18 @@ pub const METADATA_ADDRESSES: [IpAddr; 9] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42)),
 ];
 
+/// The networks that are not part of the Internet, from IANA's IPv4 Special-Purpose Address Registry and RFC 5771. It omits those for
+/// documentation, and the link-local one, for which there is a setting of its own.
+pub const PRIVATE_NETWORKS: [Ipv4Net; 7] = [
+    Ipv4Net::aligned(Ipv4Addr::new(10, 0, 0, 0), 8),
+    Ipv4Net::aligned(Ipv4Addr::new(100, 64, 0, 0), 10),
+    Ipv4Net::aligned(Ipv4Addr::new(172, 16, 0, 0), 12),
+    Ipv4Net::aligned(Ipv4Addr::new(192, 0, 0, 0), 24),
+    Ipv4Net::aligned(Ipv4Addr::new(192, 168, 0, 0), 16),
+    Ipv4Net::aligned(Ipv4Addr::new(198, 18, 0, 0), 15),
+    Ipv4Net::aligned(Ipv4Addr::new(224, 0, 0, 0), 3),
+];
+
 /// A network such as `10.128.3.0/24`; the host bits are zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ipv4Net(ipnet::Ipv4Net);
@@ -46,6 +58,17 @@ const STANDALONE_SIZE_MIN: u64 = 8;
 #[error("invalid IPv4 network '{text}': expected address/prefix with zero host bits, such as 10.128.0.0/10")]
 pub struct NetError {
     text: String,
+}
+
+impl AddressRange {
+    /// Returns the network and the port, if the range is IPv4.
+    #[must_use]
+    pub const fn ipv4(&self) -> Option<(Ipv4Net, Option<u16>)> {
+        match self.network {
+            ipnet::IpNet::V4(network) => Some((Ipv4Net(network), self.port)),
+            ipnet::IpNet::V6(_) => None,
+        }
+    }
 }
 
 impl Ipv4Net {

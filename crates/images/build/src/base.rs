@@ -59,12 +59,12 @@ impl BuildJob<'_> {
                 total,
             });
         };
-        let namespace = self.namespace();
+        let namespace = self.request.namespace();
         let wanted = BaseImageRequest {
             reference,
             platform,
             fresh: self.request.spec.pull,
-            namespace: namespace.as_deref(),
+            namespace: namespace.as_ref().map(|namespace| namespace.as_str()),
             auth: &self.request.registry_auth,
             is_local: self.request.is_local,
         };

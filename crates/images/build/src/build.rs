@@ -128,6 +128,14 @@ fn build_one(work: BuildJob<'_>) -> std::result::Result<BuiltTarget<'_>, BuildFa
 }
 
 fn check(request: &BuildRequest) -> Result<()> {
+    let spec = &request.spec;
+    let has_other_network = !matches!(spec.network.as_deref(), None | Some("" | "default" | "none"));
+    if request.limits.isolation.is_some() && (spec.privileged || spec.allows_host_network() || has_other_network) {
+        return Err(BuildError::rejected(
+            "a build of an isolated namespace cannot have entitlements or join a network",
+            "remove --allow and --network, or give the image a name outside that namespace",
+        ));
+    }
     let is_single = matches!(request.output, BuildOutputKind::Tar | BuildOutputKind::Docker);
     if request.spec.platforms.len() > 1 && is_single {
         return Err(BuildError::rejected(

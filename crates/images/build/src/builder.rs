@@ -19,15 +19,17 @@ use gantry_cgroup::Layout;
 use gantry_dialer::Dialer;
 use gantry_env::Env;
 use gantry_image_store::Store;
+use gantry_model::build::BuildRequest;
 use gantry_model::{Digest, DurationMs};
 
 use crate::cache::{Cache, CacheRecord};
 use crate::cache_mounts::CacheMounts;
-use crate::client::{BaseImages, Networks};
+use crate::client::{BaseImages, Networks, UserRanges};
 use crate::contents::Contents;
 use crate::error::{BuildError, Result};
 use crate::overlay;
 use crate::permits::Permits;
+use crate::quota::QuotaGroups;
 
 /// Context files may use at most 1/20 of the disk. Evicted files are simply transferred again.
 const CONTENTS_SHARE: u64 = 20;
@@ -45,6 +47,8 @@ pub struct BuilderConfig {
     pub images: Arc<dyn BaseImages>,
     /// Provider of networks for `RUN`.
     pub networks: Arc<dyn Networks>,
+    /// Provider of the user IDs of Git and of isolated namespaces.
+    pub user_ranges: Arc<dyn UserRanges>,
     /// Opens the connections of `ADD`, unless the build may use the node's network.
     pub dialer: Dialer,
     /// Time and randomness.
@@ -75,9 +79,10 @@ impl fmt::Debug for BuilderConfig {
 pub struct Builder {
     pub(crate) config: BuilderConfig,
     pub(crate) cache: Cache,
-    pub(crate) contents: Arc<Contents>,
+    contents: Contents,
     pub(crate) cache_mounts: CacheMounts,
     pub(crate) permits: Permits,
+    pub(crate) quotas: QuotaGroups,
 }
 
 /// Disk usage of the builder.
@@ -111,7 +116,7 @@ impl Builder {
         clear_memory(&memory)?;
         let builder = Self {
             cache: Cache::open(&config.dir)?,
-            contents: Arc::new(Contents::open(&config.dir.join("contents"))?),
+            contents: Contents::open(&config.dir.join("contents"))?,
             cache_mounts: CacheMounts::open(config.dir.join("cache-mounts"))?,
             permits: Permits::new(
                 config
@@ -119,16 +124,17 @@ impl Builder {
                     .or_else(|| std::thread::available_parallelism().ok().map(Into::into))
                     .unwrap_or(1),
             ),
+            quotas: QuotaGroups::default(),
             config,
         };
         builder.cache.publish_roots(&builder.config.store)?;
         Ok(builder)
     }
 
-    /// Returns the store for context files.
+    /// Returns the store for the context files of a build.
     #[must_use]
-    pub const fn contents(&self) -> &Arc<Contents> {
-        &self.contents
+    pub fn contents(&self, request: &BuildRequest) -> Arc<Contents> {
+        Arc::new(self.contents.of_namespace(request.namespace()))
     }
 
     /// Returns the builder's disk usage.

@@ -52,7 +52,9 @@ impl ImportedCache {
                     let result = imported.import_registry(builder, request, &reference, lease);
                     (reference.familiar(), result)
                 }
-                BuildCache::Local { dir, .. } => (dir.clone(), imported.import_dir(builder, client, lease, dir)),
+                BuildCache::Local { dir, .. } => {
+                    (dir.clone(), imported.import_dir(builder, request, client, lease, dir))
+                }
             };
             if let Err(error) = result {
                 client.event(BuildEvent::Warning {
@@ -93,8 +95,15 @@ impl ImportedCache {
     }
 
     /// Imports a cache from a client directory. Its images stay untagged until disk space is needed.
-    fn import_dir(&mut self, builder: &Builder, client: &dyn Client, lease: &Lease, dir: &str) -> Result<()> {
-        let layout = Layout::open(builder, client, lease, &cache_context(dir))?;
+    fn import_dir(
+        &mut self,
+        builder: &Builder,
+        request: &BuildRequest,
+        client: &dyn Client,
+        lease: &Lease,
+        dir: &str,
+    ) -> Result<()> {
+        let layout = Layout::open(builder, request, client, lease, &cache_context(dir))?;
         for listed in layout.manifests()? {
             layout.import(listed.digest, None)?;
             for image in builder.config.store.images_below(listed.digest) {

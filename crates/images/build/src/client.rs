@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 
 use gantry_dockerfile::Platform;
-use gantry_model::build::{BuildEvent, ContextEntry, RegistryAuth};
-use gantry_model::{ApiError, Digest, ImageReference};
+use gantry_model::build::{BuildEvent, BuildLimits, ContextEntry, RegistryAuth};
+use gantry_model::{ApiError, Digest, ImageReference, Name};
 
 /// The client side of a build.
 pub trait Client: Send + Sync {
@@ -99,17 +99,27 @@ pub struct BaseImageRequest<'a> {
 /// Provides networks for `RUN`.
 pub trait Networks: Send + Sync {
     /// Creates a network namespace with the node's connectivity. It is deleted when the returned handle is dropped.
-    /// `network` is the name or ID of the network that it joins instead of the default one.
+    /// `network` is the name or ID of the network that it joins instead of the default one. It allows only the connections that
+    /// `limits` do.
     ///
     /// # Errors
     /// Returns an error if the namespace cannot be created.
-    fn attach(&self, network: Option<&str>) -> Result<Box<dyn NetworkAttachment>, ApiError>;
+    fn attach(&self, network: Option<&str>, limits: &BuildLimits) -> Result<Box<dyn NetworkAttachment>, ApiError>;
 
     /// Returns the node's `/etc/resolv.conf`, for `network=host`.
     fn resolv_conf(&self) -> Vec<u8> {
         // A node without the file has no DNS servers.
         std::fs::read("/etc/resolv.conf").unwrap_or_default()
     }
+}
+
+/// Provides the host IDs for user namespaces.
+pub trait UserRanges: Send + Sync {
+    /// Returns the IDs of an isolated namespace, or for `None` those that the node's programs have in all other builds.
+    ///
+    /// # Errors
+    /// Returns an error if no range is available.
+    fn range(&self, namespace: Option<&Name>) -> io::Result<gantry_runtime::UserIds>;
 }
 
 /// A network namespace for one `RUN`.

@@ -4,13 +4,14 @@
 //! **Invariant:** a file stored under a digest is complete and matches it: it is written to a temporary file, verified
 //! and renamed. Nothing is synced, since a lost file only costs a transfer. A file that a power loss has torn, or that is
 //! damaged, counts as missing.
+//! **Invariant:** a namespace finds only the files that it has sent itself, so knowing a digest gives it no other's.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use gantry_env::Env;
-use gantry_model::{Digest, DurationMs};
+use gantry_model::{Digest, DurationMs, Name};
 use sha2::{Digest as _, Sha256};
 
 use crate::error::{BuildError, Result};
@@ -22,6 +23,8 @@ const IN_USE_WINDOW: DurationMs = DurationMs::secs(3600);
 #[derive(Debug)]
 pub struct Contents {
     dir: PathBuf,
+    /// The namespace whose files these are; `None` for those of the builds without one.
+    namespace: Option<Name>,
 }
 
 /// A file being received.
@@ -37,7 +40,10 @@ pub struct Incoming {
 impl Contents {
     pub(crate) fn open(dir: &Path) -> Result<Self> {
         fs::create_dir_all(dir).map_err(BuildError::io("create directory", dir))?;
-        let contents = Self { dir: dir.to_path_buf() };
+        let contents = Self {
+            dir: dir.to_path_buf(),
+            namespace: None,
+        };
         // Remove transfers interrupted by a crash.
         for entry in fs::read_dir(dir).map_err(BuildError::io("list", dir))? {
             let path = entry.map_err(BuildError::io("list", dir))?.path();
@@ -48,8 +54,20 @@ impl Contents {
         Ok(contents)
     }
 
+    /// Returns the part of the store that a namespace uses. Sizes and eviction cover all parts.
+    pub(crate) fn of_namespace(&self, namespace: Option<Name>) -> Self {
+        let dir = self.dir.clone();
+        Self { dir, namespace }
+    }
+
     fn path(&self, digest: Digest) -> PathBuf {
-        self.dir.join(digest.hex())
+        match &self.namespace {
+            // An extension would mark the file as incomplete, and a name can contain a dot.
+            Some(namespace) => self
+                .dir
+                .join(format!("{}-{:x}", digest.hex(), Sha256::digest(namespace.as_str()))),
+            None => self.dir.join(digest.hex()),
+        }
     }
 
     /// Whether the content is present and intact. Reads the whole file.
@@ -180,9 +198,9 @@ impl Incoming {
     }
 
     /// Commits the file under a digest that is now known.
-    pub(crate) fn finish_as(mut self, digest: Digest) -> Result<()> {
+    pub(crate) fn finish_as(mut self, digest: Digest, contents: &Contents) -> Result<()> {
         self.digest = digest;
-        self.path = self.path.with_file_name(digest.hex());
+        self.path = contents.path(digest);
         self.finish()
     }
 
@@ -260,6 +278,20 @@ mod tests {
         assert!(contents.path(new).exists() && !contents.has(old, 5));
         assert_eq!(shrink(0), 5, "recently used files are kept");
         assert!(!contents.has(new, 5) && contents.has(fresh, 5));
+    }
+
+    #[test]
+    fn a_namespace_finds_only_its_own_files() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let shared = Contents::open(dir.path()).expect("opens");
+        let [own, other] = ["a.b", "c"].map(|name| shared.of_namespace(Name::new(name).ok()));
+        let digest = digest_of(&b"hello"[..]).expect("digest");
+        receive(&own, digest, b"hello").expect("stored");
+        assert_eq!(
+            [&own, &other, &shared].map(|part| part.has(digest, 5)),
+            [true, false, false]
+        );
+        assert_eq!(shared.prune(DurationMs(0), &System, false).expect("prunes"), 5);
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use gantry_image_store::limits::{DOCUMENT_BYTES_MAX, INDEX_DEPTH_MAX};
 use gantry_image_store::{Descriptor, GcNode, Lease, ManifestInfo, Platform, Store};
@@ -33,10 +32,16 @@ pub(crate) struct Layout<'a> {
 
 impl<'a> Layout<'a> {
     /// Opens the layout announced as the given context.
-    pub(crate) fn open(builder: &'a Builder, client: &'a dyn Client, lease: &'a Lease, context: &str) -> Result<Self> {
+    pub(crate) fn open(
+        builder: &'a Builder,
+        request: &gantry_model::build::BuildRequest,
+        client: &'a dyn Client,
+        lease: &'a Lease,
+        context: &str,
+    ) -> Result<Self> {
         let entries = client.entries(context, &[])?;
         Ok(Self {
-            tree: ContextTree::new(context, entries, Arc::clone(&builder.contents))?,
+            tree: ContextTree::new(context, entries, builder.contents(request))?,
             client,
             store: &builder.config.store,
             lease,

@@ -60,8 +60,9 @@ impl BuildJob<'_> {
             )))),
             None => own,
         };
-        // The content of cache and secret mounts is not part of the key, so a shared layer could be poisoned through them.
-        let own = match self.namespace().filter(|_| matches!(step.operation, Operation::Run(_))) {
+        // A shared layer could be poisoned through cache and secret mounts, whose content is not part of the key, and could be read by
+        // anyone who knows the digests of its inputs.
+        let own = match self.request.namespace() {
             Some(namespace) => own.with_layer(Key(Digest::from_bytes(sha256(
                 format!("namespace {namespace}").as_bytes(),
             )))),
@@ -411,7 +412,7 @@ impl BuildJob<'_> {
         let file = match downloads.get(url) {
             Some(file) => Arc::clone(file),
             None => {
-                let file = Arc::new(download::fetch(url, &self.request.spec, self.builder, self.cancel)?);
+                let file = Arc::new(download::fetch(url, self.request, self.builder, self.cancel)?);
                 downloads.insert(url.to_string(), Arc::clone(&file));
                 file
             }

@@ -8,9 +8,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use gantry_dockerfile::{Graph, Key, Platform, Source, StageId};
 use gantry_image_store::{ConfigDocument, GcNode, Lease, Workspace};
 use gantry_model::build::{BuildEvent, BuildRequest};
-use gantry_model::resource::image_namespace;
 use gantry_model::spec::ImageLayout;
 use gantry_model::{Bytes64, Digest, ImageReference};
+use gantry_runtime::UserIds;
 
 use crate::add::download::Download;
 use crate::builder::Builder;
@@ -22,6 +22,7 @@ use crate::copy::{Copier, CopyOptions};
 use crate::error::{BuildError, Result};
 use crate::layout::{self, Layout};
 use crate::overlay::{Layers, View};
+use crate::quota::QuotaGuard;
 use crate::tree::{ContextTree, RootTree, SourceMatch, Tree, resolve};
 
 /// Maximum number of paths that a request for a context names.
@@ -120,11 +121,25 @@ impl<'a> BuildJob<'a> {
         }
     }
 
-    /// Returns the namespace that the build's tags belong to, if any.
-    pub(crate) fn namespace(&self) -> Option<String> {
-        let tags = self.request.tags.iter().chain(&self.request.spec.tags);
-        let mut references = tags.filter_map(|tag| tag.parse::<ImageReference>().ok());
-        references.find_map(|reference| image_namespace(&reference.to_string()).map(str::to_string))
+    /// Returns the user IDs for a container in a user namespace. An isolated namespace has its own.
+    pub(crate) fn user_ids(&self) -> Result<UserIds> {
+        let namespace = self.request.namespace().filter(|_| self.is_isolated());
+        let range = self.builder.config.user_ranges.range(namespace.as_ref());
+        range.map_err(BuildError::io("allocate", "a range of user IDs"))
+    }
+
+    /// Returns whether the build belongs to an isolated namespace.
+    pub(crate) const fn is_isolated(&self) -> bool {
+        self.request.limits.isolation.is_some()
+    }
+
+    /// Returns the cgroup that applies the namespace's quota to a container, if the build has limits.
+    pub(crate) fn enter_quota(&self) -> Result<Option<QuotaGuard<'a>>> {
+        let config = &self.builder.config;
+        Ok(self
+            .builder
+            .quotas
+            .enter(self.request, &config.layout, &config.cgroup_parent)?)
     }
 
     // Events
@@ -308,7 +323,7 @@ impl<'a> BuildJob<'a> {
         if let Some((reference, _)) = layouts.get(name) {
             return Ok(reference.clone());
         }
-        let layout = Layout::open(self.builder, &*self.client, self.lease, name)?;
+        let layout = Layout::open(self.builder, self.request, &*self.client, self.lease, name)?;
         let target = layout.find(wanted.image.as_deref())?;
         let platforms = [self.graph.platform.clone(), Platform::host()];
         let supplied = layout.import(target, Some(&platforms))?;
@@ -373,7 +388,7 @@ impl<'a> BuildJob<'a> {
             self.started(step);
         }
         let entries = self.client.entries(name, &self.paths_read(name))?;
-        let tree = Arc::new(ContextTree::new(name, entries, Arc::clone(&self.builder.contents))?);
+        let tree = Arc::new(ContextTree::new(name, entries, self.builder.contents(self.request))?);
         if let Some(step) = step {
             self.done(step, false);
         }
@@ -418,6 +433,12 @@ impl<'a> BuildJob<'a> {
         if let Some(top) = self.top_of(source)? {
             return self.dirs(top.0, workspace);
         }
+        let (dir, _) = self.copy_part(source, path, workspace)?;
+        Ok(vec![dir])
+    }
+
+    /// Copies part of a source into a new directory. Returns that directory, and the path of the part in it.
+    pub(crate) fn copy_part(&self, source: &Source, path: &str, workspace: &Workspace) -> Result<(PathBuf, PathBuf)> {
         let dir = workspace.create_subdir(&format!("context-{}", self.number()))?;
         let view = View::dir(&dir)?;
         let tree = self.tree(source, workspace)?;
@@ -434,7 +455,7 @@ impl<'a> BuildJob<'a> {
         } else {
             copier.copy_with_parents(&*tree, &picked, "/")?;
         }
-        Ok(vec![dir])
+        Ok((dir, found))
     }
 
     /// Resolves a path, including symlinks, within a mounted source.

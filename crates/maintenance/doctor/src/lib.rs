@@ -8,6 +8,7 @@
 pub mod age;
 mod data_path;
 mod findings;
+mod isolation;
 mod machines;
 mod members;
 mod network;
@@ -48,6 +49,7 @@ pub fn check(survey: &Survey) -> Vec<Check> {
     ];
     checks.extend(state::state(survey));
     checks.extend(pools::floating_addresses(survey));
+    checks.extend(isolation::isolation(survey));
     checks.extend(members::routes(survey));
     checks.extend(members::notifications(survey));
     checks

@@ -12,6 +12,7 @@
 //! [`NodeDatapath::teardown`] removes all of it.
 //! Out of scope: computing the rules and DNS names (`gantry-netplan`).
 
+mod builds;
 mod config;
 mod conntrack;
 mod conntrack_cleaner;
@@ -53,6 +54,7 @@ mod udp_endpoints;
 mod watch;
 mod wireguard;
 
+pub use builds::load_build_rules;
 pub use config::Config;
 pub use datapath::{NetworkProblems, NodeDatapath, Report};
 #[cfg(feature = "fuzzing")]

@@ -9,6 +9,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::pools;
 
 use crate::NodeNetwork;
+use crate::table::FIXED;
 
 /// The first address of each [block](NodeNetwork::block_of) of the nodes' subnets.
 pub(crate) const SUBNETS: &str = "subnets";
@@ -81,4 +82,10 @@ pub(crate) fn unmarked(network: &NodeNetwork) -> String {
 /// Returns alternatives that match connections that another node translated and sent here through its tunnel, with the client's address.
 pub(crate) fn arrived_by_tunnel(network: &NodeNetwork) -> impl Iterator<Item = String> + '_ {
     marks(&network.replica_pools, "==").map(|ours| format!("ct status & dnat == 0 ct {ours}"))
+}
+
+/// Returns an expression that matches connections to a replica through a published port of this node.
+pub(crate) fn published(network: &NodeNetwork) -> String {
+    let vips = any_of(&network.vip_ranges());
+    format!("ct status dnat ct original ip daddr != {vips} ct original ip daddr != @{FIXED}")
 }

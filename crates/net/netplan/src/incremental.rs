@@ -147,6 +147,7 @@ impl NodeNetwork {
         (&replica.networks, replica.ipv6) == (&other.networks, other.ipv6)
             && self.transitional.get(&replica.address) == self.transitional.get(&other.address)
             && replica.dns.is_empty()
+            && (replica.namespace == other.namespace || !self.isolated.contains_key(&replica.namespace))
     }
 
     /// Returns whether everything except services and replicas is equal.
@@ -169,6 +170,7 @@ impl NodeNetwork {
             user_defined,
             internal,
             local,
+            isolated,
             host,
         } = self;
         (*node, *encryption, *key_epoch) == (other.node, other.encryption, other.key_epoch)
@@ -177,6 +179,7 @@ impl NodeNetwork {
             && (zone, attached, user_defined, internal)
                 == (&other.zone, &other.attached, &other.user_defined, &other.internal)
             && *local == other.local
+            && *isolated == other.isolated
             && *transitional == other.transitional
             && *held_ports == other.held_ports
             && *peers == other.peers
@@ -205,6 +208,7 @@ impl NodeNetwork {
             user_defined: self.user_defined.clone(),
             internal: self.internal.clone(),
             local: self.local.clone(),
+            isolated: Arc::clone(&self.isolated),
             zone: self.zone.clone(),
             host: self.host.clone(),
             replica_pools: self.replica_pools.clone(),
@@ -471,6 +475,7 @@ mod tests {
             replica_pools: vec!["10.128.0.0/10".parse().expect("a network")],
             service_pools: vec!["10.192.0.0/16".parse().expect("a network")],
             allowed_addresses: Vec::new(),
+            isolated: Default::default(),
             encryption: Default::default(),
             key_epoch: Default::default(),
             labels: BTreeMap::new(),

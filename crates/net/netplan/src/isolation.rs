@@ -24,11 +24,13 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_model::spec::PolicyRule;
 
-use crate::addresses::{SUBNETS, any_of, arrived_by_tunnel};
+use crate::addresses::{SUBNETS, arrived_by_tunnel, published};
 use crate::network::{LocalReplica, members, workloads};
 use crate::policy::{DIRECT, PeerSets, Policies, Side, fingerprint};
-use crate::table::{ADDRESSES, CONFINED, FIXED, FROM, INGRESS_NODES, LIMITED, NODES, POLICED, TO, Table, members_set};
-use crate::{Key, NodeNetwork, SetKind, gateways, probes};
+use crate::table::{
+    ADDRESSES, CONFINED, FIXED, FROM, Family, INGRESS_NODES, LIMITED, NODES, POLICED, TO, Table, members_set,
+};
+use crate::{Key, NodeNetwork, SetKind, gateways, namespaces, probes};
 
 /// The start of the names of the chains that check the connections of local replicas.
 pub(crate) const ISOLATION_CHAIN: &str = "isolate_";
@@ -73,7 +75,7 @@ struct NetworkProperties<'a> {
 }
 
 /// Adds the isolation rules to the table. Returns the services on whose addresses the rules of policies depend.
-pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) -> PeerSets {
+pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table, family: Family) -> PeerSets {
     let mut isolation = Isolation {
         network,
         facts: facts(network),
@@ -93,6 +95,7 @@ pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) -> PeerSets
     for service in network.services.values() {
         isolation.policies.add(&mut *isolation.table, service);
     }
+    namespaces::add(network, &mut *isolation.table, &mut isolation.policies, family);
     isolation.policies.peers
 }
 
@@ -142,12 +145,6 @@ pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>);
         ("ignore", unless_deleted(DROPPING)),
         ("vanish", vec!["drop".to_string()]),
     ]
-}
-
-/// Returns an expression that matches connections to a replica through a published port of this node.
-pub(crate) fn published(network: &NodeNetwork) -> String {
-    let vips = any_of(&network.vip_ranges());
-    format!("ct status dnat ct original ip daddr != {vips} ct original ip daddr != @{FIXED}")
 }
 
 fn facts(network: &NodeNetwork) -> BTreeMap<&str, NetworkProperties<'_>> {

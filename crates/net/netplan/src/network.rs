@@ -13,6 +13,7 @@ use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignmen
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::LABEL_ZONE;
+use gantry_model::resource::IsolatedNamespaces;
 use gantry_model::spec::{ContainerSpec, DnsPolicy, PortMode, PortSpec};
 use gantry_model::{Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 use imbl::OrdMap;
@@ -59,6 +60,8 @@ pub struct NodeNetwork {
     pub internal: BTreeSet<Name>,
     /// The networks that only this node has and that have containers attached. No cluster network has such a key.
     pub local: BTreeMap<String, LocalDomain>,
+    /// The isolated namespaces.
+    pub isolated: IsolatedNamespaces,
     /// Ports of host programs and of Gantry itself.
     pub host: Host,
 }
@@ -148,6 +151,7 @@ impl NodeNetwork {
             user_defined: node.user_defined.clone(),
             internal: node.internal.clone(),
             local: BTreeMap::new(),
+            isolated: Arc::clone(&node.isolated),
             host: Host::default(),
         }
     }

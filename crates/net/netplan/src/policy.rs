@@ -239,13 +239,20 @@ impl<'a> Policies<'a> {
         sets.map(|set| format!("ip {} {set} ", side.field())).collect()
     }
 
-    /// Adds a set with the addresses of the peers' replicas, and returns its name; `None` if there is no address.
+    /// Like [`Self::add_peer_set`], but only once for equal peers.
     fn peer_set(&mut self, table: &mut impl Table, peers: Vec<&'a PolicyPeer>) -> Option<String> {
         if let Some(set) = self.sets.get(&peers) {
             return set.clone();
         }
+        let set = self.add_peer_set(table, &peers);
+        self.sets.insert(peers, set.clone());
+        set
+    }
+
+    /// Adds a set with the addresses of the peers' replicas, and returns its name; `None` if there is no address.
+    pub(crate) fn add_peer_set(&mut self, table: &mut impl Table, peers: &[&PolicyPeer]) -> Option<String> {
         let mut services: Vec<&FrontendAssignment> = Vec::new();
-        for peer in &peers {
+        for peer in peers {
             match peer {
                 PolicyPeer::Service(name) => {
                     let known = self.named.get(&(&name.namespace, &name.name));
@@ -270,7 +277,6 @@ impl<'a> Policies<'a> {
                 table.element(set, Key::Address(address), None);
             }
         }
-        self.sets.insert(peers, set.clone());
         set
     }
 }
@@ -290,7 +296,7 @@ pub(crate) fn fingerprint(lines: &[String]) -> String {
 }
 
 /// Returns an expression, which ends with a space, for each protocol that has ports.
-fn port_matches<'a>(ports: impl Iterator<Item = &'a PolicyPorts> + Clone) -> Vec<String> {
+pub(crate) fn port_matches<'a>(ports: impl Iterator<Item = &'a PolicyPorts> + Clone) -> Vec<String> {
     let range = |ports: &PolicyPorts| match ports.first == ports.last {
         true => ports.first.to_string(),
         false => format!("{}-{}", ports.first, ports.last),
@@ -328,7 +334,7 @@ fn allows_api(rule: &PolicyRule) -> bool {
 }
 
 /// Returns whether an egress rule allows the DNS server by its name in Kubernetes. Any other rule matches the server by its address.
-fn names_dns_server(rule: &PolicyRule, protocol: Protocol) -> bool {
+pub(crate) fn names_dns_server(rule: &PolicyRule, protocol: Protocol) -> bool {
     let is_server = |peer: &PolicyPeer| match peer {
         PolicyPeer::Service(name) => name.namespace.as_str() == DNS_NAMESPACE && name.name.as_str() == DNS_SERVICE,
         PolicyPeer::Namespace(_) | PolicyPeer::Net(_) => false,

@@ -22,10 +22,11 @@ use gantry_model::pools;
 use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
 use imbl::OrdMap;
 
-use crate::addresses::{any_of, unmarked};
+use crate::addresses::{any_of, published, unmarked};
 use crate::gateways::{self, FLOATING, GATEWAY_PORTS};
 use crate::host::{self, HAS_SOCKET};
 use crate::isolation::{self, BASE_SETS};
+use crate::namespaces::{FROM_ISOLATED, TO_ISOLATED};
 use crate::network::members;
 use crate::policy::PeerSets;
 use crate::table::{CONFINED, FIXED, Family, LIMITED, NODES, POLICED, Table};
@@ -96,7 +97,7 @@ impl Rules {
             let pair = Key::Pair(replica.address, replica.address);
             rules.add_element(HAIRPIN, pair, None);
         }
-        rules.policy_peers = isolation::isolate(network, &mut rules);
+        rules.policy_peers = isolation::isolate(network, &mut rules, family);
         link_local::add(network, &mut rules);
         network.host.add_sets(&mut rules, family);
         if family == Family::Ipv4 {
@@ -477,7 +478,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
     };
     let text = |text: &str| text.to_string();
     let lookup = |by: MatchKey| format!("{} vmap @{}", by.expression(), by.map());
-    let published = isolation::published(network);
+    let published = published(network);
     let unmarked = unmarked(network);
     let mut chains = BTreeMap::from([
         chain(
@@ -575,6 +576,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             Some("type filter hook input priority -10"),
             &[
                 format!("ct state new iifname \"gv*\" {SET_CHECKED}"),
+                format!("ct state new iifname \"gv*\" jump {FROM_ISOLATED}"),
                 format!("ip saddr @{CONFINED} goto confine"),
                 text("ct state new iifname \"gv*\" jump control"),
                 text("ct state new iifname \"gl*\" jump control"),
@@ -612,6 +614,8 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
                 // Containers may use the control port numbers among themselves.
                 format!("iifname \"gv*\" oifname != \"gl*\" ip daddr {outside} jump control"),
                 format!("iifname \"gl*\" oifname != \"gl*\" ip daddr {outside} jump control"),
+                format!("jump {FROM_ISOLATED}"),
+                format!("jump {TO_ISOLATED}"),
                 text("jump egress"),
                 text("jump ingress"),
                 format!("ip daddr vmap @{POLICED}"),
@@ -647,6 +651,11 @@ fn base_chains(network: &NodeNetwork, family: Family) -> OrdMap<String, Arc<Chai
             ],
         ),
     ]);
+    // The rules know a replica by its address in the pool, so another one would pass them. Neighbor discovery needs the link-local one.
+    if let Some(martians) = chains.get_mut("martians").filter(|_| family == Family::Ipv6) {
+        let rule = "iifname \"gv*\" ip saddr fe80::/10 meta l4proto != icmp drop";
+        Arc::make_mut(martians).rules.push(Rule::Text(rule.to_string()));
+    }
     for (name, rules) in isolation::base_rules(network) {
         let (name, chain) = chain(name, None, &rules);
         chains.insert(name, chain);

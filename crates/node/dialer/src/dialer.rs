@@ -8,6 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use gantry_model::build::BuildLimits;
+use gantry_model::net::Ipv4Net;
+use gantry_model::resource::Isolation;
 use gantry_model::system_ports::host_of;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -18,6 +21,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::Service;
 
+use crate::namespace::{NamespaceRules, internal_networks};
 use crate::policy::local_addresses;
 use crate::{AddressPolicy, ConnectError, Proxies, Scheme, Target, with_sources};
 
@@ -37,6 +41,8 @@ pub struct Dialer {
     policy: Option<PolicySource>,
     /// Set for a registry client: the registries that the machine's operator has configured.
     registries: Option<Arc<[String]>>,
+    /// Set if the connections are for a namespace that restricts them further.
+    namespace: Option<Arc<NamespaceRules>>,
     proxies: Proxies,
 }
 
@@ -65,6 +71,7 @@ impl Dialer {
         Self {
             policy: None,
             registries: None,
+            namespace: None,
             proxies: Proxies::from_env(),
         }
     }
@@ -75,6 +82,41 @@ impl Dialer {
     pub fn with_registries(mut self, configured: impl IntoIterator<Item = String>) -> Self {
         self.registries = Some(configured.into_iter().collect());
         self
+    }
+
+    /// Returns a dialer for an isolated namespace, which also refuses private networks and those that this machine is attached to.
+    /// An unrestricted dialer stays so.
+    #[must_use]
+    pub fn isolated(&self, namespace: &gantry_model::Name, isolation: &Isolation) -> Self {
+        let limits = BuildLimits {
+            isolation: Some(isolation.clone()),
+            ..BuildLimits::default()
+        };
+        self.for_build(namespace, &limits)
+    }
+
+    /// Returns a dialer that also applies the isolation and the network policies of a build's namespace.
+    #[must_use]
+    pub fn for_build(&self, namespace: &gantry_model::Name, limits: &BuildLimits) -> Self {
+        let rules = NamespaceRules {
+            name: namespace.clone(),
+            isolation: limits.isolation.clone(),
+            egress: limits.egress.clone(),
+        };
+        Self {
+            namespace: limits.restricts_network().then(|| Arc::new(rules)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the networks that an isolated namespace may not connect to. Blocks while it resolves the names of the servers.
+    ///
+    /// # Errors
+    /// [`ConnectError::NoPolicy`], or if the machine's addresses cannot be listed.
+    pub fn internal_networks(&self) -> Result<Vec<Ipv4Net>, ConnectError> {
+        let policy = self.policy.as_ref().and_then(|source| source());
+        let policy = policy.ok_or(ConnectError::NoPolicy)?;
+        internal_networks(&policy, &members(&policy)?).map_err(ConnectError::Tcp)
     }
 
     /// Replaces the proxies of the environment.
@@ -130,15 +172,16 @@ impl Dialer {
             (Some(_), Some(_)) => look_up_proxied(target).map_err(ConnectError::Tcp)?,
             (Some(_), None) => Vec::new(),
         };
-        if let Some(policy) = policy {
-            let mut members = local_addresses().map_err(ConnectError::Tcp)?;
-            let servers = policy.servers.iter().map(|server| look_up(host_of(server), 0));
-            let servers = servers.filter_map(Result::ok).flatten();
-            members.extend(servers.map(|server| server.ip()));
-            let checked = policy.check(&target.host, &addresses, &members);
-            checked.map_err(ConnectError::Refused)?;
-        }
-        Ok(addresses)
+        let Some(policy) = policy else { return Ok(addresses) };
+        let members = members(&policy)?;
+        let checked = policy.check(&target.host, &addresses, &members);
+        checked.map_err(ConnectError::Refused)?;
+        let Some(namespace) = &self.namespace else {
+            return Ok(addresses);
+        };
+        let internal = internal_networks(&policy, &members).map_err(ConnectError::Tcp)?;
+        let usable = namespace.check(&target.host, &addresses, &internal);
+        usable.map_err(ConnectError::Refused)
     }
 
     /// Returns `None` if the target needs no check.
@@ -151,6 +194,14 @@ impl Dialer {
         });
         Ok((!is_trusted).then_some(policy))
     }
+}
+
+/// Returns the addresses of this machine and of the servers.
+fn members(policy: &AddressPolicy) -> Result<Vec<IpAddr>, ConnectError> {
+    let mut members = local_addresses().map_err(ConnectError::Tcp)?;
+    let servers = policy.servers.iter().map(|server| look_up(host_of(server), 0));
+    members.extend(servers.filter_map(Result::ok).flatten().map(|server| server.ip()));
+    Ok(members)
 }
 
 /// Returns at least one address.

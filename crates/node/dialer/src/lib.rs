@@ -11,6 +11,7 @@
 mod dialer;
 mod error;
 mod http;
+mod namespace;
 mod policy;
 mod proxy;
 mod target;

@@ -4,6 +4,7 @@ use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use gantry_model::Name;
 use gantry_model::net::{AddressRange, Ipv4Net, MAPPED_IPV6_PREFIX, METADATA_ADDRESSES};
 use nix::sys::socket::SockaddrStorage;
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,12 @@ pub enum AddressClass {
     Member,
     /// An address of a container, or a virtual IP.
     Workload,
+    /// For an isolated namespace, a private address or one on a network of this machine.
+    Private,
+    /// For a namespace with restrictions, an IPv6 address.
+    Ipv6,
+    /// One that the namespace's network policies do not allow.
+    NetworkPolicy,
 }
 
 /// A refused connection. Its message includes the command that allows it.
@@ -46,8 +53,10 @@ pub struct Refusal {
     pub host: String,
     /// The class of the first refused address.
     pub class: AddressClass,
-    /// The refused addresses; at least one.
+    /// The refused addresses; none if only a proxy can resolve the name.
     pub addresses: Vec<SocketAddr>,
+    /// The namespace whose restrictions refuse them; `None` for those of the cluster.
+    pub namespace: Option<Name>,
 }
 
 impl AddressPolicy {
@@ -70,6 +79,7 @@ impl AddressPolicy {
                 host: host.to_string(),
                 class,
                 addresses: refused,
+                namespace: None,
             })
         })
     }
@@ -125,17 +135,32 @@ fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let host = &self.host;
+        let namespace = self.namespace.as_ref().map_or("", Name::as_str);
         let class = match self.class {
             AddressClass::Loopback => "a loopback address",
             AddressClass::LinkLocal => "a link-local or metadata address",
             AddressClass::Member => "an address of a node or server",
             AddressClass::Workload => "an address of a container or service",
+            AddressClass::Private => "on a private network or a network of the nodes",
+            AddressClass::Ipv6 => {
+                return write!(
+                    formatter,
+                    "{host} has no IPv4 address, which the rules of namespace {namespace} require"
+                );
+            }
+            AddressClass::NetworkPolicy => {
+                return write!(
+                    formatter,
+                    "the network policies of namespace {namespace} do not let a pod without labels connect to {host}"
+                );
+            }
         };
-        write!(
-            formatter,
-            "{} is {class}, which a cluster admin must allow first: gantry cluster update",
-            self.host
-        )?;
+        write!(formatter, "{host} is {class}, which a cluster admin must allow first: ")?;
+        match &self.namespace {
+            Some(namespace) => write!(formatter, "gantry namespace update {namespace}")?,
+            None => formatter.write_str("gantry cluster update")?,
+        }
         self.addresses.iter().try_for_each(|address| match address {
             SocketAddr::V4(_) => write!(formatter, " --allow-address {address}"),
             // A shell would expand the brackets.

@@ -74,6 +74,15 @@ impl Proxies {
         }
     }
 
+    /// Returns whether the target is reached through a proxy on this machine's loopback interface.
+    #[must_use]
+    pub fn is_on_loopback(&self, target: &Target) -> bool {
+        let proxy = self.proxy_for_target(target);
+        let host = proxy.as_ref().and_then(|proxy| proxy.uri().host()).unwrap_or_default();
+        let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+        host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    }
+
     pub(crate) fn proxy_for_target(&self, target: &Target) -> Option<Intercept> {
         match target.scheme {
             Scheme::Http => self.proxy_for(false, &target.host),

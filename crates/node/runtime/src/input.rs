@@ -60,8 +60,8 @@ impl LaunchInput<'_> {
 pub struct LaunchOptions {
     /// Create the container, but wait for [`crate::Handle::start`] before executing its program.
     pub hold: bool,
-    /// The container's range of host UIDs and GIDs, if the spec requests one. The caller must give each container a
-    /// distinct range.
+    /// The container's range of host UIDs and GIDs, if the spec requests one. The caller must give distinct ranges to
+    /// containers that do not trust each other.
     pub user_ids: Option<UserIds>,
     /// The containers whose namespaces this one shares.
     pub peers: NamespacePeers,

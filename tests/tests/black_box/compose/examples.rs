@@ -1,4 +1,5 @@
-//! The projects in `deploy/examples` run unchanged under Docker Compose and on three nodes, and a client observes the same.
+//! The projects in `deploy/examples` run unchanged under Docker Compose and on three nodes, also in an isolated namespace, and a client
+//! observes the same.
 //!
 //! Their base image is replaced by one that already has their packages, so that the builds are short and need no network.
 
@@ -140,6 +141,19 @@ fn compare(example: &Example) {
         compose: &|arguments| cluster.command(CLIENT, &[&["compose"], arguments].concat()),
     };
     assert_eq!(engine.observe(example), expected);
+    let port = example.port.to_string();
+    let isolate = [
+        "namespace",
+        "update",
+        example.name,
+        "--isolated",
+        "--add-node",
+        "*",
+        "--add-port",
+        &port,
+    ];
+    let _ = cluster.gantry(&isolate).ok();
+    assert_eq!(engine.observe(example), expected, "in an isolated namespace");
 }
 
 impl Example {

@@ -73,6 +73,27 @@ fn without_warnings(output: CommandOutput) -> String {
 #[test]
 fn helm_installs_tests_upgrades_rolls_back_and_uninstalls_the_chart() {
     let Some(cluster) = start() else { return };
+    use_chart(&cluster);
+}
+
+#[test]
+fn the_chart_runs_unchanged_in_an_isolated_namespace() {
+    let Some(cluster) = start() else { return };
+    let isolate = [
+        "namespace",
+        "update",
+        "shop",
+        "--isolated",
+        "--add-node",
+        "*",
+        "--add-port",
+        "30081",
+    ];
+    let _ = cluster.gantry(&isolate).ok();
+    use_chart(&cluster);
+}
+
+fn use_chart(cluster: &Kubernetes) {
     let chart = example().join("chart").to_string_lossy().into_owned();
     let helm = |arguments: &[&str]| cluster.helm(&[arguments, &["-n", "shop", "--timeout", "60s"]].concat());
     let has_snapshot = || {
@@ -90,16 +111,16 @@ fn helm_installs_tests_upgrades_rolls_back_and_uninstalls_the_chart() {
     };
 
     without_warnings(helm(&["install", "one", &chart, "--create-namespace", "--wait"]));
-    let first = visit(&cluster, 30081, ("version", "v1"));
+    let first = visit(cluster, 30081, ("version", "v1"));
     assert!(helm(&["test", "one"]).ok().contains("Succeeded"));
     assert!(!has_snapshot());
 
     without_warnings(helm(&["upgrade", "one", &chart, "--set", "web.version=v2", "--wait"]));
     assert!(has_snapshot(), "the hook has not run exactly once");
-    let second = visit(&cluster, 30081, ("version", "v2"));
+    let second = visit(cluster, 30081, ("version", "v2"));
 
     without_warnings(helm(&["rollback", "one", "1", "--wait"]));
-    let third = visit(&cluster, 30081, ("version", "v1"));
+    let third = visit(cluster, 30081, ("version", "v1"));
     assert!(first < second && second < third, "Redis lost its data");
 
     without_warnings(helm(&["uninstall", "one", "--wait"]));

@@ -6,7 +6,9 @@ use crate::api;
 
 message! { build::BuildRequest => api::BuildRequest {
     spec, dockerfile, dockerfile_name, tags, annotations, source_date_epoch, contexts, push, output, registry_auth,
-} except { is_local: false } }
+} except { is_local: false, limits: build::BuildLimits::default() } }
+
+message! { build::BuildLimits => crate::internal::BuildLimits { isolation, egress, cpu as cpu_millis, memory as memory_bytes } }
 
 message! { spec::BuildSpec => api::BuildSpec }
 

@@ -9,8 +9,8 @@ use std::str::FromStr;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::resource::{
-    AccessTokenSpec, Kind, NamespaceSpec, ObjectMeta, OwnerKind, OwnerReference, PodSecurityLevel, Quota, Resource,
-    RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, UserSpec,
+    AccessTokenSpec, Isolation, Kind, NamespaceSpec, ObjectMeta, OwnerKind, OwnerReference, PodSecurityLevel, Quota,
+    Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, UserSpec,
 };
 use gantry_model::{ApiError, Name, Timestamp, Uid};
 
@@ -21,6 +21,7 @@ enumeration! { AuditOutcome => api::AuditOutcome { Allowed, Failed, Denied } }
 enumeration! { PodSecurityLevel => api::PodSecurityLevel { Privileged, Baseline, Restricted } }
 
 message! { AuditRecord => api::AuditRecord }
+message! { Isolation => api::Isolation }
 message! { NamespaceSpec => api::Namespace }
 message! { Quota => api::Quota }
 message! { RoleSpec => api::Role }
@@ -293,6 +294,7 @@ mod tests {
         for spec in [
             Spec::Namespace(NamespaceSpec {
                 allows_link_local: true,
+                isolation: Some(Isolation::default()),
                 pod_security: Some(PodSecurityLevel::Restricted),
                 quota: Quota {
                     cpu: Some(MilliCpu(0)),

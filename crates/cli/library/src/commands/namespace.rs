@@ -1,9 +1,13 @@
-//! `gantry namespace`: lists namespaces and manages their Pod Security levels and quotas.
+//! `gantry namespace`: lists namespaces and manages their Pod Security levels, quotas and isolation.
 
 use clap::{Args, Subcommand, ValueEnum};
 use gantry_auth::verb;
 use gantry_client::Client;
-use gantry_model::resource::{ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, PodSecurityLevel, Resource, Spec};
+use gantry_model::net::AddressRange;
+use gantry_model::resource::{
+    ANNOTATION_PRIVILEGED_FOR, Isolation, Kind, NamespaceSpec, PodSecurityLevel, Resource, Spec,
+};
+use gantry_model::spec::{Constraint, HostPattern, PolicyPorts};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name};
 use gantry_proto::api::NamespaceSummary;
 
@@ -23,7 +27,7 @@ pub enum Command {
         name: Name,
     },
     /// Update the settings of a namespace
-    Update(UpdateArgs),
+    Update(Box<UpdateArgs>),
 }
 
 #[derive(Debug, Args)]
@@ -48,7 +52,25 @@ pub struct UpdateArgs {
     /// Allow replicas to connect to link-local addresses, such as a cloud's metadata service
     #[arg(long)]
     allow_link_local: bool,
-    /// Restore the default of a setting
+    /// Isolate the namespace: run it in user namespaces, with only the nodes, hosts, ports and private addresses that you give it
+    #[arg(long)]
+    isolated: bool,
+    /// Let an isolated namespace run on a node: a name, a constraint such as node.labels.team==shop, or * for all
+    #[arg(long, value_name = "NODE", value_parser = parse_node)]
+    add_node: Vec<Constraint>,
+    /// Let an isolated namespace use an ingress host, such as shop.example.com or *.shop.example.com
+    #[arg(long, value_name = "HOST")]
+    add_host: Vec<HostPattern>,
+    /// Let an isolated namespace publish ports, such as 8080, 8000-8099 or 53/udp
+    #[arg(long, value_name = "PORTS")]
+    add_port: Vec<PolicyPorts>,
+    /// Let an isolated namespace connect to a node or a private network: IP, IP:PORT or a CIDR
+    #[arg(long, value_name = "ADDRESS")]
+    allow_address: Vec<AddressRange>,
+    /// Allow connections between an isolated namespace and the pods of another one
+    #[arg(long, value_name = "NAME")]
+    allow_namespace: Vec<Name>,
+    /// Restore the default of a setting, before the other options are applied
     #[arg(long, value_enum, value_name = "SETTING", value_delimiter = ',')]
     unset: Vec<Setting>,
 }
@@ -61,6 +83,40 @@ enum Setting {
     MaxCpus,
     MaxMemory,
     AllowLinkLocal,
+    Isolated,
+    Nodes,
+    Hosts,
+    Ports,
+    AllowedAddresses,
+    AllowedNamespaces,
+}
+
+/// Parses a node's name, a constraint, or `*`.
+fn parse_node(text: &str) -> Result<Constraint, String> {
+    let constraint = match text {
+        "*" => "node.id exists".to_string(),
+        _ if text.contains(['=', ' ', '<', '>']) => text.to_string(),
+        _ if text.contains(',') => return Err("repeat the option for each node".to_string()),
+        name => format!("node.hostname=={name}"),
+    };
+    constraint.parse::<Constraint>().map_err(|error| error.to_string())
+}
+
+/// Appends the entries that a list does not have yet.
+fn add_missing<T: Clone + PartialEq>(list: &mut Vec<T>, entries: &[T]) {
+    for entry in entries {
+        if !list.contains(entry) {
+            list.push(entry.clone());
+        }
+    }
+}
+
+/// Returns the entries of a list for `inspect`.
+fn listed<T: ToString>(entries: &[T]) -> String {
+    match entries {
+        [] => "none".to_string(),
+        _ => entries.iter().map(T::to_string).collect::<Vec<_>>().join(", "),
+    }
 }
 
 impl UpdateArgs {
@@ -74,6 +130,18 @@ impl UpdateArgs {
                 Setting::MaxCpus => quota.cpu = None,
                 Setting::MaxMemory => quota.memory = None,
                 Setting::AllowLinkLocal => spec.allows_link_local = false,
+                Setting::Isolated => spec.isolation = None,
+                Setting::Nodes => spec.isolation.iter_mut().for_each(|given| given.nodes.clear()),
+                Setting::Hosts => spec.isolation.iter_mut().for_each(|given| given.hosts.clear()),
+                Setting::Ports => spec.isolation.iter_mut().for_each(|given| given.ports.clear()),
+                Setting::AllowedAddresses => spec
+                    .isolation
+                    .iter_mut()
+                    .for_each(|given| given.allowed_addresses.clear()),
+                Setting::AllowedNamespaces => spec
+                    .isolation
+                    .iter_mut()
+                    .for_each(|given| given.allowed_namespaces.clear()),
             }
         }
         spec.pod_security = self.pod_security.or(spec.pod_security);
@@ -82,6 +150,37 @@ impl UpdateArgs {
         quota.cpu = self.max_cpus.or(quota.cpu);
         quota.memory = self.max_memory.or(quota.memory);
         spec.allows_link_local |= self.allow_link_local;
+        if self.isolated {
+            spec.isolation.get_or_insert_default();
+        }
+        if let Some(isolation) = &mut spec.isolation {
+            self.give(isolation);
+        }
+    }
+
+    fn give(&self, isolation: &mut Isolation) {
+        add_missing(&mut isolation.nodes, &self.add_node);
+        add_missing(&mut isolation.hosts, &self.add_host);
+        add_missing(&mut isolation.ports, &self.add_port);
+        add_missing(&mut isolation.allowed_addresses, &self.allow_address);
+        add_missing(&mut isolation.allowed_namespaces, &self.allow_namespace);
+    }
+
+    /// Refuses the options that only an isolated namespace has, unless the namespace is one after the update.
+    async fn check_isolated(&self, client: &Client) -> Result<(), ApiError> {
+        let mut given = Isolation::default();
+        self.give(&mut given);
+        if self.isolated || given == Isolation::default() {
+            return Ok(());
+        }
+        let stored = client.get_resource(Kind::Namespace, "", self.name.as_str()).await?;
+        if stored.is_some_and(|(resource, _)| resource.isolation().is_some())
+            && !self.unset.contains(&Setting::Isolated)
+        {
+            return Ok(());
+        }
+        let reason = "is not isolated, so it is not limited to given nodes, hosts, ports, addresses or namespaces";
+        Err(ApiError::invalid(format!("namespace {}", self.name), reason).hint("add --isolated"))
     }
 }
 
@@ -108,6 +207,7 @@ fn defaults(name: &Name) -> Resource {
 
 async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let client = Client::open(global).await?;
+    args.check_isolated(&client).await?;
     let change = |resource: &mut Resource| {
         if let Spec::Namespace(spec) = &mut resource.spec {
             args.apply(spec);
@@ -120,6 +220,18 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     if args.pod_security == Some(PodSecurityLevel::Privileged) {
         warn_of_host_access(&args.name);
     }
+    if resource.isolation().is_some_and(|isolation| isolation.nodes.is_empty()) {
+        crate::output::note(&format!(
+            "warning: namespace {} has no node, so nothing of it can run; give it one with --add-node",
+            args.name
+        ));
+    }
+    if args.unset.contains(&Setting::Isolated) && !args.isolated {
+        crate::output::note(&format!(
+            "warning: namespace {} is not isolated, and its nodes, hosts, ports and peers are no longer listed; to isolate it again, stop its workloads",
+            args.name
+        ));
+    }
     show(global, &resource)
 }
 
@@ -128,6 +240,7 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
         pod_security,
         quota,
         allows_link_local,
+        isolation,
     }) = &resource.spec
     else {
         return Err(ApiError::internal(resource.key().to_string(), "is not a namespace").into());
@@ -143,20 +256,32 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
         "pod_security": pod_security,
         "privileged_for": cause,
         "allows_link_local": allows_link_local,
+        "isolation": isolation,
         "quota": {
             "services": quota.services, "replicas": quota.replicas,
             "cpu_millis": quota.cpu.map(|cpu| cpu.0), "memory_bytes": quota.memory.map(|memory| memory.0),
         },
     });
-    let settings = [
+    let mut settings = vec![
         ("pod-security", pod_security.map(describe_level)),
         ("max-services", quota.services.map(|count| count.to_string())),
         ("max-replicas", quota.replicas.map(|count| count.to_string())),
         ("max-cpus", quota.cpu.map(|cpu| cpu.to_string())),
         ("max-memory", quota.memory.map(|memory| memory.to_string())),
         ("link-local", allows_link_local.then(|| "allowed".to_string())),
+        ("isolated", isolation.as_ref().map(|_| "yes".to_string())),
     ];
-    let lines = settings.map(|(key, value)| format!("{key:<14}{}\n", value.as_deref().unwrap_or("not set")));
+    if let Some(isolation) = isolation {
+        settings.extend([
+            ("  nodes", Some(listed(&isolation.nodes))),
+            ("  hosts", Some(listed(&isolation.hosts))),
+            ("  ports", Some(listed(&isolation.ports))),
+            ("  addresses", Some(listed(&isolation.allowed_addresses))),
+            ("  namespaces", Some(listed(&isolation.allowed_namespaces))),
+        ]);
+    }
+    let line = |(key, value): (&str, Option<String>)| format!("{key:<14}{}\n", value.as_deref().unwrap_or("not set"));
+    let lines: Vec<String> = settings.into_iter().map(line).collect();
     global.print(name, &json, || lines.concat())
 }
 

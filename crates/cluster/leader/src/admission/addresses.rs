@@ -130,7 +130,12 @@ fn node_ports(state: &State, gateway: Claimant<'_>, mappings: &[PortMapping]) ->
     let mut free = Vec::new();
     let mut refusal = None;
     for mapping in mappings {
-        match allocator.ports(&gateway.object(), gateway.id, &[mapping.published(mapping.port)]) {
+        match allocator.ports(
+            &gateway.object(),
+            gateway.id,
+            gateway.namespace,
+            &[mapping.published(mapping.port)],
+        ) {
             Ok(ports) => free.extend(ports),
             Err(error) => refusal = refusal.or(Some(error)),
         }

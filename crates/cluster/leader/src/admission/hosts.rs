@@ -42,7 +42,7 @@ impl Assignments {
     /// Returns the most specific entry that covers all of `host`, and whether it lists the namespace.
     #[must_use]
     pub fn decide(&self, host: &HostPattern, namespace: &str) -> Option<(&HostPattern, bool)> {
-        let covering = self.0.iter().filter(|(entry, _)| covers(entry, host));
+        let covering = self.0.iter().filter(|(entry, _)| entry.covers(host));
         let (entry, names) = covering.max_by_key(|(entry, _)| entry.specificity())?;
         Some((entry, lists(names, namespace)))
     }
@@ -120,7 +120,7 @@ impl<'a> HostScope<'a> {
         let mut all = self.holdings(host);
         let defaults = all
             .iter()
-            .filter(|held| held.gateway.is_none() && covers(held.host, host));
+            .filter(|held| held.gateway.is_none() && held.host.covers(host));
         let rank = defaults.clone().map(|held| held.host.specificity()).max();
         let first = defaults.filter(|held| Some(held.host.specificity()) == rank);
         let owners = BTreeSet::from_iter(first.map(|held| held.namespace));
@@ -326,11 +326,6 @@ pub fn intersects(left: &HostPattern, right: &HostPattern) -> bool {
         HostPattern::Any => true,
     };
     reaches(left, right) || reaches(right, left)
-}
-
-/// Returns whether `outer` matches all hosts of `inner`.
-fn covers(outer: &HostPattern, inner: &HostPattern) -> bool {
-    intersects(outer, inner) && outer.specificity() <= inner.specificity()
 }
 
 /// Returns the intersection of two patterns that have one.

@@ -23,7 +23,9 @@ pub(super) fn begin<'a, 'b>(
             .filter_map(number)
             .any(|port| wanted.contains(&port))
         {
-            builder.network.ports(&service.object(), service.id, &[])?;
+            builder
+                .network
+                .ports(&service.object(), service.id, &service.namespace, &[])?;
         }
     }
     Ok(())

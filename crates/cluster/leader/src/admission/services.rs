@@ -189,7 +189,7 @@ fn create_pinned(
     let now = builder.now;
     validate::service(&object, &spec)?;
     validate::grow(builder, &object, None, spec.mode)?;
-    let ports = builder.network.ports(&object, id, &spec.ports)?;
+    let ports = builder.network.ports(&object, id, namespace, &spec.ports)?;
     let networks = builder.network.attach(&object, name, &spec, None)?;
     builder.ingress.claim(&object, namespace, id, &spec.ingress)?;
     builder.require.push(Precondition::ServiceNameFree(QualifiedName {
@@ -337,7 +337,9 @@ impl<'a> Update<'a> {
         builder.require_unchanged(Key::Service(existing.id));
         let mut service = existing.clone();
         service.pull = self.pull;
-        service.ports = builder.network.ports(&object, existing.id, &self.spec.ports)?;
+        service.ports = builder
+            .network
+            .ports(&object, existing.id, &existing.namespace, &self.spec.ports)?;
         service.networks = builder
             .network
             .attach(&object, &existing.name, &self.spec, Some(existing))?;

@@ -132,6 +132,10 @@ impl Work {
                     | Object::Registry(_) => {}
                 }
             }
+            if let Some(namespace) = change.isolation_of() {
+                self.dirty
+                    .extend(state.services_in(namespace).map(|service| service.id));
+            }
             self.growth.note(change);
             self.note_quota(change);
             progressed.extend(progress(change));

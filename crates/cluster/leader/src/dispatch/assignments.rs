@@ -153,6 +153,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
     if !ingress::runs_on(state, id) {
         labels.insert(LABEL_INGRESS.to_string(), false.to_string());
     }
+    let isolated = state.isolated_namespaces();
     Some(NodeAssignment {
         id,
         name: node.name.clone(),
@@ -160,6 +161,11 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         replica_pools: cluster.config.replica_pools.clone(),
         service_pools: cluster.config.service_pools.clone(),
         allowed_addresses: cluster.config.allowed_addresses.clone(),
+        isolated: Arc::new(
+            isolated
+                .map(|(name, isolation)| (name.clone(), isolation.clone()))
+                .collect(),
+        ),
         encryption: cluster.config.encryption,
         key_epoch: cluster.tunnels.epoch,
         static_addresses: node

@@ -31,8 +31,10 @@ pub(crate) use assignment_cache::SharedAssignments;
 pub use assignment_cache::common_assignment;
 pub use cache::Cache;
 pub use endpoint_status::EndpointStatus;
-pub(crate) use ingress::runs_on as runs_ingress;
-pub use ingress::{has_rules as has_ingress_rules, is_unserved as is_ingress_unserved, service_rules};
+pub use ingress::{
+    has_rules as has_ingress_rules, is_unserved as is_ingress_unserved, runs_on as runs_ingress, service_rules,
+};
+pub use network_policy::build_egress;
 pub use overlaps::Overlaps;
 pub use peers::Page;
 pub use port_fault::PortFault;

@@ -21,6 +21,12 @@ pub(super) fn has_networks(service: &Service) -> bool {
     !service.networks.is_empty()
 }
 
+/// Returns the connections that a namespace's policies allow its builds, which count as pods without labels; `None` for all.
+#[must_use]
+pub fn build_egress(state: &State, namespace: &Name) -> Option<Vec<gantry_model::spec::PolicyRule>> {
+    PolicyCache::default().resolve(state, namespace)?.unlabeled_egress()
+}
+
 /// The policies of each namespace. They are parsed once per change, and their peers are resolved once per state.
 #[derive(Debug, Default)]
 pub struct PolicyCache(BTreeMap<Name, Cached>);

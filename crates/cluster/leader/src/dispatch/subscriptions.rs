@@ -488,6 +488,9 @@ fn note_node_access(state: &State, change: &Change, fanout: &mut ChangeFanout) {
         let stored = state.stored_claimants(Kind::Frontend, &namespace);
         fanout.services.extend(stored.iter().map(|frontend| frontend.id));
     }
+    if change.isolation_of().is_some() {
+        fanout.all_nodes.insert(AssignmentKey::Node);
+    }
     if ingress::changes_selection(change) {
         fanout
             .all_nodes

@@ -292,7 +292,7 @@ pub(crate) fn exclusion(state: &State, record: &VolumeRecord, node: &Node) -> Op
     services
         .retain(|service| service.spec.mode.slots().is_some() && service.spec.placement.volumes != VolumeRule::Ignore);
     services.into_iter().find_map(|service| {
-        let reason = meets_constraints(node, &service.spec).err()?;
+        let reason = meets_constraints(node, &service.spec, state.isolation(&service.namespace)).err()?;
         Some(format!(
             "node {} cannot run {}: it {reason}",
             node.name,

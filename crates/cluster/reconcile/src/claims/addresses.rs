@@ -79,11 +79,22 @@ impl<'a> AddressAllocator<'a> {
         self.reserved.servers = ports.to_vec();
     }
 
-    /// Assigns a service's published ports. An automatic port keeps its number or gets a free one.
+    /// Assigns a service's published ports. An automatic port keeps its number or gets a free one, in an isolated namespace
+    /// among those that it has been given.
     ///
     /// # Errors
     /// Fails if another service or Gantry itself uses a port, or if the automatic range is exhausted.
-    pub fn ports(&mut self, object: &str, id: ServiceId, ports: &[PortSpec]) -> Result<Vec<PortSpec>, ApiError> {
+    pub fn ports(
+        &mut self,
+        object: &str,
+        id: ServiceId,
+        namespace: &Name,
+        ports: &[PortSpec],
+    ) -> Result<Vec<PortSpec>, ApiError> {
+        let given = self
+            .state
+            .isolation(namespace)
+            .map_or(&[][..], |isolation| &isolation.ports);
         let mut own = self.release_ports(id);
         let stored = self.state.frontend(id).map_or(&[][..], |frontend| frontend.requested);
         for port in ports {
@@ -104,7 +115,8 @@ impl<'a> AddressAllocator<'a> {
         for port in by_priority {
             let is_exclusive = port.is_exclusive();
             if port.published.is_none() || port.published_last.is_some() {
-                port.published = Some(self.number(object, port, former(port), &mut own)?);
+                let ranges = candidates(port, given);
+                port.published = Some(self.number(object, (port, &ranges), former(port), &mut own)?);
                 port.published_last = None;
             }
             if let Some(key) = key(port).filter(|_| is_exclusive) {
@@ -139,17 +151,17 @@ impl<'a> AddressAllocator<'a> {
     fn number(
         &mut self,
         object: &str,
-        port: &PortSpec,
+        (port, ranges): (&PortSpec, &[(u16, u16)]),
         former: Option<PortKey>,
         own: &mut BTreeSet<PortKey>,
     ) -> Result<u16, ApiError> {
-        let (first, last) = match (port.published, port.published_last) {
-            (Some(first), Some(last)) => (first, last),
-            _ => (PORT_AUTO_MIN, PORT_AUTO_MAX),
+        let in_range = |key: &PortKey| {
+            key.0 == port.protocol && ranges.iter().any(|(first, last)| (*first..=*last).contains(&key.1))
         };
-        let in_range = |key: &PortKey| key.0 == port.protocol && (first..=last).contains(&key.1);
         let former = former.filter(|key| own.contains(key) && in_range(key));
-        let others = own.range((port.protocol, first, None)..).copied().take_while(in_range);
+        let others = ranges
+            .iter()
+            .flat_map(|(first, _)| own.range((port.protocol, *first, None)..).copied().take_while(in_range));
         let kept = former
             .into_iter()
             .chain(others)
@@ -158,7 +170,11 @@ impl<'a> AddressAllocator<'a> {
             own.remove(&key);
             return Ok(key.1);
         }
-        self.first_free(port, first, last).ok_or_else(|| {
+        let free = ranges
+            .iter()
+            .find_map(|(first, last)| self.first_free(port, *first, *last));
+        free.ok_or_else(|| {
+            let (first, last) = ranges[0];
             let reason = format!("no free port from {first} to {last} for container port {}", port.target);
             ApiError::exhausted(object, reason).hint("specify the published port explicitly")
         })
@@ -272,7 +288,7 @@ impl<'a> AddressAllocator<'a> {
         // A frontend waits for an address that is not available, and keeps the one that it has until then.
         let floating_address = floating::floating_address(self.state, claimant, &spec.traffic)
             .unwrap_or_else(|_| existing.and_then(|stored| stored.floating_address));
-        let mut published = self.ports(&object, claimant.id, &spec.published)?;
+        let mut published = self.ports(&object, claimant.id, claimant.namespace, &spec.published)?;
         if let Some(port) = spec.traffic.health_check_port {
             self.claim_port(&object, claimant.id, (Protocol::Tcp, port, None))?;
         }
@@ -479,12 +495,30 @@ fn key(port: &PortSpec) -> Option<PortKey> {
     Some((port.protocol, port.published?, port.host_ip))
 }
 
+/// Returns the first and last number of each range from which a port is chosen; at least one. `given` are the ports of an isolated
+/// namespace. If it has none, admission refuses the number from the usual range.
+fn candidates(port: &PortSpec, given: &[gantry_model::spec::PolicyPorts]) -> Vec<(u16, u16)> {
+    if let (Some(first), Some(last)) = (port.published, port.published_last) {
+        return vec![(first, last)];
+    }
+    let of_protocol = given.iter().filter(|range| range.protocol == port.protocol);
+    let mut ranges: Vec<(u16, u16)> = of_protocol.map(|range| (range.first, range.last)).collect();
+    if ranges.is_empty() {
+        ranges.push((PORT_AUTO_MIN, PORT_AUTO_MAX));
+    }
+    ranges
+}
+
 #[cfg(test)]
 mod tests {
     use gantry_model::ErrorCode;
 
     use super::*;
     use gantry_model::spec::PortMode;
+
+    fn namespace() -> Name {
+        Name::new("shop").expect("a name")
+    }
 
     fn empty(state: &State) -> AddressAllocator<'_> {
         let pool = "10.96.0.0/30".parse().expect("a valid network");
@@ -513,21 +547,21 @@ mod tests {
         let mut taken = empty(&state);
         assert!(
             taken
-                .ports("a", ServiceId(1), &[port(Some(80), Some("10.0.0.1"))])
+                .ports("a", ServiceId(1), &namespace(), &[port(Some(80), Some("10.0.0.1"))])
                 .is_ok()
         );
         assert!(
             taken
-                .ports("b", ServiceId(2), &[port(Some(80), Some("10.0.0.2"))])
+                .ports("b", ServiceId(2), &namespace(), &[port(Some(80), Some("10.0.0.2"))])
                 .is_ok()
         );
         let refused = taken
-            .ports("c", ServiceId(3), &[port(Some(80), None)])
+            .ports("c", ServiceId(3), &namespace(), &[port(Some(80), None)])
             .expect_err("overlaps both");
         assert!(refused.reason.contains("published by a"), "{refused}");
         assert!(
             taken
-                .ports("a", ServiceId(1), &[port(Some(80), Some("10.0.0.1"))])
+                .ports("a", ServiceId(1), &namespace(), &[port(Some(80), Some("10.0.0.1"))])
                 .is_ok(),
             "a service keeps its own port"
         );
@@ -538,14 +572,14 @@ mod tests {
         let state = State::default();
         let mut taken = empty(&state);
         let first = taken
-            .ports("a", ServiceId(1), &[port(None, None), port(None, None)])
+            .ports("a", ServiceId(1), &namespace(), &[port(None, None), port(None, None)])
             .expect("free ports");
         assert_eq!(
             first.iter().map(|port| port.published).collect::<Vec<_>>(),
             [Some(30_000), Some(30_001)]
         );
         let again = taken
-            .ports("a", ServiceId(1), &[port(None, None), port(None, None)])
+            .ports("a", ServiceId(1), &namespace(), &[port(None, None), port(None, None)])
             .expect("free ports");
         assert_eq!(first, again);
     }
@@ -609,7 +643,9 @@ mod tests {
         let mut taken = empty(&state);
         let ports: Vec<PortSpec> = (0..6000).map(|index| ranged(10_000 + index / 2, None)).collect();
         for _ in 0..2 {
-            let given = taken.ports("a", ServiceId(1), &ports).expect("free ports");
+            let given = taken
+                .ports("a", ServiceId(1), &namespace(), &ports)
+                .expect("free ports");
             assert!(given.iter().filter_map(|port| port.published).eq(10_000..16_000));
         }
         assert!(taken.steps.get() < 10 * ports.len(), "{:?}", taken.steps);
@@ -621,10 +657,16 @@ mod tests {
         let mut taken = empty(&state);
         let single_port = [ranged(10_000, None)];
         for id in [1, 2] {
-            taken.ports("a", ServiceId(id), &single_port).expect("a free port");
+            taken
+                .ports("a", ServiceId(id), &namespace(), &single_port)
+                .expect("a free port");
         }
-        taken.ports("a", ServiceId(1), &[]).expect("nothing to allocate");
-        let given = taken.ports("c", ServiceId(3), &single_port).expect("a free port");
+        taken
+            .ports("a", ServiceId(1), &namespace(), &[])
+            .expect("nothing to allocate");
+        let given = taken
+            .ports("c", ServiceId(3), &namespace(), &single_port)
+            .expect("a free port");
         assert_eq!(given[0].published, Some(10_000));
     }
 
@@ -633,7 +675,7 @@ mod tests {
         let state = State::default();
         let mut taken = empty(&state);
         taken.steps.set(ALLOCATION_STEPS_MAX);
-        let refused = taken.ports("a", ServiceId(1), &[ranged(10_000, Some("10.0.0.1"))]);
+        let refused = taken.ports("a", ServiceId(1), &namespace(), &[ranged(10_000, Some("10.0.0.1"))]);
         assert_eq!(refused.expect_err("no steps are left").code, ErrorCode::Exhausted);
     }
 }

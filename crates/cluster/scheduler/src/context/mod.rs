@@ -24,6 +24,8 @@ pub(crate) struct SchedulingContext<'a> {
     pub(crate) request: &'a Request,
     pub(crate) reservation: Arc<Reservation>,
     pub(crate) platform: Option<String>,
+    /// That of the request's namespace.
+    pub(crate) isolation: Option<Arc<gantry_model::resource::Isolation>>,
     pub(crate) scale: ScoringParams,
     /// Nodes where the service keeps failing, in order.
     pub(crate) failing: Vec<NodeIx>,
@@ -72,6 +74,16 @@ pub(crate) struct Shortlist {
 }
 
 impl SchedulingContext<'_> {
+    /// Returns what decides the results of the static filters.
+    pub(crate) fn class_key(&self) -> crate::classes::ClassKey<'_> {
+        crate::classes::ClassKey {
+            revision: (self.request.service, self.request.revision),
+            spec: &self.request.spec,
+            platform: self.platform.as_deref(),
+            isolation: self.isolation.as_deref(),
+        }
+    }
+
     /// Returns the node attributes that the service is spread over.
     pub(crate) fn spread_keys(&self) -> Vec<ConstraintKey> {
         let preferences = self.request.spec.placement.preferences.iter();
@@ -139,6 +151,7 @@ impl SchedulerCache {
             .unwrap_or_default();
         let mut ctx = SchedulingContext {
             request,
+            isolation: self.isolated.get(request.namespace.as_str()).cloned(),
             platform: image.map(|image| image.platform.clone()),
             scale: ScoringParams::new(spec.placement.strategy.unwrap_or(self.strategy), replicas, &reservation),
             reservation: Arc::new(reservation),
@@ -176,10 +189,7 @@ impl SchedulerCache {
         if !ctx.scale.packs() || all == 0 {
             return FreshNodes::default();
         }
-        let service = (ctx.request.service, ctx.request.revision);
-        let class = self
-            .classes
-            .of(service, &ctx.request.spec, ctx.platform.as_deref(), &self.nodes);
+        let class = self.classes.of(ctx.class_key(), &self.nodes);
         let ahead = replicas.min(all - needed);
         let empty = self.nodes.empty().filter(|node| class.is_eligible(*node));
         let mut empty: Vec<NodeIx> = empty
@@ -283,9 +293,7 @@ impl SchedulerCache {
     /// Scores a node that already runs a replica, ignoring free capacity. Returns `None` if the node is ineligible.
     pub(crate) fn candidate_at(&mut self, ctx: &SchedulingContext<'_>, node: NodeIx) -> Option<Candidate> {
         let keys = ctx.spread_keys();
-        let service = (ctx.request.service, ctx.request.revision);
-        let platform = ctx.platform.as_deref();
-        let class = self.classes.of(service, &ctx.request.spec, platform, &self.nodes);
+        let class = self.classes.of(ctx.class_key(), &self.nodes);
         let score = class.is_eligible(node).then(|| class.affinity_score(node))?;
         let leaf = if keys.is_empty() {
             ROOT
@@ -340,10 +348,7 @@ impl SchedulerCache {
         mut found: impl FnMut(Candidate),
     ) -> u32 {
         let keys = ctx.spread_keys();
-        let service = (ctx.request.service, ctx.request.revision);
-        let class = self
-            .classes
-            .of(service, &ctx.request.spec, ctx.platform.as_deref(), &self.nodes);
+        let class = self.classes.of(ctx.class_key(), &self.nodes);
         let topology = (!keys.is_empty()).then(|| self.topologies.of(&keys, &self.nodes));
         self.nodes
             .set_request_size((ctx.reservation.cpu, ctx.reservation.memory));

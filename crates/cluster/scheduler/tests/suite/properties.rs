@@ -245,7 +245,7 @@ fn check_skew(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> R
         let Some(most) = first.and_then(Preference::max_skew) else {
             continue;
         };
-        let usable = |node: &&Node| node.is_schedulable() && eligible(node, &request.spec, None).is_ok();
+        let usable = |node: &&Node| node.is_schedulable() && eligible(node, &request.spec, None, None).is_ok();
         let mut zones: BTreeMap<&str, u32> = BTreeMap::new();
         for node in nodes.iter().filter(usable) {
             let is_here = |(other, decision): &(&Request, &Decision)| {

@@ -139,6 +139,9 @@ pub struct NodeAssignment {
     /// See [`crate::object::ClusterConfig::allowed_addresses`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_addresses: Vec<crate::net::AddressRange>,
+    /// The isolated namespaces of the cluster.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub isolated: crate::resource::IsolatedNamespaces,
 }
 
 impl NodeAssignment {

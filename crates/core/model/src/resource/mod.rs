@@ -8,6 +8,7 @@ mod data;
 mod frontend;
 mod gateway;
 mod generic;
+mod isolation;
 mod limit_range;
 pub(crate) mod map_diff;
 mod meta;
@@ -32,6 +33,7 @@ pub use data::{DEFAULT_DATA_KEY, DataEntries, DataObject, entries_size, single_e
 pub use frontend::{Attachment, FrontendNetwork, FrontendSpec, FrontendStatus, ListedEndpoint, RouteSpec};
 pub use gateway::{ClientValidation, GatewaySpec, GatewayStatus, Listener, ListenerProtocol};
 pub use generic::{FIELD_SETTINGS, GenericObject, GenericType};
+pub use isolation::{IsolatedNamespaces, Isolation};
 pub use limit_range::ResourceRange;
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::Isolation;
 use crate::{ByteSize, MilliCpu};
 
 /// The start of the image references that belong to a namespace, as in `gantry.local/team/web:v1`.
@@ -37,6 +38,9 @@ pub struct NamespaceSpec {
     /// Whether its replicas may connect to link-local addresses, and to the other addresses of cloud metadata services.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allows_link_local: bool,
+    /// Set if the namespace is isolated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
 }
 
 /// A level of the Kubernetes Pod Security Standards, ordered from the most permissive to the strictest.

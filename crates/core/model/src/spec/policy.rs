@@ -103,6 +103,25 @@ impl fmt::Display for PolicyPeer {
     }
 }
 
+impl PolicyPorts {
+    /// Returns whether the range has a port.
+    #[must_use]
+    pub fn contains(&self, protocol: Protocol, port: u16) -> bool {
+        self.protocol == protocol && (self.first..=self.last).contains(&port)
+    }
+}
+
+impl PolicyRule {
+    /// Returns whether an egress rule allows a TCP connection to an address that belongs to no replica.
+    #[must_use]
+    pub fn allows_tcp(&self, address: std::net::SocketAddrV4) -> bool {
+        let has_address = |peer: &PolicyPeer| matches!(peer, PolicyPeer::Net(net) if net.contains(*address.ip()));
+        let has_port = |ports: &PolicyPorts| ports.contains(Protocol::Tcp, address.port());
+        (self.from.is_empty() || self.from.iter().any(has_address))
+            && (self.ports.is_empty() || self.ports.iter().any(has_port))
+    }
+}
+
 impl fmt::Display for PolicyPorts {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}", self.first)?;

@@ -76,6 +76,7 @@ impl Resource {
                 let quota = &namespace.quota;
                 at.key("quota").key("cpu").at_most(quota.cpu, CPU_MAX);
                 at.key("quota").key("memory").size(quota.memory);
+                check_isolation(at.key("isolation"), namespace);
             }
             Spec::User(user) => {
                 root.key("user").key("groups").count(user.groups.len(), RULES_MAX);
@@ -286,6 +287,29 @@ fn check_binding(at: Field<'_>, metadata: &ObjectMeta, binding: &RoleBindingSpec
         let (Subject::User(name) | Subject::Group(name)) = subject;
         at.identifier(name);
     });
+}
+
+/// Maximum length of each list of an isolated namespace, all of which every node receives.
+const ISOLATION_ENTRIES_MAX: usize = 256;
+
+fn check_isolation(at: Field<'_>, namespace: &crate::resource::NamespaceSpec) {
+    let Some(isolation) = &namespace.isolation else { return };
+    if namespace.pod_security == Some(crate::resource::PodSecurityLevel::Privileged) {
+        at.reject("cannot be combined with the Pod Security level privileged, which gives access to the nodes");
+    }
+    for (key, count) in [
+        ("nodes", isolation.nodes.len()),
+        ("hosts", isolation.hosts.len()),
+        ("ports", isolation.ports.len()),
+        ("allowed_addresses", isolation.allowed_addresses.len()),
+        ("allowed_namespaces", isolation.allowed_namespaces.len()),
+    ] {
+        at.key(key).count(count, ISOLATION_ENTRIES_MAX);
+    }
+    if isolation.allowed_addresses.iter().any(|range| range.ipv4().is_none()) {
+        at.key("allowed_addresses")
+            .reject("must be IPv4, because an isolated namespace has no IPv6 access outside the cluster");
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use gantry_dialer::Dialer;
 use gantry_dockerfile::redact_credentials;
 use gantry_model::Digest;
-use gantry_model::spec::BuildSpec;
+use gantry_model::build::BuildRequest;
 use gantry_registry_client::Downloader;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Response, StatusCode};
@@ -85,26 +85,27 @@ impl CachedDownload {
 }
 
 /// Downloads a file for a build. With `no_cache` the request is unconditional.
-pub(crate) fn fetch(url: &str, spec: &BuildSpec, builder: &Builder, cancel: &Cancel) -> Result<Download> {
+pub(crate) fn fetch(url: &str, request: &BuildRequest, builder: &Builder, cancel: &Cancel) -> Result<Download> {
+    let contents = builder.contents(request);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(BuildError::io("start", "the download"))?;
     let cached = builder.cache.download(url).filter(|cached| {
         // Opening the file marks it as used, which protects it from eviction.
-        !spec.no_cache
-            && builder.contents.has(cached.digest, cached.size)
-            && builder.contents.open_content(cached.digest).is_ok()
+        !request.spec.no_cache
+            && contents.has(cached.digest, cached.size)
+            && contents.open_content(cached.digest).is_ok()
     });
     runtime.block_on(async {
-        let mut response = get(url, cached.as_ref(), super::dialer(builder, spec), cancel).await?;
+        let mut response = get(url, cached.as_ref(), super::dialer(builder, request), cancel).await?;
         if let Some(cached) = cached.filter(|_| response.status() == StatusCode::NOT_MODIFIED) {
-            return Ok(cached.download(&builder.contents));
+            return Ok(cached.download(&contents));
         }
-        let (digest, size) = receive(url, &mut response, builder, cancel).await?;
+        let (digest, size) = receive(url, &mut response, &contents, builder, cancel).await?;
         let cached = CachedDownload::of(&response, digest, size);
         if cached.is_conditional() {
             builder.cache.insert_download(url, &cached)?;
         }
-        Ok(cached.download(&builder.contents))
+        Ok(cached.download(&contents))
     })
 }
 
@@ -152,10 +153,11 @@ async fn next(url: &str, response: &mut Response<Incoming>) -> Result<Option<Byt
 async fn receive(
     url: &str,
     response: &mut Response<Incoming>,
+    contents: &Contents,
     builder: &Builder,
     cancel: &Cancel,
 ) -> Result<(Digest, u64)> {
-    let mut incoming = builder.contents.receive_unknown(&*builder.config.env)?;
+    let mut incoming = contents.receive_unknown(&*builder.config.env)?;
     let mut hasher = Sha256::new();
     let mut size = 0;
     loop {
@@ -166,7 +168,7 @@ async fn receive(
         incoming.write(&data)?;
     }
     let digest = Digest::from_bytes(hasher.finalize().into());
-    incoming.finish_as(digest)?;
+    incoming.finish_as(digest, contents)?;
     Ok((digest, size))
 }
 

@@ -4,7 +4,7 @@ pub(crate) mod archive;
 pub(crate) mod download;
 
 use gantry_dialer::Dialer;
-use gantry_model::spec::BuildSpec;
+use gantry_model::build::BuildRequest;
 
 use crate::builder::Builder;
 
@@ -13,9 +13,10 @@ pub(crate) const ENTITLEMENT_HINT: &str =
     "a user with host access who trusts the Dockerfile can instead build with --allow network.host";
 
 /// Returns the dialer for the sources of a build, which are fetched from the node's network.
-pub(crate) fn dialer(builder: &Builder, spec: &BuildSpec) -> Dialer {
-    match spec.allows_host_network() {
-        true => Dialer::unrestricted(),
-        false => builder.config.dialer.clone(),
+pub(crate) fn dialer(builder: &Builder, request: &BuildRequest) -> Dialer {
+    match request.namespace() {
+        _ if request.spec.allows_host_network() => Dialer::unrestricted(),
+        Some(namespace) => builder.config.dialer.for_build(&namespace, &request.limits),
+        None => builder.config.dialer.clone(),
     }
 }

@@ -114,11 +114,13 @@ struct Runner<'a> {
     dir: &'a Path,
     /// Arguments of `git -c`.
     settings: Vec<String>,
+    /// Whether a remote or its proxy is on the node's loopback interface, which no other network namespace reaches.
+    needs_loopback: bool,
 }
 
 impl<'a> Runner<'a> {
     fn new(work: &'a BuildJob<'a>, remote: &str, dir: &'a Path) -> Result<Self> {
-        let dialer = add::dialer(work.builder, &work.request.spec);
+        let dialer = add::dialer(work.builder, work.request);
         let mut settings = vec!["protocol.file.allow=user".to_string()];
         if dialer.is_restricted() {
             // Git offers no way to check the target of a redirect.
@@ -131,6 +133,7 @@ impl<'a> Runner<'a> {
             dialer,
             dir,
             settings,
+            needs_loopback: false,
         };
         runner.admit(remote)?;
         Ok(runner)
@@ -141,7 +144,9 @@ impl<'a> Runner<'a> {
         if !self.dialer.is_restricted() {
             return Ok(());
         }
-        let pin = check_remote(remote, &self.dialer).map_err(|reason| failed(remote, reason))?;
+        let Admitted { pin, is_on_loopback } =
+            check_remote(remote, &self.dialer).map_err(|reason| failed(remote, reason))?;
+        self.needs_loopback |= is_on_loopback;
         self.settings.extend(pin.filter(|pin| !self.settings.contains(pin)));
         Ok(())
     }
@@ -175,7 +180,13 @@ impl<'a> Runner<'a> {
         let settings = self.settings.iter().flat_map(|setting| ["-c", setting.as_str()]);
         let words = std::iter::once("git").chain(settings).chain(args.iter().copied());
         let what = args.join(" ");
-        let output = match sandbox::run(self.work, words.map(String::from).collect(), &VARIABLES, self.dir) {
+        let program = sandbox::Program {
+            command: words.map(String::from).collect(),
+            variables: &VARIABLES,
+            dir: self.dir,
+            needs_loopback: self.needs_loopback,
+        };
+        let output = match sandbox::run(self.work, program) {
             Err(BuildError::Launch(error)) => {
                 return Err(failed(&what, format!("failed to start on this node: {error}")));
             }
@@ -221,8 +232,17 @@ fn submodule_urls(config: &[u8]) -> std::result::Result<Vec<&str>, std::str::Utf
     Ok(urls)
 }
 
-/// Checks the host of a remote. Returns the setting that keeps Git from resolving its name again, if it has one.
-fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Option<String>, String> {
+/// A remote that Git may connect to.
+#[derive(Debug)]
+struct Admitted {
+    /// The setting that keeps Git from resolving its name again, if it has one.
+    pin: Option<String>,
+    /// Whether Git connects to a loopback address for it.
+    is_on_loopback: bool,
+}
+
+/// Checks the host of a remote.
+fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Admitted, String> {
     let unsupported =
         || "cannot determine its host; build with --allow network.host if you trust the Dockerfile".to_string();
     let url = parse_remote(remote).ok_or_else(unsupported)?;
@@ -234,7 +254,8 @@ fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Option<Str
         _ => (Scheme::Other, 22),
     };
     let port = url.port().unwrap_or(default_port);
-    let resolved = dialer.resolve(&Target::new(scheme, host, port));
+    let target = Target::new(scheme, host, port);
+    let resolved = dialer.resolve(&target);
     let mut addresses = resolved.map_err(|error| match error {
         ConnectError::Refused(refusal) => format!("{refusal}; {ENTITLEMENT_HINT}"),
         other => other.to_string(),
@@ -243,7 +264,9 @@ fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Option<Str
     if addresses.is_empty() {
         addresses.push(SocketAddr::from((Ipv4Addr::BROADCAST, port)));
     }
-    Ok(match url.scheme() {
+    let is_on_loopback =
+        addresses.iter().any(|address| address.ip().is_loopback()) || dialer.proxies().is_on_loopback(&target);
+    let pin = match url.scheme() {
         "http" | "https" if url.domain().is_some() => {
             let literal = |address: &SocketAddr| match address.ip() {
                 IpAddr::V4(address) => address.to_string(),
@@ -257,7 +280,8 @@ fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Option<Str
             Some(format!("url.git://{}/.insteadOf=git://{authority}/", addresses[0]))
         }
         _ => None,
-    })
+    };
+    Ok(Admitted { pin, is_on_loopback })
 }
 
 /// Parses a URL or `user@host:path`. Returns `None` for anything in which Git, curl or ssh could see another host.
@@ -299,7 +323,10 @@ mod tests {
                 "http.curloptResolve=git.invalid:80:255.255.255.255",
             ),
         ] {
-            assert_eq!(check_remote(remote, &restricted()), Ok(Some(setting.to_string())));
+            assert_eq!(
+                check_remote(remote, &restricted()).expect(remote).pin.as_deref(),
+                Some(setting)
+            );
         }
     }
 
@@ -317,7 +344,7 @@ mod tests {
             assert!(error.contains("network.host"), "{remote}: {error}");
         }
         for remote in ["https://user:secret@203.0.113.1/a.git", "git@203.0.113.1:a/b.git"] {
-            assert_eq!(check_remote(remote, &restricted()).expect(remote), None);
+            assert_eq!(check_remote(remote, &restricted()).expect(remote).pin, None);
         }
     }
 

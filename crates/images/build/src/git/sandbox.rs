@@ -1,10 +1,11 @@
 //! Runs a program of the node, such as Git, in a container, because what it processes is chosen by the author of a Dockerfile.
 //!
 //! For example, `git fetch` sees the node's `/usr` and CA certificates read-only, and one writable directory. It runs as a user that owns
-//! nothing else, without capabilities, and with the default seccomp filter.
+//! nothing else, in a user namespace, without capabilities, with the default seccomp filter, and on the network that a `RUN` step has.
 //!
 //! **Invariant:** the program sees no file of the agent, and is root only in a build that may use the node's network and SSH keys.
-//! Out of scope: where it connects. It shares the node's network, so its caller must check every address.
+//! **Invariant:** it shares the node's network only in such a build, or to reach a loopback address that an administrator has allowed.
+//! It never does so for a namespace that restricts its connections.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -13,9 +14,9 @@ use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
 use gantry_model::ByteSize;
-use gantry_model::spec::{ContainerSpec, Propagation, Resources};
+use gantry_model::spec::{ContainerSpec, Propagation, Resources, UserNamespace};
 use gantry_runtime::{
-    Handle, ImageDefaults, LaunchInput, LaunchOptions, LaunchPlan, LogSettings, Network, ResolvedMount,
+    Handle, HostFile, ImageDefaults, LaunchInput, LaunchOptions, LaunchPlan, LogSettings, Network, ResolvedMount,
     ResolvedMountKind, launch, prepare,
 };
 
@@ -40,7 +41,7 @@ const MEMORY_MAX: ByteSize = ByteSize::mib(2 << 10);
 pub(super) const OUTPUT_MAX: ByteSize = ByteSize::mib(16);
 
 /// What a program needs to run, to resolve names and to verify certificates.
-const SYSTEM_PATHS: [&str; 14] = [
+const SYSTEM_PATHS: [&str; 13] = [
     "/bin",
     "/lib",
     "/lib64",
@@ -53,7 +54,6 @@ const SYSTEM_PATHS: [&str; 14] = [
     "/etc/ld.so.cache",
     "/etc/nsswitch.conf",
     "/etc/pki",
-    "/etc/resolv.conf",
     "/etc/ssl",
 ];
 
@@ -78,8 +78,25 @@ pub(super) struct Output {
     pub(super) is_truncated: bool,
 }
 
-/// Runs `command` with additional variables (`NAME=value`) in `dir`, which is given to the program's user.
-pub(super) fn run(work: &BuildJob<'_>, command: Vec<String>, variables: &[&str], dir: &Path) -> Result<Output> {
+/// A program to run.
+pub(super) struct Program<'a> {
+    pub(super) command: Vec<String>,
+    /// Additional variables, as `NAME=value`.
+    pub(super) variables: &'a [&'a str],
+    /// The working directory, which is given to the program's user.
+    pub(super) dir: &'a Path,
+    /// Whether it must reach the node's loopback interface.
+    pub(super) needs_loopback: bool,
+}
+
+/// Runs a program, and returns its output.
+pub(super) fn run(work: &BuildJob<'_>, program: Program<'_>) -> Result<Output> {
+    let Program {
+        command,
+        variables,
+        dir,
+        needs_loopback,
+    } = program;
     let config = &work.builder.config;
     let is_trusted = work.request.spec.allows_host_network();
     let user = if is_trusted { 0 } else { USER_ID };
@@ -102,6 +119,19 @@ pub(super) fn run(work: &BuildJob<'_>, command: Vec<String>, variables: &[&str],
         kind: ResolvedMountKind::Tmpfs { options: Vec::new() },
     });
     let redirect = ["/bin/sh", "-c", &format!(r#"exec "$@" >{STDOUT}"#), "sh"].map(String::from);
+    let limits = &work.request.limits;
+    let shares_network = is_trusted || (needs_loopback && !limits.restricts_network());
+    let attached = (!shares_network)
+        .then(|| config.networks.attach(None, limits))
+        .transpose()?;
+    let resolv_conf = HostFile {
+        target: PathBuf::from("/etc/resolv.conf"),
+        content: attached
+            .as_ref()
+            .map_or_else(|| config.networks.resolv_conf(), |attached| attached.resolv_conf()),
+    };
+    let user_ids = (!is_trusted).then(|| work.user_ids()).transpose()?;
+    let quota = work.enter_quota()?;
     let log = workspace.path()?.join("log");
     let input = LaunchInput {
         id: work.helper_id(),
@@ -111,6 +141,7 @@ pub(super) fn run(work: &BuildJob<'_>, command: Vec<String>, variables: &[&str],
             read_only: true,
             no_new_privileges: true,
             cap_drop: vec!["ALL".to_string()],
+            userns: user_ids.map_or(UserNamespace::Node, |_| UserNamespace::Auto { size: None }),
             ..ContainerSpec::default()
         },
         image: &ImageDefaults {
@@ -126,9 +157,9 @@ pub(super) fn run(work: &BuildJob<'_>, command: Vec<String>, variables: &[&str],
             ..Resources::default()
         },
         hostname: "sandbox".to_string(),
-        network: Network::Host,
+        network: attached.as_ref().map_or(Network::Host, |attached| attached.network()),
         mounts,
-        host_files: Vec::new(),
+        host_files: vec![resolv_conf],
         data_files: Vec::new(),
         cgroup_parent: config.cgroup_parent.clone(),
         log: LogSettings {
@@ -137,7 +168,11 @@ pub(super) fn run(work: &BuildJob<'_>, command: Vec<String>, variables: &[&str],
             files_max: 1,
             forward: None,
         },
-        options: LaunchOptions::default(),
+        options: LaunchOptions {
+            user_ids,
+            shared_cgroup: quota.as_ref().map(|quota| quota.name.clone()),
+            ..LaunchOptions::default()
+        },
     };
     work.cancel.check()?;
     let (code, stderr) = run_container(work, &prepare(&input, &config.layout)?, &log)?;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_dockerfile::{Network, Run, Security};
 use gantry_image_store::Workspace;
-use gantry_model::spec::{ContainerSpec, Resources};
+use gantry_model::spec::{ContainerSpec, Resources, UserNamespace};
 use gantry_model::{ByteSize, Digest};
 use gantry_runtime::{
     Handle, HostFile, ImageDefaults, LaunchInput, LaunchOptions, LaunchPlan, LogSettings, launch, prepare,
@@ -58,6 +58,7 @@ pub(crate) fn run(
         pids_limit: Some(work.builder.config.pids_limit),
         ..Resources::default()
     };
+    let quota = work.enter_quota()?;
     let input = LaunchInput {
         id: work.container_id(step),
         bundle: bundle.clone(),
@@ -77,7 +78,11 @@ pub(crate) fn run(
             files_max: 1,
             forward: None,
         },
-        options: LaunchOptions::default(),
+        options: LaunchOptions {
+            user_ids: work.is_isolated().then(|| work.user_ids()).transpose()?,
+            shared_cgroup: quota.as_ref().map(|quota| quota.name.clone()),
+            ..LaunchOptions::default()
+        },
     };
     work.cancel.check()?;
     let plan = prepare(&input, &work.builder.config.layout)?;
@@ -110,7 +115,7 @@ fn network(
     let wanted = if wanted == Network::Default { default } else { wanted };
     Ok(match wanted {
         Network::Default => (
-            Some(work.builder.config.networks.attach(name)?),
+            Some(work.builder.config.networks.attach(name, &work.request.limits)?),
             gantry_runtime::Network::Empty,
         ),
         Network::None => (None, gantry_runtime::Network::Empty),
@@ -157,6 +162,12 @@ fn host_files(work: &BuildJob<'_>, hostname: &str, attached: Option<&dyn Network
 fn container(work: &BuildJob<'_>, run: &Run) -> ContainerSpec {
     ContainerSpec {
         privileged: run.security == Security::Insecure,
+        userns: match work.is_isolated() {
+            true => UserNamespace::Auto { size: None },
+            false => UserNamespace::Default,
+        },
+        // The frames of a packet socket would pass the rules in the step's network namespace.
+        cap_drop: Vec::from_iter(work.request.limits.restricts_network().then(|| "NET_RAW".to_string())),
         shm_size: work.request.spec.shm_size,
         ulimits: work.request.spec.ulimits.clone().into(),
         ..ContainerSpec::default()

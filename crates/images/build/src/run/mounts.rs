@@ -135,6 +135,12 @@ impl<'a> PreparedMounts<'a> {
         (target, read_only): (&Path, bool),
         (number, workspace): (usize, &Workspace),
     ) -> Result<()> {
+        // An overlay cannot be mapped into a user namespace.
+        if work.is_isolated() {
+            let (dir, place) = work.copy_part(from, source, workspace)?;
+            self.bind(target, dir.join(place), read_only);
+            return Ok(());
+        }
         let lower = work.source_dirs(from, source, workspace)?;
         let writable = match read_only {
             true => None,
@@ -169,6 +175,7 @@ impl<'a> PreparedMounts<'a> {
         let mode = mode.unwrap_or(CACHE_MODE);
         let id = format!("{uid}:{gid}:{mode:o}:{id}");
         let id = work
+            .request
             .namespace()
             .map_or_else(|| id.clone(), |namespace| format!("{namespace}\0{id}"));
         let held = work.builder.cache_mounts.acquire(&id, *sharing, work.cancel)?;

@@ -268,6 +268,7 @@ impl Lab {
             store: Arc::clone(&store),
             images: Arc::new(LocalImages(Arc::clone(&store))),
             networks: Arc::new(HostNetwork),
+            user_ranges: Arc::new(OneRange),
             dialer: Dialer::restricted(|| Some(AddressPolicy::default())),
             env: Arc::new(System),
             layout: layout.clone(),
@@ -348,7 +349,7 @@ impl Lab {
     fn client_with(&self, context: &str, root: &Path) -> TestClient {
         TestClient {
             contexts: BTreeMap::from([(context.to_string(), root.to_path_buf())]),
-            contents: Arc::clone(self.builder.contents()),
+            contents: self.builder.contents(&self.request),
             secrets: self.secrets.clone(),
             ssh: self.ssh.clone(),
             recording: Mutex::default(),
@@ -487,12 +488,28 @@ fn list(root: &Path, dir: &Path, found: &mut Vec<String>) {
     }
 }
 
+/// Gives all user namespaces the same IDs.
+struct OneRange;
+
+impl gantry_build::UserRanges for OneRange {
+    fn range(&self, _: Option<&gantry_model::Name>) -> std::io::Result<gantry_runtime::UserIds> {
+        Ok(gantry_runtime::UserIds {
+            first: 1 << 30,
+            count: 65_536,
+        })
+    }
+}
+
 /// Runs `RUN` in the host network.
 #[derive(Debug, Clone, Copy)]
 struct HostNetwork;
 
 impl Networks for HostNetwork {
-    fn attach(&self, _network: Option<&str>) -> Result<Box<dyn NetworkAttachment>, ApiError> {
+    fn attach(
+        &self,
+        _network: Option<&str>,
+        _: &gantry_model::build::BuildLimits,
+    ) -> Result<Box<dyn NetworkAttachment>, ApiError> {
         Ok(Box::new(Self))
     }
 }

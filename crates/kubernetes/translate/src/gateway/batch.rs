@@ -33,6 +33,7 @@ impl<'a> Batch<'a> {
     pub(super) fn put(&mut self, derived: Resource) -> Result<(), ApiError> {
         let admitted = resources::put_derived(self.write.state(), self.write.env, derived)?;
         if let Some(written) = Claimant::of_resource(&admitted.resource) {
+            policy::check_isolation(self.write.state(), written.namespace, &[written])?;
             policy::check_expressions(self.write.state(), written.namespace, &[written])?;
         }
         self.add(admitted.transaction)

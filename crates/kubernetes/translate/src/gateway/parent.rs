@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use gantry_kube_objects::Json;
 use gantry_leader::admission::addresses::pending_reason;
 use gantry_leader::admission::hosts::{ANNOTATION, Assignments};
+use gantry_leader::admission::policy::has_listener_host;
 use gantry_model::resource::{ClientValidation, GatewaySpec, ListenerProtocol, Spec};
 use gantry_model::spec::Protocol;
 use gantry_model::{ApiError, Timestamp};
@@ -130,6 +131,8 @@ pub(super) fn resolve(
     let assigned = annotation
         .and_then(|text| Assignments::parse(text).ok())
         .unwrap_or_default();
+    // Admission checks the Gateway against what an isolated namespace has been given.
+    reader.isolation(&subject.namespace);
     let hosts = Hosts::of(reader.state, subject, &assigned);
     let mut translation = Translation {
         reader,
@@ -258,6 +261,7 @@ impl Translation<'_, '_> {
                         Ok(()) => self.check_port(listener),
                         Err(failure) => listener.lose(failure),
                     }
+                    self.check_given(&name.namespace, listener);
                 }
                 self.add(&mut listeners);
                 Parent::new(gateway, listeners)
@@ -268,6 +272,22 @@ impl Translation<'_, '_> {
             parents.insert(name.clone(), parent);
         }
         parents
+    }
+
+    /// Keeps the ListenerSet of an isolated namespace to the hosts that this has been given, and to its ports and those of the Gateway.
+    fn check_given(&mut self, namespace: &str, listener: &mut Candidate) {
+        let (Some(isolation), Some(native)) = (self.reader.isolation(namespace), &listener.native) else {
+            return;
+        };
+        let (reason, lacking) = if !has_listener_host(isolation, native) {
+            ("HostnameNotAllowed", format!("host {}", native.host))
+        } else if !self.merged.has_port(native) && !isolation.has_port(native.protocol.transport(), native.port) {
+            ("PortUnavailable", format!("port {}", native.port))
+        } else {
+            return;
+        };
+        let message = format!("isolated namespace {namespace} has not been given {lacking}");
+        listener.reject(Failure::new(reason, message));
     }
 
     /// Keeps a listener from taking a reserved port on the nodes. An administrator's Gateway shares the ports of HTTP and HTTPS.

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gantry_kube_objects::Json;
 use gantry_model::limits::STRING_BYTES_MAX;
-use gantry_model::resource::{GATEWAY_API_GROUP, Kind, LabelSelector, Resource, ResourceKey};
+use gantry_model::resource::{GATEWAY_API_GROUP, Isolation, Kind, LabelSelector, Resource, ResourceKey};
 use gantry_model::spec::SecretRef;
 use gantry_model::{Name, ServiceId, Text};
 use gantry_pki::{Validity, certificates_der, private_key_der};
@@ -77,6 +77,12 @@ impl<'a> Reader<'a> {
         let found = self.state.resource(&key);
         self.inputs.insert(Input::Resource(key));
         found
+    }
+
+    /// Returns what a namespace has been given, if it is isolated.
+    pub(super) fn isolation(&mut self, namespace: &str) -> Option<&'a Isolation> {
+        self.resource(ResourceKey::new(Kind::Namespace, "", namespace))?
+            .isolation()
     }
 
     pub(super) fn frontend(&mut self, key: &ObjectKey) -> Option<Frontend<'a>> {

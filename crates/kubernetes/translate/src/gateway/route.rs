@@ -90,6 +90,10 @@ pub(super) fn resolve(
         claim_hosts(reader, document, &mut usable, &mut bindings);
     }
     reader.resource(subject.derived_key());
+    // Admission refuses a host that an isolated namespace lacks, and the namespace may be given it later.
+    if Name::new(&subject.namespace).is_ok_and(|namespace| reader.state.isolation(&namespace).is_some()) {
+        reader.isolation(&subject.namespace);
+    }
     let is_terminated = |binding: &Binding<'_>| binding.attached().iter().any(|section| section.terminates_tls);
     let applies_policies =
         matches!(subject.kind, Type::HttpRoute | Type::GrpcRoute) || bindings.iter().any(is_terminated);

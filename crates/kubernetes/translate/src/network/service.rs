@@ -81,7 +81,7 @@ impl Handler for Services {
         let part = frontend_of(key);
         let invalid = |error| Status::invalid(resource, &key.name, &[error]);
         check(&service).map_err(invalid)?;
-        allocate_node_ports(write, part, &mut service["spec"]).map_err(invalid)?;
+        allocate_node_ports(write, part, &key.namespace, &mut service["spec"]).map_err(invalid)?;
         let mut frontend = translate(&service["spec"]);
         frontend.traffic = traffic::policy(&service).map_err(invalid)?.into();
         listed::fill(write, key, &mut frontend);
@@ -162,7 +162,14 @@ fn check(service: &Value) -> Result<(), FieldError> {
     Ok(())
 }
 
-fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, spec: &mut Value) -> Result<(), FieldError> {
+/// An isolated namespace gets the ports that it has been given instead of those of Kubernetes' range.
+fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, namespace: &str, spec: &mut Value) -> Result<(), FieldError> {
+    let namespace = gantry_model::Name::new(namespace).ok();
+    let given = namespace.as_ref().and_then(|name| write.state().isolation(name));
+    let others = namespace
+        .iter()
+        .flat_map(|name| gantry_leader::admission::policy::other_isolated(write.state(), name));
+    let others: Vec<_> = others.collect();
     let is_automatic = spec["type"] == "NodePort"
         || (spec["type"] == "LoadBalancer" && spec["allocateLoadBalancerNodePorts"] != false);
     let own = part.stored(write.state()).map(|stored| stored.metadata.uid.0);
@@ -181,20 +188,30 @@ fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, spec: &mut Value) -> R
     // Checks a requested port, or chooses one if it is needed.
     let mut allocate = |requested: &Value, protocol: Protocol, is_needed: bool| match requested.as_i64() {
         Some(0) | None if !is_needed => Ok(None),
+        Some(0) | None if let Some(given) = given => {
+            let ranges = given.ports.iter().filter(|range| range.protocol == protocol);
+            let mut candidates = ranges.flat_map(|range| range.first..=range.last);
+            let free = candidates.find(|candidate| is_free(protocol, *candidate) && used.insert(*candidate));
+            let exhausted = "the isolated namespace has no free port: a cluster admin adds ports with `gantry namespace update --add-port`";
+            free.map(Some).ok_or_else(|| exhausted.to_string())
+        }
         Some(0) | None => {
             // From a random start, so that concurrent writes rarely conflict and a later request for a low port succeeds.
             let start = PORT_AUTO_MIN + (write.env.uid().0 % u64::from(PORT_AUTO_MAX - PORT_AUTO_MIN)) as u16;
-            let mut candidates = (start..=PORT_AUTO_MAX).chain(PORT_AUTO_MIN..start);
+            let is_common = |port: &u16| !others.iter().any(|other| other.has_port(protocol, *port));
+            let mut candidates = (start..=PORT_AUTO_MAX).chain(PORT_AUTO_MIN..start).filter(is_common);
             let free = candidates.find(|candidate| is_free(protocol, *candidate) && used.insert(*candidate));
             free.map(Some).ok_or_else(|| "all node ports are allocated".to_string())
         }
-        Some(_) => match number(requested).filter(|port| (PORT_AUTO_MIN..=PORT_AUTO_MAX).contains(port)) {
-            Some(port) if is_free(protocol, port) => Ok(None),
-            Some(_) => Err("provided port is already allocated".to_string()),
-            None => Err(format!(
-                "provided port is not in the valid range. The range of valid ports is {PORT_AUTO_MIN}-{PORT_AUTO_MAX}"
-            )),
-        },
+        Some(_) => {
+            match number(requested).filter(|port| given.is_some() || (PORT_AUTO_MIN..=PORT_AUTO_MAX).contains(port)) {
+                Some(port) if is_free(protocol, port) => Ok(None),
+                Some(_) => Err("provided port is already allocated".to_string()),
+                None => Err(format!(
+                    "provided port is not in the valid range. The range of valid ports is {PORT_AUTO_MIN}-{PORT_AUTO_MAX}"
+                )),
+            }
+        }
     };
     for (index, port) in spec.items_mut("ports").iter_mut().enumerate() {
         let protocol = protocol_of(port).unwrap_or(Protocol::Tcp);

@@ -126,6 +126,7 @@ async fn request(
         output: job.target.kind(),
         registry_auth: docker_config::logins(hosts).await,
         is_local: false,
+        limits: Default::default(),
     })
 }
 

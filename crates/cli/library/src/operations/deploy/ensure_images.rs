@@ -11,7 +11,7 @@ use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_compose::ImageSource;
 use gantry_model::container::PullPolicy;
-use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
+use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{Application, BuildSpec, DataSpec, ServiceSpec};
 use gantry_model::{ApiError, Bytes64, ImageReference, Name};
 use gantry_proto::api::Empty;
@@ -164,10 +164,23 @@ pub async fn localize(
 ) -> Result<ClusterImages, ApiError> {
     let mut known = cluster_images(client).await?;
     known.registries = cluster_registries(client, application).await?;
-    if !client.is_allowed(verb::UPDATE, resource::IMAGES).await? {
+    let has_builds = sources.values().any(|source| source.build.is_some());
+    if !client.is_allowed(verb::UPDATE, resource::IMAGES).await?
+        || (has_builds && is_isolated(client, &application.namespace).await?)
+    {
         confine_to_namespace(application, sources, &known, args);
     }
     Ok(known)
+}
+
+/// Returns whether a namespace is isolated. Its builds must then belong to it, also if an administrator starts them.
+async fn is_isolated(client: &Client, namespace: &Name) -> Result<bool, ApiError> {
+    match client.get_resource(Kind::Namespace, "", namespace.as_str()).await {
+        Ok(stored) => Ok(stored.is_some_and(|(resource, _)| resource.isolation().is_some())),
+        // A custom role need not allow reading namespaces.
+        Err(error) if error.code == gantry_model::ErrorCode::Denied => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Drops the builds that `application` does not need, after services were removed from it.

@@ -33,7 +33,8 @@ pub fn raise_levels(state: &State, env: &dyn Env, decision: &mut Decision) -> Re
     let mut raised = Vec::new();
     let written = written_levels(&decision.transaction.ops);
     for (namespace, writes) in writes_by_namespace(state, &decision.transaction.ops) {
-        if configured_level(state, namespace).is_some() || written.contains_key(namespace.as_str()) {
+        let is_isolated = state.isolation(namespace).is_some();
+        if is_isolated || configured_level(state, namespace).is_some() || written.contains_key(namespace.as_str()) {
             continue;
         }
         let of_service = writes.active_services().find_map(|service| {

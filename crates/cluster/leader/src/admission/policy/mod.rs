@@ -4,6 +4,7 @@
 //! **Invariant:** a namespace is the unit of trust. Nothing in it is shielded from its editors.
 
 mod expressions;
+mod isolation;
 mod level;
 mod loopback;
 mod ownership;
@@ -27,6 +28,7 @@ use pod_security::violations;
 
 use super::unchanged;
 pub use expressions::check as check_expressions;
+pub use isolation::{check as check_isolation, has_listener_host, others as other_isolated};
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
 pub use quota::quota_usage;
 pub use reserved::names_machine;
@@ -94,6 +96,7 @@ impl<'a> Writes<'a> {
 /// [`ErrorCode::Exhausted`] for a quota.
 pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access: bool) -> Result<(), ApiError> {
     termination::check(state, &transaction.ops)?;
+    isolation::check_changes(state, &transaction.ops)?;
     let written_levels = level::written_levels(&transaction.ops);
     for (namespace, written) in &written_levels {
         level::check_change(state, namespace, *written)?;
@@ -111,8 +114,17 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
             check_service(state, service, level, has_host_access)?;
         }
         if let Some((volume, setting)) = writes.backups.first().filter(|_| level != PodSecurityLevel::Privileged) {
-            return Err(denied(namespace, volume.clone(), level, std::slice::from_ref(setting)));
+            return Err(denied(
+                state,
+                namespace,
+                volume.clone(),
+                level,
+                std::slice::from_ref(setting),
+            ));
         }
+        let services = writes.services.iter().copied().map(Claimant::from);
+        let routed: Vec<Claimant<'_>> = services.chain(writes.exposed.iter().copied()).collect();
+        let uses_given = isolation::check(state, namespace, &routed)?;
         if !has_host_access && level != PodSecurityLevel::Privileged {
             check_reserved(state, &writes)?;
         }
@@ -125,8 +137,7 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
                 || writes
                     .active_services()
                     .any(|service| level::gains_host_access(state, service)));
-        let services = writes.services.iter().copied().map(Claimant::from);
-        let routed: Vec<Claimant<'_>> = services.chain(writes.exposed.iter().copied()).collect();
+        rewrites_settings |= uses_given;
         rewrites_settings |= expressions::check(state, namespace, &routed)?;
         if let Some(settings) = settings {
             for claimant in &writes.exposed {
@@ -164,6 +175,7 @@ pub fn foreign_volume_denial(state: &State, application: &Application, has_host_
         let volume = volumes.find(|volume| !ownership::owns_volume(state, namespace, volume))?;
         let violation = format!("volume '{volume}' outside the namespace");
         Some(denied(
+            state,
             namespace,
             format!("service {namespace}/{name}"),
             level,
@@ -194,6 +206,7 @@ pub fn check_exec(
     }
     if privileged {
         return Err(denied(
+            state,
             &replica.namespace,
             replica.object(),
             level,
@@ -202,6 +215,7 @@ pub fn check_exec(
     }
     if sets_user && level == PodSecurityLevel::Restricted {
         return Err(denied(
+            state,
             &replica.namespace,
             replica.object(),
             level,
@@ -226,6 +240,7 @@ pub fn check_repository(
         return Ok(());
     }
     Err(denied(
+        state,
         namespace,
         format!("namespace {namespace}"),
         level,
@@ -284,7 +299,7 @@ fn check_service(
 ) -> Result<(), ApiError> {
     let found = new_violations(state, service, level, has_host_access);
     if !found.is_empty() {
-        return Err(denied(&service.namespace, service.object(), level, &found));
+        return Err(denied(state, &service.namespace, service.object(), level, &found));
     }
     check_occupied_names(state, service)?;
     check_images(state, service)
@@ -391,7 +406,7 @@ fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
 /// The length up to which the cause of a denial repeats a setting, which may contain a long path.
 const SETTING_BYTES_MAX: usize = 64;
 
-fn denied(namespace: &Name, object: String, level: PodSecurityLevel, violations: &[String]) -> ApiError {
+fn denied(state: &State, namespace: &Name, object: String, level: PodSecurityLevel, violations: &[String]) -> ApiError {
     let reason = format!("violates Pod Security level {level}: {}", list(violations));
     let (relaxed, risk) = match level {
         PodSecurityLevel::Restricted => (PodSecurityLevel::Baseline, ""),
@@ -403,7 +418,11 @@ fn denied(namespace: &Name, object: String, level: PodSecurityLevel, violations:
     let first = violations
         .first()
         .map_or("", |setting| truncate(setting, SETTING_BYTES_MAX));
-    ApiError::denied(object, reason).caused_by(Cause::Setting(first.to_string())).hint(format!(
+    let error = ApiError::denied(object, reason).caused_by(Cause::Setting(first.to_string()));
+    if relaxed == PodSecurityLevel::Privileged && state.isolation(namespace).is_some() {
+        return error.hint("change these settings, which an isolated namespace cannot have");
+    }
+    error.hint(format!(
         "change these settings, or ask an administrator to run `kubectl label --overwrite namespace {namespace} \
          pod-security.kubernetes.io/enforce={relaxed}` or `gantry namespace update {namespace} --pod-security {relaxed}`{risk}"
     ))

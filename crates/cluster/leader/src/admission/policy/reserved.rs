@@ -12,18 +12,21 @@ use gantry_model::Name;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
 use gantry_model::object::Node;
-use gantry_model::resource::{FrontendSpec, ListedEndpoint, TrafficPolicy};
+use gantry_model::resource::{FrontendSpec, Isolation, ListedEndpoint, TrafficPolicy};
 use gantry_model::spec::{
     ForwardAuth, HostPattern, IngressRule, LabelAffinity, Mount, MountKind, NetworkAttachment, PortMapping, PortMode,
-    PortSpec, Protections, ServiceAffinityRule, ServiceSpec, VolumeDevice,
+    PortSpec, Protections, ServiceAffinityRule, ServiceSpec, UserNamespace, VolumeDevice,
 };
 use gantry_state::{Claimant, Source, State};
 
-use super::ownership;
+use super::{isolation, ownership};
 use crate::admission::hosts;
 
 /// The first port that a process can bind without privileges.
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;
+
+/// The default size of a user namespace. A larger one could use up a node's IDs, which isolated namespaces need.
+const USER_IDS_UNPRIVILEGED_MAX: u32 = 65_536;
 
 /// The file systems that the kernel mounts from a file server, whatever the source is.
 const SHARE_FILE_SYSTEMS: [&str; 4] = ["cifs", "nfs", "nfs4", "smb3"];
@@ -73,6 +76,14 @@ pub(super) fn of_service(state: &State, namespace: &Name, spec: &ServiceSpec) ->
     for container in spec.template.all() {
         for mount in &container.spec.mounts {
             finder.mount(mount);
+        }
+        if let UserNamespace::Auto { size: Some(size) } = container.spec.userns
+            && size > USER_IDS_UNPRIVILEGED_MAX
+        {
+            let name = &container.name;
+            finder.found.push(format!(
+                "more than {USER_IDS_UNPRIVILEGED_MAX} user IDs ({size}) in container {name}"
+            ));
         }
         if let Some(limit) = container
             .resources
@@ -135,14 +146,25 @@ pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> 
         endpoint_mode: _,
         balance: _,
         includes_unready: _,
-        // It applies to the frontend's own name.
-        external_name: _,
+        external_name,
         // Derived from the other fields.
         status: _,
     }) = claimant.source
     {
         published.iter().for_each(|port| finder.port(port));
         finder.traffic(traffic, ports);
+        // The ingress connects to it from a node's network.
+        let leaves_namespace = claimant
+            .frontend()
+            .is_some_and(|frontend| frontend.alias_of().is_none());
+        if let Some(name) = external_name
+            .as_ref()
+            .filter(|_| leaves_namespace && finder.isolation.is_some())
+        {
+            finder
+                .found
+                .push(format!("external name '{name}' in an isolated namespace"));
+        }
         for endpoint in endpoints {
             finder.endpoint(endpoint, ports);
         }
@@ -170,14 +192,17 @@ pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> 
 struct Finder<'a> {
     state: &'a State,
     namespace: &'a Name,
+    /// What an administrator has already assigned to the namespace, if it is isolated.
+    isolation: Option<&'a Isolation>,
     found: Vec<String>,
 }
 
 impl<'a> Finder<'a> {
-    const fn new(state: &'a State, namespace: &'a Name) -> Self {
+    fn new(state: &'a State, namespace: &'a Name) -> Self {
         Self {
             state,
             namespace,
+            isolation: state.isolation(namespace),
             found: Vec::new(),
         }
     }
@@ -219,7 +244,7 @@ impl<'a> Finder<'a> {
             interface,
             target: _,
             published_last: _,
-            protocol: _,
+            protocol,
             name: _,
         } = port;
         match mode {
@@ -231,7 +256,17 @@ impl<'a> Finder<'a> {
         if let Some(interface) = interface {
             place = format!("{place} on interface {interface}");
         }
-        if published.is_some_and(|number| number < UNPRIVILEGED_PORT_MIN) {
+        let is_given = |number| {
+            self.isolation
+                .is_some_and(|isolation| isolation.has_port(*protocol, number))
+        };
+        let is_foreign = |number| {
+            let mut others = isolation::others(self.state, self.namespace);
+            !is_given(number) && others.any(|other| other.has_port(*protocol, number))
+        };
+        if published.is_some_and(is_foreign) {
+            self.found.push(format!("port {port} of an isolated namespace{place}"));
+        } else if published.is_some_and(|number| number < UNPRIVILEGED_PORT_MIN && !is_given(number)) {
             self.found
                 .push(format!("published port {port} below {UNPRIVILEGED_PORT_MIN}{place}"));
         } else if !place.is_empty() {
@@ -392,15 +427,24 @@ impl<'a> Finder<'a> {
             .push(format!("authentication service {place} ({method} {url})"));
     }
 
+    /// The pattern for all hosts reserves none, or no other namespace could have one.
+    fn is_given_to_another(&self, host: &HostPattern) -> bool {
+        let mut given = isolation::others(self.state, self.namespace).flat_map(|other| &other.hosts);
+        given.any(|given| *given != HostPattern::Any && given.covers(host))
+    }
+
     fn host(&mut self, host: &HostPattern, requests: &str) {
+        let is_given = self.isolation.is_some_and(|isolation| isolation.has_host(host));
         let setting = match host {
+            HostPattern::Wildcard(_) | HostPattern::Suffix(_) if is_given => None,
             HostPattern::Any => Some("ingress rule without a host".to_string()),
             HostPattern::Wildcard(_) | HostPattern::Suffix(_) => Some(format!("wildcard ingress host '{host}'")),
             HostPattern::Exact(name) if names_machine(self.state, host) => {
                 Some(format!("ingress host '{name}' of a machine"))
             }
-            HostPattern::Exact(name) => hosts::is_routed_elsewhere(self.state, self.namespace, name)
-                .then(|| format!("ingress host '{name}' of another namespace")),
+            HostPattern::Exact(name) => (hosts::is_routed_elsewhere(self.state, self.namespace, name)
+                || (!is_given && self.is_given_to_another(host)))
+            .then(|| format!("ingress host '{name}' of another namespace")),
         };
         self.found
             .extend(setting.map(|setting| format!("{setting} for {requests}")));

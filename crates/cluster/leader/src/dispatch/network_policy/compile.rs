@@ -139,6 +139,16 @@ impl Compiled {
         )
     }
 
+    /// Returns the egress rules for a pod without labels; `None` if it may connect everywhere.
+    pub(super) fn unlabeled_egress(&self) -> Option<Vec<PolicyRule>> {
+        let selecting = self
+            .policies
+            .iter()
+            .filter(|policy| policy.selector.matches(&BTreeMap::new()));
+        let lists = distinct(selecting.filter_map(|policy| policy.egress.clone()).collect());
+        (!lists.is_empty()).then(|| lists.concat())
+    }
+
     fn selecting(&self, group: &Group<'_>) -> impl Iterator<Item = &CompiledPolicy> {
         self.policies
             .iter()

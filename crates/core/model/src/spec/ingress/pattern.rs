@@ -49,6 +49,19 @@ impl HostPattern {
         }
     }
 
+    /// Returns whether the pattern matches every host that `inner` matches.
+    #[must_use]
+    pub fn covers(&self, inner: &Self) -> bool {
+        match (self, inner) {
+            (_, Self::Exact(host)) => self.matches(host),
+            (Self::Any, _) => true,
+            (Self::Suffix(parent), Self::Wildcard(domain) | Self::Suffix(domain)) => {
+                domain == parent || self.matches(domain)
+            }
+            (Self::Exact(_) | Self::Wildcard(_) | Self::Suffix(_), _) => self == inner,
+        }
+    }
+
     /// Returns the pattern's rank among those that match one host. A higher rank is more specific: an exact host, then a longer
     /// domain, then a single label.
     #[must_use]

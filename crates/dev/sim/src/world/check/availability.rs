@@ -57,7 +57,9 @@ impl Checker {
         // Pausing, draining or relabelling a node so that it becomes ineligible removes its slot from the rollout.
         let withdrawn = |slot: &Slot| match slot {
             Slot::Node(node) => state.node(*node).is_none_or(|node| {
-                !node.is_schedulable() || gantry_scheduler::eligible(node, &service.spec, None).is_err()
+                !node.is_schedulable()
+                    || gantry_scheduler::eligible(node, &service.spec, state.isolation(&service.namespace), None)
+                        .is_err()
             }),
             Slot::Index(_) => false,
         };

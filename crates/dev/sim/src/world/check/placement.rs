@@ -24,7 +24,8 @@ impl Checker {
             .map(|revision| revision.spec.clone());
         if let (Some(record), Some(spec)) = (self.state.node(node), spec)
             && now > changed + RACE_MS
-            && let Err(reason) = gantry_scheduler::eligible(record, &spec, None)
+            && let Err(reason) =
+                gantry_scheduler::eligible(record, &spec, self.state.isolation(&replica.namespace), None)
         {
             found.push(format!(
                 "{} was placed on ineligible node {}: {reason}",
@@ -45,7 +46,9 @@ impl Checker {
             .find_map(|replica| {
                 let node = self.state.node(replica.node?)?;
                 let record = self.state.revision_of(replica.service, replica.revision)?;
-                let reason = gantry_scheduler::eligible(node, &record.spec, None).err()?;
+                let reason =
+                    gantry_scheduler::eligible(node, &record.spec, self.state.isolation(&replica.namespace), None)
+                        .err()?;
                 Some(format!(
                     "{} remains on ineligible node {}: {reason}",
                     replica.object(),

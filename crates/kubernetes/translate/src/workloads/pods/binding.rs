@@ -65,7 +65,7 @@ pub(crate) fn bind_first_consumer(write: &mut Write<'_>, claim: &Value) -> Resul
         spec_of(&state, replica).is_some_and(|spec| {
             replica.awaits_scheduler(spec)
                 && spec.replica_volumes(replica.id, replica.slot).any(|own| own == volume)
-                && may_select(node, replica, spec)
+                && may_select(&state, node, replica, spec)
         })
     };
     let replicas = services(&state, Some(&key.namespace)).flat_map(|service| state.replicas_of(service.id));
@@ -76,11 +76,11 @@ pub(crate) fn bind_first_consumer(write: &mut Write<'_>, claim: &Value) -> Resul
 }
 
 /// Whether a pod's own rules admit the node. The right to annotate a claim must not override taints and cordons, as that to bind does.
-fn may_select(node: &Node, replica: &Replica, spec: &ServiceSpec) -> bool {
+fn may_select(state: &State, node: &Node, replica: &Replica, spec: &ServiceSpec) -> bool {
     let spec = replica.metadata().changes.scheduled(spec);
     (replica.slot.index().is_some() || replica.slot == Slot::Node(node.id))
         && node.is_schedulable_for(&spec.placement)
-        && gantry_scheduler::eligible(node, &spec, None).is_ok()
+        && gantry_scheduler::eligible(node, &spec, state.isolation(&replica.namespace), None).is_ok()
 }
 
 /// Shows the node that a pod is bound to before it is placed, and for another scheduler the node that a DaemonSet's pod is for.

@@ -1,6 +1,7 @@
 //! The hostnames of a Gateway that admits several namespaces.
 
 use gantry_kube_translate::gateway::unattached_routes;
+use gantry_model::resource::{Isolation, Kind, NamespaceSpec, ResourceKey, Spec};
 
 use super::{
     add_certificate, become_tenant, conditions, edge, native_route, set_gateway, set_listeners, start, status, verdict,
@@ -267,4 +268,45 @@ fn a_listener_set_has_the_certificate_of_its_own_namespace() {
     let gateway = edge(&cluster);
     let namespace = gateway.listeners[3].certificates[0].secret.namespace.as_ref();
     assert_eq!(namespace.map(ToString::to_string).as_deref(), Some("team"));
+}
+
+/// Isolates the namespace `team`, and gives it these hosts.
+fn isolate(cluster: &mut Cluster, hosts: &[&str]) {
+    let key = ResourceKey::new(Kind::Namespace, "", "team");
+    let mut namespace = cluster.state().resource(&key).expect("the namespace is stored").clone();
+    let isolation = Isolation {
+        hosts: hosts.iter().map(|host| host.parse().expect("a host")).collect(),
+        ..Isolation::default()
+    };
+    namespace.spec = Spec::Namespace(NamespaceSpec {
+        isolation: Some(isolation),
+        ..NamespaceSpec::default()
+    });
+    cluster.store([gantry_state::Object::Resource(namespace.into())]);
+    cluster.wait(1);
+}
+
+#[test]
+fn an_isolated_namespace_attaches_only_the_hosts_and_ports_that_it_was_given() {
+    let mut cluster = public();
+    isolate(&mut cluster, &["team.test"]);
+    assert_eq!(attach(&mut cluster, "team/own", "team.test"), SERVED);
+    for hostnames in ["", "other.test"] {
+        assert!(attach(&mut cluster, "team/other", hostnames).starts_with("Accepted=False"));
+    }
+    isolate(&mut cluster, &["team.test", "other.test", "set.test"]);
+    assert_eq!(verdict(&cluster, "HTTPRoute/team/other"), SERVED);
+    for (listener, verdict) in [
+        ("port: 80, hostname: set.test", "Accepted,"),
+        ("port: 80, hostname: free.test", "Accepted=False/HostnameNotAllowed"),
+        ("port: 8080, hostname: set.test", "Accepted=False/PortUnavailable"),
+    ] {
+        set_listeners(
+            &mut cluster,
+            "team/a",
+            &format!("{{name: a, protocol: HTTP, {listener}}}"),
+        );
+        let found = conditions(&status(&cluster, "ListenerSet/team/a")["listeners"][0]);
+        assert!(found.starts_with(verdict), "{listener}: {found}");
+    }
 }

@@ -1,0 +1,46 @@
+//! Finds what isolated namespaces share with others.
+
+use std::collections::BTreeSet;
+
+use gantry_leader::dispatch::runs_ingress;
+use gantry_model::Name;
+use gantry_model::resource::Isolation;
+use gantry_proto::api::IsolationDiagnosis;
+use gantry_state::State;
+
+/// Describes the first `count` isolated namespaces.
+pub(super) fn diagnose(state: &State, count: usize) -> Vec<IsolationDiagnosis> {
+    let isolated = state.isolated_namespaces().take(count);
+    isolated
+        .map(|(namespace, isolation)| of(state, namespace, isolation))
+        .collect()
+}
+
+fn of(state: &State, namespace: &Name, isolation: &Isolation) -> IsolationDiagnosis {
+    let quota = state
+        .namespace(namespace)
+        .map(|settings| settings.quota)
+        .unwrap_or_default();
+    let mut diagnosis = IsolationDiagnosis {
+        namespace: namespace.to_string(),
+        has_quota: quota.cpu.is_some() && quota.memory.is_some(),
+        ..IsolationDiagnosis::default()
+    };
+    let mut neighbors = BTreeSet::new();
+    for node in state
+        .nodes()
+        .filter(|node| gantry_scheduler::is_given(node, Some(isolation)))
+    {
+        diagnosis.nodes += 1;
+        if node.facts.runs_server {
+            diagnosis.server_nodes.push(node.name.clone());
+        } else if runs_ingress(state, node.id) {
+            diagnosis.ingress_nodes.push(node.name.clone());
+        }
+        let running = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
+        neighbors.extend(running.map(|replica| &replica.namespace));
+    }
+    neighbors.remove(namespace);
+    diagnosis.neighbors = neighbors.into_iter().map(Name::to_string).collect();
+    diagnosis
+}

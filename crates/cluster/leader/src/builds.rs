@@ -1,0 +1,79 @@
+//! Where the builds of a namespace run, and within which limits.
+//!
+//! For example, an isolated namespace has a quota of 4 GiB, of which its services take 3 GiB. Its builds on a node then share 1 GiB.
+//! They reserve nothing, so a build never keeps a service from being deployed.
+
+use gantry_model::build::BuildLimits;
+use gantry_model::object::Node;
+use gantry_model::resource::Quota;
+use gantry_model::{ApiError, ByteSize, MilliCpu, Name};
+use gantry_scheduler::is_given;
+use gantry_state::State;
+
+use crate::admission::policy::quota_usage;
+use crate::dispatch::build_egress;
+use crate::image_access::best_builder;
+
+/// With less, a step would be killed before its command has started.
+const MEMORY_MIN: ByteSize = ByteSize::mib(32);
+
+/// The kernel's smallest CPU quota is 1 ms, which is 0.01 CPUs with the period of 100 ms.
+const CPU_MIN: MilliCpu = MilliCpu(10);
+
+/// Returns the node that builds for an isolated namespace if the user names none; `None` for any other namespace.
+///
+/// # Errors
+/// `ErrorCode::Unavailable` if none of its nodes is ready.
+pub fn isolated_builder<'a>(state: &'a State, namespace: &Name) -> Result<Option<&'a Node>, ApiError> {
+    let Some(isolation) = state.isolation(namespace) else {
+        return Ok(None);
+    };
+    let builder = best_builder(state.nodes().filter(|node| is_given(node, Some(isolation))));
+    builder.map(Some).ok_or_else(|| {
+        ApiError::unavailable(
+            format!("namespace {namespace}"),
+            "is isolated, and has no ready node to build on",
+        )
+        .hint(format!(
+            "ask a cluster admin to run `gantry namespace update {namespace} --add-node NODE`"
+        ))
+    })
+}
+
+/// Returns the limits of a build of the namespace on a node.
+///
+/// # Errors
+/// For an isolated namespace, `ErrorCode::Denied` if it has not been given the node, and `ErrorCode::Exhausted` if its services use up
+/// its quota.
+pub fn admit(state: &State, namespace: &Name, node: &Node) -> Result<BuildLimits, ApiError> {
+    let mut limits = BuildLimits {
+        egress: build_egress(state, namespace),
+        ..BuildLimits::default()
+    };
+    let Some(settings) = state
+        .namespace(namespace)
+        .filter(|settings| settings.isolation.is_some())
+    else {
+        return Ok(limits);
+    };
+    let object = format!("namespace {namespace}");
+    if !is_given(node, settings.isolation.as_ref()) {
+        let reason = format!("is isolated, and has not been given node {}", node.name);
+        return Err(ApiError::denied(object, reason).hint("omit --node, or name one of the namespace's nodes"));
+    }
+    let Quota { cpu, memory, .. } = settings.quota;
+    let used = quota_usage(state, namespace);
+    limits.isolation.clone_from(&settings.isolation);
+    limits.cpu = cpu.map(|quota| MilliCpu(quota.0.saturating_sub(used.cpu.map_or(0, |used| used.0))));
+    limits.memory = memory.map(|quota| ByteSize(quota.0.saturating_sub(used.memory.map_or(0, |used| used.0))));
+    let exhausted = if limits.memory.is_some_and(|left| left < MEMORY_MIN) {
+        "memory"
+    } else if limits.cpu.is_some_and(|left| left < CPU_MIN) {
+        "CPU"
+    } else {
+        return Ok(limits);
+    };
+    let reason = format!("its services leave nothing of its {exhausted} quota for a build");
+    Err(ApiError::exhausted(object, reason)
+        .hint("scale down or delete services, or ask an administrator to raise the quota"))
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use gantry_model::resource::{FrontendSpec, Kind, Resource, ResourceKey, RouteSpec, Spec};
+use gantry_model::resource::{FrontendSpec, Kind, Resource, ResourceKey, Spec};
 use gantry_model::spec::{EndpointMode, IngressRule, Protocol};
 use gantry_model::system_ports::{self, SERVER_USE};
 use gantry_model::{ApiError, Name, ReplicaId, pools};
@@ -29,20 +29,11 @@ pub(crate) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
         if !resource.is_derived() && !stored.is_some_and(|stored| stored.rules().eq(requested.rules())) {
             check_ports(state, requested)?;
         }
-        let RouteSpec {
-            rules, certificates, ..
-        } = route.as_mut();
-        *certificates = stored.and_then(Claimant::certificates).cloned().unwrap_or_default();
-        for secret in rules.iter_mut().flat_map(IngressRule::secrets_mut) {
-            secret.id = None;
-        }
+        route.certificates = stored.and_then(Claimant::certificates).cloned().unwrap_or_default();
     } else if let Spec::Gateway(gateway) = &mut spec {
         gateway.status.frontend = addresses::gateway_frontend(state, requested, gateway)?;
         let stored = state.claimant(requested.id).and_then(Claimant::certificates);
         gateway.certificates = stored.cloned().unwrap_or_default();
-        for secret in gateway.secrets_mut() {
-            secret.id = None;
-        }
     }
     // The status in the request does not count as a change.
     if let Some(stored) = state.resource(&resource.key()) {

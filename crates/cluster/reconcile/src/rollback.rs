@@ -39,7 +39,7 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
     let mut addresses = AddressAllocator::of(state);
     spec.validate()
         .map_err(|violations| violations.into_error(format!("revision {} of {object}", to.number)))?;
-    RouteAllocator::of(state).claim(&object, &service.namespace, service.id, &spec.ingress)?;
+    RouteAllocator::of(state).claim(&object, &service.namespace, service.id, &spec)?;
     // Start after all existing replicas were created, so that the revision's earlier replicas do not count towards this
     // rollout.
     let created = state

@@ -196,6 +196,7 @@ fn overridden_rules<'a>(state: &'a State, mut decided: Vec<Claimant<'a>>) -> Vec
             let winner = stored.chain([first]).min_by_key(|other| other.rule_source());
             if let Some(older) = winner.filter(|winner| winner.id != service.id) {
                 let older = older.object();
+                let rule = service.public_rule(rule);
                 let warning = format!("the older {older} gets the requests for {rule} while it is served");
                 warnings.push((service.name.clone(), warning));
             }

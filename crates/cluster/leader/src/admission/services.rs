@@ -191,7 +191,7 @@ fn create_pinned(
     validate::grow(builder, &object, None, spec.mode)?;
     let ports = builder.network.ports(&object, id, namespace, &spec.ports)?;
     let networks = builder.network.attach(&object, name, &spec, None)?;
-    builder.ingress.claim(&object, namespace, id, &spec.ingress)?;
+    builder.ingress.claim(&object, namespace, id, &spec)?;
     builder.require.push(Precondition::ServiceNameFree(QualifiedName {
         namespace: namespace.clone(),
         name: name.clone(),
@@ -345,7 +345,7 @@ impl<'a> Update<'a> {
             .attach(&object, &existing.name, &self.spec, Some(existing))?;
         builder
             .ingress
-            .claim(&object, &existing.namespace, existing.id, &self.spec.ingress)?;
+            .claim(&object, &existing.namespace, existing.id, &self.spec)?;
         if self.spec.mode != existing.spec.mode {
             mark_scaled(&mut service, self.cause);
         }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::spec::IngressRule;
+use gantry_model::spec::{IngressRule, ServiceSpec};
 use gantry_model::{ApiError, Name, ServiceId};
 use gantry_state::{Claimant, State};
 
@@ -39,19 +39,14 @@ impl<'a> RouteAllocator<'a> {
     ///
     /// # Errors
     /// Fails if another namespace has the same match, or too many of its own services and routes.
-    pub fn claim(
-        &mut self,
-        object: &str,
-        namespace: &Name,
-        id: ServiceId,
-        rules: &[IngressRule],
-    ) -> Result<(), ApiError> {
+    pub fn claim(&mut self, object: &str, namespace: &Name, id: ServiceId, spec: &ServiceSpec) -> Result<(), ApiError> {
         self.released.insert(id);
-        for rule in rules {
+        for rule in &spec.ingress {
             let admitted = self.admitted.entry(rule.to_string()).or_default();
             admitted.insert(id);
             let count = admitted.len();
-            self.check(object, rule, count, &|other| other.namespace == namespace)?;
+            let shown = spec.public_rule(rule);
+            self.check(object, (rule, &shown), count, &|other| other.namespace == namespace)?;
         }
         Ok(())
     }
@@ -64,25 +59,26 @@ impl<'a> RouteAllocator<'a> {
         self.released.insert(route.id);
         let object = route.object();
         for rule in route.default_rules() {
-            self.check(&object, rule, 1, &|other| route.may_overlap(other))?;
+            self.check(&object, (rule, rule), 1, &|other| route.may_overlap(other))?;
         }
         Ok(())
     }
 
-    /// `admitted` is the number of those being admitted that have the rule's match.
+    /// `admitted` is the number of those being admitted that have the rule's match. The error has the rule as it is `shown`, because
+    /// that of an automatic rollback becomes an event.
     fn check(
         &self,
         object: &str,
-        rule: &IngressRule,
+        (rule, shown): (&IngressRule, &IngressRule),
         admitted: usize,
         may_overlap: &dyn Fn(Claimant<'_>) -> bool,
     ) -> Result<(), ApiError> {
         let holds = |holder: &Claimant<'_>| !holder.is_deleting() && !self.released.contains(&holder.id);
         let holders: Vec<Claimant<'_>> = self.state.claimants_of_route(rule).filter(holds).collect();
         let reason = match holders.iter().find(|holder| !may_overlap(**holder)) {
-            Some(holder) => format!("requests for {rule} are already routed to {}", holder.object()),
+            Some(holder) => format!("requests for {shown} are already routed to {}", holder.object()),
             None if holders.len() + admitted > OVERLAPPING_MAX => {
-                format!("more than {OVERLAPPING_MAX} services and routes have a rule for {rule}")
+                format!("more than {OVERLAPPING_MAX} services and routes have a rule for {shown}")
             }
             None => return Ok(()),
         };
@@ -92,6 +88,8 @@ impl<'a> RouteAllocator<'a> {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::spec::{HIDDEN, ValueMatch};
+
     use super::*;
 
     #[test]
@@ -99,11 +97,20 @@ mod tests {
         let state = State::default();
         let mut allocator = RouteAllocator::of(&state);
         let shop = Name::new("shop").unwrap();
-        let rules = [IngressRule::new("a".parse().unwrap(), "/".parse().unwrap(), Some(80))];
-        let mut claim = |id| allocator.claim("service shop/web", &shop, ServiceId(id), &rules);
+        let mut rule = IngressRule::new("a".parse().unwrap(), "/".parse().unwrap(), Some(80));
+        rule.conditions.headers.push(ValueMatch {
+            name: "x-key".to_string(),
+            value: "s3cret".to_string(),
+            is_regex: false,
+        });
+        let mut spec = ServiceSpec::default();
+        spec.ingress.push(rule);
+        spec.mark_confidential(&["s3cret".to_string()].into());
+        let mut claim = |id| allocator.claim("service shop/web", &shop, ServiceId(id), &spec);
         for id in (1..=16).chain([1]) {
             assert_eq!(claim(id), Ok(()));
         }
-        assert!(claim(17).is_err());
+        let reason = claim(17).expect_err("too many").reason;
+        assert!(reason.contains(HIDDEN) && !reason.contains("s3cret"), "{reason}");
     }
 }

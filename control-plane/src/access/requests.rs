@@ -208,6 +208,7 @@ pub fn plan(request: api::PlanRequest) -> Derived {
     Ok(requirement)
 }
 
+/// The handler requires the permission for gateways, if the request deletes any.
 pub fn delete(request: api::DeleteServicesRequest) -> Derived {
     let scope = Scope::of(&request.namespace);
     let mut requirement = Requirement::new(DELETE, SERVICES, scope.clone());
@@ -218,7 +219,6 @@ pub fn delete(request: api::DeleteServicesRequest) -> Derived {
     if !request.of_manifest && request.services.is_empty() {
         requirement.add(DELETE, Kind::Frontend.plural(), Scope::of(&request.namespace));
         requirement.add(DELETE, Kind::Route.plural(), Scope::of(&request.namespace));
-        requirement.add(DELETE, Kind::Gateway.plural(), Scope::of(&request.namespace));
     }
     if request.volumes {
         requirement.add(DELETE, Kind::Volume.plural(), Scope::of(&request.namespace));

@@ -3,16 +3,20 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt;
+use gantry_auth::verb::DELETE;
+use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_leader::admission::volume_deletion::{Disposition, Selection};
 use gantry_leader::admission::{self, Decision, DeleteScope};
 use gantry_model::container::Volume;
 use gantry_model::object::{Node, NodeStatus};
+use gantry_model::resource::Kind;
 use gantry_model::{ApiError, Name, NodeId};
 use gantry_proto::api::{DeleteServicesReply, DeleteServicesRequest, DeletedVolume, VolumeDisposition};
 use gantry_state::State;
 
 use super::messages;
 use crate::context::Context;
+use crate::current_call::Call;
 use crate::lookup;
 use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
 
@@ -30,6 +34,7 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
         true => Some(inventories(context).await),
         false => None,
     };
+    let call = Call::required()?;
     let env = context.env.as_ref();
     let mut reply = DeleteServicesReply::default();
     let mut admit = |state: &State| -> Result<Decision, ApiError> {
@@ -58,6 +63,9 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
         Ok(decision)
     };
     let decide = |state: &State| -> Result<Decision, ApiError> {
+        if matches!(scope, DeleteScope::All) {
+            authorize_gateways(&call, state, &namespace)?;
+        }
         let mut decision = admit(state)?;
         admission::suspend::set_stop_timeout(state, &mut decision, &namespace, &names, request.stop_timeout_seconds);
         Ok(decision)
@@ -66,6 +74,17 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
     reply.changes = messages::changes(&committed.decision.changes);
     reply.revision = committed.revision;
     Ok(reply)
+}
+
+/// Checks that the caller may delete the native gateways of a namespace, which an editor may not.
+fn authorize_gateways(call: &Call, state: &State, namespace: &Name) -> Result<(), ApiError> {
+    let stored = state.resources_in(Kind::Gateway, namespace.as_str());
+    for gateway in stored.filter(|gateway| !gateway.is_derived()) {
+        let needed = Attributes::new(DELETE, Kind::Gateway.plural(), Scope::of(namespace.as_str()));
+        let needed = needed.named(gateway.metadata.name.as_str());
+        Authorizer::new(state.rbac()).authorize(&call.principal_in(state), &needed)?;
+    }
+    Ok(())
 }
 
 /// Returns the volumes of the nodes that answer. The state lacks their labels, the anonymous ones, and those just created.

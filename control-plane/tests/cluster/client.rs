@@ -82,6 +82,23 @@ impl Client {
         response.unwrap_or_else(|error| panic!("{url} failed: {error:?}"))
     }
 
+    /// Sends a request to the Docker API of a namespace, as a service's socket does for its account. Returns the status and the body.
+    pub async fn docker(&self, namespace: &str, method: &str, path: &str) -> (u16, String) {
+        let scope = gantry_docker::Scope::Namespace(namespace.parse().expect("a name"));
+        let channel = self.channel();
+        let backend = gantry_docker::Backend::new(scope, move |request| {
+            let response = channel.clone().oneshot(request.map(Body::new));
+            Box::pin(async move { response.await.expect("a response").map(axum::body::Body::new) })
+        });
+        let document = if method == "POST" { r#"{"Cmd": ["true"]}"# } else { "" };
+        let request = http::Request::builder().method(method).uri(path);
+        let request = request.header("content-type", "application/json");
+        let request = request.body(document.into()).expect("a valid request");
+        let (head, body) = gantry_docker::handle(backend, request).await.into_parts();
+        let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
+        (head.status.as_u16(), String::from_utf8_lossy(&body).into_owned())
+    }
+
     pub async fn create(&self, resource: Resource) -> Result<Resource, Status> {
         let request = self.request(write(resource));
         Ok(self.resources().create(request).await?.into_inner())

@@ -9,6 +9,7 @@ mod manifests;
 mod membership;
 mod notifications;
 mod objects;
+mod parity;
 mod permissions;
 mod relay;
 mod repair;

@@ -197,7 +197,7 @@ fn resources(table: &mut Table) {
         (Kind::RoleBinding, SHOP, ADMINS, ADMINS),
         (Kind::Frontend, SHOP, VIEWERS, EDITORS),
         (Kind::Route, SHOP, VIEWERS, EDITORS),
-        (Kind::Gateway, SHOP, VIEWERS, EDITORS),
+        (Kind::Gateway, SHOP, VIEWERS, ADMINS),
         (Kind::Frontend, "", CLUSTER_VIEWERS, CLUSTER_EDITORS),
         (Kind::Role, "", CLUSTER_ADMINS, CLUSTER_ADMINS),
         (Kind::RoleBinding, "", CLUSTER_ADMINS, CLUSTER_ADMINS),

@@ -119,8 +119,6 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
             &[CREATE, UPDATE, DELETE],
             &[Kind::Frontend.plural(), Kind::Route.plural()],
         ),
-        // Deleting all services of a namespace deletes its native gateways too.
-        Rule::new(&[DELETE], &[Kind::Gateway.plural()]),
         Rule::new(&[GET, LIST, WATCH], &[SECRETS]),
         Rule::new(&[GET], &[IMAGES_CONTENT, SERVICES_LABELS]),
         Rule::new(&[UPDATE], &[SERVICES_SCALE, REPLICAS]),
@@ -145,7 +143,7 @@ static ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
             &[Kind::Role.plural(), Kind::RoleBinding.plural()],
         ),
         Rule::new(&[LIST], &[AUDIT]),
-        Rule::new(&[CREATE, UPDATE], &[Kind::Gateway.plural()]),
+        Rule::new(&[CREATE, UPDATE, DELETE], &[Kind::Gateway.plural()]),
     ]);
     rules.extend(in_groups(
         &[GET, LIST, WATCH, CREATE, UPDATE, PATCH, DELETE, DELETE_COLLECTION],

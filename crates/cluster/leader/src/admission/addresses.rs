@@ -15,7 +15,7 @@ use gantry_reconcile::claims::{AddressAllocator, floating_address};
 use gantry_state::{Claimant, NewEvent, Op, Source, State};
 
 /// The ports on which ingress nodes listen for gateways. They are above Linux's ephemeral ports and the automatic published ones.
-const TARGET_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
+pub(super) const TARGET_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 
 /// Returns the frontend of a gateway, with everything that is allocated to it.
 ///

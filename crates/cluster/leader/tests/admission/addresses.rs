@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use gantry_leader::admission::policy::check_gateway_count;
 use gantry_leader::admission::pools::PoolChanges;
 use gantry_leader::admission::resources;
 use gantry_leader::tasks::addresses::next_step;
@@ -10,6 +11,7 @@ use gantry_model::object::{Availability, Node, NodeFacts};
 use gantry_model::resource::{GatewaySpec, Listener, ListenerProtocol, Resource, Spec};
 use gantry_model::{ApiError, ErrorCode, NodeId, ServiceId, Timestamp};
 use gantry_state::{Object, Op, Transaction};
+use serde_json::{from_value, json};
 
 use super::{Cluster, name};
 
@@ -203,4 +205,50 @@ fn a_holder_is_the_first_candidate_until_it_is_drained() {
         [1, 2],
         "it is a last resort"
     );
+}
+
+#[test]
+fn the_users_of_a_namespace_take_only_its_share_of_each_pool() {
+    let assert_exhausted = |result: Result<ServiceId, ApiError>, text: &str| {
+        let error = result.expect_err(text);
+        assert!(
+            error.code == ErrorCode::Exhausted && error.reason.contains(text),
+            "{error}"
+        );
+    };
+    let mut cluster = Cluster::with_ingress_node();
+    let wide = |number: u16, count: u16| {
+        let first = 2000 + number * 256;
+        gateway(&format!("wide{number}"), &Vec::from_iter(first..first + count), &[])
+    };
+    for number in 0..4 {
+        cluster.store(&wide(number, 256), false).expect("within the share");
+    }
+    let refused = cluster.store(&wide(4, 111), false);
+    assert_exhausted(refused, "1134 of the ports for gateways, and this would make 1135");
+    cluster.store(&wide(4, 111), true).expect("a cluster admin may");
+    cluster.store(&wide(4, 111), false).expect("it takes no more");
+
+    let publishing = |qualified: &str, ports: std::ops::Range<u16>| {
+        let port = |number| json!({"target": 80, "published": number, "protocol": "tcp", "mode": "ingress"});
+        let mut frontend = super::frontends::frontend(qualified, ("app", "web"), None);
+        let Spec::Frontend(spec) = &mut frontend.spec else {
+            panic!("a frontend");
+        };
+        spec.published = from_value(ports.map(port).collect()).expect("valid ports");
+        frontend
+    };
+    let refused = cluster.store(&publishing("shop/web", 30_000..30_693), false);
+    assert_exhausted(refused, "692 of the ports that are assigned automatically");
+    let other = publishing("other/web", 30_000..30_692);
+    cluster.store(&other, false).expect("it has its own share");
+
+    let mut cluster = Cluster::with_ingress_node();
+    let range = format!("{FIRST}-{SECOND}");
+    cluster.change_floating_pool(&range, true).expect("a valid pool");
+    cluster.store(&gateway("first", &[8080], &[]), false).expect("half");
+    let refused = cluster.store(&gateway("second", &[8080], &[]), false);
+    assert_exhausted(refused, "1 of the floating addresses");
+    let error = check_gateway_count(&cluster.state, &name("shop"), 1).expect_err("one of Kubernetes");
+    assert!(error.reason.contains("would make 2"), "{error}");
 }

@@ -35,6 +35,7 @@ impl<'a> Batch<'a> {
         if let Some(written) = Claimant::of_resource(&admitted.resource) {
             policy::check_isolation(self.write.state(), written.namespace, &[written])?;
             policy::check_expressions(self.write.state(), written.namespace, &[written])?;
+            policy::check_derived_ports(self.write.state(), written)?;
         }
         self.add(admitted.transaction)
     }

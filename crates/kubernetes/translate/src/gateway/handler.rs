@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::hosts::{ANNOTATION, Assignments, host_pattern};
-use gantry_leader::admission::policy::is_privileged;
+use gantry_leader::admission::policy::{check_gateway_count, is_privileged};
+use gantry_model::Name;
 use gantry_model::resource::{FIELD_SETTINGS, GATEWAY_API_GROUP, Kind, ResourceKey};
 use gantry_state::State;
 use serde_json::Value;
@@ -50,6 +51,9 @@ impl Handler for WithApproval {
             .resource(&ResourceKey::new(Kind::Namespace, "", &key.namespace));
         let may_approve = namespace.is_some_and(is_privileged)
             || Authorizer::new(write.state().rbac()).allows(write.principal, &host_access);
+        if stored.is_null() && !may_approve && is_among(put.resource, &[Type::Gateway]) {
+            check_share(write.state(), put.resource, &key)?;
+        }
         let reserved = if is_among(put.resource, &WITH_HOSTNAMES) {
             hostnames
         } else {
@@ -62,6 +66,15 @@ impl Handler for WithApproval {
         object.set_or_omit(FIELD_SETTINGS, Vec::from_iter(approved));
         document::put(write, put.resource, &object)
     }
+}
+
+/// Checks that the namespace has room for the floating address of a new Gateway.
+fn check_share(state: &State, resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
+    let Ok(namespace) = Name::new(&key.namespace) else {
+        return Ok(());
+    };
+    let count = document::list(state, resource, Some(namespace.as_str())).len() + 1;
+    check_gateway_count(state, &namespace, count).map_err(|error| Status::forbidden(resource, &key.name, error))
 }
 
 /// Returns the host patterns of a route, if it exists.

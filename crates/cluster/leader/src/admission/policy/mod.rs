@@ -11,6 +11,7 @@ mod ownership;
 mod pod_security;
 mod quota;
 mod reserved;
+mod shares;
 mod tags;
 mod termination;
 
@@ -32,6 +33,7 @@ pub use isolation::{check as check_isolation, has_listener_host, others as other
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
 pub use quota::quota_usage;
 pub use reserved::names_machine;
+pub use shares::{check_derived_ports, check_gateway_count};
 pub use tags::{check_tag_changes, privileged_tags};
 pub use termination::is_terminating;
 
@@ -139,6 +141,9 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
                     .any(|service| level::gains_host_access(state, service)));
         rewrites_settings |= uses_given;
         rewrites_settings |= expressions::check(state, namespace, &routed)?;
+        if !has_host_access && level != PodSecurityLevel::Privileged {
+            rewrites_settings |= shares::check(state, namespace, &routed)?;
+        }
         if let Some(settings) = settings {
             for claimant in &writes.exposed {
                 quota::check_frontends(state, *claimant, &settings.quota)?;

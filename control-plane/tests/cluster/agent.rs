@@ -241,6 +241,15 @@ impl Session {
     }
 }
 
+/// Returns the status message of the service `quoted`, which repeats its settings as the error of a runtime may.
+fn quote(replica: &ReplicaAssignment) -> String {
+    if replica.service_name.as_str() != "quoted" {
+        return String::new();
+    }
+    let spec = &replica.spec.template.first().spec;
+    format!("the agent runs {:?} with {:?}", spec.command, spec.environment)
+}
+
 fn report(received: &mut Received, id: ReplicaId) -> Status {
     let replica = received.replicas[&id].clone();
     let routed = received
@@ -256,6 +265,7 @@ fn report(received: &mut Received, id: ReplicaId) -> Status {
         phase: if running { Phase::Running } else { Phase::Stopped },
         sequence: 1,
         ready: running,
+        message: quote(&replica).into(),
         ..Observed::default()
     };
     Status::new(id, (replica.desired != Desired::Remove).then_some(&observed))

@@ -61,13 +61,18 @@ impl Client {
 
     /// Sends one encoded message to any method. Returns the error in the response headers, or `Ok` if a response body follows.
     pub async fn call(&self, path: &str, message: &[u8]) -> Status {
+        let response = self.open_call(path, message).await;
+        Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(""))
+    }
+
+    /// Like [`Self::call`], and returns the response.
+    pub async fn open_call(&self, path: &str, message: &[u8]) -> http::Response<Body> {
         let length = u32::try_from(message.len()).expect("a small message");
         let frame = [&[0_u8][..], &length.to_be_bytes()[..], message].concat();
         let request = http::Request::post(path)
             .header("content-type", "application/grpc")
             .header("te", "trailers");
-        let response = self.send(request, Body::new(Full::new(Bytes::from(frame)))).await;
-        Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(""))
+        self.send(request, Body::new(Full::new(Bytes::from(frame)))).await
     }
 
     /// Sends any HTTP request with the client's credential.

@@ -2,6 +2,7 @@
 
 mod agent;
 mod audit;
+mod canaries;
 mod client;
 mod doctor;
 mod kubernetes;

@@ -11,6 +11,7 @@ use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http;
 
+use crate::canaries::read;
 use crate::client::{Client, binding, code, deletion, dry_run, is_denial, resource, role};
 use crate::servers::Cluster;
 use crate::service_resources::service;
@@ -18,20 +19,6 @@ use crate::services::{application, with_agents};
 
 const SHOP: &str = "shop";
 const MISSING: &str = "missing";
-
-/// The start of an operation's name, the roles that one API allows and another denies, and why. `*` marks a cluster-wide binding.
-const DELIBERATE: &[(&str, &str, &str)] = &[
-    (
-        "read nodes",
-        "view edit admin view* edit* admin*",
-        "the native commands show where replicas run; the roles of Kubernetes have no nodes",
-    ),
-    (
-        "delete persistentvolumeclaims",
-        "edit admin edit* admin*",
-        "a native volume is data on a node, which needs `nodes/proxy`; a claim is an object of the namespace",
-    ),
-];
 
 /// The native kinds with the paths of their equivalents. `NS` stands for the namespace.
 const KINDS: &[(Kind, &str)] = &[
@@ -222,15 +209,25 @@ fn of_replicas(container: &str) -> Vec<Operation> {
     ]
 }
 
+/// Returns whether a line of `differences.txt` names an operation and a role.
+fn covers(line: &str, operation: &str, role: &str) -> bool {
+    let [start, roles, _reason] = Vec::from_iter(line.split(" | "))[..] else {
+        panic!("invalid line '{line}'");
+    };
+    operation.starts_with(start) && roles.split(' ').any(|listed| listed == role)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_role_gets_the_same_answers_from_all_apis() {
     let (cluster, _agents) = with_agents(1, 1).await;
     cluster.apply(&application(1, "app:v1")).await.expect("applied");
     cluster.ready(1).await;
-    let (_, listed) = cluster.admin().docker(SHOP, "GET", "/containers/json").await;
+    let (_, listed) = cluster.admin().docker(SHOP, "GET", "/containers/json?all=1").await;
     let listed: serde_json::Value = serde_json::from_str(&listed).expect("a list");
     let mut operations = of_replicas(listed[0]["Id"].as_str().expect("a container"));
     operations.extend(KINDS.iter().flat_map(|(kind, path)| of_kind(*kind, path)));
+    let listed = read("tests/cluster/parity/differences.txt");
+    let listed = Vec::from_iter(listed.lines().filter(|line| !line.starts_with('#')));
     let mut failures = Vec::new();
     for role in ["view", "edit", "admin", "view*", "edit*", "admin*", "cluster-admin*"] {
         let namespace = if role.ends_with('*') { "" } else { SHOP };
@@ -239,9 +236,7 @@ async fn every_role_gets_the_same_answers_from_all_apis() {
         for operation in &operations {
             let answers = operation.answers(&client).await;
             let differs = answers.iter().any(|(_, is_allowed)| *is_allowed != answers[0].1);
-            let deliberate = DELIBERATE.iter().find(|(start, roles, _)| {
-                operation.name.starts_with(start) && roles.split(' ').any(|listed| listed == role)
-            });
+            let deliberate = listed.iter().find(|line| covers(line, &operation.name, role));
             if differs != deliberate.is_some() {
                 failures.push(format!(
                     "{role} may {}: {answers:?}; listed as {deliberate:?}",
@@ -265,7 +260,7 @@ async fn an_editor_does_not_delete_a_gateway_with_its_namespace() {
         };
         client.cluster().delete(client.request(request)).await
     };
-    let listener = Listener::new("web".to_string(), 8080, ListenerProtocol::Tcp);
+    let listener = Listener::new("web", 8080, ListenerProtocol::Tcp);
     let spec = GatewaySpec {
         listeners: vec![listener],
         ..Default::default()

@@ -297,7 +297,12 @@ impl Agent {
             (Arc::new(images.clone()), channels, dialer.clone()),
             shutdown.clone(),
         );
-        let registries = Registries::new(images.clone(), dialer.clone(), Arc::new(System), node_info.name.clone())?;
+        let registries = Registries::new(
+            images.clone(),
+            dialer.clone(),
+            Arc::clone(&shared),
+            node_info.name.clone(),
+        )?;
         let builder = grpc::build::builder(grpc::build::BuilderDeps {
             data_dir: &config.data_dir,
             run_dir: &config.run_dir,

@@ -65,7 +65,10 @@ pub(crate) async fn resolve(
     for _ in 0..INDEX_DEPTH_MAX {
         let manifest = match resolver {
             Some(node) => fetch_through(context, node, pull, &reference).await?,
-            None => fetch(context, settings()?, credentials(pull), &reference).await?,
+            None => {
+                let client = Client::new(settings()?, context.dialer_for(&pull.namespace), context.env.clone());
+                fetch(&client, credentials(pull), &reference).await?
+            }
         };
         if manifest.kind != ManifestKind::Index {
             return Ok(Resolved {
@@ -103,7 +106,8 @@ pub(crate) async fn confirm(context: &Context, pulled: &RegistryAccess, tag: &Na
     let auth = BTreeMap::<String, RegistryAuth>::from_proto(pulled.registry_auth.clone())?;
     // The caller chooses the registry, which may be slow to send a large manifest.
     let _memory = Call::current_share().reserve(MANIFEST_BYTES_MAX as usize)?;
-    let fetched = tokio::time::timeout(CONFIRM_TIMEOUT, fetch(context, options, auth, &reference)).await;
+    let client = Client::new(options, context.dialer(), context.env.clone());
+    let fetched = tokio::time::timeout(CONFIRM_TIMEOUT, fetch(&client, auth, &reference)).await;
     let manifest = fetched.map_err(|_| {
         ApiError::new(
             ErrorCode::Timeout,
@@ -125,12 +129,10 @@ fn settings() -> Result<Options, ApiError> {
 }
 
 async fn fetch(
-    context: &Context,
-    options: Options,
+    client: &Client,
     auth: BTreeMap<String, RegistryAuth>,
     reference: &ImageReference,
 ) -> Result<FetchedManifest, ApiError> {
-    let client = Client::new(options, context.dialer(), context.env.clone());
     let keychain = Keychain::new(auth);
     let fetched = client.fetch_manifest(reference, &keychain).await;
     fetched.map_err(|error| {
@@ -155,6 +157,7 @@ async fn fetch_through(
     let request = FetchManifestRequest {
         reference: reference.to_string(),
         registry_auth: credentials(pull).to_proto(),
+        namespace: pull.namespace.to_string(),
     };
     let response = agent(context, node).fetch_manifest(request).await;
     let manifest = response.map_err(|status| to_error(&status, &object))?.into_inner();

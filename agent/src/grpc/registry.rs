@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_dialer::Dialer;
-use gantry_env::Env;
+use gantry_env::System;
 use gantry_image_spec::Platform;
 use gantry_image_store::{ImageInfo, Lease, Store};
 use gantry_model::build::RegistryAuth;
@@ -24,6 +24,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ResponseStream, STREAM_BUFFER, parse_reference};
 use crate::drivers::images::{Lookup, NodeImages, wire_info};
+use crate::network::dialer;
+use crate::node::context::Shared;
 
 /// Maximum lifetime of a compressed copy. It is released once the push completes or this process exits.
 const COMPRESSED_TTL: DurationMs = DurationMs::secs(24 * 3600);
@@ -39,20 +41,22 @@ pub(crate) struct Registries {
     /// The client for root on the node.
     root_client: Client,
     images: NodeImages,
+    shared: Arc<Shared>,
     node: String,
 }
 
 impl Registries {
     /// Creates a client for the store of `images`, using the host's registry configuration.
-    pub(crate) fn new(images: NodeImages, dialer: Dialer, env: Arc<dyn Env>, node: String) -> Result<Self, ApiError> {
+    pub(crate) fn new(images: NodeImages, dialer: Dialer, shared: Arc<Shared>, node: String) -> Result<Self, ApiError> {
         let options = Options::read(Path::new(Options::PATH))?;
-        let client = Client::new(options.clone(), dialer.clone(), env);
+        let client = Client::new(options.clone(), dialer.clone(), Arc::new(System));
         Ok(Self {
             root_client: client.reconfigured(options.clone(), Dialer::unrestricted()),
             client,
             options,
             dialer,
             images,
+            shared,
             node,
         })
     }
@@ -66,6 +70,19 @@ impl Registries {
         }
     }
 
+    /// Returns a client for the requests of a namespace. That of an isolated one has its own connections, since an open one is not
+    /// checked again.
+    pub(crate) fn for_namespace(&self, namespace: &str) -> Self {
+        match dialer::isolated(&self.dialer, &self.shared, namespace).filter(|_| !self.is_for_root()) {
+            Some(dialer) => Self {
+                client: self.client.reconfigured(self.options.clone(), dialer.clone()),
+                dialer,
+                ..self.clone()
+            },
+            None => self.clone(),
+        }
+    }
+
     /// Returns whether [`Self::for_root`] has returned this client.
     pub(crate) const fn is_for_root(&self) -> bool {
         !self.dialer.is_restricted()
@@ -73,7 +90,8 @@ impl Registries {
 
     /// Pulls images into the store. The final response lists them.
     pub(crate) fn pull(&self, request: PullImageRequest) -> Result<ResponseStream<TransferProgress>, ApiError> {
-        let transfer = self.transfer(&request.reference, &request.registry_auth, request.plain_http)?;
+        let registries = self.for_namespace(&request.namespace);
+        let transfer = registries.transfer(&request.reference, &request.registry_auth, request.plain_http)?;
         Ok(self.spawn_transfer(async move |progress| transfer.pull(&request, progress).await))
     }
 
@@ -88,7 +106,8 @@ impl Registries {
 
     /// Fetches the manifest of a reference from its registry.
     pub(crate) async fn fetch_manifest(&self, request: &FetchManifestRequest) -> Result<api::Chunk, ApiError> {
-        let transfer = self.transfer(&request.reference, &request.registry_auth, false)?;
+        let registries = self.for_namespace(&request.namespace);
+        let transfer = registries.transfer(&request.reference, &request.registry_auth, false)?;
         let manifest = transfer
             .client
             .fetch_manifest(&transfer.reference, &transfer.keychain)

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::Moves;
 use crate::drivers::volumes::metadata;
 use crate::host::on_own_thread;
+use crate::network::dialer;
 
 /// Tag with the space that the volume occupied, in bytes. The size of a snapshot includes holes.
 pub(super) const TAG_ALLOCATED: &str = "gantry.allocated=";
@@ -132,7 +133,8 @@ impl Moves {
         let data_dir = self.volumes.data_dir();
         let volume = self.store.volume(name);
         let excluded = [volume.join("_data"), volume, data_dir.join("volumes"), data_dir.into()];
-        let dialer = self.dialer.clone();
+        let isolated = dialer::isolated(&self.dialer, &self.shared, &request.namespace);
+        let dialer = isolated.unwrap_or_else(|| self.dialer.clone());
         let checked = move || match &location {
             Location::Directory(path) if is_within(path, &excluded) => Err(Error::Invalid {
                 what: "backup location",

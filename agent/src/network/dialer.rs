@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use gantry_datapath::LocalNetwork;
 use gantry_dialer::{AddressPolicy, Dialer};
+use gantry_model::Name;
 use gantry_rpc::ServerPool;
 
 use crate::node::cluster_view::ClusterView;
@@ -14,6 +15,13 @@ use crate::node::context::Shared;
 /// Returns a dialer that follows the node's assignments. `local_run_dir` is that of the network of standalone containers.
 pub(crate) fn restricted(shared: Arc<Shared>, servers: ServerPool, local_run_dir: PathBuf) -> Dialer {
     Dialer::restricted(move || address_policy(&shared.cluster_view.load(), &servers, &local_run_dir))
+}
+
+/// Returns the stricter dialer for what an isolated namespace makes the agent fetch, or `None` if `namespace` is not isolated.
+pub(crate) fn isolated(dialer: &Dialer, shared: &Shared, namespace: &str) -> Option<Dialer> {
+    let namespace = Name::new(namespace).ok()?;
+    let view = shared.cluster_view.load();
+    Some(dialer.isolated(&namespace, view.isolation(&namespace)?))
 }
 
 /// Returns the addresses of the cluster and the exceptions; `None` until the node has its assignment.

@@ -1,6 +1,7 @@
 //! The dialer for the addresses that users make a server connect to.
 
 use gantry_dialer::{AddressPolicy, Dialer};
+use gantry_model::Name;
 use gantry_model::system_ports::host_of;
 
 use super::Context;
@@ -22,5 +23,13 @@ impl Context {
                 allowed: config.allowed_addresses.clone(),
             })
         })
+    }
+
+    /// Returns the dialer for an address that an object of `namespace` names. It is stricter if that is isolated now.
+    pub(crate) fn dialer_for(&self, namespace: &Name) -> Dialer {
+        match self.raft.state().isolation(namespace) {
+            Some(isolation) => self.dialer().isolated(namespace, isolation),
+            None => self.dialer(),
+        }
     }
 }

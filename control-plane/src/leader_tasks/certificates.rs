@@ -146,7 +146,8 @@ impl AcmeOrder<'_> {
 
     /// Returns the namespace's ACME account, creating it if necessary.
     async fn account(&self) -> Result<Account, ApiError> {
-        let client = AcmeClient::new(self.context.dialer()).map_err(|error| self.failed("create a client", &error))?;
+        let client = AcmeClient::new(self.context.dialer_for(&self.due.namespace));
+        let client = client.map_err(|error| self.failed("create a client", &error))?;
         let builder = Account::builder_with_http(Box::new(client));
         let stored = certificate::account(&self.context.raft.state(), self.due).map(<[u8]>::to_vec);
         if let Some(stored) = stored {
@@ -216,7 +217,7 @@ impl AcmeOrder<'_> {
         let content = certificate::dns_provider(&self.context.raft.state(), self.due, secret);
         let content =
             content.ok_or_else(|| self.error(&format!("the DNS provider's secret {secret} does not exist")))?;
-        let provider = DnsProvider::new(secret.clone(), &content, self.context.dialer());
+        let provider = DnsProvider::new(secret.clone(), &content, self.context.dialer_for(&self.due.namespace));
         provider.map_err(|reason| self.error(&format!("secret {secret}: {reason}")))
     }
 

@@ -284,6 +284,7 @@ pub(crate) async fn transfer(context: &Context, pull: &Pull, node: &Node, digest
     let request = PullImageRequest {
         reference: pull.requested(&context.raft.state(), digest),
         registry_auth: credentials(pull).to_proto(),
+        namespace: pull.namespace.to_string(),
         ..PullImageRequest::default()
     };
     let mut client = engine(context, node);

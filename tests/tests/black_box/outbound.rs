@@ -183,3 +183,60 @@ fn builds_and_backups_reach_neither_the_node_nor_other_workloads() {
     let _ = until_requested(cluster, backup, "8099 /bucket/config");
     let _ = add(&replica).ok();
 }
+
+#[test]
+fn an_isolated_namespace_fetches_only_from_the_addresses_that_it_was_given() {
+    let cluster = &start();
+    // What the cluster allows does not extend to the namespace.
+    let _ = gantry(cluster, "cluster update --allow-address 127.0.0.1:8099").ok();
+    let _ = gantry(
+        cluster,
+        "namespace update bank --isolated --add-node * --add-host bank.test",
+    )
+    .ok();
+    let secret = "RESTIC_PASSWORD=test\nAWS_ACCESS_KEY_ID=test\nAWS_SECRET_ACCESS_KEY=test\n";
+    let secret = cluster.manifest("backup.env", secret);
+    let _ = gantry(cluster, &format!("secret create bank/backup {secret}")).ok();
+    let rule = "{ host: bank.test, port: 8080, tls: { acme: { directory: 'https://10.77.0.99:14000/dir' } } }";
+    let bank = BANK.replace(
+        "    volumes:",
+        &format!("    x-gantry: {{ ingress: {rule} }}\n    volumes:"),
+    );
+    let _ = gantry(cluster, &format!("apply -f {}", cluster.manifest("bank.yaml", &bank))).ok();
+    let _ = cluster.until_ready("web", 1);
+
+    let remedy = |address: &str| format!("gantry namespace update bank --allow-address {address}");
+    let assert_needs_entry = |line: &str| {
+        let error = gantry(cluster, line).fails_with(1);
+        assert!(error.contains(&remedy("127.0.0.1:8099")), "{line}: {error}");
+    };
+    let apply = |name: &str| {
+        let text = format!("name: bank\nservices:\n  {name}: {{ image: '127.0.0.1:8099/{name}:v1' }}\n");
+        format!(
+            "apply --wait --timeout 60s -f {}",
+            cluster.manifest("pulled.yaml", &text)
+        )
+    };
+    let dockerfile = cluster
+        .lab
+        .write("h1", "app/Dockerfile", "FROM 127.0.0.1:8099/base:v1\n");
+    let build = format!(
+        "build -t gantry.local/bank/app {}",
+        dockerfile.trim_end_matches("/Dockerfile")
+    );
+    let backup = "volume backup bank_data";
+    assert_needs_entry(&build);
+    assert_needs_entry(backup);
+    assert_needs_entry(&apply("by-server"));
+    let _ = gantry(cluster, "node update h2 --label-add gantry.images.trusted=true").ok();
+    assert_needs_entry(&apply("by-node"));
+    until("the certificate's order is refused", || {
+        let events = gantry(cluster, "events -n bank").ok();
+        events.contains(&remedy("10.77.0.99:14000")).then_some(()).ok_or(events)
+    });
+    assert_eq!(requests(cluster), "");
+
+    let _ = gantry(cluster, "namespace update bank --allow-address 127.0.0.1:8099").ok();
+    let _ = until_requested(cluster, &build, "8099 /v2/base/");
+    let _ = until_requested(cluster, backup, "8099 /bucket/config");
+}

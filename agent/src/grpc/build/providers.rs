@@ -64,7 +64,7 @@ impl BaseImageProvider {
     fn pull(
         &self,
         registries: &Registries,
-        (reference, platform): (&str, String),
+        (reference, platform, namespace): (&str, String, &str),
         auth: &BTreeMap<String, RegistryAuth>,
         progress: &dyn Fn(&str, u64, u64),
     ) -> Result<ImportImageReply, ApiError> {
@@ -73,6 +73,7 @@ impl BaseImageProvider {
             reference: reference.to_string(),
             platform,
             registry_auth: auth.to_proto(),
+            namespace: namespace.to_string(),
             ..PullImageRequest::default()
         };
         let stream = {
@@ -103,7 +104,12 @@ impl BaseImages for BaseImageProvider {
             // Without a login, only a pull finds the images of the cluster.
             Err(_) => wanted.reference.to_string(),
         };
-        let _ = self.pull(&registries, (&reference, "all".to_string()), wanted.auth, &|_, _, _| {})?;
+        let _ = self.pull(
+            &registries,
+            (&reference, "all".to_string(), ""),
+            wanted.auth,
+            &|_, _, _| {},
+        )?;
         let target = store.target(&parse_reference(&reference)?);
         Ok(target.map(|target| store.images_below(target)).unwrap_or_default())
     }
@@ -117,8 +123,9 @@ impl BaseImages for BaseImageProvider {
             return Ok(digest);
         }
         let registries = self.registries(wanted.is_local);
-        let reference = if wanted.namespace.is_some() {
+        let reference = if let Some(namespace) = wanted.namespace {
             let keychain = Keychain::new(wanted.auth.clone());
+            let registries = registries.for_namespace(namespace);
             self.runtime
                 .block_on(registries.untagged(wanted.reference, &keychain))?
         } else {
@@ -126,7 +133,11 @@ impl BaseImages for BaseImageProvider {
         };
         let pulled = self.pull(
             &registries,
-            (&reference, wanted.platform.to_string()),
+            (
+                &reference,
+                wanted.platform.to_string(),
+                wanted.namespace.unwrap_or_default(),
+            ),
             wanted.auth,
             progress,
         )?;

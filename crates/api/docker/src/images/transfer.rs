@@ -77,6 +77,7 @@ pub(super) async fn pull(request: Request) -> Result<Response> {
         registry_auth: registry_auth::from_header(request.header(AUTH_HEADER), &reference),
         plain_http: false,
         all_tags,
+        namespace: String::new(),
     };
     let backend = request.backend.clone();
     let name = if all_tags {

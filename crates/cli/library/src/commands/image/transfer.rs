@@ -68,6 +68,7 @@ pub async fn pull(global: &Global, args: &PullArgs) -> Outcome {
             registry_auth: registry_auth(image).await,
             plain_http: args.plain_http,
             all_tags: args.all_tags,
+            namespace: String::new(),
         };
         let reply = pull_one(global, &engine, request, args.quiet).await?;
         // For `$(gantry pull -q IMAGE)`.

@@ -15,7 +15,9 @@ use gantry_model::{ApiError, Digest, DurationMs, ImageReference};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
 use gantry_proto::internal::FetchManifestRequest;
-use gantry_registry_client::{Client, Keychain, Options, Phase, Platforms, Progress, PullRequest, PushRequest, Step};
+use gantry_registry_client::{
+    Client, Keychain, Options, Phase, Platforms, Progress, PullRequest, PushRequest, Reuse, Step,
+};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task::{self, JoinSetExt};
 use tokio::sync::{Notify, mpsc};
@@ -252,6 +254,10 @@ impl Transfer {
             None if request.platform == ALL_PLATFORMS => Platforms::All,
             None => Platforms::Host,
         };
+        let reuse = match request.namespace.is_empty() {
+            true => Reuse::Any,
+            false => Reuse::Proven,
+        };
         let mut pulled = Vec::new();
         for reference in self.references(request.all_tags).await? {
             let lookup = Lookup {
@@ -266,7 +272,7 @@ impl Transfer {
             };
             let image = match from_cluster {
                 Some(image) => image,
-                None => self.pull_one(&reference, platforms, progress.as_ref()).await?,
+                None => self.pull_one(&reference, platforms, reuse, progress.as_ref()).await?,
             };
             pulled.push(wire_info(&self.info(image).await?));
         }
@@ -278,6 +284,7 @@ impl Transfer {
         &self,
         reference: &ImageReference,
         platforms: Platforms<'_>,
+        reuse: Reuse,
         progress: &ProgressBuffer,
     ) -> Result<Digest, ApiError> {
         let request = PullRequest {
@@ -285,6 +292,7 @@ impl Transfer {
             platforms,
             keychain: &self.keychain,
             unpack: true,
+            reuse,
         };
         let pulled = self.client.pull(self.store(), request, progress).await?;
         Ok(pulled.image)

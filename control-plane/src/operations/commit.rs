@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use futures::FutureExt;
 use gantry_kube_translate::check_immutable;
 use gantry_leader::admission::{Decision, policy};
+use gantry_leader::image_access;
 use gantry_model::ApiError;
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 use gantry_telemetry::SPAN_TARGET;
@@ -140,6 +141,9 @@ impl Context {
     fn check_and_record(&self, state: &State, decision: &mut Decision) -> Result<(), ApiError> {
         self.check_policy(state, decision)?;
         if let Some(call) = Call::current() {
+            if !call.has_host_access {
+                image_access::check_project_files(state, &decision.transaction)?;
+            }
             call.attach_record(&mut decision.transaction);
         }
         Ok(())

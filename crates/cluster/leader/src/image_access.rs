@@ -3,7 +3,7 @@
 //! A tag under `gantry.local/NAMESPACE/` is private to that namespace, and every other tag is shared. An image is available to the namespaces
 //! that have a tag of it or already use it.
 //!
-//! **Invariant:** knowing a digest grants nothing here. The caches of the nodes make no such promise; see `SECURITY.md`.
+//! **Invariant:** knowing a digest grants nothing here. The nodes' stores keep that promise for what a namespace pulls or imports.
 //! **Invariant:** no shared tag changes the meaning of a name that a namespace has a private tag for.
 //! Out of scope: the permissions of callers, and the grants that nodes present to each other (`control-plane`).
 
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Release, Service, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{ProjectMount, ServiceSpec};
 use gantry_model::{ApiError, Digest, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
 use gantry_state::{Op, State, Transaction};
 
@@ -142,6 +142,33 @@ pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiErro
         }
     }
     Ok(())
+}
+
+/// Checks that the project files which a transaction adds to services are images that a node has accepted. An agent would take any
+/// stored blob for their manifest, and fetch what that names. It holds only after the upload, so a plan cannot check it.
+///
+/// # Errors
+/// `ErrorCode::NotFound` for any other digest.
+pub fn check_project_files(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
+    for service in transaction.ops.iter().filter_map(Op::service) {
+        let stored = state.service(service.id);
+        for digest in project_files(&service.spec) {
+            let is_unchanged = stored.is_some_and(|stored| project_files(&stored.spec).any(|used| used == digest));
+            let is_image = state
+                .image(digest)
+                .is_some_and(|image| image.manifest.manifests.is_empty());
+            if !is_unchanged && !is_image {
+                let reason = format!("the cluster has no project files with the digest {digest}");
+                return Err(ApiError::not_found(service.object(), reason).hint("apply the project again"));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn project_files(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+    let mounts = spec.containers().flat_map(|container| container.project_mounts.iter());
+    mounts.filter_map(ProjectMount::image)
 }
 
 /// Returns the node that builds, pulls and imports for a user who names none: the oldest that can, preferably one that is

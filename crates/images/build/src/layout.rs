@@ -1,7 +1,8 @@
 //! OCI image layouts in client directories (OCI image specification, "Image Layout"), used for `oci-layout://` contexts
 //! and `type=local` caches.
 //!
-//! Like a context, a layout is announced as a file list; only blobs missing from the store are requested.
+//! Like a context, a layout is announced as a file list; only blobs missing from the store are requested, except in a
+//! namespace's build.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,6 +15,7 @@ use gantry_model::{Digest, ImageReference};
 
 use crate::builder::Builder;
 use crate::client::Client;
+use crate::contents::digest_of;
 use crate::error::{BuildError, Result};
 use crate::tree::{ContextTree, Tree};
 
@@ -28,6 +30,8 @@ pub(crate) struct Layout<'a> {
     client: &'a dyn Client,
     store: &'a Store,
     lease: &'a Lease,
+    /// Whether stored blobs must be in the layout too, because the build may not use all images of the store.
+    requires_all_blobs: bool,
 }
 
 impl<'a> Layout<'a> {
@@ -45,6 +49,7 @@ impl<'a> Layout<'a> {
             client,
             store: &builder.config.store,
             lease,
+            requires_all_blobs: request.namespace().is_some(),
         })
     }
 
@@ -106,12 +111,29 @@ impl<'a> Layout<'a> {
         }
         for blob in info.blobs() {
             self.lease.retain(GcNode::Blob(blob.digest))?;
+            if self.requires_all_blobs {
+                self.check_blob(blob.digest)?;
+            }
             if self.store.blob_size(blob.digest).is_none() {
                 self.store.put_blob(&blob, self.file(&blob_path(blob.digest))?)?;
             }
         }
         self.store.put_manifest(self.lease, &bytes, Some(target))?;
         Ok(supplied)
+    }
+
+    /// Checks that the layout has the content of a blob.
+    fn check_blob(&self, expected: Digest) -> Result<()> {
+        let path = blob_path(expected);
+        let found = digest_of(self.file(&path)?).map_err(BuildError::io("read", &path))?;
+        if found == expected {
+            return Ok(());
+        }
+        Err(BuildError::DigestMismatch {
+            what: "blob of the image layout".to_string(),
+            expected: expected.to_string(),
+            found,
+        })
     }
 
     fn document(&self, path: &Path) -> Result<Vec<u8>> {

@@ -9,7 +9,7 @@ use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
 use gantry_image_store::Store;
 use gantry_model::{ApiError, DurationMs, ImageReference};
-use gantry_registry_client::{Client, Keychain, Options, Platforms, PullRequest, PushRequest};
+use gantry_registry_client::{Client, Keychain, Options, Platforms, PullRequest, PushRequest, Reuse};
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -45,6 +45,7 @@ async fn transfer(action: &str, store: &str, reference: &str) -> Result<String, 
                 platforms: Platforms::Host,
                 keychain: &keychain,
                 unpack: true,
+                reuse: Reuse::Any,
             };
             client.pull(&store, request, &|_| {}).await?.image
         }

@@ -155,6 +155,22 @@ impl Client {
         Ok(headers::content_digest(response.headers()))
     }
 
+    /// Returns whether a mirror or the registry confirms that the caller may read a blob of the repository. Tries each only once.
+    pub(crate) async fn offers_blob(&self, repository: &ImageReference, blob: Digest, keychain: &Keychain) -> bool {
+        let path = format!("{}/blobs/{blob}", repository.repository());
+        for endpoint in self.transport.sources(repository.registry()).unwrap_or_default() {
+            let target = RequestTarget::new(&endpoint.name, repository.repository(), format!("blob {blob}"));
+            let mut call = self.transport.get(&target, &endpoint, keychain, &path);
+            call.method = Method::HEAD;
+            let response = self.transport.attempt(&call, &[StatusCode::OK]).await;
+            // A web server in front of the registry may answer every request with a page.
+            if response.is_ok_and(|response| headers::media_type(response.headers()) != HTML) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Uploads a manifest by digest, or by tag if the reference has no digest.
     pub(crate) async fn put_manifest(
         &self,

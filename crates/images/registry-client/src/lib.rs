@@ -45,7 +45,7 @@ pub use manifest::FetchedManifest;
 pub use options::{Keychain, Options, Timing};
 pub use progress::{Phase, Progress, Step};
 #[cfg(target_os = "linux")]
-pub use pull::{Platforms, PullRequest, Pulled};
+pub use pull::{Platforms, PullRequest, Pulled, Reuse};
 #[cfg(target_os = "linux")]
 pub use push::{PushRequest, Pushed};
 pub use search::Repository;

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** the store verifies every digest. A blob becomes visible only once it is verified, and an image only
 //! once it is complete.
+//! **Invariant:** with [`Reuse::Proven`], naming a blob that the store has is not enough to get it.
 //!
 //! Partial downloads are kept in the store, even across a restart of this process, and are resumed.
 
@@ -11,6 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::try_join_all;
+use gantry_image_spec::HashingReader;
 use gantry_image_store::{Descriptor, GcNode, ImageError, Lease, Platform, Store};
 use gantry_model::object::ManifestKind;
 use gantry_model::{Digest, DurationMs, ImageReference};
@@ -47,6 +49,16 @@ pub enum Platforms<'a> {
     All,
 }
 
+/// Selects the stored blobs that a pull need not download.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reuse {
+    /// All, for a caller who may read every image.
+    Any,
+    /// Those that the same registry has sent before, and now offers to the caller in this repository. A registry that never had a
+    /// blob cannot send it, and one that has it decides who may read it.
+    Proven,
+}
+
 /// The parameters of a pull.
 #[derive(Debug, Clone)]
 pub struct PullRequest<'a> {
@@ -58,6 +70,8 @@ pub struct PullRequest<'a> {
     pub keychain: &'a Keychain,
     /// Also unpack the layers.
     pub unpack: bool,
+    /// The stored blobs that need no download.
+    pub reuse: Reuse,
 }
 
 /// The result of a pull.
@@ -115,7 +129,7 @@ struct Pull<'a> {
 
 impl Pull<'_> {
     async fn run(&self, top: FetchedManifest, tracker: &Tracker<'_>) -> Result<Pulled> {
-        let images = self.manifests(&top).await?;
+        let (images, indexes) = self.manifests(&top).await?;
         tracker.finish(Phase::Done);
         let mut up_to_date = true;
         let mut parts = Vec::new();
@@ -131,6 +145,11 @@ impl Pull<'_> {
         let unpack_into = (self.request.unpack && images.len() == 1).then(|| images[0].digest);
         let layers: Vec<&Entry> = parts.iter().flat_map(|parts| parts.layers.iter().flatten()).collect();
         self.ensure_blobs(layers.clone(), unpack_into).await?;
+        // An index is registered after what it lists.
+        let members = images.iter().chain(indexes.iter().rev());
+        for member in members.filter(|member| !indexes.is_empty() && member.digest != top.digest) {
+            self.register_member(member).await?;
+        }
         let image = self.register(&top, &images).await?;
         if self.request.unpack {
             for entry in &layers {
@@ -167,10 +186,12 @@ impl Pull<'_> {
         }
     }
 
-    /// Fetches the manifests of the selected images below `top`.
-    async fn manifests(&self, top: &FetchedManifest) -> Result<Vec<FetchedManifest>> {
+    /// Fetches the manifests of the selected images below `top`. Also returns the indexes that it has stored, each before those
+    /// that it lists.
+    async fn manifests(&self, top: &FetchedManifest) -> Result<(Vec<FetchedManifest>, Vec<FetchedManifest>)> {
         let host = Platform::host();
         let mut images = Vec::new();
+        let mut indexes = Vec::new();
         let mut queue = vec![(top.clone(), 0)];
         while let Some((manifest, depth)) = queue.pop() {
             if manifest.kind == ManifestKind::Image {
@@ -197,12 +218,13 @@ impl Pull<'_> {
             // If a platform is requested explicitly, the tag points to that image instead of the index.
             if !matches!(self.request.platforms, Platforms::One(_)) {
                 self.store_manifest(&manifest).await?;
+                indexes.push(manifest.clone());
             }
             for entry in chosen {
                 queue.push((self.child(entry).await?, depth + 1));
             }
         }
-        Ok(images)
+        Ok((images, indexes))
     }
 
     async fn child(&self, entry: &Entry) -> Result<FetchedManifest> {
@@ -214,6 +236,14 @@ impl Pull<'_> {
             return Err(Cause::SizeMismatch { expected, found }.at(&self.target));
         }
         Ok(manifest)
+    }
+
+    /// Registers a manifest of any kind that an index lists.
+    async fn register_member(&self, member: &FetchedManifest) -> Result<()> {
+        let bytes = member.bytes.clone();
+        let pull_lease = self.lease.clone();
+        self.blocking(move |store| store.put_manifest(&pull_lease.lease, &bytes, None).map(drop))
+            .await
     }
 
     /// Registers and tags the pulled content. Returns the host platform's image, or the only one.
@@ -277,10 +307,13 @@ impl Pull<'_> {
             pull_lease.retain(digest)?;
             Ok(store.open_blob(digest).is_ok())
         });
-        if is_present.await? {
+        let is_present = is_present.await?;
+        if is_present && self.may_reuse(digest).await? {
             tracker.finish(Phase::Exists);
             return Ok(());
         }
+        // Unpacking would read the stored blob before the download has shown that the caller may.
+        let unpack_into = unpack_into.filter(|_| !is_present);
         let mut attempt = 1;
         loop {
             let error = match self.fetch(entry, unpack_into, &tracker, attempt).await {
@@ -298,6 +331,22 @@ impl Pull<'_> {
             tracker.retrying(0, &error.cause);
             attempt += 1;
         }
+    }
+
+    /// Returns whether the caller gets a stored blob without a download.
+    async fn may_reuse(&self, blob: Digest) -> Result<bool> {
+        let PullRequest {
+            reference,
+            keychain,
+            reuse,
+            ..
+        } = *self.request;
+        if reuse == Reuse::Any {
+            return Ok(true);
+        }
+        let registry = reference.registry().to_string();
+        let is_from_registry = self.blocking(move |store| Ok(store.is_from_registry(blob, &registry)));
+        Ok(is_from_registry.await? && self.client.offers_blob(reference, blob, keychain).await)
     }
 
     /// Downloads a blob once, resuming any partial download.
@@ -325,15 +374,25 @@ impl Pull<'_> {
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         let store = self.store.clone();
         let pull_lease = self.lease.clone();
+        let registry = self.request.reference.registry().to_string();
+        let reuse = self.request.reuse;
 
         // Only active downloads occupy a thread, not waiting ones.
         source.wait_for_slot().await;
-        let writer = tokio::task::spawn_blocking(move || {
-            let chunks = ChunkReader::new(receiver);
+        let writer = tokio::task::spawn_blocking(move || -> Result<(), ImageError> {
+            let mut chunks = ChunkReader::new(receiver);
             match unpack_into {
-                Some(image) => store.resume_layer(&pull_lease.lease, image, &blob, offset, chunks),
-                None => store.resume_blob(&blob, offset, chunks),
+                Some(image) => store.resume_layer(&pull_lease.lease, image, &blob, offset, &mut chunks)?,
+                None => store.resume_blob(&blob, offset, &mut chunks)?,
             }
+            // The store reads nothing if it has the blob by now.
+            match (chunks.is_complete, reuse) {
+                (true, _) => {}
+                (false, Reuse::Any) => return Ok(()),
+                (false, Reuse::Proven) => check_content(chunks, digest)?,
+            }
+            store.record_registry(digest, &registry);
+            Ok(())
         });
         let sent = feed(&mut source, sender, offset, tracker).await;
         let written = writer.await.expect("store task panicked");
@@ -355,6 +414,20 @@ impl Pull<'_> {
         on_store(self.store, operation)
             .await
             .map_err(|error| store_error(error, &self.target))
+    }
+}
+
+/// Checks that `source` is the whole content of a blob, and discards it. The rest of a resumed download fails the check, so the
+/// next attempt starts over.
+fn check_content(source: impl Read, expected: Digest) -> Result<(), ImageError> {
+    let what = format!("blob {expected}");
+    let mut hashing = HashingReader::new(source);
+    let copied = io::copy(&mut hashing, &mut io::sink());
+    let found = hashing.digest();
+    // `feed` reports why a transfer was interrupted.
+    match copied.is_ok() && found == expected {
+        true => Ok(()),
+        false => Err(ImageError::DigestMismatch { what, expected, found }),
     }
 }
 

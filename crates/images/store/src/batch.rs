@@ -27,6 +27,9 @@ pub(crate) struct NewImage {
     pub(crate) references: Vec<ImageReference>,
     /// Also accept manifests that are not runnable images.
     pub(crate) allow_artifact: bool,
+    /// Also register those manifests of an index that are only blobs so far. Anyone who can add an image can store a manifest as a
+    /// blob, and have it name the content of others.
+    pub(crate) trusts_members: bool,
 }
 
 impl NewImage {
@@ -37,6 +40,7 @@ impl NewImage {
             aliases: BTreeSet::new(),
             references,
             allow_artifact: false,
+            trusts_members: false,
         }
     }
 }
@@ -150,10 +154,12 @@ impl<'a> Batch<'a> {
             aliases: BTreeSet::new(),
             references: Vec::new(),
             allow_artifact: true,
+            trusts_members: image.trusts_members,
         };
         let mut missing = None;
         for descriptor in &index.manifests {
-            if self.store.blobs.size(descriptor.digest).is_none() {
+            let is_trusted = image.trusts_members || self.store.state().catalog.contains(descriptor.digest);
+            if !is_trusted || self.store.blobs.size(descriptor.digest).is_none() {
                 continue;
             }
             match self.register(descriptor.digest, &child, depth - 1, entries) {
@@ -254,8 +260,8 @@ impl Drop for Batch<'_> {
 }
 
 impl Store {
-    /// Registers an image whose blobs are all present, or an index with its complete images. Use [`Store::tag`] to tag
-    /// it.
+    /// Registers an image whose blobs are all present, or an index of which an image is registered. Use
+    /// [`Store::tag`] to tag it.
     ///
     /// # Errors
     /// Fails if blobs are missing or the image's documents are inconsistent.

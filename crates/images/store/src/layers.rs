@@ -3,6 +3,7 @@
 //! **Invariant:** a directory under `layers/` is complete and verified against its diff ID. It is extracted in `tmp/`
 //! and only then renamed into place. Layers that a power loss may have corrupted are tracked (`layer_record`) and
 //! dropped at the next start.
+//! **Invariant:** an image gets a layer only if its own blob matches that diff ID (`possession`).
 //!
 //! Layers are independent of each other, so several are unpacked in parallel, each with one decompression thread and
 //! one writer thread.
@@ -17,6 +18,7 @@ use gantry_image_spec::Descriptor;
 use gantry_model::Digest;
 
 use crate::blobs::{check_digest, create_layer_dir};
+use crate::catalog::Entry;
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedGuard;
@@ -129,10 +131,10 @@ impl Store {
     /// Fails if the image is missing, if a layer is corrupt or malicious, or on an I/O error. No partial layer is left
     /// behind.
     pub fn unpack(&self, digest: Digest) -> Result<Vec<PathBuf>> {
-        let (pinned, image, chain) = self.pin_image(digest)?;
+        let (pinned, image, Entry { chain, layers, .. }) = self.pin_image(digest)?;
         self.touch(image);
-        let is_ready = |chain: &Digest| self.blobs.has_layer(*chain) && self.blobs.layer_record(*chain).is_some();
-        if !chain.iter().all(is_ready) {
+        let mut sources = chain.iter().zip(&layers);
+        if !sources.all(|(chain, blob)| self.is_unpacked_from(*chain, *blob)) {
             let manifest = Manifest::parse(image, &self.blobs.read_document(image)?)?;
             self.unpack_missing(plan(&manifest.layers, &self.config(image)?.diff_ids))?;
         }
@@ -161,16 +163,22 @@ impl Store {
         Ok(chain.iter().rev().map(|chain| self.blobs.layer_path(*chain)).collect())
     }
 
-    fn pin_image(&self, digest: Digest) -> Result<(PinGuard<'_>, Digest, Vec<Digest>)> {
+    /// Returns whether a layer is unpacked, and is known to have the content of `blob`.
+    fn is_unpacked_from(&self, chain: Digest, blob: Digest) -> bool {
+        let record = self.require_layer(chain);
+        record.is_ok_and(|record| self.is_known_source(blob, &record))
+    }
+
+    fn pin_image(&self, digest: Digest) -> Result<(PinGuard<'_>, Digest, Entry)> {
         let mut state = self.state();
         let (image, entry) = lookup(&state.catalog, digest)?;
-        let chain = entry.chain.clone();
-        let digests: Vec<_> = std::iter::once(image).chain(chain.iter().copied()).collect();
+        let entry = entry.clone();
+        let digests: Vec<_> = std::iter::once(image).chain(entry.chain.iter().copied()).collect();
         for digest in &digests {
             state.pin(*digest);
         }
         let pinned = PinGuard { store: self, digests };
-        Ok((pinned, image, chain))
+        Ok((pinned, image, entry))
     }
 
     fn unpack_missing(&self, layers: Vec<LayerPlan>) -> Result<()> {
@@ -206,10 +214,14 @@ impl Store {
     pub(crate) fn unpack_received(&self, layer: LayerPlan) -> Result<()> {
         let digest = layer.blob.digest;
         if self.blobs.has_layer(layer.chain) && self.blobs.layer_record(layer.chain).is_none() {
+            self.check_diff_id(&layer)?;
             return self.rebuild_record(&layer);
         }
-        let Some(staged) = self.begin_layer(layer)? else {
-            return Ok(());
+        let Some(staged) = self.begin_layer(layer.clone())? else {
+            return match self.is_unpacked_from(layer.chain, digest) {
+                true => Ok(()),
+                false => self.check_diff_id(&layer),
+            };
         };
         let blob = self.blobs.open_blob(digest)?;
         thread::scope(|scope| {

@@ -33,6 +33,7 @@ mod load;
 mod manifests;
 mod open_uploads;
 mod pipeline;
+mod possession;
 mod push_compression;
 mod rebase;
 mod receive;

@@ -40,6 +40,13 @@ struct DockerImage {
     layers: Vec<String>,
 }
 
+/// Whether the sender of an archive may use what the store already has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sender {
+    Trusted,
+    Untrusted,
+}
+
 /// The files of an archive.
 #[derive(Default)]
 struct ArchiveFiles {
@@ -55,7 +62,7 @@ impl Store {
     /// # Errors
     /// Fails if the archive is truncated, corrupt, not an image archive, or contains only images for other platforms.
     pub fn load(&self, source: impl Read) -> Result<Vec<ImageInfo>> {
-        let (batch, images) = self.read_archive(source)?;
+        let (batch, images) = self.read_archive(source, Sender::Trusted)?;
         let names = images.iter().flat_map(|image| &image.references);
         let names: BTreeSet<ImageReference> = names.map(|name| name.clone().without_digest()).collect();
         let mut loaded = batch.commit(images)?;
@@ -65,19 +72,20 @@ impl Store {
         Ok(loaded)
     }
 
-    /// Like [`Self::load`], but ignores the names in the archive, so that no tag changes.
+    /// Like [`Self::load`], for a sender who may neither change tags nor use the other content of the store. The names in the
+    /// archive are ignored.
     ///
     /// # Errors
-    /// See [`Self::load`].
+    /// See [`Self::load`]. Also fails if the archive omits a blob, or has a multi-platform image.
     pub fn load_untagged(&self, source: impl Read) -> Result<Vec<ImageInfo>> {
-        let (batch, mut images) = self.read_archive(source)?;
+        let (batch, mut images) = self.read_archive(source, Sender::Untrusted)?;
         for image in &mut images {
             image.references.clear();
         }
         batch.commit(images)
     }
 
-    fn read_archive(&self, source: impl Read) -> Result<(Batch<'_>, Vec<NewImage>)> {
+    fn read_archive(&self, source: impl Read, sender: Sender) -> Result<(Batch<'_>, Vec<NewImage>)> {
         let files = self.stage_archive(source)?;
         let mut batch = Batch::new(self);
         let docker = match files.get("manifest.json") {
@@ -90,6 +98,7 @@ impl Store {
                 Loader {
                     files: &files,
                     batch: &mut batch,
+                    sender,
                 }
                 .layout(&index, &docker)?
             }
@@ -102,6 +111,7 @@ impl Store {
                 let mut loader = Loader {
                     files: &files,
                     batch: &mut batch,
+                    sender,
                 };
                 docker
                     .iter()
@@ -250,6 +260,7 @@ impl ArchiveFiles {
 struct Loader<'f, 'b, 's> {
     files: &'f ArchiveFiles,
     batch: &'b mut Batch<'s>,
+    sender: Sender,
 }
 
 impl Loader<'_, '_, '_> {
@@ -276,7 +287,10 @@ impl Loader<'_, '_, '_> {
             }
             match images.iter_mut().find(|image| image.manifest == digest) {
                 Some(image) => image.references.extend(references),
-                None => images.push(NewImage::named(digest, references)),
+                None => images.push(NewImage {
+                    trusts_members: self.sender == Sender::Trusted,
+                    ..NewImage::named(digest, references)
+                }),
             }
         }
         Ok(images)
@@ -296,6 +310,11 @@ impl Loader<'_, '_, '_> {
                 self.add_blobs(from.digest, &manifest)?;
                 Ok(vec![manifest.config.digest])
             }
+            // It could list the images of others.
+            Document::Index(_) if self.sender == Sender::Untrusted => Err(invalid(
+                format!("index {name}"),
+                "an untagged import takes only single-platform images",
+            )),
             Document::Index(_) if depth >= INDEX_DEPTH_MAX => {
                 Err(invalid(format!("index {name}"), "indexes are nested too deeply"))
             }
@@ -336,7 +355,7 @@ impl Loader<'_, '_, '_> {
             match self.files.blob(blob)? {
                 Some(file) => self.batch.add(file)?,
                 // An archive may omit layers that the receiver already has.
-                None if self.batch.pin(blob.digest) => {}
+                None if self.sender == Sender::Trusted && self.batch.pin(blob.digest) => {}
                 None => {
                     return Err(missing_file(
                         &blob.digest.to_string(),

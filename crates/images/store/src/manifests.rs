@@ -98,8 +98,8 @@ impl ManifestInfo {
 }
 
 impl Store {
-    /// Registers a manifest of any kind whose blobs are present (for an index, with those of its manifests that are
-    /// present). It is untagged, and is retained by the lease, a root set or [`Store::tag`].
+    /// Registers a manifest of any kind whose blobs are present (the manifests of an index are registered
+    /// separately). It is untagged, and is retained by the lease, a root set or [`Store::tag`].
     ///
     /// # Errors
     /// Fails if the document is not a manifest, does not match `expected`, or references missing blobs.

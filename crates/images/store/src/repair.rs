@@ -39,6 +39,7 @@ impl Store {
             }
             let image = NewImage {
                 allow_artifact: true,
+                trusts_members: true,
                 ..NewImage::named(digest, Vec::new())
             };
             // It fails for the manifest of an unfinished transfer.

@@ -2,11 +2,38 @@
 
 use std::fs;
 
-use gantry_tests::{Cluster, CommandOutput, Lab};
+use gantry_tests::{Cluster, CommandOutput, Lab, until};
 
 use super::{SERVER, SLEEPER, User, admin, assert_fails, deploy, start};
 
 const PRIVATE: &str = "gantry.local/team/team-api:latest";
+
+/// Reads the image layout `ARGV[1]`, and writes three images into `ARGV[2]`, each as a layout and as a repository for a static web
+/// server: `whole` is a copy, `named` lacks the blobs, and `claimed` has the same diff IDs for empty layers.
+const DERIVE: &str = r#"
+import gzip, hashlib, json, pathlib, sys
+source, target = map(pathlib.Path, sys.argv[1:])
+def read(descriptor):
+    return (source / "blobs/sha256" / descriptor["digest"][7:]).read_bytes()
+def write(path, data):
+    (target / path).parent.mkdir(parents=True, exist_ok=True)
+    (target / path).write_bytes(data)
+def add(name, kind, descriptor, data):
+    digest = hashlib.sha256(data).hexdigest()
+    write(f"{name}/blobs/sha256/{digest}", data)
+    write(f"v2/{name}/{kind}/sha256:{digest}", data)
+    return {"mediaType": descriptor["mediaType"], "digest": f"sha256:{digest}", "size": len(data)}
+[listed] = json.loads((source / "index.json").read_text())["manifests"]
+for name in "whole", "named", "claimed":
+    manifest = json.loads(read(listed))
+    if name != "named":
+        add(name, "blobs", manifest["config"], read(manifest["config"]))
+        content = read if name == "whole" else lambda _: gzip.compress(bytes(1024), mtime=0)
+        manifest["layers"] = [add(name, "blobs", layer, content(layer)) for layer in manifest["layers"]]
+    data = json.dumps(manifest).encode()
+    write(f"v2/{name}/manifests/v1", data)
+    write(f"{name}/index.json", json.dumps({"schemaVersion": 2, "manifests": [add(name, "manifests", listed, data)]}).encode())
+"#;
 
 /// Writes a Dockerfile on `h1` and returns its directory.
 fn context(cluster: &Cluster, dir: &str, dockerfile: &str) -> String {
@@ -98,6 +125,55 @@ fn a_built_image_is_private_until_it_is_shared() {
     let _ = apply(&pinned).ok();
     let _ = cluster.until_ready("copy", 1);
     assert_eq!(bob.run("exec -n other copy -- cat /canary").ok(), "canary\n");
+}
+
+#[test]
+fn naming_the_content_of_a_private_image_does_not_obtain_it() {
+    let cluster = &start(1);
+    let _ = admin(cluster, "cluster update --allow-address 127.0.0.1:8097").ok();
+    let _ = admin(cluster, "node update h2 --label-add gantry.images.trusted=true").ok();
+    let alice = User::add(cluster, "alice", "--role edit -n team");
+    let bob = User::add(cluster, "bob", "--role edit -n other");
+    let dir = context(cluster, "api", "FROM busybox:1\nRUN echo canary > /canary\n");
+    let _ = alice.run(&format!("build -t {PRIVATE} {dir}")).ok();
+    let saved = cluster.dir().join("saved").display().to_string();
+    let served = cluster.dir().join("served").display().to_string();
+    let _ = admin(cluster, &format!("image save --oci {PRIVATE} --to {saved}.tar")).ok();
+    let derive = cluster.manifest("derive.py", DERIVE);
+    let script = format!("mkdir {saved}; tar -xf {saved}.tar -C {saved}; /usr/bin/python3 {derive} {saved} {served}");
+    let _ = cluster.lab.exec("h1", &["sh", "-ec", &script]).ok();
+    let server = ["/usr/bin/python3", "-m", "http.server", "-d", &served, "8097"];
+    let _ = cluster.lab.spawn("h2", "http.log", &server);
+    until("the registry responds", || {
+        let output = cluster.lab.exec("h2", &["curl", "-sS", "http://127.0.0.1:8097/"]);
+        (output.code == 0).then_some(()).ok_or(output.err)
+    });
+
+    let dir = context(cluster, "copy", "FROM base\nRUN grep canary /canary\n");
+    let build = |base: String| {
+        bob.run(&format!(
+            "build --build-context base={base} -t gantry.local/other/copy {dir}"
+        ))
+    };
+    let from_registry = |name: &str| build(format!("docker-image://127.0.0.1:8097/{name}:v1"));
+    let from_layout = |name: &str| build(format!("oci-layout://{served}/{name}"));
+    let apply = |name: &str| {
+        let text = format!(
+            "services:\n  {name}: {{ image: '127.0.0.1:8097/{name}:v1', {SLEEPER}, deploy: {{ update_config: {{ monitor: 0s }} }} }}\n"
+        );
+        let manifest = cluster.lab.write("h1", "other/compose.yaml", &text);
+        bob.run(&format!("apply --wait --timeout 60s -f {manifest}"))
+    };
+    assert_fails(from_registry("named"), "404");
+    assert_fails(from_layout("named"), "not found");
+    assert_fails(apply("named"), "404");
+    assert_fails(from_registry("claimed"), "digest mismatch");
+    assert_fails(from_layout("claimed"), "digest mismatch");
+
+    // A namespace that has the content may use it.
+    let _ = from_layout("whole").ok();
+    let _ = apply("whole").ok();
+    assert_eq!(bob.run("exec -n other whole -- cat /canary").ok(), "canary\n");
 }
 
 #[test]

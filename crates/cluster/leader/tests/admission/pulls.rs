@@ -3,12 +3,12 @@
 use gantry_env::Env;
 use gantry_leader::admission::policy::check_tag_changes;
 use gantry_leader::catalog::{point_tag, record_pull};
-use gantry_leader::image_access::{check_use, may_fetch};
+use gantry_leader::image_access::{check_project_files, check_use, may_fetch};
 use gantry_leader::tasks::pulls::{Pull, keep_tags};
 use gantry_model::build::RegistryAuth;
 use gantry_model::container::PullPolicy;
 use gantry_model::object::{ConditionReason, ImageRecord, LABEL_TRUSTED_FOR_IMAGES, Node};
-use gantry_model::spec::{Application, DataSpec, PullOptions};
+use gantry_model::spec::{Application, DataSpec, Delivery, ProjectMount, PullOptions};
 use gantry_model::{ApiError, Bytes64, ErrorCode, NodeId, Timestamp};
 use gantry_reconcile::{NoAcks, View, assess, reconcile};
 use gantry_state::{Key, Op, Transaction};
@@ -402,4 +402,26 @@ fn no_shared_tag_replaces_the_own_image_of_a_namespace() {
         assert_eq!(running(&cluster), Some(digest("3")), "{own}");
         assert_eq!(cluster.tagged(SHARED), Some(digest("2")));
     }
+}
+
+#[test]
+fn project_files_must_be_an_image_of_the_cluster() {
+    let cluster = Cluster::new();
+    let check = |image: &str| {
+        let mut spec = spec();
+        spec.template.containers[0].spec.project_mounts.push(ProjectMount {
+            source: "./site".to_string(),
+            delivery: Delivery::Copy {
+                image: image.to_string(),
+                target: "/site".to_string(),
+                read_only: true,
+            },
+        });
+        let application = application(&[("web", spec)]);
+        let decision = admission::apply(&cluster.state, &cluster.env, &application, false).expect("it is valid");
+        check_project_files(&cluster.state, &decision.transaction).map_err(|error| error.code)
+    };
+    let stored = cluster.state.images().next().expect("the cluster has an image");
+    assert_eq!(check(&stored.digest), Ok(()));
+    assert_eq!(check(&digest("9")), Err(ErrorCode::NotFound));
 }

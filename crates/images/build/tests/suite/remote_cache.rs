@@ -47,9 +47,12 @@ fn copy_blobs(from: &Store, to: &Store, digest: Digest) {
     }
     let (info, _) = to.manifest(digest).expect("a manifest");
     if info.kind == ManifestKind::Index {
-        info.manifests
-            .iter()
-            .for_each(|listed| copy_blobs(from, to, listed.digest));
+        for listed in &info.manifests {
+            copy_blobs(from, to, listed.digest);
+            let (_, bytes) = to.manifest(listed.digest).expect("a manifest");
+            let lease = to.lease_in_memory(gantry_model::DurationMs::secs(60));
+            let _ = to.put_manifest(&lease, &bytes, None).expect("complete");
+        }
     }
 }
 

@@ -18,7 +18,9 @@ use gantry_dialer::Dialer;
 use gantry_env::System;
 use gantry_image_store::{Descriptor, Store};
 use gantry_model::ImageReference;
-use gantry_registry_client::{Client, Keychain, Options, Platforms, PullRequest, Pulled, PushRequest, Pushed, Result};
+use gantry_registry_client::{
+    Client, Keychain, Options, Platforms, PullRequest, Pulled, PushRequest, Pushed, Result, Reuse,
+};
 use tempfile::TempDir;
 
 use crate::image::Image;
@@ -87,6 +89,7 @@ impl TestClient {
             platforms: Platforms::Host,
             keychain: &self.keychain,
             unpack: true,
+            reuse: Reuse::Any,
         };
         self.client.pull(&self.store, request, &|_| {}).await
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use gantry_dialer::Dialer;
 use gantry_model::ErrorCode;
-use gantry_registry_client::{Client, Options, Platforms, PullRequest};
+use gantry_registry_client::{Client, Options, Platforms, PullRequest, Reuse};
 use serde_json::Value;
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -201,6 +201,7 @@ async fn real_registry_errors_are_reported() {
         platforms: Platforms::Host,
         keychain: &side.keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     let error = client
         .pull(&side.store, request, &|_| {})

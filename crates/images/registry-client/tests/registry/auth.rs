@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gantry_model::ErrorCode;
 use gantry_model::build::RegistryAuth;
-use gantry_registry_client::{Keychain, Platforms, PullRequest};
+use gantry_registry_client::{Keychain, Platforms, PullRequest, Reuse};
 
 use crate::fake::{FakeRegistry, RecordedRequest, Response};
 use crate::image::Image;
@@ -70,6 +70,7 @@ async fn token_is_cached_until_it_expires() {
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     let client = client(plain(&[&registry, &service]));
     client.pull(&store, request, &|_| {}).await.expect("token is accepted");
@@ -166,6 +167,7 @@ async fn credentials_are_not_forwarded_on_redirect() {
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     let client = client(plain(&[&registry, &storage]));
     client
@@ -184,6 +186,7 @@ async fn credentials_are_not_forwarded_on_redirect() {
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     let error = client
         .pull(&fresh, request, &|_| {})

@@ -3,7 +3,7 @@
 
 use gantry_image_store::{ImageError, Store};
 use gantry_model::ErrorCode;
-use gantry_registry_client::{Client, Phase, Platforms, PullRequest, Pulled, PushRequest, Result, Step};
+use gantry_registry_client::{Client, Phase, Platforms, PullRequest, Pulled, PushRequest, Result, Reuse, Step};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -29,6 +29,7 @@ async fn pull_with_progress(
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: true,
+        reuse: Reuse::Any,
     };
     client.pull(store, request, &on_step).await
 }
@@ -348,6 +349,7 @@ async fn closed_port_fails_quickly() {
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     let error = client(options)
         .pull(&store, request, &|_| {})

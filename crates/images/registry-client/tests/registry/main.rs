@@ -5,6 +5,7 @@ mod credentials;
 mod fake;
 mod faults;
 mod image;
+mod reuse;
 mod transfer;
 
 use std::sync::{Arc, Mutex};

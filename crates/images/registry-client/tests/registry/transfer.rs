@@ -3,7 +3,7 @@
 use std::fs;
 
 use gantry_image_spec::Platform;
-use gantry_registry_client::{Phase, Platforms, PullRequest, PushRequest};
+use gantry_registry_client::{Phase, Platforms, PullRequest, PushRequest, Reuse};
 
 use crate::fake::{FakeRegistry, Fault, Response};
 use crate::image::{INDEX_OCI, Image, digest_of, index_of};
@@ -24,6 +24,7 @@ async fn image_is_pulled_and_not_fetched_twice() {
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: true,
+        reuse: Reuse::Any,
     };
     let pulled = client
         .pull(&store, request.clone(), &steps.recorder())
@@ -79,6 +80,7 @@ async fn platform_is_selected_from_an_index() {
             platforms: Platforms::One(&platform),
             keychain: &keychain,
             unpack: false,
+            reuse: Reuse::Any,
         };
         let pulled = client
             .pull(&store, request, &|_| {})
@@ -98,6 +100,7 @@ async fn platform_is_selected_from_an_index() {
         platforms: Platforms::One(&riscv),
         keychain: &keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     let error = client
         .pull(&store, request, &|_| {})
@@ -127,6 +130,7 @@ async fn pulled_image_can_be_pushed_to_another_registry() {
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     client
         .pull(&store, pull, &|_| {})
@@ -187,6 +191,7 @@ async fn layers_of_another_repository_are_mounted() {
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     client
         .pull(&store, pull, &|_| {})
@@ -267,6 +272,7 @@ async fn mirrors_are_tried_first_with_fallback_to_the_origin() {
         platforms: Platforms::Host,
         keychain: &keychain,
         unpack: true,
+        reuse: Reuse::Any,
     };
     let pulled = client
         .pull(&store, pull, &|_| {})
@@ -334,6 +340,7 @@ async fn index_is_pushed_only_when_complete() {
         platforms,
         keychain: &keychain,
         unpack: false,
+        reuse: Reuse::Any,
     };
     let pulled = client
         .pull(&store, pull(Platforms::Host), &|_| {})

@@ -10,6 +10,7 @@ mod hostile;
 mod inspecting;
 mod killed;
 mod peers;
+mod possession;
 mod registry;
 mod removal;
 mod round_trip;

@@ -1,6 +1,8 @@
 //! Users with roles: what they can do with the CLI and with other gRPC clients, and what the audit log records of it.
 
 mod images;
+mod isolated;
+mod native_api;
 
 use std::path::Path;
 use std::process::Command;

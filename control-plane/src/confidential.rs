@@ -48,13 +48,18 @@ pub fn visible_service<'a>(call: Option<&Call>, state: &State, service: &'a Serv
     if (service.spec.confidential.is_empty() && !retains_rules) || may_reveal(call, state, SERVICES, name) {
         return Cow::Borrowed(service);
     }
-    let mut visible = Service {
+    Cow::Owned(Service {
         spec: service.spec.concealed().into_owned().into(),
-        ..service.clone()
-    };
+        ..with_public_rollout(service)
+    })
+}
+
+/// Returns a service without the confidential texts of the rules that its rollout retains.
+pub fn with_public_rollout(service: &Service) -> Service {
+    let mut visible = service.clone();
     let retained = visible.rollout.iter_mut().flat_map(|rollout| &mut rollout.retained);
     for rule in retained.flat_map(|exposure| &mut exposure.ingress) {
         *rule = service.spec.public_rule(rule).into_owned();
     }
-    Cow::Owned(visible)
+    visible
 }

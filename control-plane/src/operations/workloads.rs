@@ -21,7 +21,7 @@ use gantry_raft::Topic;
 use gantry_state::{Key, Op, State, Table, Transaction};
 use tonic::Status;
 
-use crate::confidential::may_reveal;
+use crate::confidential::{may_reveal, with_public_rollout};
 use crate::context::{Context, OpenWatch};
 use crate::current_call::Call;
 use crate::watch_engine::{Follower, Outbox, ResponseStream, Wake, offload, ticks};
@@ -187,10 +187,11 @@ fn render(call: &Call, state: &State, services: &[&Service]) -> api::Workloads {
             true => spec.clone(),
             false => Arc::new(without_secrets(spec, &service.spec, reveals_labels)),
         };
-        let shown = Service {
-            spec: visible(&service.spec),
-            ..(*service).clone()
+        let mut shown = match reveals_all {
+            true => (*service).clone(),
+            false => with_public_rollout(service),
         };
+        shown.spec = visible(&service.spec);
         message.services.push(shown.to_proto());
         let mut numbers = BTreeSet::from([service.revision]);
         for replica in state.replicas_of(service.id) {

@@ -19,7 +19,7 @@ use super::exposure::{Exposure, frontend_summary};
 use super::reader::Reader;
 use super::window::Window;
 use super::{replicas, routes, services};
-use crate::confidential::visible_spec;
+use crate::confidential::{visible_spec, with_public_rollout};
 use crate::current_call::Call;
 use crate::operations::actions;
 
@@ -48,7 +48,8 @@ pub fn detail(reader: &Reader<'_>, request: &api::ServiceDetailRequest) -> Resul
     let mut detail = ServiceDetail {
         summary: Some(services::summary(state, &exposure, service)),
         status: state.status_of(service.id).map(Convert::to_proto),
-        rollout: service.rollout.as_deref().map(Convert::to_proto),
+        // All readers share a summary, so it has nothing confidential.
+        rollout: with_public_rollout(service).rollout.as_deref().map(Convert::to_proto),
         stages: stages.unwrap_or(0),
         revisions: revisions(state, service),
         slots,

@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// What an HTTP/2 stream was measured to take while its client reads nothing, with small buffers.
 pub(crate) const REQUEST_BYTES: u64 = 48 << 10;
+const _: () =
+    assert!(crate::limits::RESPONSE_HEAD_BYTES_MAX as u64 + crate::limits::READ_BYTES_MIN as u64 <= REQUEST_BYTES);
 /// How many times the node's free memory a namespace may hold.
 const NAMESPACE_FACTOR: u64 = 3;
 /// A client may hold this fraction of what is left for a namespace.

@@ -109,8 +109,9 @@ pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a disconnect after a client's last request may go unnoticed. A timer that fires before the next sweep would
 /// cost a system call to wake the reactor.
 pub const UNREGISTERED_MAX: Duration = SWEEP_INTERVAL;
-/// Maximum size of a response head or trailer section. Larger ones yield 502 Bad Gateway.
-pub const RESPONSE_HEAD_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a response head or trailer section. Larger ones yield 502 Bad Gateway. HAProxy allows 16 KiB by default, and nginx
+/// one page. A replica can stall in the middle of one, so it must fit into what the budget reserves for a request.
+pub const RESPONSE_HEAD_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of response headers or trailers, as in hyper and HAProxy.
 pub const RESPONSE_HEADERS_MAX: usize = 100;
 /// Maximum number of trailers that a request may announce. Others are dropped.

@@ -101,7 +101,11 @@ fn connection_is_reused_across_all_response_framings() {
             200,
             &long,
         ),
-        (format!("HTTP/1.1 204 No Content\r\nlong: {long}\r\n\r\n"), 204, ""),
+        (
+            format!("HTTP/1.1 204 No Content\r\nlong: {long:.30000}\r\n\r\n"),
+            204,
+            "",
+        ),
         (
             "HTTP/1.1 304 Not Modified\r\ncontent-length: 7\r\n\r\n".to_string(),
             304,

@@ -41,9 +41,9 @@ impl HeaderEdits {
     }
 
     /// Returns whether a request header is removed. A client must not be able to supply it as `x_user` instead of `x-user`, which
-    /// CGI and WSGI do not distinguish.
+    /// CGI and WSGI do not distinguish. PHP does the same with a dot, and some servers with all punctuation.
     pub(crate) fn removes(&self, name: &str) -> bool {
-        let unified = |byte: u8| if byte == b'_' { b'-' } else { byte };
+        let unified = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
         let mut removed = self.remove.iter().map(HeaderName::as_str);
         removed.any(|removed| removed.len() == name.len() && removed.bytes().map(unified).eq(name.bytes().map(unified)))
     }

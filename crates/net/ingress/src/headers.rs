@@ -132,14 +132,14 @@ pub(crate) fn is_allowed_upgrade(value: &HeaderValue, named: &[String]) -> bool 
 /// Returns whether applications take a request header, named in lower case, for a statement of their proxy.
 pub(crate) fn is_reserved(name: &str) -> bool {
     if has_hyphen_alias(name) {
-        return is_reserved(&name.replace(['_', '.'], "-"));
+        return is_reserved(&name.replace(|character: char| !character.is_ascii_alphanumeric(), "-"));
     }
     RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || RESERVED_NAMES.contains(&name)
 }
 
 /// Returns whether the name of a header has a character that CGI or PHP do not distinguish from a hyphen.
 fn has_hyphen_alias(name: &str) -> bool {
-    name.as_bytes().contains(&b'_') || name.as_bytes().contains(&b'.')
+    name.bytes().any(|byte| !byte.is_ascii_alphanumeric() && byte != b'-')
 }
 
 /// Returns whether a trusted proxy may have set a reserved header, rather than passed it on from its own client.
@@ -488,6 +488,7 @@ mod tests {
         let of_clients = [
             "proxy",
             "x_forwarded_for",
+            "x~forwarded~for",
             "x_real_ip",
             "x-forwarded_prefix",
             "x.real.ip",

@@ -251,7 +251,7 @@ fn a_client_forges_nothing_for_or_from_the_authentication_service() {
     let fixture = Fixture::new();
     let (port, heads) = authentication_service();
     fixture.apply(fixture.with_forward(in_cluster(port)));
-    let forged = "x-user: forged\r\nx_groups: forged\r\nx-groups: forged\r\nx-original-url: forged\r\nx_forwarded_uri: forged\r\n\
+    let forged = "x-user: forged\r\nx_groups: forged\r\nx.groups: forged\r\nx-groups: forged\r\nx-original-url: forged\r\nx_forwarded_uri: forged\r\n\
                   x-forwarded-uri: forged\r\nx-forwarded-prefix: forged\r\nx-forwarded-for: 192.0.2.66, 192.0.2.1\r\n";
     let response = fixture.send(
         "DELETE /x/../private?a=$host",

@@ -212,7 +212,7 @@ async fn serve_tcp(listener: TcpListener, service: &Arc<Service>, connections: &
             sleep(RETRY_DELAY).await;
             continue;
         };
-        let Some(slot) = service.connections.try_acquire(from.ip()) else {
+        let Some(slot) = service.connections.try_acquire(service.holder(from.ip())) else {
             continue;
         };
         let service = Arc::clone(service);
@@ -225,10 +225,24 @@ async fn serve_tcp(listener: TcpListener, service: &Arc<Service>, connections: &
 }
 
 impl Service {
+    /// Returns whose slots a client uses.
+    fn holder(&self, client: IpAddr) -> slots::Holder {
+        let IpAddr::V4(address) = client else {
+            return (None, client);
+        };
+        let namespace = self
+            .zone
+            .load()
+            .clients
+            .get(&address)
+            .map(|known| known.namespace.clone());
+        (namespace, client)
+    }
+
     fn try_forward(&self, query: &Query, client: IpAddr) -> Option<Slot> {
         match query.owner() {
-            Some(_) => self.own_forwards.try_acquire(client),
-            None => self.forwards.try_acquire(client),
+            Some(_) => self.own_forwards.try_acquire(self.holder(client)),
+            None => self.forwards.try_acquire(self.holder(client)),
         }
     }
 

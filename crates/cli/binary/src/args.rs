@@ -13,8 +13,6 @@ use crate::daemon::agent::AgentArgs;
 use crate::daemon::server::ServerArgs;
 #[cfg(target_os = "linux")]
 use crate::dev::DevArgs;
-#[cfg(target_os = "linux")]
-use crate::oci::OciArgs;
 
 /// Run containers on one machine or hundreds, using your existing Compose file.
 #[derive(Debug, Parser)]
@@ -58,9 +56,6 @@ pub enum Command {
     /// Run a single-node cluster (server and agent in one process)
     #[cfg(target_os = "linux")]
     Dev(Box<DevArgs>),
-    /// Run containers using the runc-compatible OCI runtime
-    #[cfg(target_os = "linux")]
-    Oci(OciArgs),
     /// Generate a shell completion script
     Completion(CompletionArgs),
     /// Generate man pages
@@ -78,8 +73,6 @@ impl Command {
         match self {
             #[cfg(target_os = "linux")]
             Self::Server(_) | Self::Agent(_) | Self::Dev(_) => true,
-            #[cfg(target_os = "linux")]
-            Self::Oci(_) => false,
             Self::Cluster(_) | Self::Client(_) | Self::Completion(_) | Self::Man(_) => false,
         }
     }

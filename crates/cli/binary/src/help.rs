@@ -27,7 +27,7 @@ const GROUPS: [(&str, &str); 7] = [
         "Container Commands",
         "attach commit cp create diff export inspect kill pause port rename restart rm start stats stop top unpause update wait",
     ),
-    ("Other Commands", "completion man oci rmi"),
+    ("Other Commands", "completion man rmi"),
 ];
 
 /// Returns the command line definition with the grouped help.

@@ -15,8 +15,6 @@ mod docker_aliases;
 mod help;
 mod manual;
 #[cfg(target_os = "linux")]
-mod oci;
-#[cfg(target_os = "linux")]
 mod pools;
 mod server_flags;
 
@@ -88,7 +86,7 @@ fn main() -> ExitCode {
     exit_fast(code)
 }
 
-/// Runs the helper process or the OCI runtime that this binary was invoked as, if any, and exits.
+/// Runs the helper process that this binary was invoked as, if any, and exits.
 #[cfg(target_os = "linux")]
 fn exit_after_internal_command() {
     if let Some(code) = gantry_control_plane::run_manifest_trial_if_invoked() {
@@ -96,9 +94,6 @@ fn exit_after_internal_command() {
     }
     if let Some(outcome) = gantry_upgrade::run_step(check_configuration) {
         exit_fast(outcome.map_or_else(|error| Failure::from(error).report(), |()| 0));
-    }
-    if let Some(code) = oci::run_if_invoked(std::env::args_os()) {
-        exit_fast(code);
     }
     if let Some(outcome) = daemon::helpers::run_if_invoked() {
         exit_fast(outcome.map_or_else(|failure| failure.report(), |()| 0));
@@ -146,8 +141,6 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Agent(args) => daemon::agent::run(*args).await,
         #[cfg(target_os = "linux")]
         Command::Dev(args) => dev::run(*args).await,
-        #[cfg(target_os = "linux")]
-        Command::Oci(args) => args.run(),
         Command::Completion(args) => completion::registration(&args),
         Command::Man(args) => manual::write_man_pages(&args),
     }

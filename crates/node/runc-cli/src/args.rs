@@ -12,8 +12,8 @@ const ROOT: &str = "/run/gantry/oci";
 /// Create and run OCI containers, with a runc-compatible command line.
 #[derive(Debug, Parser)]
 #[command(
-    name = "gantry oci",
-    bin_name = "gantry oci",
+    name = "gantry-oci",
+    bin_name = "gantry-oci",
     disable_version_flag = true,
     max_term_width = 100
 )]

@@ -39,10 +39,10 @@ pub const OCI_VERSION: &str = "1.2.0";
 /// Exit status of a failed command.
 const EXIT_FAILED: u8 = 1;
 
-/// Runs one command; `args` are the arguments after `gantry oci`. Must be called from a single-threaded process.
+/// Runs one command; `args` are the arguments after `gantry-oci`. Must be called from a single-threaded process.
 /// Returns the exit status of the process that `run` or `exec` waited for, or 1 on failure.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> u8 {
-    let program = std::iter::once(OsString::from("gantry oci"));
+    let program = std::iter::once(OsString::from("gantry-oci"));
     let cli = match Cli::try_parse_from(program.chain(args)) {
         Ok(cli) => cli,
         Err(error) => {

@@ -40,7 +40,7 @@ pub struct Log {
 impl Log {
     /// Logs the error of a failed command.
     pub fn error(&self, error: &OciError) {
-        eprintln!("gantry oci: {error}");
+        eprintln!("gantry-oci: {error}");
         let Some(path) = &self.path else { return };
         let time = now();
         let line = match self.format {
@@ -51,7 +51,7 @@ impl Log {
         };
         let opened = File::options().create(true).append(true).open(path);
         if let Err(error) = opened.and_then(|mut file| writeln!(file, "{line}")) {
-            eprintln!("gantry oci: failed to write log {}: {error}", path.display());
+            eprintln!("gantry-oci: failed to write log {}: {error}", path.display());
         }
     }
 }

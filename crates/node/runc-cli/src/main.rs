@@ -1,4 +1,4 @@
-//! A standalone binary equivalent to `gantry oci`, for engines that refer to their runtime by path.
+//! `gantry-oci`: the container runtime behind runc's command line, so that other engines and benchmarks can test it.
 
 fn main() -> std::process::ExitCode {
     std::process::ExitCode::from(gantry_runc_cli::main(std::env::args_os().skip(1)))

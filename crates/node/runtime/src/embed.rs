@@ -16,7 +16,7 @@ use crate::LaunchError;
 const SHIM: &[u8] = include_bytes!(env!("GANTRY_SHIM_PROGRAM"));
 
 /// Identifies the shim build. Computed at build time, because hashing the executable would take longer than a
-/// `gantry oci` command.
+/// `gantry-oci` command.
 const BUILD: &str = env!("GANTRY_SHIM_BUILD");
 
 /// Writes the shim into `dir` as `shim-<build>` unless it already exists. Each build has its own name, so an upgrade

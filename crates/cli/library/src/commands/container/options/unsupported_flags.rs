@@ -23,7 +23,7 @@ impl UnsupportedSet for RunFlags {
         (
             "runtime",
             "gantry uses its built-in runtime",
-            "remove the option; `gantry oci` can be used as a runtime for Docker",
+            "remove the option",
         ),
         ("isolation", "only applies to Windows", "remove the option"),
         (

@@ -17,6 +17,7 @@ mod promises;
 mod rocksdb;
 mod signing;
 mod sources;
+mod stability;
 mod stored;
 mod terms;
 mod writers;
@@ -71,6 +72,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(terms::check));
     findings.extend(sources.iter().flat_map(bindings::check));
     findings.extend(sources.iter().flat_map(stored::check));
+    findings.extend(sources.iter().flat_map(stability::check));
     findings.extend(sources.iter().flat_map(printing::check));
     findings.extend(sources.iter().flat_map(commands::check));
     findings.extend(sources.iter().flat_map(messages::check));

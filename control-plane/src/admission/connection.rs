@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_kube_translate::ObjectKey;
 use gantry_kube_translate::workloads::pods::name_of;
 use gantry_model::ApiError;
@@ -24,7 +24,7 @@ pub fn options_kind(resource: &ResourceType, subresource: &str) -> Option<String
         "proxy" => "Proxy",
         _ => return None,
     };
-    let kind = Some(resource.built_in_kind()).filter(|kind| !kind.is_empty())?;
+    let kind = Some(resource.built_in_kind()).filter(|kind| *kind != KubeKind::Other)?;
     Some(format!("{kind}{suffix}Options"))
 }
 
@@ -40,7 +40,7 @@ pub async fn admit_connection(
     mut options: Value,
 ) -> Result<Option<Value>, ApiError> {
     let call = Call::required()?;
-    let resource = ResourceType::named("Pod");
+    let resource = ResourceType::named(KubeKind::Pod);
     let key = ObjectKey::new(replica.namespace.as_str(), name_of(state, replica));
     let submission = Submission {
         operation: Operation::Connect,

@@ -16,7 +16,7 @@ use gantry_kube_objects::admission_policy::{Objects, Verdict};
 use gantry_kube_objects::custom::{AccessCheck, Versions};
 use gantry_kube_objects::types::split_api_version;
 use gantry_kube_objects::webhook::{Action, Attributes, Operation, Review, Webhook};
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_kube_translate::admission::{is_authorized, parameters};
 use gantry_kube_translate::{ObjectKey, namespaces, operations, uid};
 use gantry_model::ApiError;
@@ -98,7 +98,7 @@ impl<'a> Admission<'a> {
         let mut clients = rules.webhooks.clone();
         clients.retain(|client| client.webhook.matching_type(&action).is_some());
         let labeled = match submission.resource.built_in_kind() {
-            "Namespace" => submission.name,
+            KubeKind::Namespace => submission.name,
             _ => submission.namespace,
         };
         let principal = submission.controller.or(call.map(|call| &call.principal))?;
@@ -213,7 +213,11 @@ impl<'a> Admission<'a> {
     fn evaluate_policies(&self, versions: &[(Cow<'_, Value>, Cow<'_, Value>)]) -> Verdict {
         let state = &self.state;
         let name = self.attributes.namespace;
-        let namespace = operations::get(state, ResourceType::named("Namespace"), &ObjectKey::new("", name));
+        let namespace = operations::get(
+            state,
+            ResourceType::named(KubeKind::Namespace),
+            &ObjectKey::new("", name),
+        );
         let namespace = namespace.filter(|_| !name.is_empty()).map(|found| found.versioned());
         let mut verdict = Verdict::default();
         for (policy, (old, new)) in self.rules.policies.iter().zip(versions) {

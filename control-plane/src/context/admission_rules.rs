@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use gantry_kube_objects::admission_policy::{BINDING, BoundPolicy, POLICY};
 use gantry_kube_objects::webhook::{Action, GROUP, MUTATING, Operation, VALIDATING, Webhook};
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_kube_translate::{document, namespaces};
 use gantry_model::resource::{GenericType, Kind, ResourceKey};
 use gantry_state::{Key, State};
@@ -144,7 +144,7 @@ impl Rules {
 fn pod_creation() -> Action<'static> {
     Action {
         operation: Operation::Create,
-        resource: ResourceType::named("Pod"),
+        resource: ResourceType::named(KubeKind::Pod),
         subresource: "",
         name: None,
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::FutureExt;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_kube_translate::admission::controller_of;
 use gantry_rpc::http::split_proxy_path;
 use gantry_state::State;
@@ -80,7 +80,7 @@ pub async fn mutate_pod(request: &Request, pod: &Value, is_dry_run: bool) -> Res
     let controller = controller_of(pod);
     let submission = Submission {
         operation: Operation::Create,
-        resource: ResourceType::named("Pod"),
+        resource: ResourceType::named(KubeKind::Pod),
         subresource: "",
         namespace: pod.text("metadata.namespace"),
         name: "",

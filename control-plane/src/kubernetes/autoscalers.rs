@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
 use gantry_auth::Principal;
-use gantry_kube_objects::{Json, ResourceType, Status, custom, strategy};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, custom, strategy};
 use gantry_kube_translate::polled_autoscalers::{self, Evaluation, MetricQuery};
 use gantry_kube_translate::{ObjectKey, Write, api_services, operations};
 use gantry_leader::admission::Decision;
@@ -175,7 +175,7 @@ fn put_scale(write: &mut Write<'_>, resource: &ResourceType, evaluated: &Value, 
     new.set(scale::replicas_path(resource), count);
     strategy::prepare(resource, "scale", Some(&old), &mut new);
     let errors = match resource.built_in_kind() {
-        "" => custom::validate(resource, Some(&old), &new),
+        KubeKind::Other => custom::validate(resource, Some(&old), &new),
         _ => Vec::new(),
     };
     if !errors.is_empty() {

@@ -7,7 +7,7 @@ use gantry_env::{Env, System};
 use gantry_kube_objects::custom::Versions;
 use gantry_kube_objects::schema::{Schema, Schemas};
 use gantry_kube_objects::types::{Access, split_api_version};
-use gantry_kube_objects::{Json, ResourceType, Status, convert, custom};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, convert, custom};
 use gantry_kube_translate::{Entry, Object, ObjectKey, document, leases};
 use gantry_state::State;
 use serde_json::Value;
@@ -101,7 +101,7 @@ impl Served {
     /// Takes the steps of [`Self::read`] that need no webhook. [`Self::convert`] completes them.
     pub fn present(&self, mut object: Value) -> Value {
         let Some(custom) = &self.custom else {
-            if self.resource.kind == "Lease" {
+            if self.resource.built_in_kind() == KubeKind::Lease {
                 leases::renew(&mut object, System.now());
             }
             return convert::from_storage(&self.resource, object);
@@ -249,7 +249,7 @@ impl Catalog {
 }
 
 fn definitions() -> &'static ResourceType {
-    ResourceType::named("CustomResourceDefinition")
+    ResourceType::named(KubeKind::CustomResourceDefinition)
 }
 
 fn definition(state: &State, name: &str) -> Option<Entry> {

@@ -1,8 +1,8 @@
 //! `ComponentStatus`. The leader is the scheduler and the controller manager, so all components are healthy if a read is possible.
 
 use axum::response::Response;
-use gantry_kube_objects::Status;
 use gantry_kube_objects::selector::{FieldSelector, parse_labels};
+use gantry_kube_objects::{KubeKind, Status};
 use serde_json::{Value, json};
 
 use super::format::Format;
@@ -22,7 +22,7 @@ pub async fn serve(request: &Request) -> Result<Response, Status> {
         .filter(|name| requested.is_empty() || requested == *name);
     let components = names.map(|name| {
         let conditions = json!([{"type": "Healthy", "status": "True", "message": "ok"}]);
-        json!({"kind": "ComponentStatus", "apiVersion": "v1", "metadata": {"name": name}, "conditions": conditions})
+        json!({"kind": KubeKind::ComponentStatus, "apiVersion": "v1", "metadata": {"name": name}, "conditions": conditions})
     });
     let selected = components.filter(|component| labels.matches_json(&Value::Null) && fields.matches(component));
     format.respond(request, selected.collect())

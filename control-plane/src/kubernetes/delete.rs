@@ -7,7 +7,7 @@ use axum::response::Response;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{FieldError, Json, Status, decode};
+use gantry_kube_objects::{FieldError, Json, KubeKind, Status, decode};
 use gantry_kube_translate::{DeleteOptions, Object, ObjectKey, Propagation, operations, version};
 use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
@@ -214,7 +214,7 @@ impl Deletion {
             || !pod.has("spec.nodeName")
             || matches!(pod.text("status.phase"), "Succeeded" | "Failed");
         let is_held = self.is_dry_run || !pod.items("metadata.finalizers").is_empty();
-        request.resource().built_in_kind() == "Pod" && has_no_grace && !is_held
+        request.resource().built_in_kind() == KubeKind::Pod && has_no_grace && !is_held
     }
 
     /// Returns the fields of `DeleteOptions` that webhooks and policies see.

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use gantry_kube_objects::KubeKind;
 use gantry_kube_translate::events;
 use gantry_rpc::task;
 use gantry_state::State;
@@ -47,7 +48,7 @@ impl Hubs {
         hubs.retain(|_, hub| hub.strong_count() > 0);
         let state = context.raft.state();
         let (sender, receiver) = watch::channel(Log::starting_at(state.revision()));
-        let sequence = (served.resource.built_in_kind() == "Event").then(|| last_event(&state));
+        let sequence = (served.resource.built_in_kind() == KubeKind::Event).then(|| last_event(&state));
         task::spawn(run(context.clone(), served.clone(), sender, sequence));
         let hub = Arc::new(Hub(receiver));
         hubs.insert(key, Arc::downgrade(&hub));

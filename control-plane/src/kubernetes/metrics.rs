@@ -7,7 +7,7 @@ use axum::response::Response;
 use futures::{StreamExt, stream};
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::selector::{FieldSelector, LabelSelector, parse_labels};
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_kube_translate::operations;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::object::{Node, NodeStatus, Replica};
@@ -74,12 +74,17 @@ pub async fn serve(request: &Request) -> Result<Response, Status> {
 /// Returns the list of the `PodMetrics` of the selected pods of a namespace.
 pub async fn of_pods(context: &Context, state: &State, namespace: &str, labels: &LabelSelector) -> Value {
     let is_selected = |pod: &Value| labels.matches_json(pod.at("metadata.labels"));
-    let subjects = subjects(state, ResourceType::named("Pod"), (namespace, ""), &is_selected);
+    let subjects = subjects(state, ResourceType::named(KubeKind::Pod), (namespace, ""), &is_selected);
     let (measured, _) = measure(context, state, &subjects).await;
     let now_ms = context.env.now().millis();
     let items = subjects.into_iter().filter_map(|subject| {
         let usage = measured.get(&subject.node)?;
-        Some(render(ResourceType::named("PodMetrics"), subject, usage, now_ms))
+        Some(render(
+            ResourceType::named(KubeKind::PodMetrics),
+            subject,
+            usage,
+            now_ms,
+        ))
     });
     json!({"items": items.collect::<Value>()})
 }
@@ -88,7 +93,7 @@ pub async fn of_pods(context: &Context, state: &State, namespace: &str, labels: 
 fn select(request: &Request, state: &State) -> Result<Vec<Subject>, Status> {
     let target = &request.target;
     let is_pod = request.resource().is_namespaced;
-    let resource = ResourceType::named(if is_pod { "Pod" } else { "Node" });
+    let resource = ResourceType::named(if is_pod { KubeKind::Pod } else { KubeKind::Node });
     let labels = parse_labels(request.query.text("labelSelector"))?;
     let fields = FieldSelector::parse(resource, request.query.text("fieldSelector"))?;
     let is_selected = |object: &Value| labels.matches_json(object.at("metadata.labels")) && fields.matches(object);

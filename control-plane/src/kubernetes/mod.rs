@@ -45,7 +45,7 @@ use axum::extract::{Request as HttpRequest, State};
 use axum::response::Response;
 use axum::routing::{any, get};
 use gantry_kube_objects::types::Access;
-use gantry_kube_objects::{Status, custom};
+use gantry_kube_objects::{KubeKind, Status, custom};
 use gantry_rpc::Caller;
 
 use self::aggregation::{DocumentKind, Documents};
@@ -214,7 +214,7 @@ impl Api {
             ) => write::serve(request, http.into_body()).await,
             (Access::ReadWrite, "finalize", Verb::Update) => write::serve(request, http.into_body()).await,
             (Access::ReadWrite, "", Verb::Delete) => delete::one(request, http.into_body()).await,
-            (Access::ReadWrite, "", Verb::DeleteCollection) if resource.built_in_kind() != "Namespace" => {
+            (Access::ReadWrite, "", Verb::DeleteCollection) if resource.built_in_kind() != KubeKind::Namespace => {
                 delete::collection(request, http.into_body()).await
             }
             (_, "token", Verb::Create) => tokens::create(request, admitted.creator(), http.into_body()).await,

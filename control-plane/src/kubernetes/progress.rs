@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use gantry_kube_objects::KubeKind;
 use gantry_model::Name;
 use tokio::sync::watch;
 
@@ -22,9 +23,9 @@ impl Progress {
     /// Registers a watch that has sent nothing yet. Returns `None` if a proxy cannot follow endpoints with it.
     pub fn register(request: &Request, selection: &Selection, format: Format, hub: &Hub) -> Option<Self> {
         let follows_endpoints = match request.resource().built_in_kind() {
-            "EndpointSlice" | "Endpoints" => true,
+            KubeKind::EndpointSlice | KubeKind::Endpoints => true,
             // A watch of one pod, or of those on one node, is that of `kubectl wait` or a log collector.
-            "Pod" => request.target.name.is_empty() && selection.fields.is_everything(),
+            KubeKind::Pod => request.target.name.is_empty() && selection.fields.is_everything(),
             _ => false,
         };
         let namespace = request.target.namespace.clone();

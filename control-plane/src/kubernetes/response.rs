@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use gantry_kube_objects::json::append;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::limiter::OVERLOADED_CAUSE;
 use gantry_rpc::status::is_overloaded;
@@ -100,7 +100,7 @@ pub fn unserved_type(group: &str, kind: &str) -> ResourceType {
     ResourceType {
         group: group.into(),
         kind: kind.into(),
-        ..ResourceType::named("Namespace").clone()
+        ..ResourceType::named(KubeKind::Namespace).clone()
     }
 }
 

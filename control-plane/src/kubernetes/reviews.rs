@@ -7,7 +7,7 @@ use axum::response::Response;
 use gantry_auth::{Authorizer, GROUP_AUTHENTICATED, GROUP_MASTERS, OPEN_PATHS, Principal, Scope};
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{FieldError, Json, Status, decode};
+use gantry_kube_objects::{FieldError, Json, KubeKind, Status, decode};
 use gantry_kube_translate::rbac::render_rule;
 use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
@@ -55,11 +55,13 @@ pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
 fn status(request: &Request, state: &State, spec: &Value) -> Result<Value, FieldError> {
     let caller = &request.call.principal;
     let authorizer = Authorizer::new(state.rbac());
-    match request.resource().kind.as_str() {
-        "SelfSubjectReview" => Ok(json!({"userInfo": request.call.user_info(state, request.context.env.now())})),
-        "SelfSubjectRulesReview" => Ok(rules(&authorizer, caller, spec.text("namespace"))),
-        "SelfSubjectAccessReview" => access(&authorizer, caller, spec),
-        "TokenReview" => Ok(tokens::review(state, spec, request.context.env.now())),
+    match request.resource().built_in_kind() {
+        KubeKind::SelfSubjectReview => {
+            Ok(json!({"userInfo": request.call.user_info(state, request.context.env.now())}))
+        }
+        KubeKind::SelfSubjectRulesReview => Ok(rules(&authorizer, caller, spec.text("namespace"))),
+        KubeKind::SelfSubjectAccessReview => access(&authorizer, caller, spec),
+        KubeKind::TokenReview => Ok(tokens::review(state, spec, request.context.env.now())),
         _ => access(&authorizer, &subject(request, spec)?, spec),
     }
 }

@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::selector::LabelSelector;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use serde_json::{Value, json};
 
 use super::response::unserved_type;
@@ -30,8 +30,10 @@ pub fn of(resource: &ResourceType, object: &Value) -> Value {
         count(path(resource, "statusReplicasPath").unwrap_or("status.replicas")),
     );
     let selector = match resource.built_in_kind() {
-        "" => path(resource, "labelSelectorPath").map(|path| object.text(path).to_string()),
-        "ReplicationController" => Some(LabelSelector::from_map(&object.string_map("spec.selector")).to_string()),
+        KubeKind::Other => path(resource, "labelSelectorPath").map(|path| object.text(path).to_string()),
+        KubeKind::ReplicationController => {
+            Some(LabelSelector::from_map(&object.string_map("spec.selector")).to_string())
+        }
         _ => LabelSelector::from_json(object.at("spec.selector"))
             .ok()
             .map(|selector| selector.to_string()),

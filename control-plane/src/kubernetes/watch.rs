@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use gantry_kube_objects::json::append;
-use gantry_kube_objects::{FieldError, Json, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, Status};
 use gantry_kube_translate::{Object, ObjectKey, leases, operations, version};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::limiter::Reservation;
@@ -304,7 +304,7 @@ impl Watch {
         let Ok(state) = self.context.raft.linearizable().await else {
             return Ok(false);
         };
-        if served.resource.built_in_kind() == "Lease" {
+        if served.resource.built_in_kind() == KubeKind::Lease {
             self.write_renewals(buffer, &state);
         }
         let Some(sent) = self.sent.revision() else {

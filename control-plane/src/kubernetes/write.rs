@@ -6,7 +6,7 @@ use gantry_auth::verb;
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status, custom, managed, strategy, validate};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status, custom, managed, strategy, validate};
 use gantry_kube_translate::workloads::pods;
 use gantry_kube_translate::{Object, ObjectKey, document, operations, uid};
 use gantry_state::State;
@@ -27,23 +27,23 @@ use crate::current_call::Call;
 const NAME_PREFIX_MAX: usize = 58;
 
 /// The kinds that an update creates if they do not exist.
-const CREATED_BY_UPDATE: [&str; 9] = [
-    "ClusterRole",
-    "ClusterRoleBinding",
-    "Endpoints",
-    "Event",
-    "Lease",
-    "LimitRange",
-    "Role",
-    "RoleBinding",
-    "Service",
+const CREATED_BY_UPDATE: [KubeKind; 9] = [
+    KubeKind::ClusterRole,
+    KubeKind::ClusterRoleBinding,
+    KubeKind::Endpoints,
+    KubeKind::Event,
+    KubeKind::Lease,
+    KubeKind::LimitRange,
+    KubeKind::Role,
+    KubeKind::RoleBinding,
+    KubeKind::Service,
 ];
 
 /// Serves a create, update or patch.
 pub async fn serve(request: &Request, body: Body) -> Result<Response, Status> {
     let format = Format::of(request)?;
     let body = read_body(body).await?;
-    let is_definition = request.resource().built_in_kind() == "CustomResourceDefinition";
+    let is_definition = request.resource().built_in_kind() == KubeKind::CustomResourceDefinition;
     let cost = if is_definition { Cost::High } else { cost_of(&body) };
     let input = request.compute(cost, || Input::decode(request, &body)).await?;
     for _ in 0..ATTEMPTS_MAX {
@@ -232,18 +232,18 @@ fn prepare(request: &Request, state: &State, live: Option<&Value>, new: &mut Val
         Some(live) => inherit_metadata(live, new),
         None => initialize_metadata(request, env, new)?,
     }
-    if live.is_none() && resource.built_in_kind() == "Pod" {
+    if live.is_none() && resource.built_in_kind() == KubeKind::Pod {
         new.set_default("spec.serviceAccountName", "default");
         new.set_default("spec.serviceAccount", "default");
     }
     request.warn(strategy::prepare(resource, subresource, live, new));
     let mut errors = validate::validate(resource, subresource, live, new);
     match resource.built_in_kind() {
-        "CustomResourceDefinition" => {
+        KubeKind::CustomResourceDefinition => {
             errors.extend(custom::prepare_definition(live, new, env.now().millis()));
             errors.extend(name_conflicts(state, resource, new));
         }
-        "" => errors.extend(custom::validate(resource, live, new)),
+        KubeKind::Other => errors.extend(custom::validate(resource, live, new)),
         _ => {}
     }
     if !errors.is_empty() {
@@ -292,7 +292,7 @@ fn initialize_metadata(request: &Request, env: &dyn Env, new: &mut Value) -> Res
         );
         new.set("metadata.name", name);
     }
-    if new.text("metadata.name").is_empty() && request.resource().built_in_kind() == "LimitRange" {
+    if new.text("metadata.name").is_empty() && request.resource().built_in_kind() == KubeKind::LimitRange {
         new.set("metadata.name", uid::generate(env));
     }
     Call::set_target(new.text("metadata.name"));
@@ -320,7 +320,7 @@ fn inherit_metadata(live: &Value, new: &mut Value) {
     if old.has("deletionTimestamp") {
         metadata.set("deletionTimestamp", old.at("deletionTimestamp").clone());
         // It becomes 0 when the pod has stopped, which is no conflict.
-        if live.text("kind") == "Pod" && old.integer("deletionGracePeriodSeconds") == Some(0) {
+        if live.kind() == KubeKind::Pod && old.integer("deletionGracePeriodSeconds") == Some(0) {
             metadata.set("deletionGracePeriodSeconds", 0);
         }
     }

@@ -1,6 +1,6 @@
 //! Renders the pods of a node for its agent, which serves them as the kubelet's `/pods`.
 
-use gantry_kube_objects::ResourceType;
+use gantry_kube_objects::{KubeKind, ResourceType};
 use gantry_kube_translate::workloads::pods::name_of;
 use gantry_kube_translate::{ObjectKey, operations};
 use gantry_model::{ApiError, NodeId};
@@ -18,7 +18,8 @@ pub(super) async fn of_node(context: &Context, node: NodeId) -> Result<ListPodsR
         let keys = replicas.map(|replica| ObjectKey::new(replica.namespace.as_str(), name_of(&state, replica)));
         let keys: std::collections::BTreeSet<ObjectKey> = keys.collect();
         let pods = keys.iter();
-        let pods = pods.filter_map(|key| Some(operations::get(&state, ResourceType::named("Pod"), key)?.versioned()));
+        let pods =
+            pods.filter_map(|key| Some(operations::get(&state, ResourceType::named(KubeKind::Pod), key)?.versioned()));
         // A name may stand for a successor on another node.
         let items: Value = pods.filter(|pod| pod["spec"]["nodeName"] == name).collect();
         let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});

@@ -3,7 +3,7 @@
 use gantry_kube_objects::managed::{self, Manager};
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{Json, ResourceType, custom, decode, defaults, patch, strategy, validate};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, custom, decode, defaults, patch, strategy, validate};
 use serde_json::Value;
 
 /// A request body: protobuf if it starts with that encoding's prefix, and otherwise JSON or YAML.
@@ -28,7 +28,8 @@ pub(crate) fn body(input: &[u8]) -> bool {
     defaults::apply(resource, &mut object);
     strategy::prepare(resource, "", None, &mut object);
     validate::validate(resource, "", None, &object).is_empty()
-        && (resource.kind != "CustomResourceDefinition" || custom::prepare_definition(None, &mut object, 0).is_empty())
+        && (resource.built_in_kind() != KubeKind::CustomResourceDefinition
+            || custom::prepare_definition(None, &mut object, 0).is_empty())
 }
 
 /// A list of patches of one Deployment. Each is tried as every type of patch, and the last result that fits the schema is kept.
@@ -36,7 +37,7 @@ pub(crate) fn body(input: &[u8]) -> bool {
 /// A forced apply never conflicts.
 pub(crate) fn patches(input: &[u8]) -> bool {
     let Ok(decoded) = decode::json(input) else { return false };
-    let resource = ResourceType::named("Deployment");
+    let resource = ResourceType::named(KubeKind::Deployment);
     let schemas = Schemas::of(resource);
     let mut live = None::<Value>;
     for (body, name) in decoded.value.items("").iter().zip(["a", "b", "c"].into_iter().cycle()) {

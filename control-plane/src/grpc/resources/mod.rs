@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use gantry_auth::Authorizer;
 use gantry_env::Env;
-use gantry_kube_objects::ResourceType;
+use gantry_kube_objects::{KubeKind, ResourceType};
 use gantry_kube_translate::{ObjectKey, document};
 use gantry_leader::admission::resources::{self, Admitted};
 use gantry_leader::admission::{Decision, frontends};
@@ -181,11 +181,11 @@ fn reject_document(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
         return Ok(());
     };
     let is_document = match document::built_in_type(generic) {
-        Some(built_in) => built_in.kind != "Lease",
+        Some(built_in) => built_in.built_in_kind() != KubeKind::Lease,
         // Their definitions may be installed later, and Gantry then trusts what the server has recorded in their objects.
         None if is_group_of_kubernetes(generic.group.as_str()) => true,
         None => {
-            let definitions = ResourceType::named("CustomResourceDefinition");
+            let definitions = ResourceType::named(KubeKind::CustomResourceDefinition);
             let name = ObjectKey::new("", format!("{}.{}", generic.kind, generic.group));
             document::stored(state, definitions, &name).is_some()
         }

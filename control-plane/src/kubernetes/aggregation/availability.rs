@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::join_all;
-use gantry_kube_objects::Json;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_kube_translate::api_services::{self, Availability};
 use gantry_kube_translate::document;
 use gantry_kube_translate::network::endpoints_of;
@@ -73,7 +73,7 @@ fn subjects(state: &State) -> Vec<Subject> {
             .integer("spec.service.port")
             .and_then(|port| u16::try_from(port).ok());
         Subject {
-            has_service: document::read(state, "Service", namespace, name).is_some(),
+            has_service: document::read(state, KubeKind::Service, namespace, name).is_some(),
             endpoints: endpoints_of(state, namespace, name, port.unwrap_or(443)).len(),
             service,
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::response::Response;
 use gantry_dialer::{Scheme, Target};
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_kube_translate::{ObjectKey, operations};
 use gantry_model::object::Node;
@@ -78,9 +78,9 @@ impl Backend {
         let key = ObjectKey::new(request.target.namespace.as_str(), name.object);
         let object = request.find(state, &key)?.value;
         let context = &request.context;
-        let backend = match request.resource().kind.as_str() {
-            "Pod" => connect_to_pod(context, state, &object, pod_port(&object, name)?).await?,
-            "Service" => connect_to_service(context, state, &object, name).await?,
+        let backend = match request.resource().built_in_kind() {
+            KubeKind::Pod => connect_to_pod(context, state, &object, pod_port(&object, name)?).await?,
+            KubeKind::Service => connect_to_service(context, state, &object, name).await?,
             _ => {
                 let missing = || Status::not_found(request.resource(), name.object);
                 connect_to_node(context, state.node_named(name.object).ok_or_else(missing)?, name).await?
@@ -162,7 +162,7 @@ async fn connect_to_service(
         }
         Err(_) => name.port,
     };
-    let endpoints = operations::get(state, ResourceType::named("Endpoints"), &key).map(|found| found.value);
+    let endpoints = operations::get(state, ResourceType::named(KubeKind::Endpoints), &key).map(|found| found.value);
     let endpoints = endpoints.unwrap_or_default();
     let mut candidates = Vec::new();
     for subset in endpoints.items("subsets") {
@@ -176,7 +176,7 @@ async fn connect_to_service(
     let mut failure = unavailable(format!("no endpoints available for service {:?}", key.name));
     for (address, port) in candidates.into_iter().take(ATTEMPTS_MAX) {
         let pod = ObjectKey::new(key.namespace.as_str(), address.text("targetRef.name"));
-        let pod = operations::get(state, ResourceType::named("Pod"), &pod).map(|found| found.value);
+        let pod = operations::get(state, ResourceType::named(KubeKind::Pod), &pod).map(|found| found.value);
         let Some(pod) = pod.filter(|pod| pod.text("status.podIP") == address.text("ip")) else {
             continue;
         };

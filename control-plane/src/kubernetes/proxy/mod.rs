@@ -15,7 +15,7 @@ use bytes::Bytes;
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use futures::future::Shared;
 use futures::{FutureExt, StreamExt, future, stream};
-use gantry_kube_objects::Status;
+use gantry_kube_objects::{KubeKind, Status};
 use gantry_rpc::http::split_proxy_path;
 use gantry_rpc::{Caller, task};
 use hyper::header::{
@@ -89,7 +89,7 @@ pub async fn serve(
     };
     prepare(&mut http, links.host, &path)?;
     let mut response = exchange(connection, http, sessions, denied.shared()).await?;
-    if request.resource().kind == "Node" {
+    if request.resource().built_in_kind() == KubeKind::Node {
         refuse_redirect(&response)?;
     }
     confine(&request.headers, response.headers_mut());

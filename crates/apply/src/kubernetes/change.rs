@@ -1,5 +1,6 @@
 //! What an apply or a deletion does to one object.
 
+use gantry_kube_objects::KubeKind;
 use gantry_proto::api::change::Action;
 use serde_json::Value;
 
@@ -32,7 +33,12 @@ impl<'a> Change<'a> {
     pub fn between(object: &'a Object, live: Option<&Value>, new: &Value) -> Self {
         let mut details = Vec::new();
         if let Some(live) = live {
-            compare("", (live, new), object.built_in_kind() == "Secret", &mut details);
+            compare(
+                "",
+                (live, new),
+                object.built_in_kind() == KubeKind::Secret,
+                &mut details,
+            );
         }
         let action = match live {
             None => Action::Create,

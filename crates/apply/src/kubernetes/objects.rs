@@ -7,7 +7,7 @@ use gantry_kube_objects::decode::yaml_documents;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::types::{Access, split_api_version};
-use gantry_kube_objects::{Json as _, ResourceType, Status, convert, custom, defaults, strategy, validate};
+use gantry_kube_objects::{Json as _, KubeKind, ResourceType, Status, convert, custom, defaults, strategy, validate};
 use gantry_kube_translate::{support, uid};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -18,14 +18,14 @@ use super::report::{Origin, Report};
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 
 /// The kinds that have pods to wait for.
-pub const WORKLOADS: [&str; 7] = [
-    "DaemonSet",
-    "Deployment",
-    "Job",
-    "Pod",
-    "ReplicaSet",
-    "ReplicationController",
-    "StatefulSet",
+pub const WORKLOADS: [KubeKind; 7] = [
+    KubeKind::DaemonSet,
+    KubeKind::Deployment,
+    KubeKind::Job,
+    KubeKind::Pod,
+    KubeKind::ReplicaSet,
+    KubeKind::ReplicationController,
+    KubeKind::StatefulSet,
 ];
 
 /// An object of a manifest.
@@ -50,10 +50,10 @@ impl Object {
         self.value().text("kind")
     }
 
-    /// Returns its kind if that is built in, or else an empty string.
-    pub fn built_in_kind(&self) -> &str {
+    /// Returns its kind if that is built in, or else [`KubeKind::Other`].
+    pub fn built_in_kind(&self) -> KubeKind {
         let resource = ResourceType::of_kind(self.value().text("apiVersion"), self.kind());
-        resource.map_or("", ResourceType::built_in_kind)
+        resource.map_or(KubeKind::Other, ResourceType::built_in_kind)
     }
 
     /// Returns its API group.
@@ -119,11 +119,17 @@ impl Object {
 /// intercept the rest before their pods run or their parameters exist.
 pub(super) fn rank(object: &Object) -> u8 {
     match object.built_in_kind() {
-        "Namespace" => 0,
-        "CustomResourceDefinition" | "PriorityClass" | "StorageClass" | "ClusterRole" | "Role" => 1,
-        kind if kind == "CronJob" || WORKLOADS.contains(&kind) => 3,
-        "" => 4,
-        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" | "ValidatingAdmissionPolicyBinding" => 5,
+        KubeKind::Namespace => 0,
+        KubeKind::CustomResourceDefinition
+        | KubeKind::PriorityClass
+        | KubeKind::StorageClass
+        | KubeKind::ClusterRole
+        | KubeKind::Role => 1,
+        kind if kind == KubeKind::CronJob || WORKLOADS.contains(&kind) => 3,
+        KubeKind::Other => 4,
+        KubeKind::MutatingWebhookConfiguration
+        | KubeKind::ValidatingWebhookConfiguration
+        | KubeKind::ValidatingAdmissionPolicyBinding => 5,
         _ => 2,
     }
 }
@@ -136,14 +142,14 @@ pub fn validate(mut objects: Vec<Object>, report: &mut Report, namespace: Option
     let mut seen = BTreeSet::new();
     let (definitions, others): (Vec<_>, Vec<_>) = objects
         .iter_mut()
-        .partition(|object| object.built_in_kind() == "CustomResourceDefinition");
+        .partition(|object| object.built_in_kind() == KubeKind::CustomResourceDefinition);
     for object in definitions.into_iter().chain(others) {
         let Some(resource) = type_of(object, &defined, report) else {
             continue;
         };
         object.place((&resource.plural, resource.is_namespaced), namespace, report);
         match check(&resource, object, report) {
-            Ok(checked) if resource.built_in_kind() == "CustomResourceDefinition" => {
+            Ok(checked) if resource.built_in_kind() == KubeKind::CustomResourceDefinition => {
                 defined.extend(custom::types_of(&Arc::new(checked)));
             }
             Ok(_) => {}
@@ -253,7 +259,7 @@ fn check(resource: &ResourceType, object: &Object, report: &mut Report) -> Resul
     let mut warnings = strategy::prepare(resource, "", None, &mut value);
     let mut errors = validate::validate(resource, "", None, &value);
     match resource.built_in_kind() {
-        "CustomResourceDefinition" => errors.extend(custom::prepare_definition(None, &mut value, 0)),
+        KubeKind::CustomResourceDefinition => errors.extend(custom::prepare_definition(None, &mut value, 0)),
         _ => errors.extend(custom::validate(resource, None, &value)),
     }
     if !errors.is_empty() {

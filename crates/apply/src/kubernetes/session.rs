@@ -2,6 +2,7 @@
 
 use gantry_client::{KubernetesRequest, KubernetesResponse};
 use gantry_kube_objects::Json as _;
+use gantry_kube_objects::KubeKind;
 use gantry_model::ApiError;
 use gantry_proto::api::change::Action;
 use serde_json::{Value, json};
@@ -199,13 +200,13 @@ fn may_need(object: &Object, other: &Object, code: u16) -> bool {
     let value = object.value();
     let is_missing = matches!(code, 403 | 404);
     match other.built_in_kind() {
-        "CustomResourceDefinition" => other.name() == format!("{}.{}", object.plural, object.group()),
-        "Namespace" => is_missing && other.name() == object.namespace,
-        "PriorityClass" => ["spec", "spec.template.spec", "spec.jobTemplate.spec.template.spec"]
+        KubeKind::CustomResourceDefinition => other.name() == format!("{}.{}", object.plural, object.group()),
+        KubeKind::Namespace => is_missing && other.name() == object.namespace,
+        KubeKind::PriorityClass => ["spec", "spec.template.spec", "spec.jobTemplate.spec.template.spec"]
             .iter()
             .any(|pod| value.at(pod).text("priorityClassName") == other.name()),
-        kind @ ("ClusterRole" | "Role") => {
-            is_missing && value.text("roleRef.kind") == kind && value.text("roleRef.name") == other.name()
+        kind @ (KubeKind::ClusterRole | KubeKind::Role) => {
+            is_missing && value.at("roleRef").kind() == kind && value.text("roleRef.name") == other.name()
         }
         _ => false,
     }

@@ -6,6 +6,7 @@ mod annotations;
 use serde_json::{Value, json};
 
 use crate::defaults::{METRICS, set_key};
+use crate::kind::KubeKind;
 use crate::{Json, ResourceType};
 
 /// The fields of an Event that have different names in `events.k8s.io` and in the core group.
@@ -66,14 +67,14 @@ pub fn to_storage(resource: &ResourceType, mut object: Value) -> Value {
 #[must_use]
 pub fn from_storage(resource: &ResourceType, mut object: Value) -> Value {
     match (resource.built_in_kind(), resource.version.as_str()) {
-        ("Event", _) if !resource.group.is_empty() => {
+        (KubeKind::Event, _) if !resource.group.is_empty() => {
             rename(&mut object, EVENT_FIELDS.map(|(new, core)| (core, new)));
             for field in ["reportingController", "reportingInstance"] {
                 object.set_or_omit(field, object[field].clone());
             }
         }
-        ("HorizontalPodAutoscaler", "v1") => autoscaler_to_v1(&mut object),
-        ("", _) => {}
+        (KubeKind::HorizontalPodAutoscaler, "v1") => autoscaler_to_v1(&mut object),
+        (KubeKind::Other, _) => {}
         _ => return object,
     }
     object.set("apiVersion", resource.api_version());

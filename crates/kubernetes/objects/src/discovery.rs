@@ -8,6 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::kind::KubeKind;
 use crate::types::{Access, split_api_version};
 use crate::{Json, ResourceType, convert};
 
@@ -220,7 +221,7 @@ pub fn verbs(resource: &ResourceType) -> &'static [&'static str] {
     match (resource.access, resource.built_in_kind()) {
         (Access::Read, _) => &["get", "list"],
         (Access::Review, _) => &["create"],
-        (Access::ReadWrite, "Namespace") => &["create", "delete", "get", "list", "patch", "update", "watch"],
+        (Access::ReadWrite, KubeKind::Namespace) => &["create", "delete", "get", "list", "patch", "update", "watch"],
         (Access::ReadWrite, _) => &[
             "create",
             "delete",

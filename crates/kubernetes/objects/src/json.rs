@@ -1,8 +1,12 @@
 //! Accessors for objects that have been checked against their schema. A missing field reads as its zero value, as in Go.
+//!
+//! A misspelled path therefore reads as empty. `cargo xtask tidy` checks the paths in the sources against the schema.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
+
+use crate::kind::KubeKind;
 
 /// Maximum number of values in a body. Two bytes can decode to 200, and the largest custom resource definitions have about half as many.
 pub const VALUES_MAX: usize = 120_000;
@@ -30,6 +34,11 @@ pub trait Json {
     /// Returns the string at `path`, or an empty one.
     fn text(&self, path: &str) -> &str {
         self.at(path).as_str().unwrap_or_default()
+    }
+
+    /// Returns the kind that the field `kind` of an object or a reference names, whatever its API group is.
+    fn kind(&self) -> KubeKind {
+        KubeKind::from_name(self.text("kind"))
     }
 
     /// Returns the integer at `path`.

@@ -11,6 +11,7 @@ pub mod defaults;
 pub mod discovery;
 pub mod encode;
 pub mod json;
+mod kind;
 pub mod managed;
 pub mod normalize;
 pub mod openapi;
@@ -28,6 +29,7 @@ pub mod validate;
 pub mod webhook;
 
 pub use json::Json;
+pub use kind::KubeKind;
 pub use status::{FieldError, Status};
 pub use syntax::{is_subdomain, parse_cidr};
 pub use types::ResourceType;

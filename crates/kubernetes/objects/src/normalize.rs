@@ -10,6 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value};
 
 use crate::json::{VALUES_MAX, is_empty};
+use crate::kind::KubeKind;
 use crate::quantity::Quantity;
 use crate::schema::{Kind, Node, Schema, table};
 use crate::{Json, ResourceType, Status};
@@ -39,11 +40,11 @@ pub fn normalize(schema: Schema<'_>, value: &mut Value) -> Result<Vec<String>, S
 #[must_use]
 pub fn empty_lists(resource: &ResourceType, object: &Value) -> Vec<&'static str> {
     let paths: &[&str] = match resource.built_in_kind() {
-        "Role" | "ClusterRole" => &["rules"],
-        "EndpointSlice" => &["endpoints", "ports"],
-        "CSINode" => &["spec.drivers"],
-        "LimitRange" => &["spec.limits"],
-        "HorizontalPodAutoscaler" if resource.version == "v2" => {
+        KubeKind::Role | KubeKind::ClusterRole => &["rules"],
+        KubeKind::EndpointSlice => &["endpoints", "ports"],
+        KubeKind::CSINode => &["spec.drivers"],
+        KubeKind::LimitRange => &["spec.limits"],
+        KubeKind::HorizontalPodAutoscaler if resource.version == "v2" => {
             &["spec.behavior.scaleUp.policies", "spec.behavior.scaleDown.policies"]
         }
         _ => &[],

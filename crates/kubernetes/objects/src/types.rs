@@ -4,6 +4,8 @@ use std::sync::{Arc, LazyLock};
 
 use serde_json::Value;
 
+use crate::kind::KubeKind;
+
 /// One version of a resource, as discovery lists it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResourceType {
@@ -166,20 +168,24 @@ impl ResourceType {
         Self::built_in().iter().find(is_match)
     }
 
-    /// Returns the preferred type of a built-in kind, such as `Deployment`.
+    /// Returns the preferred type of a built-in kind.
     ///
     /// # Panics
-    /// Panics if there is no such kind, so `kind` must not come from a request.
+    /// Panics on [`KubeKind::Other`], so `kind` must not come from a request.
     #[must_use]
-    pub fn named(kind: &str) -> &'static Self {
-        let found = Self::built_in().iter().find(|resource| resource.kind == kind);
+    pub fn named(kind: KubeKind) -> &'static Self {
+        let name = kind.as_str();
+        let found = Self::built_in().iter().find(|resource| resource.kind == name);
         found.expect("the kind is built in")
     }
 
-    /// Returns the kind if the type is built in, and otherwise an empty string. A custom kind may have the name of a built-in one.
+    /// Returns the kind if the type is built in, and otherwise [`KubeKind::Other`]. A custom kind may have the name of a built-in one.
     #[must_use]
-    pub fn built_in_kind(&self) -> &str {
-        if self.definition.is_none() { &self.kind } else { "" }
+    pub fn built_in_kind(&self) -> KubeKind {
+        match self.definition {
+            Some(_) => KubeKind::Other,
+            None => KubeKind::from_name(&self.kind),
+        }
     }
 
     /// Returns the `apiVersion` of its objects.
@@ -206,7 +212,7 @@ impl ResourceType {
     /// Returns whether its requests only ask a question. A Binding is not stored either, but changes a pod.
     #[must_use]
     pub fn is_review(&self) -> bool {
-        self.access == Access::Review && self.kind != "Binding"
+        self.access == Access::Review && self.built_in_kind() != KubeKind::Binding
     }
 
     /// Returns whether it has the subresource.

@@ -6,7 +6,7 @@
 use gantry_auth::{GROUP_AUTHENTICATED, GROUP_DOCKER_SOCKETS, Principal};
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::object::{ClusterConfig, ClusterRecord, Replica, Role};
 use gantry_model::phase::Desired;
 use gantry_model::spec::TokenProjection;
@@ -55,7 +55,7 @@ const DRAIN_ALLOWANCE_MAX: DurationMs = DurationMs::secs(60);
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// The kinds that a requested token can be bound to, each with its field in the claims.
-const BOUND_KINDS: [(&str, &str); 2] = [("Pod", "pod"), ("Secret", "secret")];
+const BOUND_KINDS: [(KubeKind, &str); 2] = [(KubeKind::Pod, "pod"), (KubeKind::Secret, "secret")];
 
 /// The holder of a valid token.
 #[derive(Debug, Clone)]
@@ -146,12 +146,12 @@ pub fn authenticate(state: &State, token: &AccountToken, now: Timestamp) -> Opti
 fn holder(state: &State, claims: &Value) -> Option<Holder> {
     let binding = &claims[CLAIM_BINDING];
     let namespace = binding.text("namespace");
-    let bound = |kind: &str, field: &str| {
+    let bound = |kind: KubeKind, field: &str| {
         let object = find(state, kind, namespace, binding[field].text("name"))?;
         let uid = object.text("metadata.uid");
         (binding[field].text("uid") == uid).then(|| uid.to_string())
     };
-    let uid = bound("ServiceAccount", "serviceaccount")?;
+    let uid = bound(KubeKind::ServiceAccount, "serviceaccount")?;
     let account = ObjectKey::new(namespace, binding.text("serviceaccount.name"));
     if claims[CLAIM_STORED_AT]
         .as_u64()
@@ -160,12 +160,12 @@ fn holder(state: &State, claims: &Value) -> Option<Holder> {
         return None;
     }
     if binding.has("secret") {
-        bound("Secret", "secret")?;
+        bound(KubeKind::Secret, "secret")?;
     }
     let replica = match claims[CLAIM_REPLICA].as_str() {
         Some(id) => Some(live_replica(state, id.parse().ok()?)?),
         None if binding.has("pod") => {
-            bound("Pod", "pod")?;
+            bound(KubeKind::Pod, "pod")?;
             pods::replica_named(state, namespace, binding.text("pod.name"))
         }
         None => None,
@@ -257,7 +257,7 @@ fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
 /// Returns when an account was stored; `None` for a `default` that is still a constant. Call [`store_default`] before [`issue`] then.
 #[must_use]
 pub fn stored_at(state: &State, account: &ObjectKey) -> Option<Timestamp> {
-    let stored = document::stored(state, ResourceType::named("ServiceAccount"), account)?;
+    let stored = document::stored(state, ResourceType::named(KubeKind::ServiceAccount), account)?;
     Some(stored.metadata.created_at)
 }
 
@@ -266,7 +266,7 @@ pub fn stored_at(state: &State, account: &ObjectKey) -> Option<Timestamp> {
 /// # Errors
 /// Fails if the cluster cannot store it.
 pub fn store_default(write: &mut Write<'_>, namespace: &str) -> Result<(), Status> {
-    SERVICE_ACCOUNTS.keep(write, ResourceType::named("ServiceAccount"), namespace)
+    SERVICE_ACCOUNTS.keep(write, ResourceType::named(KubeKind::ServiceAccount), namespace)
 }
 
 /// Issues a token for a volume of a pod on `node`.
@@ -293,7 +293,7 @@ pub fn issue_to_pod(
     let spec = spec.filter(|spec| spec.template.tokens().contains(projection));
     let spec = spec.ok_or_else(|| denied("does not mount this token"))?;
     let name = spec.template.identity.service_account.as_deref().unwrap_or_default();
-    let account = find(state, "ServiceAccount", replica.namespace.as_str(), name).ok_or_else(|| {
+    let account = find(state, KubeKind::ServiceAccount, replica.namespace.as_str(), name).ok_or_else(|| {
         let object = format!("serviceaccount {name:?}");
         ApiError::not_found(object, "not found")
     })?;
@@ -397,7 +397,7 @@ pub fn issue(
         .ok_or_else(|| Status::internal("the cluster has no CA"))?;
     let now = env.now();
     let why = "the credential of the request is no longer valid";
-    let forbidden = || Status::forbidden(ResourceType::named("ServiceAccount"), &key.name, why);
+    let forbidden = || Status::forbidden(ResourceType::named(KubeKind::ServiceAccount), &key.name, why);
     let creator = creator_claim(cluster, creator).ok_or_else(forbidden)?;
     let fixed_end = creator_end(state, &creator)
         .filter(|end| now < *end)
@@ -461,10 +461,10 @@ fn creator_claim(cluster: &ClusterRecord, creator: &Creator) -> Option<Value> {
 
 /// Returns the field and the value of the claim that binds a token to an object.
 fn bind(state: &State, account: &ObjectKey, reference: &Value) -> Result<(&'static str, Value), Status> {
-    let kind = reference.text("kind");
+    let kind = reference.kind();
     let name = reference.text("name");
     let known = BOUND_KINDS.iter().find(|(known, _)| *known == kind);
-    let (kind, field) = known.ok_or_else(|| Status::bad_request("a token can only be bound to a Pod or a Secret"))?;
+    let (_, field) = known.ok_or_else(|| Status::bad_request("a token can only be bound to a Pod or a Secret"))?;
     let resource = ResourceType::named(kind);
     let found = operations::get(state, resource, &ObjectKey::new(account.namespace.as_str(), name));
     let object = found.ok_or_else(|| Status::not_found(resource, name))?.value;
@@ -473,7 +473,7 @@ fn bind(state: &State, account: &ObjectKey, reference: &Value) -> Result<(&'stat
         let why = "the UID in the bound object reference does not match the UID in record";
         return Err(Status::conflict(resource, name, why));
     }
-    if *kind == "Pod" && crate::pod::service_account(object.at("spec")) != account.name {
+    if kind == KubeKind::Pod && crate::pod::service_account(object.at("spec")) != account.name {
         return Err(Status::bad_request(format!(
             "pod {name:?} runs as another service account"
         )));
@@ -482,10 +482,10 @@ fn bind(state: &State, account: &ObjectKey, reference: &Value) -> Result<(&'stat
 }
 
 /// Returns a rendered object that tokens may depend on.
-fn find(state: &State, kind: &str, namespace: &str, name: &str) -> Option<Value> {
+fn find(state: &State, kind: KubeKind, namespace: &str, name: &str) -> Option<Value> {
     let found = operations::get(state, ResourceType::named(kind), &ObjectKey::new(namespace, name))?;
     // A finalizer must not delay a revocation. A pod needs its token while it stops.
-    let is_revoked = kind != "Pod" && found.value.has("metadata.deletionTimestamp");
+    let is_revoked = kind != KubeKind::Pod && found.value.has("metadata.deletionTimestamp");
     (!is_revoked).then_some(found.value)
 }
 
@@ -493,7 +493,7 @@ fn invalid(request: &Value, path: &str, why: &str) -> Status {
     let resource = ResourceType {
         group: "authentication.k8s.io".into(),
         kind: "TokenRequest".into(),
-        ..ResourceType::named("ServiceAccount").clone()
+        ..ResourceType::named(KubeKind::ServiceAccount).clone()
     };
     Status::invalid(&resource, "", &[FieldError::invalid(path, request.at(path), why)])
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gantry_auth::verb::GET;
 use gantry_kube_objects::admission_policy::{POLICY, type_checking};
 use gantry_kube_objects::types::split_api_version;
-use gantry_kube_objects::{Json, ResourceType, Status, custom};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, custom};
 use gantry_state::State;
 use serde_json::Value;
 
@@ -101,7 +101,7 @@ fn named_types(state: &State, policy: &Value) -> Vec<ResourceType> {
 fn types_in(state: &State, group: &str) -> Vec<ResourceType> {
     let built_in = ResourceType::built_in().iter();
     let mut types: Vec<ResourceType> = built_in.filter(|resource| resource.group == group).cloned().collect();
-    let definitions = ResourceType::named("CustomResourceDefinition");
+    let definitions = ResourceType::named(KubeKind::CustomResourceDefinition);
     for entry in document::list(state, definitions, None) {
         if entry.key.name.split_once('.').is_some_and(|(_, own)| own == group)
             && let Some(definition) = document::render(state, definitions, &entry)

@@ -8,13 +8,13 @@ use gantry_env::Env;
 use gantry_kube_objects::discovery::local_service;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::types::Access;
-use gantry_kube_objects::{Json, ResourceType, Status, custom};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, custom};
 use gantry_state::{Change, State, Transaction};
 use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Write, document, uid};
 
-const KIND: &str = "APIService";
+const KIND: KubeKind = KubeKind::APIService;
 const AVAILABLE: &str = "Available";
 
 /// The result of a check of another server.
@@ -174,7 +174,7 @@ fn set_condition(service: &mut Value, result: &Availability, now_ms: u64) -> boo
 }
 
 fn definitions() -> &'static ResourceType {
-    ResourceType::named("CustomResourceDefinition")
+    ResourceType::named(KubeKind::CustomResourceDefinition)
 }
 
 fn name_of(resource: &ResourceType) -> String {

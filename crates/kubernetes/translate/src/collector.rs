@@ -16,7 +16,7 @@ mod token_secrets;
 
 use gantry_auth::Principal;
 use gantry_env::Env;
-use gantry_kube_objects::{Json, ResourceType, strategy};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, strategy};
 use gantry_leader::admission::{self, DeleteScope, leftovers, owners, policy, replicas, resources};
 use gantry_leader::tasks::garbage;
 use gantry_model::resource::{Kind, Resource, Spec};
@@ -142,8 +142,8 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
     for stored in provided::outdated_root_cas(state) {
         batch.add(|write| provided::correct_root_ca(write, stored).ok());
     }
-    let requests = ResourceType::named("CertificateSigningRequest");
-    for request in document::read_all(state, &requests.kind, None) {
+    let requests = ResourceType::named(KubeKind::CertificateSigningRequest);
+    for request in document::read_all(state, requests.built_in_kind(), None) {
         if certificates::is_expired(&request, env.now()) {
             batch.add(|write| document::delete(write, requests, &request, &DeleteOptions::default()).ok());
         }
@@ -159,9 +159,9 @@ pub fn collect(state: &State, env: &dyn Env, ask: &dyn Fn(Check) -> Verdict) -> 
 
 /// Removes the statuses that clients have written to ResourceQuotas, so that the computed ones show again.
 fn reset_quota_statuses(state: &State, batch: &mut Batch<'_>) {
-    for mut quota in document::read_all(state, "ResourceQuota", None) {
+    for mut quota in document::read_all(state, KubeKind::ResourceQuota, None) {
         if quota.remove_at("status").is_some() {
-            batch.add(|write| document::put(write, ResourceType::named("ResourceQuota"), &quota).ok());
+            batch.add(|write| document::put(write, ResourceType::named(KubeKind::ResourceQuota), &quota).ok());
         }
     }
 }
@@ -200,7 +200,7 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
         (namespaces::FINALIZER, Spec::Namespace(_)) => {
             // Pods go first, so that none runs without its NetworkPolicies or loses what it mounts.
             let services = state.services_in(name).map(|service| Key::Service(service.id));
-            let submitted = document::list(state, ResourceType::named("Pod"), Some(name.as_str()));
+            let submitted = document::list(state, ResourceType::named(KubeKind::Pod), Some(name.as_str()));
             let pods: Vec<Key> = services
                 .chain(submitted.into_iter().map(|entry| entry.source))
                 .collect();
@@ -209,18 +209,18 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
             Some(contents.map(key).chain(pods.iter().cloned()).collect())
         }
         (network::CIDR_FINALIZER, Spec::Generic(generic)) => {
-            let is_cidr = |resource: &&ResourceType| resource.kind == "ServiceCIDR";
+            let is_cidr = |resource: &&ResourceType| resource.built_in_kind() == KubeKind::ServiceCIDR;
             document::built_in_type(&generic.generic_type)
                 .filter(is_cidr)
                 .map(|_| Vec::new())
         }
         (storage::FINALIZER, _) => (!storage::is_in_use(state, deleted)).then(Vec::new),
         (storage::VOLUME_FINALIZER, _) => {
-            let volume = document::value_of(ResourceType::named("PersistentVolume"), deleted);
+            let volume = document::value_of(ResourceType::named(KubeKind::PersistentVolume), deleted);
             (!storage::has_claim(state, &volume)).then(Vec::new)
         }
         (strategy::ATTRIBUTES_FINALIZER, Spec::Generic(_)) if deleted.metadata.namespace.is_none() => {
-            let kinds = ["PersistentVolumeClaim", "PersistentVolume"].into_iter();
+            let kinds = [KubeKind::PersistentVolumeClaim, KubeKind::PersistentVolume].into_iter();
             let mut users = kinds.flat_map(|kind| document::read_all(state, kind, None));
             users
                 .all(|user| user.text("spec.volumeAttributesClassName") != name.as_str())
@@ -228,7 +228,7 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
         }
         (FINALIZER_CLEANUP, Spec::Generic(generic)) => {
             document::built_in_type(&generic.generic_type)
-                .filter(|resource_type| resource_type.kind == "CustomResourceDefinition")?;
+                .filter(|resource_type| resource_type.built_in_kind() == KubeKind::CustomResourceDefinition)?;
             let (plural, group) = name.as_str().split_once('.')?;
             let is_defined = |resource: &&Resource| {
                 matches!(&resource.spec, Spec::Generic(other)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use gantry_kube_objects::json::from_string_map;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status, custom};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status, custom};
 use gantry_leader::admission::{owners, resources};
 use gantry_model::resource::{
     GenericObject, GenericType, Kind, OwnerKind, OwnerReference, Resource, ResourceKey, Spec,
@@ -33,11 +33,11 @@ pub(crate) const FINALIZER_CLEANUP: &str = "customresourcecleanup.apiextensions.
 #[must_use]
 pub fn kind_of(resource: &ResourceType) -> Kind {
     match resource.built_in_kind() {
-        "ConfigMap" => Kind::Config,
-        "Secret" => Kind::Secret,
-        "Namespace" => Kind::Namespace,
-        "Role" | "ClusterRole" => Kind::Role,
-        "RoleBinding" | "ClusterRoleBinding" => Kind::RoleBinding,
+        KubeKind::ConfigMap => Kind::Config,
+        KubeKind::Secret => Kind::Secret,
+        KubeKind::Namespace => Kind::Namespace,
+        KubeKind::Role | KubeKind::ClusterRole => Kind::Role,
+        KubeKind::RoleBinding | KubeKind::ClusterRoleBinding => Kind::RoleBinding,
         _ => Kind::Generic,
     }
 }
@@ -61,7 +61,7 @@ const ESCAPED_COLON: &str = "__";
 const ENCODED: &str = "0_.";
 
 fn allows_colons(resource: &ResourceType) -> bool {
-    matches!(kind_of(resource), Kind::Role | Kind::RoleBinding) || resource.built_in_kind() == "IPAddress"
+    matches!(kind_of(resource), Kind::Role | Kind::RoleBinding) || resource.built_in_kind() == KubeKind::IPAddress
 }
 
 /// Returns whether Kubernetes allows any segment of a path as a name.
@@ -69,7 +69,7 @@ fn allows_any_name(resource: &ResourceType) -> bool {
     allows_colons(resource)
         || matches!(
             resource.built_in_kind(),
-            "CertificateSigningRequest" | "Event" | "PodDisruptionBudget"
+            KubeKind::CertificateSigningRequest | KubeKind::Event | KubeKind::PodDisruptionBudget
         )
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn native_name(resource: &ResourceType, name: &str) -> Result<Name, S
 /// Returns the type of the generic resources that store objects of a type. Both groups of events share one.
 #[must_use]
 pub fn generic_type(resource: &ResourceType) -> GenericType {
-    let is_event = resource.built_in_kind() == "Event";
+    let is_event = resource.built_in_kind() == KubeKind::Event;
     GenericType {
         group: if is_event { "" } else { resource.group.as_str() }.into(),
         kind: resource.plural.as_str().into(),
@@ -166,14 +166,14 @@ pub fn list(state: &State, resource: &ResourceType, namespace: Option<&str>) -> 
 /// Returns a stored object of a built-in kind, without a status that its handler would add. The namespace of a cluster-scoped one
 /// is empty.
 #[must_use]
-pub fn read(state: &State, kind: &str, namespace: &str, name: &str) -> Option<Value> {
+pub fn read(state: &State, kind: KubeKind, namespace: &str, name: &str) -> Option<Value> {
     let resource = ResourceType::named(kind);
     stored(state, resource, &ObjectKey::new(namespace, name)).map(|found| value_of(resource, found))
 }
 
 /// Like [`read`], for all objects of one namespace or of all.
 #[must_use]
-pub fn read_all(state: &State, kind: &str, namespace: Option<&str>) -> Vec<Value> {
+pub fn read_all(state: &State, kind: KubeKind, namespace: Option<&str>) -> Vec<Value> {
     let resource = ResourceType::named(kind);
     let entries = list(state, resource, namespace).into_iter();
     let objects = entries.filter_map(|entry| render(state, resource, &entry));
@@ -255,12 +255,14 @@ pub fn delete(
     let found = stored(write.state(), resource, &key).cloned();
     let found = found.ok_or_else(|| Status::not_found(resource, &key.name))?;
     let has_dependents = write.state().owned_by(found.metadata.uid).next().is_some();
-    if resource.built_in_kind() == "CustomResourceDefinition" {
+    if resource.built_in_kind() == KubeKind::CustomResourceDefinition {
         add_finalizer(write, &found.key(), FINALIZER_CLEANUP)?;
     }
     match options.propagation {
         Some(Propagation::Orphan) => orphan(write, found.metadata.uid)?,
-        Some(Propagation::Foreground) if has_dependents || !read_all(write.state(), "APIService", None).is_empty() => {
+        Some(Propagation::Foreground)
+            if has_dependents || !read_all(write.state(), KubeKind::APIService, None).is_empty() =>
+        {
             add_finalizer(write, &found.key(), FINALIZER_FOREGROUND)?
         }
         _ => {}
@@ -302,7 +304,7 @@ pub(crate) fn type_of(state: &State, key: &ResourceKey) -> Option<ResourceType> 
     };
     built_in_type(generic).cloned().or_else(|| {
         let name = format!("{}.{}", generic.kind, generic.group);
-        let definition = read(state, "CustomResourceDefinition", "", &name)?;
+        let definition = read(state, KubeKind::CustomResourceDefinition, "", &name)?;
         custom::types_of(&Arc::new(definition)).into_iter().next()
     })
 }
@@ -314,7 +316,7 @@ pub fn is_aggregated(state: &State, owner: &Value) -> bool {
         .text("apiVersion")
         .split_once('/')
         .map(|(group, version)| format!("{version}.{group}"));
-    name.and_then(|name| read(state, "APIService", "", &name))
+    name.and_then(|name| read(state, KubeKind::APIService, "", &name))
         .is_some_and(|service| service.has("spec.service"))
 }
 

@@ -5,7 +5,7 @@ mod subject;
 use std::collections::BTreeSet;
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::event::{Event, EventKind, Severity};
 use gantry_model::limits::truncate;
 use gantry_model::object::{Replica, StopCause};
@@ -300,7 +300,7 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut 
         .and_then(|id| state.node(id));
     let host = host.map_or("", |node| node.name.as_str());
     let mut value = json!({
-        "kind": "Event",
+        "kind": KubeKind::Event,
         "apiVersion": "v1",
         "metadata": {"name": key.name, "namespace": key.namespace, "uid": view.uid, "creationTimestamp": first_at},
         "involvedObject": view.involved,
@@ -329,7 +329,7 @@ fn pod_view(state: &State, id: ReplicaId, key: &ObjectKey) -> Option<View> {
     let state: &State = &context;
     let event = all.find(|event| pod_event_name(state, replica, event) == key.name)?;
     let mut involved = match &event.controller {
-        Some((kind, name, uid)) => subject::reference(kind, replica.namespace.as_str(), name, uid.clone()),
+        Some((kind, name, uid)) => subject::reference(*kind, replica.namespace.as_str(), name, uid.clone()),
         None => subject::pod(state, replica),
     };
     if let Some((_, path)) = &event.container {
@@ -342,11 +342,11 @@ fn pod_view(state: &State, id: ReplicaId, key: &ObjectKey) -> Option<View> {
         source: match event.reason {
             Reason::Waiting | Reason::Preempted | Reason::FailedScheduling => SCHEDULER,
             Reason::NodeNotReady => NODE_CONTROLLER,
-            Reason::SuccessfulCreate | Reason::SuccessfulDelete => match involved.text("kind") {
-                "DaemonSet" => "daemonset-controller",
-                "Job" => "job-controller",
-                "ReplicationController" => "replication-controller",
-                "StatefulSet" => "statefulset-controller",
+            Reason::SuccessfulCreate | Reason::SuccessfulDelete => match involved.kind() {
+                KubeKind::DaemonSet => "daemonset-controller",
+                KubeKind::Job => "job-controller",
+                KubeKind::ReplicationController => "replication-controller",
+                KubeKind::StatefulSet => "statefulset-controller",
                 _ => "replicaset-controller",
             },
             Reason::Pulled
@@ -397,7 +397,7 @@ fn recorded_view(state: &State, subjects: &mut Subjects<'_>, event: &Event, repl
         .and_then(|replica| Some(state.last_version(replica.id)?.1));
     let node = replica.or(current).and_then(|replica| replica.node);
     if event.kind == EventKind::Assigned
-        && involved.text("kind") == "Pod"
+        && involved.kind() == KubeKind::Pod
         && let Some(node) = node
     {
         let pod = involved.text("name");

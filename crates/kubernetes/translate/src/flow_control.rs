@@ -1,14 +1,14 @@
 //! FlowSchemas and PriorityLevelConfigurations. They are stored with their status, but each caller has a share of the server instead.
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_state::Key;
 use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Handler, ObjectKey, Put, Write, document};
 
-const SCHEMA: &str = "FlowSchema";
-const LEVEL: &str = "PriorityLevelConfiguration";
+const SCHEMA: KubeKind = KubeKind::FlowSchema;
+const LEVEL: KubeKind = KubeKind::PriorityLevelConfiguration;
 const LEVEL_NAME: &str = "spec.priorityLevelConfiguration.name";
 
 /// The handler of both kinds.
@@ -16,7 +16,7 @@ pub(crate) struct FlowControl;
 
 impl Handler for FlowControl {
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
-        if put.resource.kind == SCHEMA {
+        if put.resource.built_in_kind() == SCHEMA {
             return put_schema(write, put.new.clone());
         }
         document::put(write, put.resource, put.new)?;
@@ -31,7 +31,7 @@ impl Handler for FlowControl {
         options: &DeleteOptions,
     ) -> Result<(), Status> {
         document::delete(write, resource, old, options)?;
-        if resource.kind == LEVEL {
+        if resource.built_in_kind() == LEVEL {
             follow_level(write, old)
         } else {
             Ok(())

@@ -3,7 +3,7 @@
 //! Heartbeats are not replicated. A node is ready only while they arrive, so the server that sends its Lease gives that a recent time.
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::Kind;
 use gantry_model::{Timestamp, Uid};
@@ -105,7 +105,8 @@ fn check_writable(state: &State, resource: &ResourceType, lease: &Value) -> Resu
 }
 
 fn render(node: &Node) -> Value {
-    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": node.name, "uid": uid::format(Uid(node.id.0))});
+    let owner =
+        json!({"apiVersion": "v1", "kind": KubeKind::Node, "name": node.name, "uid": uid::format(Uid(node.id.0))});
     let metadata = json!({
         "name": node.name,
         "namespace": NAMESPACE,
@@ -117,7 +118,7 @@ fn render(node: &Node) -> Value {
     if node.status == NodeStatus::Down {
         spec.set("renewTime", micro_time(node.status_since.0));
     }
-    json!({"kind": "Lease", "apiVersion": "coordination.k8s.io/v1", "metadata": metadata, "spec": spec})
+    json!({"kind": KubeKind::Lease, "apiVersion": "coordination.k8s.io/v1", "metadata": metadata, "spec": spec})
 }
 
 /// Clients insist on six decimals in a `MicroTime`.

@@ -2,23 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::limits::{CONTAINERS_MAX, ITEMS_MAX};
 use serde_json::Value;
 
 /// The kinds whose `spec` is translated.
-const KINDS: [&str; 11] = [
-    "CronJob",
-    "DaemonSet",
-    "Deployment",
-    "Ingress",
-    "Job",
-    "NetworkPolicy",
-    "Pod",
-    "ReplicaSet",
-    "ReplicationController",
-    "Service",
-    "StatefulSet",
+const KINDS: [KubeKind; 11] = [
+    KubeKind::CronJob,
+    KubeKind::DaemonSet,
+    KubeKind::Deployment,
+    KubeKind::Ingress,
+    KubeKind::Job,
+    KubeKind::NetworkPolicy,
+    KubeKind::Pod,
+    KubeKind::ReplicaSet,
+    KubeKind::ReplicationController,
+    KubeKind::Service,
+    KubeKind::StatefulSet,
 ];
 
 /// Returns the maximum number of items in all lists of one name together. `docs/kubernetes/api.md` has these figures.

@@ -11,7 +11,7 @@ use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::admission_policy::POLICY;
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::webhook::{MUTATING, VALIDATING};
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::{self, DeleteScope, leftovers, policy};
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::resource::{
@@ -225,7 +225,7 @@ pub fn submits_deletions(state: &State) -> bool {
 
 /// Records why the contents of a deleted namespace cannot be deleted, or that they can. `None` if that is known already.
 pub(crate) fn record_failure(write: &mut Write<'_>, deleted: &Resource, why: Option<&str>) -> Option<()> {
-    let resource = ResourceType::named("Namespace");
+    let resource = ResourceType::named(KubeKind::Namespace);
     let stored = write.state().resource(&deleted.key())?.clone();
     let mut namespace = document::value_of(resource, &stored);
     let mut all = namespace.items("status.conditions").to_vec();
@@ -318,20 +318,20 @@ pub(crate) fn is_empty(state: &State, name: &str) -> bool {
 /// Whether a stored namespace waits for a client to remove an item of `spec.finalizers`.
 pub(crate) fn awaits_client(stored: &Resource) -> bool {
     stored.kind() == Kind::Namespace
-        && document::value_of(ResourceType::named("Namespace"), stored).has("spec.finalizers")
+        && document::value_of(ResourceType::named(KubeKind::Namespace), stored).has("spec.finalizers")
 }
 
 /// Whether the deletion of a stored namespace waits for nothing but the end of its pods.
 pub(crate) fn is_forced(stored: &Resource) -> bool {
     stored.kind() == Kind::Namespace
-        && document::value_of(ResourceType::named("Namespace"), stored).is_true(FIELD_FORCED)
+        && document::value_of(ResourceType::named(KubeKind::Namespace), stored).is_true(FIELD_FORCED)
 }
 
 /// Checks that an object can be created in its namespace.
 pub(crate) fn check_active(write: &mut Write<'_>, resource: &ResourceType, object: &ObjectKey) -> Result<(), Status> {
     let name = object.namespace.as_str();
     if !exists(write.state(), name) {
-        return Err(Status::not_found(ResourceType::named("Namespace"), name));
+        return Err(Status::not_found(ResourceType::named(KubeKind::Namespace), name));
     }
     if policy::is_terminating(write.state(), name) {
         let why = format!("unable to create new content in namespace {name} because it is being terminated");

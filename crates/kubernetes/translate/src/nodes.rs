@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::quantity::Quantity;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::unchanged;
 use gantry_model::event::EventKind;
 use gantry_model::object::{
@@ -208,7 +208,7 @@ fn remainder(state: &State, node: &Node) -> Option<String> {
 /// operations if there is none. The node has joined as drained, so that no pod precedes its taints.
 #[must_use]
 pub fn adopt_submitted(state: &State, now: Timestamp) -> Transaction {
-    let resource = ResourceType::named("Node");
+    let resource = ResourceType::named(KubeKind::Node);
     let mut transaction = Transaction::new(now, Vec::new());
     for stored in document::list(state, resource, None) {
         let Some((node, submitted)) = state
@@ -317,7 +317,7 @@ fn render(node: &Node) -> Value {
         value
     });
     spec.set_or_omit("taints", taints.collect::<Value>());
-    json!({"kind": "Node", "apiVersion": "v1", "metadata": metadata, "spec": spec, "status": status(node)})
+    json!({"kind": KubeKind::Node, "apiVersion": "v1", "metadata": metadata, "spec": spec, "status": status(node)})
 }
 
 /// Returns the taints that Kubernetes' node controller would set. They only show what the scheduler knows from the node's record.

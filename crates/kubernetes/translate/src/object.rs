@@ -1,6 +1,6 @@
 //! The names and renderings of objects, and the options of their deletion.
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::resource::Kind;
 use gantry_state::{Key, State, Table};
 use serde_json::Value;
@@ -69,7 +69,10 @@ impl DeleteOptions {
     /// Returns the requested propagation, or else `Orphan` if that is the default of the type.
     #[must_use]
     pub fn propagation_of(&self, resource: &ResourceType) -> Option<Propagation> {
-        let orphans = matches!(resource.built_in_kind(), "Job" | "ReplicationController");
+        let orphans = matches!(
+            resource.built_in_kind(),
+            KubeKind::Job | KubeKind::ReplicationController
+        );
         self.propagation.or(orphans.then_some(Propagation::Orphan))
     }
 }

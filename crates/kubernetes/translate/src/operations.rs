@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use gantry_kube_objects::decode::DEPTH_MAX;
 use gantry_kube_objects::json::{depth, format_time};
-use gantry_kube_objects::{Json, ResourceType, Status, strategy};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, strategy};
 use gantry_model::{ApiError, Timestamp};
 use gantry_state::{Key, State, Transaction};
 use serde_json::Value;
@@ -17,47 +17,50 @@ static QUOTAS: crate::policy::Quotas = crate::policy::Quotas(list);
 #[must_use]
 pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
     match resource.built_in_kind() {
-        "ConfigMap" => &crate::front_proxy::ConfigMaps,
-        "ServiceAccount" => &crate::provided::SERVICE_ACCOUNTS,
-        "Secret" => &crate::data::Secrets,
+        KubeKind::ConfigMap => &crate::front_proxy::ConfigMaps,
+        KubeKind::ServiceAccount => &crate::provided::SERVICE_ACCOUNTS,
+        KubeKind::Secret => &crate::data::Secrets,
 
-        "ValidatingAdmissionPolicy" => &crate::admission_policies::Policies,
-        "ValidatingAdmissionPolicyBinding" => &crate::admission_policies::Bindings,
+        KubeKind::ValidatingAdmissionPolicy => &crate::admission_policies::Policies,
+        KubeKind::ValidatingAdmissionPolicyBinding => &crate::admission_policies::Bindings,
 
-        "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicationController" | "Job" | "CronJob" => {
-            &crate::workloads::Workloads
-        }
-        "ReplicaSet" => &crate::workloads::REPLICA_SETS,
-        "ControllerRevision" => &crate::workloads::CONTROLLER_REVISIONS,
-        "Pod" => &crate::workloads::pods::Pods,
-        "PriorityClass" => &crate::priority::CLASSES,
-        "RuntimeClass" => &crate::runtime_classes::Classes,
+        KubeKind::Deployment
+        | KubeKind::StatefulSet
+        | KubeKind::DaemonSet
+        | KubeKind::ReplicationController
+        | KubeKind::Job
+        | KubeKind::CronJob => &crate::workloads::Workloads,
+        KubeKind::ReplicaSet => &crate::workloads::REPLICA_SETS,
+        KubeKind::ControllerRevision => &crate::workloads::CONTROLLER_REVISIONS,
+        KubeKind::Pod => &crate::workloads::pods::Pods,
+        KubeKind::PriorityClass => &crate::priority::CLASSES,
+        KubeKind::RuntimeClass => &crate::runtime_classes::Classes,
 
-        "Service" => &crate::network::Services,
-        "Endpoints" => &crate::network::EndpointViews::Endpoints,
-        "EndpointSlice" => &crate::network::EndpointViews::Slices,
-        "Ingress" => &crate::network::Ingresses,
-        "IngressClass" => &crate::network::INGRESS_CLASSES,
-        "ServiceCIDR" => &crate::network::ServiceCidrs,
-        "IPAddress" => &crate::network::IpAddresses,
-        "NetworkPolicy" => &crate::network::NetworkPolicies,
+        KubeKind::Service => &crate::network::Services,
+        KubeKind::Endpoints => &crate::network::EndpointViews::Endpoints,
+        KubeKind::EndpointSlice => &crate::network::EndpointViews::Slices,
+        KubeKind::Ingress => &crate::network::Ingresses,
+        KubeKind::IngressClass => &crate::network::INGRESS_CLASSES,
+        KubeKind::ServiceCIDR => &crate::network::ServiceCidrs,
+        KubeKind::IPAddress => &crate::network::IpAddresses,
+        KubeKind::NetworkPolicy => &crate::network::NetworkPolicies,
 
-        "PersistentVolumeClaim" => &crate::storage::Claims,
-        "PersistentVolume" => &crate::storage::Volumes,
-        "StorageClass" => &crate::storage::CLASSES,
-        "HorizontalPodAutoscaler" | "PodDisruptionBudget" => &crate::policy::Policies,
-        "ResourceQuota" => &QUOTAS,
-        "LimitRange" => &crate::policy::LimitRanges,
+        KubeKind::PersistentVolumeClaim => &crate::storage::Claims,
+        KubeKind::PersistentVolume => &crate::storage::Volumes,
+        KubeKind::StorageClass => &crate::storage::CLASSES,
+        KubeKind::HorizontalPodAutoscaler | KubeKind::PodDisruptionBudget => &crate::policy::Policies,
+        KubeKind::ResourceQuota => &QUOTAS,
+        KubeKind::LimitRange => &crate::policy::LimitRanges,
 
-        "Namespace" => &crate::namespaces::Namespaces,
-        "APIService" => &crate::api_services::ApiServices,
-        "Node" => &crate::nodes::Nodes,
-        "Lease" => &crate::leases::Leases,
-        "FlowSchema" | "PriorityLevelConfiguration" => &crate::flow_control::FlowControl,
-        "Event" => &crate::events::Events,
-        "CertificateSigningRequest" => &crate::certificates::SigningRequests,
-        "Role" | "ClusterRole" => &crate::rbac::Roles,
-        "RoleBinding" | "ClusterRoleBinding" => &crate::rbac::Bindings,
+        KubeKind::Namespace => &crate::namespaces::Namespaces,
+        KubeKind::APIService => &crate::api_services::ApiServices,
+        KubeKind::Node => &crate::nodes::Nodes,
+        KubeKind::Lease => &crate::leases::Leases,
+        KubeKind::FlowSchema | KubeKind::PriorityLevelConfiguration => &crate::flow_control::FlowControl,
+        KubeKind::Event => &crate::events::Events,
+        KubeKind::CertificateSigningRequest => &crate::certificates::SigningRequests,
+        KubeKind::Role | KubeKind::ClusterRole => &crate::rbac::Roles,
+        KubeKind::RoleBinding | KubeKind::ClusterRoleBinding => &crate::rbac::Bindings,
 
         _ if crate::gateway::needs_approval(resource) => &crate::gateway::WithApproval,
         _ => &crate::handler::Stored,
@@ -119,7 +122,7 @@ pub fn put(
         crate::workloads::required::admit_ephemeral(write.state(), resource, new)?;
     }
     let mut new = unversioned(new);
-    if old.is_none() && resource.built_in_kind() == "Pod" {
+    if old.is_none() && resource.built_in_kind() == KubeKind::Pod {
         crate::workloads::required::admit_pod(write.state(), resource, &new)?;
         crate::runtime_classes::admit_pod(write.state(), resource, new.to_mut())?;
     }
@@ -133,19 +136,19 @@ pub fn put(
         };
         handler.put(write, put)?;
     }
-    if resource.built_in_kind() == "IngressClass" && old.is_none() {
+    if resource.built_in_kind() == KubeKind::IngressClass && old.is_none() {
         crate::network::follow_class(write, &key.name)?;
     }
-    if resource.built_in_kind() == "PersistentVolumeClaim" {
+    if resource.built_in_kind() == KubeKind::PersistentVolumeClaim {
         crate::workloads::pods::bind_first_consumer(write, &new)?;
     }
-    if resource.built_in_kind() == "ServiceAccount" {
+    if resource.built_in_kind() == KubeKind::ServiceAccount {
         crate::workloads::required::follow_account(write, old, &new)?;
     }
-    if old.is_none() && resource.built_in_kind() == "RuntimeClass" {
+    if old.is_none() && resource.built_in_kind() == KubeKind::RuntimeClass {
         crate::workloads::required::follow_class(write, &key.name)?;
     }
-    if old.is_none() && resource.built_in_kind() == "Namespace" {
+    if old.is_none() && resource.built_in_kind() == KubeKind::Namespace {
         crate::provided::create_all(write, &key.name)?;
     }
     // An update that removes the last finalizer deletes the object.
@@ -154,7 +157,7 @@ pub fn put(
         return Ok(Object::new(new.into_owned(), revision));
     };
     // As if the kubelet overwrote the status right after this write.
-    if subresource == "status" && resource.built_in_kind() == "Pod" {
+    if subresource == "status" && resource.built_in_kind() == KubeKind::Pod {
         object.value.set("status", new.at("status").clone());
     }
     Ok(object)
@@ -193,10 +196,10 @@ pub fn deletion_response(
     let is_gone = remaining.is_none();
     let conditions = old.value.at("status.conditions").clone();
     let mut object = remaining.unwrap_or(old);
-    if kind == "Namespace" {
+    if kind == KubeKind::Namespace {
         object.value.set_or_omit("status.conditions", conditions);
     }
-    let finalizer = match options.propagation_of(resource).filter(|_| kind != "Event") {
+    let finalizer = match options.propagation_of(resource).filter(|_| kind != KubeKind::Event) {
         Some(Propagation::Orphan) => Some("orphan"),
         Some(Propagation::Foreground) => Some(document::FINALIZER_FOREGROUND),
         Some(Propagation::Background) | None => None,
@@ -205,7 +208,7 @@ pub fn deletion_response(
     let mut finalizers = metadata.strings("finalizers");
     let added = finalizer.map(String::from).filter(|added| !finalizers.contains(added));
     finalizers.extend(added);
-    if finalizers.is_empty() && kind != "Pod" {
+    if finalizers.is_empty() && kind != KubeKind::Pod {
         return (!is_gone || strategy::returns_deleted_object(resource)).then_some(object);
     }
     metadata.set_or_omit("finalizers", finalizers);
@@ -229,7 +232,7 @@ pub fn check_limits(state: &State, transaction: &mut Transaction) -> Result<(), 
 /// kube-apiserver allocates the address and the node ports of a Service before it finds that the name is in use.
 fn name_in_use(state: &State, resource: &ResourceType, new: &Value) -> Status {
     let key = ObjectKey::of(new);
-    let existing = (resource.built_in_kind() == "Service")
+    let existing = (resource.built_in_kind() == KubeKind::Service)
         .then(|| get(state, resource, &key))
         .flatten();
     match existing.and_then(|existing| strategy::allocated_twice(&existing.value["spec"], &new["spec"])) {
@@ -252,7 +255,7 @@ fn check_definition(write: &mut Write<'_>, resource: &ResourceType) -> Result<()
         return Ok(());
     }
     let name = ObjectKey::new("", resource.qualified_plural());
-    let key = document::key_of(ResourceType::named("CustomResourceDefinition"), &name);
+    let key = document::key_of(ResourceType::named(KubeKind::CustomResourceDefinition), &name);
     let found = write.state().resource(&key);
     if found.is_none_or(|found| found.metadata.deleted_at.is_some()) {
         let message = "create not allowed while custom resource definition is terminating";

@@ -1,6 +1,6 @@
 //! PriorityClasses, and the priority of pods.
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::spec::Placement;
 use gantry_state::State;
 use serde_json::{Value, json};
@@ -30,12 +30,12 @@ pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
 /// Returns the class of this name, or for an empty name the default class, if it exists.
 pub(crate) fn class(state: &State, name: &str) -> Option<Value> {
     if name.is_empty() {
-        let all = document::read_all(state, "PriorityClass", None).into_iter();
+        let all = document::read_all(state, KubeKind::PriorityClass, None).into_iter();
         return all
             .filter(|class| class.is_true("globalDefault"))
             .min_by_key(|class| class.integer("value"));
     }
-    let resource = ResourceType::named("PriorityClass");
+    let resource = ResourceType::named(KubeKind::PriorityClass);
     let entry = CLASSES.find(state, resource, &ObjectKey::new("", name))?;
     Some(CLASSES.render(state, resource, &entry)?.value)
 }

@@ -4,7 +4,7 @@
 //! implicit namespace in existence. Storing a constant changes neither its uid nor its age. Deleting one replaces it by a new one, as
 //! the controllers of Kubernetes do.
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::resource::{Kind, Resource};
 use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_state::{Change, Key, State};
@@ -155,15 +155,15 @@ impl Handler for Provided {
 
 /// Stores the objects of a namespace that has just been created.
 pub(crate) fn create_all(write: &mut Write<'_>, namespace: &str) -> Result<(), Status> {
-    SERVICE_ACCOUNTS.store(write, ResourceType::named("ServiceAccount"), namespace, "")?;
-    CONFIG_MAPS.store(write, ResourceType::named("ConfigMap"), namespace, "")
+    SERVICE_ACCOUNTS.store(write, ResourceType::named(KubeKind::ServiceAccount), namespace, "")?;
+    CONFIG_MAPS.store(write, ResourceType::named(KubeKind::ConfigMap), namespace, "")
 }
 
 /// Stores `kube-root-ca.crt` if a spec refers to it, because nodes receive only stored configs.
 pub(crate) fn keep_referenced(write: &mut Write<'_>, namespace: &str, spec: &ServiceSpec) -> Result<(), Status> {
     let mut references = spec.template.references();
     if references.any(|reference| reference.kind == DataKind::Config && reference.name == ROOT_CA) {
-        CONFIG_MAPS.keep(write, ResourceType::named("ConfigMap"), namespace)?;
+        CONFIG_MAPS.keep(write, ResourceType::named(KubeKind::ConfigMap), namespace)?;
     }
     Ok(())
 }
@@ -187,7 +187,7 @@ pub(crate) fn outdated_root_cas(state: &State) -> impl Iterator<Item = &Resource
 
 /// Gives a stored `kube-root-ca.crt` the trusted certificates.
 pub(crate) fn correct_root_ca(write: &mut Write<'_>, stored: &Resource) -> Result<(), Status> {
-    let resource = ResourceType::named("ConfigMap");
+    let resource = ResourceType::named(KubeKind::ConfigMap);
     let mut corrected = document::value_of(resource, stored);
     corrected.remove_at("binaryData");
     corrected.set("data", root_ca(write.state()));
@@ -197,7 +197,7 @@ pub(crate) fn correct_root_ca(write: &mut Write<'_>, stored: &Resource) -> Resul
 
 fn namespace<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a gantry_model::resource::ObjectMeta> {
     let key = ObjectKey::new("", key.namespace.as_str());
-    Some(&document::stored(state, ResourceType::named("Namespace"), &key)?.metadata)
+    Some(&document::stored(state, ResourceType::named(KubeKind::Namespace), &key)?.metadata)
 }
 
 fn root_ca(state: &State) -> Value {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use gantry_auth::verb::{BIND, CREATE, DELETE_COLLECTION, ESCALATE, LIST, PATCH, UPDATE, WATCH};
 use gantry_auth::{Authorizer, DEFAULT_ROLES, default_role};
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::Name;
 use gantry_model::resource::{
     BUILT_IN_ROLES, Kind, LabelSelector, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject,
@@ -133,10 +133,10 @@ impl Handler for Bindings {
         };
         if parse_role_ref(&object.value).as_ref() != Some(&binding.role) {
             let kind = match binding.role {
-                RoleRef::Role(_) => "Role",
-                RoleRef::ClusterRole(_) => "ClusterRole",
+                RoleRef::Role(_) => KubeKind::Role,
+                RoleRef::ClusterRole(_) => KubeKind::ClusterRole,
             };
-            let name = document::shown_name(ResourceType::named("Role"), binding.role.name().as_str());
+            let name = document::shown_name(ResourceType::named(KubeKind::Role), binding.role.name().as_str());
             let reference = json!({"apiGroup": GROUP, "kind": kind, "name": name});
             object.value.set("roleRef", reference);
         }
@@ -220,7 +220,12 @@ fn check_escalation(
 
 fn default_keys() -> impl Iterator<Item = ObjectKey> {
     let roles = DEFAULT_ROLES.into_iter();
-    roles.map(|(namespace, name)| ObjectKey::new(namespace, document::shown_name(ResourceType::named("Role"), name)))
+    roles.map(|(namespace, name)| {
+        ObjectKey::new(
+            namespace,
+            document::shown_name(ResourceType::named(KubeKind::Role), name),
+        )
+    })
 }
 
 fn render_default(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
@@ -303,9 +308,9 @@ fn render_rules<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Value {
 }
 
 fn parse_role_ref(binding: &Value) -> Option<RoleRef> {
-    let name = document::native_name(ResourceType::named("Role"), binding.text("roleRef.name")).ok()?;
-    Some(match binding.text("roleRef.kind") {
-        "Role" => RoleRef::Role(name),
+    let name = document::native_name(ResourceType::named(KubeKind::Role), binding.text("roleRef.name")).ok()?;
+    Some(match binding.at("roleRef").kind() {
+        KubeKind::Role => RoleRef::Role(name),
         _ => RoleRef::ClusterRole(name),
     })
 }
@@ -330,7 +335,7 @@ fn render_subject(subject: &Subject) -> Value {
             .strip_prefix(SERVICE_ACCOUNT_PREFIX)
             .and_then(|rest| rest.split_once(':'))
         {
-            Some((namespace, name)) => json!({"kind": "ServiceAccount", "name": name, "namespace": namespace}),
+            Some((namespace, name)) => json!({"kind": KubeKind::ServiceAccount, "name": name, "namespace": namespace}),
             None => json!({"kind": "User", "apiGroup": GROUP, "name": name}),
         },
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::spec::DataKind;
 use serde_json::Value;
 
@@ -21,14 +21,17 @@ pub(crate) fn check(
     new: &Value,
 ) -> Result<(), Status> {
     let path = match resource.built_in_kind() {
-        "Ingress" | "Pod" => "spec",
-        "CronJob" => "spec.jobTemplate.spec.template.spec",
-        "DaemonSet" | "Deployment" | "Job" | "ReplicaSet" | "ReplicationController" | "StatefulSet" => {
-            "spec.template.spec"
-        }
+        KubeKind::Ingress | KubeKind::Pod => "spec",
+        KubeKind::CronJob => "spec.jobTemplate.spec.template.spec",
+        KubeKind::DaemonSet
+        | KubeKind::Deployment
+        | KubeKind::Job
+        | KubeKind::ReplicaSet
+        | KubeKind::ReplicationController
+        | KubeKind::StatefulSet => "spec.template.spec",
         _ => return Ok(()),
     };
-    let is_ingress = resource.built_in_kind() == "Ingress";
+    let is_ingress = resource.built_in_kind() == KubeKind::Ingress;
     let is_same = |old: &Value| !is_ingress || annotated_secrets(old) == annotated_secrets(new);
     if old.is_some_and(|old| old.at(path) == new.at(path) && is_same(old)) {
         return Ok(());
@@ -39,7 +42,7 @@ pub(crate) fn check(
         return Ok(());
     }
     let references = match resource.built_in_kind() {
-        "Ingress" => ingress_secrets(new),
+        KubeKind::Ingress => ingress_secrets(new),
         _ => pod::references(resource, new, new.at(path))?,
     };
     let Some((kind, name)) = references.iter().find(|(kind, name)| !may_get(*kind, name)) else {

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::spec::{RuntimeClass, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu};
 use gantry_state::State;
@@ -25,7 +25,7 @@ impl Handler for Classes {
 
 /// Adds the overhead and scheduling of its class to a Pod that is being created. It keeps them if the class changes later.
 pub(crate) fn admit_pod(state: &State, resource: &ResourceType, pod: &mut Value) -> Result<(), Status> {
-    if resource.built_in_kind() != "Pod" {
+    if resource.built_in_kind() != KubeKind::Pod {
         return Ok(());
     }
     apply(state, pod.at_mut("spec")).map_err(|why| Status::forbidden(resource, pod.text("metadata.name"), why))
@@ -35,7 +35,7 @@ pub(crate) fn admit_pod(state: &State, resource: &ResourceType, pod: &mut Value)
 pub(crate) fn complete_template<'a>(state: &State, input: &Input<'a>) -> Result<Cow<'a, Value>, Status> {
     let mut template = Cow::Borrowed(input.template);
     let is_missing = of_pod(state, input.template.at("spec")).is_some_and(|class| class.handler.is_empty());
-    if input.resource.kind != "Pod"
+    if input.resource.built_in_kind() != KubeKind::Pod
         && !is_missing
         && (template.has("spec.runtimeClassName") || template.has("spec.overhead"))
     {
@@ -48,7 +48,7 @@ pub(crate) fn complete_template<'a>(state: &State, input: &Input<'a>) -> Result<
 /// Returns the class that a `PodSpec` names.
 pub(crate) fn of_pod(state: &State, pod: &Value) -> Option<Box<RuntimeClass>> {
     let name = Some(pod.text("runtimeClassName")).filter(|name| !name.is_empty())?;
-    let class = document::read(state, "RuntimeClass", "", name).unwrap_or_default();
+    let class = document::read(state, KubeKind::RuntimeClass, "", name).unwrap_or_default();
     Some(Box::new(native(name, &class)))
 }
 
@@ -90,7 +90,7 @@ fn apply(state: &State, pod: &mut Value) -> Result<(), String> {
     let name = pod.text("runtimeClassName");
     let mut class = Value::Null;
     if !name.is_empty() {
-        let found = document::read(state, "RuntimeClass", "", name);
+        let found = document::read(state, KubeKind::RuntimeClass, "", name);
         class = found.ok_or_else(|| format!("pod rejected: RuntimeClass {name:?} not found"))?;
     }
     let overhead = class.at("overhead.podFixed");

@@ -57,7 +57,7 @@ struct Findings {
 /// # Errors
 /// Fails with 422 if ignoring one of those fields would be unsafe.
 pub fn check(resource: &ResourceType, object: &Value) -> Result<Vec<String>, Status> {
-    let kind = resource.built_in_kind();
+    let kind = resource.built_in_kind().as_str();
     let mut findings = Findings::default();
     let schemas = Schemas::of_kind(object["apiVersion"].as_str().unwrap_or_default(), kind);
     let Some(schemas) = schemas.filter(|_| !kind.is_empty()) else {
@@ -181,6 +181,7 @@ impl Findings {
 mod tests {
     use std::collections::BTreeSet;
 
+    use gantry_kube_objects::KubeKind;
     use serde_json::json;
 
     use super::*;
@@ -222,7 +223,7 @@ mod tests {
     fn a_field_without_effect_is_reported_with_its_path() {
         let containers = json!([{"name": "a"}, {"name": "b", "securityContext": {"seLinuxOptions": {"level": "s0"}}}]);
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": containers}});
-        let warnings = check(ResourceType::named("Pod"), &pod).expect("the pod is accepted");
+        let warnings = check(ResourceType::named(KubeKind::Pod), &pod).expect("the pod is accepted");
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         assert!(warnings[0].starts_with("spec.containers[1].securityContext.seLinuxOptions is stored, but"));
     }

@@ -6,7 +6,7 @@ use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::managed::{self, Manager};
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{Json, ResourceType, decode, defaults, strategy, validate};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, decode, defaults, strategy, validate};
 use gantry_kube_translate::{Write, operations, uid};
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ pub fn measure(table: &mut Table) {
     let deployments = create_many(&mut cluster, "Deployment", 9, deployment);
     table.add("Create 9 Deployments of 10 pods", deployments.total());
 
-    let pods = ResourceType::named("Pod");
+    let pods = ResourceType::named(KubeKind::Pod);
     let render = || {
         let entries = operations::list(&cluster.state, pods, Some("default"));
         let found = entries
@@ -41,7 +41,7 @@ pub fn measure(table: &mut Table) {
 
 /// Creates `count` objects, after one that initializes the static tables of the kind and is not counted.
 fn create_many(cluster: &mut Cluster, kind: &str, count: usize, object: fn(&str) -> Value) -> Meter {
-    let resource = ResourceType::named(kind);
+    let resource = ResourceType::named(KubeKind::from_name(kind));
     let schemas = Schemas::of(resource);
     let create_one = |cluster: &mut Cluster, number: usize| {
         create(cluster, resource, &schemas, &object(&format!("o{number}")).to_string());

@@ -10,13 +10,14 @@ pub(crate) use expressions::check_expressions;
 pub use expressions::type_checking;
 
 use crate::custom::Scope;
+use crate::kind::KubeKind;
 use crate::webhook::{Action, Attributes, selects};
 use crate::{Json, ResourceType, Status};
 
 /// The kind of a policy.
-pub const POLICY: &str = "ValidatingAdmissionPolicy";
+pub const POLICY: KubeKind = KubeKind::ValidatingAdmissionPolicy;
 /// The kind of the objects that put a policy into effect.
-pub const BINDING: &str = "ValidatingAdmissionPolicyBinding";
+pub const BINDING: KubeKind = KubeKind::ValidatingAdmissionPolicyBinding;
 
 /// The audit annotation that the action `Audit` adds.
 const ANNOTATION_FAILURE: &str = "validation.policy.admission.k8s.io/validation_failure";

@@ -21,6 +21,7 @@ pub(crate) use definition::default_definition;
 pub use definition::{name_conflicts, prepare_definition};
 pub use versions::Versions;
 
+use crate::kind::KubeKind;
 use crate::normalize::normalize;
 use crate::schema::{Schema, compile, version_of};
 use crate::types::Access;
@@ -60,8 +61,8 @@ pub fn types_of(definition: &Arc<Value>) -> Vec<ResourceType> {
 #[must_use]
 pub fn deprecation(resource: &ResourceType) -> Option<String> {
     match resource.built_in_kind() {
-        "ComponentStatus" => return Some("v1 ComponentStatus is deprecated in v1.19+".into()),
-        "Endpoints" => {
+        KubeKind::ComponentStatus => return Some("v1 ComponentStatus is deprecated in v1.19+".into()),
+        KubeKind::Endpoints => {
             return Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice".into());
         }
         _ => {}

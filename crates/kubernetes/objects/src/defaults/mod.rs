@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use serde_json::{Value, json};
 
 use crate::json::is_empty;
+use crate::kind::KubeKind;
 use crate::quantity::Quantity;
 use crate::rules::{self, Table};
 use crate::{Json, ResourceType};
@@ -41,10 +42,10 @@ static TABLE: LazyLock<Table<Action>> = LazyLock::new(|| {
 
 /// Fills in the defaults of a normalized object. Custom resources get theirs from their schema instead.
 pub fn apply(resource: &ResourceType, object: &mut Value) {
-    section(resource.built_in_kind(), object);
+    section(resource.built_in_kind().as_str(), object);
     match (resource.built_in_kind(), resource.version.as_str()) {
-        ("HorizontalPodAutoscaler", "v2") => section("AutoscalerV2", object.at_mut("spec")),
-        ("HorizontalPodAutoscaler", _) if object.at("metadata.annotations").get(METRICS).is_none() => {
+        (KubeKind::HorizontalPodAutoscaler, "v2") => section("AutoscalerV2", object.at_mut("spec")),
+        (KubeKind::HorizontalPodAutoscaler, _) if object.at("metadata.annotations").get(METRICS).is_none() => {
             object.set_default("spec.targetCPUUtilizationPercentage", 80);
         }
         _ => {}

@@ -19,6 +19,7 @@ pub use scale::{from_scale, to_scale};
 use self::entries::{Entries, Entry, Owner};
 use self::set::FieldSet;
 use self::typed::Changes;
+use crate::kind::KubeKind;
 use crate::normalize::normalize;
 use crate::schema::{Kind, Schema};
 use crate::{Json, ResourceType, Status};
@@ -59,8 +60,8 @@ impl Manager {
     pub fn new(resource: &ResourceType, name: &str, subresource: &str, time_ms: u64) -> Self {
         let ignored: &[&str] = match (subresource, resource.built_in_kind()) {
             ("", _) if resource.has_subresource("status") => &["status"],
-            ("status", "Deployment") => &["spec", "metadata.labels"],
-            ("status", "Pod") => &["spec", "metadata.ownerReferences"],
+            ("status", KubeKind::Deployment) => &["spec", "metadata.labels"],
+            ("status", KubeKind::Pod) => &["spec", "metadata.ownerReferences"],
             ("status", _) => &["spec"],
             _ => &[],
         };

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 pub use self::service::allocated_twice;
 use crate::defaults::{self, JOB_LABELS, set_key};
 use crate::json::is_empty;
+use crate::kind::KubeKind;
 use crate::quantity::Quantity;
 use crate::syntax::is_label_value;
 use crate::{Json, ResourceType, convert, custom};
@@ -23,7 +24,7 @@ pub const ATTRIBUTES_FINALIZER: &str = "kubernetes.io/vac-protection";
 /// `old` must be in the same version as `new`, whose UID, name and creation time are already set.
 pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, new: &mut Value) -> Vec<String> {
     match old {
-        Some(old) if resource.built_in_kind() == "CertificateSigningRequest" => {
+        Some(old) if resource.built_in_kind() == KubeKind::CertificateSigningRequest => {
             certificates::prepare_update(subresource, old, new);
         }
         Some(old) if subresource == "status" => {
@@ -36,24 +37,24 @@ pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, 
         _ => {}
     }
     match (resource.built_in_kind(), old) {
-        ("Service", _) => service::prepare(old.map(|old| &old["spec"]), new.at_mut("spec")),
-        ("HorizontalPodAutoscaler", _) if resource.version == "v1" => {
+        (KubeKind::Service, _) => service::prepare(old.map(|old| &old["spec"]), new.at_mut("spec")),
+        (KubeKind::HorizontalPodAutoscaler, _) if resource.version == "v1" => {
             *new = convert::from_storage(resource, convert::to_storage(resource, new.take()));
         }
-        ("Job", None) => generate_selector(new),
-        ("Namespace", None) => create_namespace(new),
-        ("Namespace", Some(old)) if subresource != "finalize" => restore(old, new, "spec"),
-        ("PersistentVolumeClaim", None) if !new.has("spec.dataSourceRef.namespace") => {
+        (KubeKind::Job, None) => generate_selector(new),
+        (KubeKind::Namespace, None) => create_namespace(new),
+        (KubeKind::Namespace, Some(old)) if subresource != "finalize" => restore(old, new, "spec"),
+        (KubeKind::PersistentVolumeClaim, None) if !new.has("spec.dataSourceRef.namespace") => {
             defaults::copy(new, "spec.dataSourceRef", "spec.dataSource");
             defaults::copy(new, "spec.dataSource", "spec.dataSourceRef");
         }
-        ("VolumeAttributesClass", None) => {
+        (KubeKind::VolumeAttributesClass, None) => {
             let mut finalizers = new.strings("metadata.finalizers");
             finalizers.retain(|finalizer| finalizer != ATTRIBUTES_FINALIZER);
             finalizers.push(ATTRIBUTES_FINALIZER.to_string());
             new.set("metadata.finalizers", finalizers);
         }
-        ("ServiceAccount", _) => {
+        (KubeKind::ServiceAccount, _) => {
             for secret in new.items_mut("secrets") {
                 secret
                     .as_object_mut()
@@ -102,20 +103,41 @@ fn remove_duplicate_owners(object: &mut Value) -> Option<String> {
 /// Returns whether an update without a `resourceVersion` is accepted.
 #[must_use]
 pub fn allows_unconditional_update(resource: &ResourceType) -> bool {
-    let kind = resource.built_in_kind();
-    let versioned = "APIService CSIDriver CSINode CSIStorageCapacity CustomResourceDefinition Lease PodDisruptionBudget RuntimeClass \
-        VolumeAttachment";
-    !kind.is_empty()
-        && versioned.split(' ').all(|listed| listed != kind)
-        && resource.group != "admissionregistration.k8s.io"
+    let needs_version = matches!(
+        resource.built_in_kind(),
+        KubeKind::APIService
+            | KubeKind::CSIDriver
+            | KubeKind::CSINode
+            | KubeKind::CSIStorageCapacity
+            | KubeKind::CustomResourceDefinition
+            | KubeKind::Lease
+            | KubeKind::PodDisruptionBudget
+            | KubeKind::RuntimeClass
+            | KubeKind::VolumeAttachment
+            | KubeKind::Other
+    );
+    !needs_version && resource.group != "admissionregistration.k8s.io"
 }
 
 /// Returns whether an immediate deletion is answered with the object rather than with a `Status`.
 #[must_use]
 pub fn returns_deleted_object(resource: &ResourceType) -> bool {
-    let kinds = "Namespace PersistentVolume PersistentVolumeClaim Pod PodTemplate ResourceQuota Service ServiceAccount StorageClass \
-        CSIDriver CSINode VolumeAttachment VolumeAttributesClass";
-    kinds.split(' ').any(|kind| kind == resource.built_in_kind())
+    matches!(
+        resource.built_in_kind(),
+        KubeKind::Namespace
+            | KubeKind::PersistentVolume
+            | KubeKind::PersistentVolumeClaim
+            | KubeKind::Pod
+            | KubeKind::PodTemplate
+            | KubeKind::ResourceQuota
+            | KubeKind::Service
+            | KubeKind::ServiceAccount
+            | KubeKind::StorageClass
+            | KubeKind::CSIDriver
+            | KubeKind::CSINode
+            | KubeKind::VolumeAttachment
+            | KubeKind::VolumeAttributesClass
+    )
 }
 
 /// Returns the `status.qosClass` of a Pod with this spec. The requests must have been defaulted.
@@ -162,10 +184,10 @@ fn keep_all_but_status(resource: &ResourceType, old: &Value, new: &mut Value) {
         restore(&submitted, new, path);
     }
     let kind = resource.built_in_kind();
-    if !kind.is_empty() {
+    if kind != KubeKind::Other {
         restore(&submitted, new, "metadata.annotations");
     }
-    if !matches!(kind, "" | "Deployment") {
+    if !matches!(kind, KubeKind::Other | KubeKind::Deployment) {
         restore(&submitted, new, "metadata.labels");
         restore(&submitted, new, "metadata.finalizers");
     }
@@ -195,29 +217,31 @@ fn keep_rest_of_pod(subresource: &str, old: &Value, new: &mut Value) {
 
 fn reset_status(resource: &ResourceType, new: &mut Value) {
     let status = match resource.built_in_kind() {
-        "" => match custom::default_status(resource) {
+        KubeKind::Other => match custom::default_status(resource) {
             Some(status) => status,
             None => return drop(new.remove_at("status")),
         },
-        "Node" | "CustomResourceDefinition" => return,
-        "Pod" => json!({"phase": "Pending", "qosClass": qos_class(&new["spec"])}),
-        "Namespace" => json!({"phase": "Active"}),
-        "PersistentVolumeClaim" => json!({"phase": "Pending"}),
-        "PersistentVolume" => {
+        KubeKind::Node | KubeKind::CustomResourceDefinition => return,
+        KubeKind::Pod => json!({"phase": "Pending", "qosClass": qos_class(&new["spec"])}),
+        KubeKind::Namespace => json!({"phase": "Active"}),
+        KubeKind::PersistentVolumeClaim => json!({"phase": "Pending"}),
+        KubeKind::PersistentVolume => {
             json!({"phase": "Pending", "lastPhaseTransitionTime": new.at("metadata.creationTimestamp")})
         }
-        "VolumeAttachment" => json!({"attached": false}),
-        "Service" | "Ingress" => json!({"loadBalancer": {}}),
-        "ReplicaSet" | "ReplicationController" => json!({"replicas": 0}),
-        "StatefulSet" => json!({"replicas": 0, "availableReplicas": 0}),
-        "DaemonSet" => {
+        KubeKind::VolumeAttachment => json!({"attached": false}),
+        KubeKind::Service | KubeKind::Ingress => json!({"loadBalancer": {}}),
+        KubeKind::ReplicaSet | KubeKind::ReplicationController => json!({"replicas": 0}),
+        KubeKind::StatefulSet => json!({"replicas": 0, "availableReplicas": 0}),
+        KubeKind::DaemonSet => {
             json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0, "numberReady": 0})
         }
-        "PodDisruptionBudget" => {
+        KubeKind::PodDisruptionBudget => {
             json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0})
         }
-        "HorizontalPodAutoscaler" if resource.version == "v1" => json!({"currentReplicas": 0, "desiredReplicas": 0}),
-        "HorizontalPodAutoscaler" => json!({"desiredReplicas": 0, "currentMetrics": null}),
+        KubeKind::HorizontalPodAutoscaler if resource.version == "v1" => {
+            json!({"currentReplicas": 0, "desiredReplicas": 0})
+        }
+        KubeKind::HorizontalPodAutoscaler => json!({"desiredReplicas": 0, "currentMetrics": null}),
         _ => json!({}),
     };
     new.set("status", status);
@@ -225,16 +249,26 @@ fn reset_status(resource: &ResourceType, new: &mut Value) {
 
 fn set_generation(resource: &ResourceType, old: Option<&Value>, new: &mut Value) {
     let counted: &[&str] = match resource.built_in_kind() {
-        "" | "PriorityClass" => &[],
-        "Deployment" => &["spec", "metadata.annotations"],
-        "PodTemplate" => &["template"],
-        "CSIDriver" if old.is_some() => &["spec"],
-        "EndpointSlice" => &["endpoints", "ports", "metadata.labels"],
-        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => &["webhooks"],
-        "ValidatingAdmissionPolicy" | "ValidatingAdmissionPolicyBinding" => &["spec"],
-        "FlowSchema" | "PriorityLevelConfiguration" => &["spec"],
-        "Pod" | "ReplicationController" | "ReplicaSet" | "StatefulSet" | "DaemonSet" | "Job" | "CronJob" => &["spec"],
-        "Ingress" | "IngressClass" | "NetworkPolicy" | "PodDisruptionBudget" | "CustomResourceDefinition" => &["spec"],
+        KubeKind::Other | KubeKind::PriorityClass => &[],
+        KubeKind::Deployment => &["spec", "metadata.annotations"],
+        KubeKind::PodTemplate => &["template"],
+        KubeKind::CSIDriver if old.is_some() => &["spec"],
+        KubeKind::EndpointSlice => &["endpoints", "ports", "metadata.labels"],
+        KubeKind::MutatingWebhookConfiguration | KubeKind::ValidatingWebhookConfiguration => &["webhooks"],
+        KubeKind::ValidatingAdmissionPolicy | KubeKind::ValidatingAdmissionPolicyBinding => &["spec"],
+        KubeKind::FlowSchema | KubeKind::PriorityLevelConfiguration => &["spec"],
+        KubeKind::Pod
+        | KubeKind::ReplicationController
+        | KubeKind::ReplicaSet
+        | KubeKind::StatefulSet
+        | KubeKind::DaemonSet
+        | KubeKind::Job
+        | KubeKind::CronJob => &["spec"],
+        KubeKind::Ingress
+        | KubeKind::IngressClass
+        | KubeKind::NetworkPolicy
+        | KubeKind::PodDisruptionBudget
+        | KubeKind::CustomResourceDefinition => &["spec"],
         _ => return old.into_iter().for_each(|old| restore(old, new, "metadata.generation")),
     };
     let generation = old.map_or(1, |old| {
@@ -250,7 +284,7 @@ fn set_generation(resource: &ResourceType, old: Option<&Value>, new: &mut Value)
         previous.saturating_add(is_changed.into())
     });
     new.set_or_omit("metadata.generation", generation);
-    if resource.built_in_kind() == "DaemonSet" {
+    if resource.built_in_kind() == KubeKind::DaemonSet {
         set_template_generation(old, new);
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::defaults::STORAGE_CLASS;
+use crate::kind::KubeKind;
 use crate::quantity::Quantity;
 use crate::syntax::{is_label, is_label_value};
 use crate::{Json, ResourceType};
@@ -60,14 +61,17 @@ const REPLACED_ANNOTATIONS: [(&str, &str); 6] = [
 ];
 
 /// Returns the path of the `PodSpec` in a kind; empty if it has none.
-pub(super) fn pod_path(kind: &str) -> &'static str {
+pub(super) fn pod_path(kind: KubeKind) -> &'static str {
     match kind {
-        "Pod" => "spec",
-        "PodTemplate" => "template.spec",
-        "CronJob" => "spec.jobTemplate.spec.template.spec",
-        "Deployment" | "ReplicaSet" | "ReplicationController" | "StatefulSet" | "DaemonSet" | "Job" => {
-            "spec.template.spec"
-        }
+        KubeKind::Pod => "spec",
+        KubeKind::PodTemplate => "template.spec",
+        KubeKind::CronJob => "spec.jobTemplate.spec.template.spec",
+        KubeKind::Deployment
+        | KubeKind::ReplicaSet
+        | KubeKind::ReplicationController
+        | KubeKind::StatefulSet
+        | KubeKind::DaemonSet
+        | KubeKind::Job => "spec.template.spec",
         _ => "",
     }
 }
@@ -77,7 +81,8 @@ pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> V
     let kind = resource.built_in_kind();
     let mut warnings = Vec::new();
     let pod_path = pod_path(kind);
-    let is_changed = |old: &Value| kind != "Pod" && old.at("metadata.generation") != new.at("metadata.generation");
+    let is_changed =
+        |old: &Value| kind != KubeKind::Pod && old.at("metadata.generation") != new.at("metadata.generation");
     if !pod_path.is_empty() && old.is_none_or(is_changed) {
         volumes(new.at(pod_path), &mut |text| warnings.push(text));
         pod(new.at(pod_path), &mut |text| {
@@ -89,39 +94,41 @@ pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> V
         );
         warnings.extend(replaced_annotations(new, &path));
     }
-    let names_pods = !pod_path.is_empty() && !matches!(kind, "PodTemplate" | "DaemonSet");
+    let names_pods = !pod_path.is_empty() && !matches!(kind, KubeKind::PodTemplate | KubeKind::DaemonSet);
     if names_pods && old.is_none() && !is_label(new.text("metadata.name")) {
         warnings.push("metadata.name: the host names of pods are made from it, so a DNS label is recommended".into());
     }
     let annotations = new.at("metadata.annotations");
     match kind {
-        "Service" => service(&new["spec"], &mut |text| warnings.push(format!("spec.{text}"))),
-        "Ingress"
+        KubeKind::Service => service(&new["spec"], &mut |text| warnings.push(format!("spec.{text}"))),
+        KubeKind::Ingress
             if old.is_none()
                 && annotations.get("kubernetes.io/ingress.class").is_some()
                 && !new.has("spec.ingressClassName") =>
         {
             warnings.push("annotation \"kubernetes.io/ingress.class\" is deprecated; use spec.ingressClassName".into());
         }
-        "PersistentVolumeClaim" if is_fractional(new.at("spec.resources.requests.storage")) => {
+        KubeKind::PersistentVolumeClaim if is_fractional(new.at("spec.resources.requests.storage")) => {
             warnings.push("spec.resources.requests[storage]: is not a whole number of bytes".into());
         }
-        "PersistentVolume" if new.text("spec.persistentVolumeReclaimPolicy") == "Recycle" => {
+        KubeKind::PersistentVolume if new.text("spec.persistentVolumeReclaimPolicy") == "Recycle" => {
             warnings.push("spec.persistentVolumeReclaimPolicy: Recycle is deprecated; use a StorageClass".into());
         }
-        "ServiceAccount" if annotations.get(MOUNTABLE_SECRETS).is_some() => {
+        KubeKind::ServiceAccount if annotations.get(MOUNTABLE_SECRETS).is_some() => {
             warnings.push(format!(
                 "metadata.annotations[{MOUNTABLE_SECRETS}]: is deprecated; use separate namespaces"
             ));
         }
         _ => {}
     }
-    if kind == "PersistentVolume" {
+    if kind == KubeKind::PersistentVolume {
         let is_set = |source: &&str| new["spec"].has(source) || new["spec"].has(&source.to_lowercase());
         let removed = REMOVED_SOURCES.into_iter().filter(is_set);
         warnings.extend(removed.map(|source| format!("spec.{source}: is no longer supported by Kubernetes")));
     }
-    if kind.starts_with("PersistentVolume") && annotations.get(STORAGE_CLASS).is_some() {
+    if matches!(kind, KubeKind::PersistentVolume | KubeKind::PersistentVolumeClaim)
+        && annotations.get(STORAGE_CLASS).is_some()
+    {
         warnings.push(format!(
             "metadata.annotations[{STORAGE_CLASS}]: is deprecated; use spec.storageClassName"
         ));

@@ -6,26 +6,29 @@ use serde_json::{Value, json};
 
 use super::{NONE, Row, join, or, plain};
 use crate::Json;
+use crate::kind::KubeKind;
 use crate::quantity::Quantity;
 
 const UNSET: &str = "<unset>";
 
 /// Returns the cells as a list, or `None` if the kind has the default columns.
-pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
+pub(super) fn of(kind: KubeKind, row: &Row<'_>) -> Option<Value> {
     let name = row.name();
     let age = row.age();
     Some(match kind {
-        "ComponentStatus" => json!([name, "Healthy", "ok", ""]),
-        "ConfigMap" => json!([name, row.count("data") + row.count("binaryData"), age]),
-        "Secret" => json!([name, row.text("type"), row.count("data"), age]),
-        "ServiceAccount" => json!([name, row.count("secrets"), age]),
-        "Namespace" => json!([name, row.text("status.phase"), age]),
-        "Lease" => json!([name, row.text("spec.holderIdentity"), age]),
-        "RuntimeClass" => json!([name, row.text("handler"), age]),
-        "APIService" => api_service(row),
-        "NetworkPolicy" => json!([name, row.selector("spec.podSelector"), age]),
-        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => json!([name, row.count("webhooks"), age]),
-        "ValidatingAdmissionPolicy" => {
+        KubeKind::ComponentStatus => json!([name, "Healthy", "ok", ""]),
+        KubeKind::ConfigMap => json!([name, row.count("data") + row.count("binaryData"), age]),
+        KubeKind::Secret => json!([name, row.text("type"), row.count("data"), age]),
+        KubeKind::ServiceAccount => json!([name, row.count("secrets"), age]),
+        KubeKind::Namespace => json!([name, row.text("status.phase"), age]),
+        KubeKind::Lease => json!([name, row.text("spec.holderIdentity"), age]),
+        KubeKind::RuntimeClass => json!([name, row.text("handler"), age]),
+        KubeKind::APIService => api_service(row),
+        KubeKind::NetworkPolicy => json!([name, row.selector("spec.podSelector"), age]),
+        KubeKind::MutatingWebhookConfiguration | KubeKind::ValidatingWebhookConfiguration => {
+            json!([name, row.count("webhooks"), age])
+        }
+        KubeKind::ValidatingAdmissionPolicy => {
             let kind = row.object.at("spec.paramKind");
             let shown = match kind {
                 Value::Null => UNSET.to_string(),
@@ -33,13 +36,13 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
             };
             json!([name, row.count("spec.validations"), shown, age])
         }
-        "ValidatingAdmissionPolicyBinding" => json!([name, row.text("spec.policyName"), parameters(row), age]),
-        "ControllerRevision" => json!([name, controller(row), row.number("revision"), age]),
-        "Endpoints" => json!([name, endpoints(row), age]),
-        "ResourceQuota" => json!([name, quota(row, false), quota(row, true), age]),
-        "IngressClass" => json!([name, row.text("spec.controller"), class_parameters(row), age]),
-        "ServiceCIDR" => json!([name, row.object.strings("spec.cidrs").join(","), age]),
-        "IPAddress" => {
+        KubeKind::ValidatingAdmissionPolicyBinding => json!([name, row.text("spec.policyName"), parameters(row), age]),
+        KubeKind::ControllerRevision => json!([name, controller(row), row.number("revision"), age]),
+        KubeKind::Endpoints => json!([name, endpoints(row), age]),
+        KubeKind::ResourceQuota => json!([name, quota(row, false), quota(row, true), age]),
+        KubeKind::IngressClass => json!([name, row.text("spec.controller"), class_parameters(row), age]),
+        KubeKind::ServiceCIDR => json!([name, row.object.strings("spec.cidrs").join(","), age]),
+        KubeKind::IPAddress => {
             let parent = row.object.at("spec.parentRef");
             let resource = format!("{}.{}", parent.text("resource"), parent.text("group"));
             let mut parts = vec![
@@ -50,15 +53,15 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
             parts.retain(|part| !part.is_empty());
             json!([name, parts.join("/")])
         }
-        "PriorityClass" => {
+        KubeKind::PriorityClass => {
             let is_default = row.object.is_true("globalDefault");
             json!([name, row.number("value"), is_default, age, row.text("preemptionPolicy")])
         }
-        "PodDisruptionBudget" => {
+        KubeKind::PodDisruptionBudget => {
             let [min, max] = ["spec.minAvailable", "spec.maxUnavailable"].map(|path| plain(row.object.at(path), "N/A"));
             json!([name, min, max, row.number("status.disruptionsAllowed"), age])
         }
-        "FlowSchema" => {
+        KubeKind::FlowSchema => {
             let mut conditions = row.object.items("status.conditions").iter();
             let dangling = conditions.find(|condition| condition["type"] == "Dangling");
             json!([
@@ -70,7 +73,7 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
                 dangling.map_or("?", |condition| condition.text("status")),
             ])
         }
-        "PriorityLevelConfiguration" => {
+        KubeKind::PriorityLevelConfiguration => {
             let limited = row.object.at("spec.limited");
             let queuing = limited.at("limitResponse.queuing");
             let numbers = [
@@ -83,7 +86,7 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
                 numbers.map(|number| number.as_i64().map_or(Value::from(NONE), Value::from));
             json!([name, row.text("spec.type"), shares, queues, hand, length, age])
         }
-        "CSIDriver" => {
+        KubeKind::CSIDriver => {
             let spec = row.object.at("spec");
             let [attaches, has_info, has_capacity, republishes] = [
                 "attachRequired",
@@ -110,24 +113,26 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
                 age
             ])
         }
-        "CSINode" => json!([name, row.count("spec.drivers"), age]),
-        "VolumeAttachment" => {
+        KubeKind::CSINode => json!([name, row.count("spec.drivers"), age]),
+        KubeKind::VolumeAttachment => {
             let [attacher, volume, node] =
                 ["spec.attacher", "spec.source.persistentVolumeName", "spec.nodeName"].map(|path| row.text(path));
             json!([name, attacher, volume, node, row.object.is_true("status.attached"), age])
         }
-        "VolumeAttributesClass" => json!([name, row.text("driverName"), age]),
-        "NodeMetrics" | "PodMetrics" => json!([name, usage(row, "cpu"), usage(row, "memory"), row.text("window")]),
-        "CertificateSigningRequest" => signing_request(row),
-        "EndpointSlice" => endpoint_slice(row),
-        "Event" => event(row),
-        "Node" => node(row),
-        "Service" => service(row),
-        "Ingress" => ingress(row),
-        "PersistentVolumeClaim" => claim(row),
-        "PersistentVolume" => volume(row),
-        "StorageClass" => storage_class(row),
-        "RoleBinding" | "ClusterRoleBinding" => binding(row),
+        KubeKind::VolumeAttributesClass => json!([name, row.text("driverName"), age]),
+        KubeKind::NodeMetrics | KubeKind::PodMetrics => {
+            json!([name, usage(row, "cpu"), usage(row, "memory"), row.text("window")])
+        }
+        KubeKind::CertificateSigningRequest => signing_request(row),
+        KubeKind::EndpointSlice => endpoint_slice(row),
+        KubeKind::Event => event(row),
+        KubeKind::Node => node(row),
+        KubeKind::Service => service(row),
+        KubeKind::Ingress => ingress(row),
+        KubeKind::PersistentVolumeClaim => claim(row),
+        KubeKind::PersistentVolume => volume(row),
+        KubeKind::StorageClass => storage_class(row),
+        KubeKind::RoleBinding | KubeKind::ClusterRoleBinding => binding(row),
         _ => return None,
     })
 }

@@ -104,7 +104,8 @@ pub fn cells(resource: &ResourceType, object: &Value, now_ms: u64) -> Vec<Value>
         _ => object,
     };
     let row = Row { object, now_ms };
-    let cells = workloads::of(&resource.kind, &row).or_else(|| cells::of(&resource.kind, &row));
+    let kind = resource.built_in_kind();
+    let cells = workloads::of(kind, &row).or_else(|| cells::of(kind, &row));
     match cells {
         Some(Value::Array(cells)) => cells,
         _ => vec![row.name().into(), object.text("metadata.creationTimestamp").into()],

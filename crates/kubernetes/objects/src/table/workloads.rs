@@ -5,12 +5,13 @@ use serde_json::{Value, json};
 use super::{NONE, Row, duration, plain, pod};
 use crate::Json;
 use crate::json::parse_time;
+use crate::kind::KubeKind;
 
 /// Returns the cells as a list, or `None` if the kind is not a workload.
-pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
+pub(super) fn of(kind: KubeKind, row: &Row<'_>) -> Option<Value> {
     let containers = match kind {
-        "CronJob" => "spec.jobTemplate.spec.template.spec.containers",
-        "PodTemplate" => "template.spec.containers",
+        KubeKind::CronJob => "spec.jobTemplate.spec.template.spec.containers",
+        KubeKind::PodTemplate => "template.spec.containers",
         _ => "spec.template.spec.containers",
     };
     let names = row.each(containers, "name");
@@ -18,9 +19,9 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
     let status = |field: &str| row.object["status"][field].as_i64().unwrap_or_default();
     let ready = || format!("{}/{}", status("readyReplicas"), row.number("spec.replicas"));
     let mut cells: Vec<Value> = match kind {
-        "Pod" => return Some(pod::cells(row)),
-        "HorizontalPodAutoscaler" => return Some(autoscaler(row)),
-        "PodTemplate" => {
+        KubeKind::Pod => return Some(pod::cells(row)),
+        KubeKind::HorizontalPodAutoscaler => return Some(autoscaler(row)),
+        KubeKind::PodTemplate => {
             return Some(json!([
                 row.name(),
                 names,
@@ -28,24 +29,24 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
                 row.labels("template.metadata.labels")
             ]));
         }
-        "StatefulSet" => return Some(json!([row.name(), ready(), row.age(), names, images])),
-        "Deployment" => vec![
+        KubeKind::StatefulSet => return Some(json!([row.name(), ready(), row.age(), names, images])),
+        KubeKind::Deployment => vec![
             ready().into(),
             status("updatedReplicas").into(),
             status("availableReplicas").into(),
         ],
-        "ReplicaSet" | "ReplicationController" => {
+        KubeKind::ReplicaSet | KubeKind::ReplicationController => {
             let counts = [row.number("spec.replicas"), status("replicas"), status("readyReplicas")];
             counts.map(Value::from).into()
         }
-        "DaemonSet" => daemon_set(row),
-        "Job" => job(row),
-        "CronJob" => cron_job(row),
+        KubeKind::DaemonSet => daemon_set(row),
+        KubeKind::Job => job(row),
+        KubeKind::CronJob => cron_job(row),
         _ => return None,
     };
     let selector = match kind {
-        "ReplicationController" => row.labels("spec.selector"),
-        "CronJob" => row.selector("spec.jobTemplate.spec.selector"),
+        KubeKind::ReplicationController => row.labels("spec.selector"),
+        KubeKind::CronJob => row.selector("spec.jobTemplate.spec.selector"),
         _ => row.selector("spec.selector"),
     };
     cells.insert(0, row.name().into());

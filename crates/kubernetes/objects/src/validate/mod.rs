@@ -35,6 +35,7 @@ use std::sync::LazyLock;
 use serde_json::Value;
 
 use self::field::Field;
+use crate::kind::KubeKind;
 use crate::rules::{self, Table};
 use crate::types::Access;
 use crate::{FieldError, Json, ResourceType, admission_policy, webhook};
@@ -59,7 +60,7 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
         section("Metadata", &object.get("metadata"));
     };
     // kube-apiserver looks at the metadata of a core Event only if the rest is valid.
-    let is_core_event = resource.built_in_kind() == "Event" && resource.group.is_empty();
+    let is_core_event = resource.built_in_kind() == KubeKind::Event && resource.group.is_empty();
     if resource.access != Access::Review && !is_core_event {
         check_metadata();
     }
@@ -71,17 +72,17 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
         }
     }
     match (resource.built_in_kind(), subresource) {
-        ("", _) => {}
-        ("CertificateSigningRequest", _) => certificates::check(&object),
+        (KubeKind::Other, _) => {}
+        (KubeKind::CertificateSigningRequest, _) => certificates::check(&object),
         (_, "status") => section("Status", &object.get("status")),
-        ("Pod", "ephemeralcontainers") => in_place::ephemeral_containers(&object.get("spec")),
-        ("Pod", "resize") => in_place::resize(&object.get("spec")),
-        ("HorizontalPodAutoscaler", _) if resource.version == "v1" => {
+        (KubeKind::Pod, "ephemeralcontainers") => in_place::ephemeral_containers(&object.get("spec")),
+        (KubeKind::Pod, "resize") => in_place::resize(&object.get("spec")),
+        (KubeKind::HorizontalPodAutoscaler, _) if resource.version == "v1" => {
             let stored = crate::convert::to_storage(resource, new.clone());
             section(&resource.kind, &Field::root(None, &stored, &errors));
         }
-        ("Event", _) if !resource.group.is_empty() => section("NewEvent", &object),
-        (kind, _) => section(kind, &object),
+        (KubeKind::Event, _) if !resource.group.is_empty() => section("NewEvent", &object),
+        (kind, _) => section(kind.as_str(), &object),
     }
     if is_core_event && object.error_count() == 0 {
         check_metadata();
@@ -99,13 +100,17 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
 /// Checks the name, whose format depends on the type.
 fn identity(resource: &ResourceType, metadata: &Field<'_>) {
     let format = match resource.built_in_kind() {
-        "Namespace" | "StatefulSet" => "label",
-        "Service" => "service-name",
-        "APIService" => "segment",
-        "IPAddress" => "ip",
-        "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" | "PodDisruptionBudget" => "segment",
-        "CertificateSigningRequest" => "segment",
-        "Event" if resource.group.is_empty() => "segment",
+        KubeKind::Namespace | KubeKind::StatefulSet => "label",
+        KubeKind::Service => "service-name",
+        KubeKind::APIService => "segment",
+        KubeKind::IPAddress => "ip",
+        KubeKind::Role
+        | KubeKind::ClusterRole
+        | KubeKind::RoleBinding
+        | KubeKind::ClusterRoleBinding
+        | KubeKind::PodDisruptionBudget => "segment",
+        KubeKind::CertificateSigningRequest => "segment",
+        KubeKind::Event if resource.group.is_empty() => "segment",
         _ => "subdomain",
     };
     let name = metadata.get("name");

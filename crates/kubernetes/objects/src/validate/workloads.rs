@@ -8,6 +8,7 @@ use super::{pod, schedule, section};
 use crate::Json;
 use crate::defaults::JOB_LABELS;
 use crate::json::is_empty;
+use crate::kind::KubeKind;
 use crate::selector::LabelSelector;
 
 /// Maximum length of the name of a CronJob. Its Jobs have a suffix of 11 characters, and their names are label values.
@@ -42,7 +43,8 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                     .forbidden("scaling to zero needs an Object or External metric");
             }
             let target = field.get("spec.scaleTargetRef");
-            let has_group = target.text("apiVersion").contains('/') || target["kind"] == "ReplicationController";
+            let has_group =
+                target.text("apiVersion").contains('/') || target["kind"] == KubeKind::ReplicationController.as_str();
             target
                 .get("apiVersion")
                 .invalid_if(!has_group, "must specify an API group");

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::{Attributes, Operation};
+use crate::kind::KubeKind;
 use crate::selector::LabelSelector;
 use crate::{Json, ResourceType, custom};
 
@@ -69,7 +70,7 @@ pub(crate) fn selects(holder: &Value, attributes: &Attributes<'_>, old: &Value, 
     };
     let namespaces = selector("namespaceSelector").unwrap_or_default();
     let objects = selector("objectSelector").unwrap_or_default();
-    let is_namespace = attributes.resource.built_in_kind() == "Namespace";
+    let is_namespace = attributes.resource.built_in_kind() == KubeKind::Namespace;
     let is_in_namespace = if is_namespace && attributes.subresource.is_empty() && !new.is_null() {
         namespaces.matches_json(new.at("metadata.labels"))
     } else {

@@ -12,12 +12,13 @@ pub(crate) use matching::selects;
 pub use review::{Response, Review};
 
 use crate::custom::{AccessCheck, Scope};
+use crate::kind::KubeKind;
 use crate::{FieldError, Json, ResourceType, custom};
 
 /// The kind of the configurations whose webhooks may change objects.
-pub const MUTATING: &str = "MutatingWebhookConfiguration";
+pub const MUTATING: KubeKind = KubeKind::MutatingWebhookConfiguration;
 /// The kind of the configurations whose webhooks see the final object.
-pub const VALIDATING: &str = "ValidatingWebhookConfiguration";
+pub const VALIDATING: KubeKind = KubeKind::ValidatingWebhookConfiguration;
 
 /// The API group of webhook configurations and admission policies.
 pub const GROUP: &str = "admissionregistration.k8s.io";
@@ -114,7 +115,7 @@ impl<'a> Attributes<'a> {
 impl Webhook {
     /// Returns the webhooks of a configuration, in order.
     pub fn all_of(configuration: &Value) -> impl Iterator<Item = Self> {
-        let is_mutating = configuration.text("kind") == MUTATING;
+        let is_mutating = configuration.kind() == MUTATING;
         configuration.items("webhooks").iter().map(move |spec| Self {
             spec: spec.clone(),
             is_mutating,

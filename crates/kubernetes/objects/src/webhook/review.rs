@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Attributes, Operation, Webhook, selects};
 use crate::custom::conversion;
+use crate::kind::KubeKind;
 use crate::normalize::normalize;
 use crate::schema::Schemas;
 use crate::types::split_api_version;
@@ -205,7 +206,7 @@ pub(super) fn describe(attributes: &Attributes<'_>, resource: &ResourceType, old
     request.set("object", converted(attributes.resource, resource, new.clone()));
     request.set("oldObject", converted(attributes.resource, resource, old.clone()));
     let name = attributes.name_of(old, new);
-    let is_namespace = resource.built_in_kind() == "Namespace";
+    let is_namespace = resource.built_in_kind() == KubeKind::Namespace;
     request.set_or_omit("name", name);
     request.set_or_omit("namespace", if is_namespace { name } else { attributes.namespace });
     request.set_or_omit("subResource", attributes.subresource);

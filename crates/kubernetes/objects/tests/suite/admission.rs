@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{Json, ResourceType, convert, defaults, normalize, strategy, validate};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, convert, defaults, normalize, strategy, validate};
 use serde_json::{Value, json};
 
 fn type_of(object: &Value) -> &'static ResourceType {
@@ -155,7 +155,7 @@ fn a_service_keeps_its_address_and_node_port_until_its_type_has_no_use_for_them(
 fn likely_mistakes_in_a_pod_are_warned_about() {
     let container = json!({"env": [{"name": "A"}, {"name": "A"}], "resources": {"limits": {"memory": "100m"}}});
     let mut pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [container]}});
-    let warnings = strategy::prepare(ResourceType::named("Pod"), "", None, &mut pod);
+    let warnings = strategy::prepare(ResourceType::named(KubeKind::Pod), "", None, &mut pod);
     let paths: Vec<&str> = warnings
         .iter()
         .filter_map(|warning| warning.split(':').next())
@@ -173,7 +173,7 @@ fn likely_mistakes_in_a_pod_are_warned_about() {
 fn identical_owner_references_are_stored_once() {
     let owner = |name| json!({"apiVersion": "v1", "kind": "Secret", "name": name, "uid": name});
     let mut object = json!({"metadata": {"ownerReferences": [owner("a"), owner("b"), owner("a")]}});
-    let warnings = strategy::prepare(ResourceType::named("ConfigMap"), "", None, &mut object);
+    let warnings = strategy::prepare(ResourceType::named(KubeKind::ConfigMap), "", None, &mut object);
     assert_eq!(object.items("metadata.ownerReferences"), [owner("a"), owner("b")]);
     assert_eq!(warnings.len(), 1);
 }
@@ -187,7 +187,7 @@ fn selectors_that_match_nothing_and_overlapping_files_get_warnings() {
         "volumes": [{"name": "a", "projected": {"sources": [token, {"configMap": {"items": items}}]}}],
     }});
     assert_eq!(
-        strategy::prepare(ResourceType::named("Pod"), "", None, &mut pod),
+        strategy::prepare(ResourceType::named(KubeKind::Pod), "", None, &mut pod),
         [
             "volume \"a\" (Projected): overlapping paths: \"a/b\" with \"a\"",
             "spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].labelSelector: is missing, so no pod is selected",

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use gantry_kube_objects::admission_policy::{BINDING, BoundPolicy, Objects, POLICY, Verdict, type_checking};
-use gantry_kube_objects::{Json, ResourceType, defaults, patch, validate};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, defaults, patch, validate};
 use serde_json::{Value, json};
 
 use crate::webhook::creation;
 
-fn object(kind: &str, spec: &Value, changes: &Value) -> Value {
+fn object(kind: KubeKind, spec: &Value, changes: &Value) -> Value {
     let spec = patch::merge(spec, changes).expect("an object");
     let mut object = json!({"kind": kind, "metadata": {"name": "limit"}, "spec": spec});
     defaults::apply(ResourceType::named(kind), &mut object);
@@ -54,7 +54,7 @@ fn evaluate(policy_changes: &Value, binding_changes: &Value, max: Result<u32, &s
     };
     let parameters = || max.map(|max| vec![json!({"max": max})]).map_err(String::from);
     let mut verdict = Verdict::default();
-    let attributes = creation(ResourceType::named("Deployment"));
+    let attributes = creation(ResourceType::named(KubeKind::Deployment));
     bound.evaluate(&attributes, objects, &parameters, &mut verdict);
     verdict
 }
@@ -123,7 +123,7 @@ fn expressions_have_the_libraries_for_versions_addresses_and_urls() {
 #[test]
 fn invalid_policies_and_bindings_are_rejected() {
     let fields = |object: Value| -> Vec<String> {
-        let errors = validate::validate(ResourceType::named(object.text("kind")), "", None, &object);
+        let errors = validate::validate(ResourceType::named(object.kind()), "", None, &object);
         errors.into_iter().map(|error| error.field).collect()
     };
     assert_eq!(fields(policy(&json!({}))), [""; 0]);
@@ -150,7 +150,7 @@ fn invalid_policies_and_bindings_are_rejected() {
 
 #[test]
 fn expressions_are_checked_against_the_schema() {
-    let types = [ResourceType::named("Deployment").clone()];
+    let types = [ResourceType::named(KubeKind::Deployment).clone()];
     assert_eq!(type_checking(&policy(&json!({})), &types), json!({}));
     let confused = policy(&json!({"validations": [
         {"expression": "object.spec.replicas > '1'"},

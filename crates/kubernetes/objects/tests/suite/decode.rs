@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{ResourceType, Status, decode, encode};
+use gantry_kube_objects::{KubeKind, ResourceType, Status, decode, encode};
 use serde_json::{Value, json};
 
 use crate::fixture;
@@ -12,7 +12,10 @@ const YAML: &str = "application/yaml";
 
 fn deployment(media_type: &str, bytes: &[u8]) -> Result<Value, Status> {
     let mut value = decode::body(media_type, bytes)?.value;
-    normalize(Schemas::of(ResourceType::named("Deployment")).root(), &mut value)?;
+    normalize(
+        Schemas::of(ResourceType::named(KubeKind::Deployment)).root(),
+        &mut value,
+    )?;
     Ok(value)
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gantry_kube_objects::{Json, ResourceType, custom, discovery, openapi};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, custom, discovery, openapi};
 use serde_json::{Value, json};
 
 /// Returns the published v2 schema of a custom resource, without the fields that every object has.
@@ -71,7 +71,7 @@ fn aggregated_discovery_nests_subresources_and_marks_unreachable_servers() {
     let services = [service("v1", 1), service("v1beta1", 2)];
     let list = json!({"resources": [{"name": "pods/requests", "namespaced": true, "kind": "Value", "verbs": ["get"]}]});
     let fetched = BTreeMap::from([("v1.example.com".to_string(), list)]);
-    let types = [ResourceType::named("Deployment").clone()];
+    let types = [ResourceType::named(KubeKind::Deployment).clone()];
     let document = discovery::aggregated(&types, &services, &fetched, "/apis");
     let deployments = &document["items"][0]["versions"][0]["resources"][0];
     assert_eq!(deployments["shortNames"], json!(["deploy"]));
@@ -97,7 +97,7 @@ fn openapi_v2_includes_only_the_registered_version_of_another_server() {
         "parameters": {"pretty-1": pretty},
         "definitions": {"Thing": {"type": "object"}, METADATA: {"type": "string"}},
     });
-    let own = openapi::swagger(&[ResourceType::named("Secret").clone()]);
+    let own = openapi::swagger(&[ResourceType::named(KubeKind::Secret).clone()]);
     let merged = openapi::merge_swagger(own, &openapi::swagger_part(remote, "/apis/example.com/v1"));
     assert_eq!(
         merged["paths"]["/apis/example.com/v1/things"]["get"]["parameters"],

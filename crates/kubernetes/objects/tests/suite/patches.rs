@@ -3,12 +3,12 @@
 use gantry_kube_objects::managed::{self, Manager};
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{Json, ResourceType, Status, defaults, patch};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, defaults, patch};
 use serde_json::{Value, json};
 
 /// Carries out one line of the fixture.
 fn step(live: Option<&Value>, step: &Value) -> Result<Value, Status> {
-    let resource = ResourceType::named("PodTemplate");
+    let resource = ResourceType::named(KubeKind::PodTemplate);
     let schemas = Schemas::of(resource);
     let manager = Manager::new(resource, step.text("manager"), "", 0);
     let schema = schemas.root();
@@ -50,7 +50,7 @@ fn patches_give_the_objects_and_owners_that_kubernetes_gives() {
 
 #[test]
 fn a_strategic_merge_patch_with_another_kind_changes_only_the_fields() {
-    let schemas = Schemas::of(ResourceType::named("ConfigMap"));
+    let schemas = Schemas::of(ResourceType::named(KubeKind::ConfigMap));
     let live = json!({"apiVersion": "v1", "kind": "ConfigMap"});
     let body = json!({"apiVersion": "apps/v1", "kind": "Deployment", "data": {"a": "b"}});
     let patched = patch::strategic(schemas.root(), &live, &body).unwrap();
@@ -102,7 +102,7 @@ fn damaged_patches_leave_an_object_that_can_be_patched() {
 
 #[test]
 fn a_scale_takes_the_replica_count_from_an_updater_and_records_no_time() {
-    let resource = ResourceType::named("Deployment");
+    let resource = ResourceType::named(KubeKind::Deployment);
     let mut deployment = json!({"spec": {"replicas": 1, "paused": true}});
     managed::update(
         Schemas::of(resource).root(),

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use gantry_kube_objects::custom::AccessCheck;
 use gantry_kube_objects::webhook::{Attributes, MUTATING, Operation, Response, Review, Webhook};
-use gantry_kube_objects::{Json, ResourceType, defaults, patch, validate};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, defaults, patch, validate};
 use serde_json::{Value, json};
 
 /// Returns a configuration whose webhook matches everything, unless `changes` restrict it.
@@ -58,7 +58,7 @@ fn review<T>(
 fn respond(response: &Value) -> Result<Response, String> {
     let body =
         json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}).to_string();
-    review(&json!({}), ResourceType::named("Deployment"), |review| {
+    review(&json!({}), ResourceType::named(KubeKind::Deployment), |review| {
         review.read(body.as_bytes())
     })?
     .expect("it matches")
@@ -113,7 +113,7 @@ fn rules_selectors_and_conditions_select_requests() {
             Some(false),
         ),
     ] {
-        let matched = review(&changes, ResourceType::named("Deployment"), |_| ());
+        let matched = review(&changes, ResourceType::named(KubeKind::Deployment), |_| ());
         assert_eq!(matched.ok().map(|resource| resource.is_some()), expected, "{changes}");
     }
     assert_eq!(review(&json!({}), ResourceType::named(MUTATING), |_| ()), Ok(None));

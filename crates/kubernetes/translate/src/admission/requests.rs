@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use gantry_auth::Principal;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{Json, ResourceType, Status, strategy, validate};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, strategy, validate};
 use gantry_model::object::{Service, Suspension};
 use gantry_model::spec::PodNaming;
 use gantry_model::{ApiError, Name, Uid};
@@ -19,20 +19,20 @@ use crate::workloads::{injection, is_mutated, is_orphan, pods};
 use crate::{ObjectKey, Source, Write, accounts, document, operations};
 
 /// The kinds that the native API writes, apart from the objects that a service appears as.
-const KINDS: [&str; 13] = [
-    "Namespace",
-    "ClusterRole",
-    "ClusterRoleBinding",
-    "Role",
-    "RoleBinding",
-    "ConfigMap",
-    "Secret",
-    "Lease",
-    "Node",
-    "PersistentVolumeClaim",
-    "Service",
-    "Ingress",
-    "Pod",
+const KINDS: [KubeKind; 13] = [
+    KubeKind::Namespace,
+    KubeKind::ClusterRole,
+    KubeKind::ClusterRoleBinding,
+    KubeKind::Role,
+    KubeKind::RoleBinding,
+    KubeKind::ConfigMap,
+    KubeKind::Secret,
+    KubeKind::Lease,
+    KubeKind::Node,
+    KubeKind::PersistentVolumeClaim,
+    KubeKind::Service,
+    KubeKind::Ingress,
+    KubeKind::Pod,
 ];
 
 /// A request that a transaction implies. A missing object is null.
@@ -135,7 +135,7 @@ impl<'a> Effects<'a> {
             let resource = ResourceType::named(kind);
             if is_orphan(new) {
                 let is_removed = new.deleting && old.is_some_and(|old| !old.deleting);
-                if is_removed && is_wanted(ResourceType::named("Pod")) {
+                if is_removed && is_wanted(ResourceType::named(KubeKind::Pod)) {
                     requests.extend(self.pod_deletions(new));
                 }
             } else if is_wanted(resource)
@@ -156,7 +156,7 @@ impl<'a> Effects<'a> {
 
     /// Returns the deletions of the pods of a service that has no object to delete.
     fn pod_deletions(&self, service: &Service) -> Vec<Request> {
-        let resource = ResourceType::named("Pod");
+        let resource = ResourceType::named(KubeKind::Pod);
         let mut requests = Vec::new();
         for replica in self.before.replicas_of(service.id) {
             let key = ObjectKey::new(replica.namespace.as_str(), pods::name_of(self.before, replica));
@@ -178,7 +178,8 @@ impl<'a> Effects<'a> {
         let [before, after] = [self.before, &self.after].map(|state| {
             let stored = document::stored(state, resource, key).map(|stored| &stored.metadata.owners);
             let service = service_of(state, resource, key).map(|service| &service.metadata.owners);
-            let replica = (resource.kind == "Pod").then(|| pods::replica_named(state, &key.namespace, &key.name));
+            let replica = (resource.built_in_kind() == KubeKind::Pod)
+                .then(|| pods::replica_named(state, &key.namespace, &key.name));
             let replica = replica.flatten().map(|replica| &replica.metadata().owners);
             let owners = [stored, service, replica].into_iter().flatten().flatten();
             owners.map(|owner| owner.uid).collect::<BTreeSet<Uid>>()
@@ -205,7 +206,12 @@ impl<'a> Effects<'a> {
                 // The translation of a pod template has included that.
                 is_mutated: !service.spec.source.is_empty() && restored.is_none(),
                 restored,
-                ..Request::new(Operation::Create, ResourceType::named("Pod"), key, [Value::Null, pod])
+                ..Request::new(
+                    Operation::Create,
+                    ResourceType::named(KubeKind::Pod),
+                    key,
+                    [Value::Null, pod],
+                )
             }
         };
         starting.map(request).collect()
@@ -245,10 +251,14 @@ impl<'a> Effects<'a> {
         let handler = operations::handler_of(resource);
         let is_source = |change: &&Change| match (change.before.as_deref(), change.after.as_deref(), &change.key) {
             (_, _, Key::Resource(key)) => handler.sources().contains(&Source::Resources(key.kind)),
-            (Some(Record::Replica(old)), Some(Record::Replica(new)), _) if resource.kind == "Pod" => {
+            (Some(Record::Replica(old)), Some(Record::Replica(new)), _)
+                if resource.built_in_kind() == KubeKind::Pod =>
+            {
                 old.metadata() != new.metadata()
             }
-            (_, _, key) => resource.kind != "Pod" && handler.sources().contains(&Source::Table(key.table())),
+            (_, _, key) => {
+                resource.built_in_kind() != KubeKind::Pod && handler.sources().contains(&Source::Table(key.table()))
+            }
         };
         let changes = self.changes.iter().filter(is_source);
         let entries = changes.flat_map(|change| handler.affected(self.before, &self.after, resource, change));
@@ -279,9 +289,9 @@ impl<'a> Effects<'a> {
     /// Whether a request changes more than a status, and more than what exists implicitly. The first use of a namespace creates it.
     fn is_direct(&self, request: &Request) -> bool {
         let is_stored = |state: &State| document::stored(state, request.resource, &request.key).is_some();
-        let is_implicit = match (request.resource.kind.as_str(), request.operation) {
-            ("Namespace", Operation::Create) => false,
-            ("Namespace" | "ConfigMap", _) => !is_stored(self.before) && !is_stored(&self.after),
+        let is_implicit = match (request.resource.built_in_kind(), request.operation) {
+            (KubeKind::Namespace, Operation::Create) => false,
+            (KubeKind::Namespace | KubeKind::ConfigMap, _) => !is_stored(self.before) && !is_stored(&self.after),
             _ => false,
         };
         let [old, new] = [&request.old, &request.new].map(|object| {
@@ -297,8 +307,8 @@ impl<'a> Effects<'a> {
 fn reveal(state: &State, resource: &ResourceType, key: &ObjectKey, object: &mut Value) {
     let stored = document::stored(state, resource, key);
     let service = match (resource.built_in_kind(), stored) {
-        ("ConfigMap", Some(stored)) => return crate::data::reveal(stored, object),
-        ("Service", None) => {
+        (KubeKind::ConfigMap, Some(stored)) => return crate::data::reveal(stored, object),
+        (KubeKind::Service, None) => {
             let names = Name::new(&key.namespace).ok().zip(Name::new(&key.name).ok());
             names.and_then(|(namespace, name)| state.service_named(&namespace, &name))
         }
@@ -374,8 +384,8 @@ fn next_pod(state: &State, service: &Service) -> Value {
     };
     pod.set("metadata.name", name);
     for owner in pod.items_mut("metadata.ownerReferences") {
-        if owner.text("kind") == "CronJob" {
-            owner.set("kind", "Job");
+        if owner.kind() == KubeKind::CronJob {
+            owner.set("kind", KubeKind::Job.as_str());
         }
     }
     if service.spec.source.is_empty() {
@@ -390,11 +400,11 @@ fn next_pod(state: &State, service: &Service) -> Value {
 #[must_use]
 pub fn controller_of(pod: &Value) -> Principal {
     let owner = pod.items("metadata.ownerReferences").first();
-    let name = match owner.map_or("", |owner| owner.text("kind")) {
-        "DaemonSet" => "daemon-set-controller",
-        "Job" => "job-controller",
-        "ReplicationController" => "replication-controller",
-        "StatefulSet" => "statefulset-controller",
+    let name = match owner.map_or(KubeKind::Other, Json::kind) {
+        KubeKind::DaemonSet => "daemon-set-controller",
+        KubeKind::Job => "job-controller",
+        KubeKind::ReplicationController => "replication-controller",
+        KubeKind::StatefulSet => "statefulset-controller",
         _ => "replicaset-controller",
     };
     accounts::principal("kube-system", name)

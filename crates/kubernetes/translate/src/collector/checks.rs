@@ -1,6 +1,6 @@
 //! What a deletion waits for outside the state. The server finds that out in the background, and the collector asks again.
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::Uid;
 use gantry_model::object::Replica;
 use gantry_model::resource::{Kind, OwnerKind};
@@ -74,9 +74,16 @@ pub fn deleted_objects<'a>(
 }
 
 fn names(state: &State, key: &Key) -> Option<Vec<(ResourceType, ObjectKey)>> {
-    let named =
-        |kind: &str, namespace: &str, name: &str| (ResourceType::named(kind).clone(), ObjectKey::new(namespace, name));
-    let pod = |replica: &Replica| named("Pod", replica.namespace.as_str(), &pods::name_of(state, replica));
+    let named = |kind: KubeKind, namespace: &str, name: &str| {
+        (ResourceType::named(kind).clone(), ObjectKey::new(namespace, name))
+    };
+    let pod = |replica: &Replica| {
+        named(
+            KubeKind::Pod,
+            replica.namespace.as_str(),
+            &pods::name_of(state, replica),
+        )
+    };
     Some(match key {
         Key::Replica(id) => vec![pod(state.replica(*id)?)],
         Key::Service(id) => {
@@ -100,7 +107,11 @@ fn names(state: &State, key: &Key) -> Option<Vec<(ResourceType, ObjectKey)>> {
                 .iter()
                 .find(|owner| matches!(owner.kind, OwnerKind::Generic(_)));
             let name = owner.map_or(&metadata.name, |owner| &owner.name);
-            let kind = if part.kind == Kind::Route { "Ingress" } else { "Service" };
+            let kind = if part.kind == Kind::Route {
+                KubeKind::Ingress
+            } else {
+                KubeKind::Service
+            };
             vec![named(kind, part.namespace.as_str(), name.as_str())]
         }
         Key::Resource(stored) => {

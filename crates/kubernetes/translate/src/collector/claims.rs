@@ -2,7 +2,7 @@
 //! Binds claims to submitted PersistentVolumes.
 
 use gantry_kube_objects::json::from_string_map;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::object::Service;
 use gantry_model::resource::ResourceKey;
 use gantry_state::{Key, State};
@@ -24,7 +24,8 @@ pub(super) fn manage(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -
     for service in sets {
         let namespace = service.namespace.as_str();
         let owner = service.managing_owner();
-        let Some(set) = owner.and_then(|owner| document::read(state, "StatefulSet", namespace, owner.name.as_str()))
+        let Some(set) =
+            owner.and_then(|owner| document::read(state, KubeKind::StatefulSet, namespace, owner.name.as_str()))
         else {
             continue;
         };
@@ -59,7 +60,7 @@ pub(super) fn bind(state: &State, batch: &mut Batch<'_>) {
     for claim in claims.iter().filter(|claim| claim.text("status.phase") != "Bound") {
         batch.add(|write| {
             let event = storage::event_of(write, claim)?;
-            operations::put(write, ResourceType::named("Event"), "", None, &event)
+            operations::put(write, ResourceType::named(KubeKind::Event), "", None, &event)
                 .ok()
                 .map(drop)
         });
@@ -90,7 +91,7 @@ fn advance(member: &Member, service: &Service, set: &Value, batch: &mut Batch<'_
     }
     batch.add(|write| {
         write.depend_on(Key::Service(service.id));
-        let set_key = document::key_of(ResourceType::named("StatefulSet"), &ObjectKey::of(set));
+        let set_key = document::key_of(ResourceType::named(KubeKind::StatefulSet), &ObjectKey::of(set));
         write.depend_on(Key::Resource(set_key));
         match &updated {
             Some(updated) => document::put(write, resource, updated).ok(),
@@ -120,14 +121,17 @@ fn create_missing(state: &State, set: &Value, replicas: u32, batch: &mut Batch<'
 
 fn from_template(set: &Value, template: &Value, key: &ObjectKey, uid: &str) -> Value {
     let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": uid});
-    let mut claim =
-        json!({"kind": "PersistentVolumeClaim", "apiVersion": "v1", "metadata": metadata, "spec": template.at("spec")});
+    let mut claim = json!({"kind": KubeKind::PersistentVolumeClaim, "apiVersion": "v1", "metadata": metadata, "spec": template.at("spec")});
     let mut labels = template.string_map("metadata.labels");
     labels.extend(set.string_map("spec.selector.matchLabels"));
     claim.set_or_omit("metadata.labels", from_string_map(&labels));
     claim.set_or_omit("metadata.annotations", template.at("metadata.annotations").clone());
     if set.text(WHEN_DELETED) == DELETE {
-        let owner = document::owner_reference("StatefulSet", set.text("metadata.name"), set.text("metadata.uid"));
+        let owner = document::owner_reference(
+            KubeKind::StatefulSet,
+            set.text("metadata.name"),
+            set.text("metadata.uid"),
+        );
         claim.set(OWNERS, vec![owner]);
     }
     claim

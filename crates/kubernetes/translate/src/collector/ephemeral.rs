@@ -3,7 +3,7 @@
 //! **Invariant:** a claim serves one replica. A successor with the same name gets a new one.
 
 use gantry_kube_objects::json::{format_time, from_string_map};
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::claim_volumes::{EphemeralClaim, resource_of, volume_of_resource};
 use gantry_model::object::Replica;
 use gantry_model::resource::{Kind, Resource, Spec};
@@ -88,7 +88,11 @@ fn create(state: &State, batch: &mut Batch<'_>, (replica, spec): (&Replica, &Ser
     {
         return;
     }
-    let owner = document::owner_reference("Pod", &pods::name_of(state, replica), &pods::uid_in(state, replica));
+    let owner = document::owner_reference(
+        KubeKind::Pod,
+        &pods::name_of(state, replica),
+        &pods::uid_in(state, replica),
+    );
     let metadata = json!({
         "name": key.name.as_str(), "namespace": replica.namespace.as_str(), "uid": uid::generate(batch.write.env),
         "ownerReferences": [owner],
@@ -128,14 +132,14 @@ fn report(write: &mut Write<'_>, claim: &Value, message: &str) -> Option<()> {
     let name = format!("{}.{}", pod.text("uid"), uid::of_view(0, claim.text("metadata.name")));
     let now = format_time(write.env.now().0);
     let event = json!({
-        "kind": "Event", "apiVersion": "v1",
+        "kind": KubeKind::Event, "apiVersion": "v1",
         "metadata": {"name": name, "namespace": namespace, "uid": uid::generate(write.env)},
-        "involvedObject": {"kind": "Pod", "apiVersion": "v1", "namespace": namespace, "name": pod["name"], "uid": pod["uid"]},
+        "involvedObject": {"kind": KubeKind::Pod, "apiVersion": "v1", "namespace": namespace, "name": pod["name"], "uid": pod["uid"]},
         "reason": "FailedBinding", "message": message, "type": "Warning",
         "source": {"component": SOURCE}, "reportingComponent": SOURCE,
         "firstTimestamp": now, "lastTimestamp": now, "count": 1,
     });
-    operations::put(write, ResourceType::named("Event"), "", None, &event)
+    operations::put(write, ResourceType::named(KubeKind::Event), "", None, &event)
         .ok()
         .map(drop)
 }

@@ -1,6 +1,6 @@
 //! Deletes the pods whose `nodeName` is that of no Node.
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Replica, Service};
 use gantry_model::{DurationMs, ObjectRef, Timestamp};
@@ -20,7 +20,7 @@ const NODE_TIMEOUT: DurationMs = DurationMs::secs(40);
 pub(super) fn on_missing_nodes(state: &State, now: Timestamp) -> impl Iterator<Item = &Replica> {
     // Every pod with a node name ignores cordons, so few templates are parsed.
     let may_name_node = |service: &&Service| {
-        service.spec.placement.ignores_cordon && !service.deleting && identity(service).0 != "DaemonSet"
+        service.spec.placement.ignores_cordon && !service.deleting && identity(service).0 != KubeKind::DaemonSet
     };
     // After a recovery, the node may have to join again.
     let recovered_at = state.recovery().map(|recovery| recovery.at).unwrap_or_default();
@@ -37,13 +37,15 @@ fn names_missing_node(state: &State, replica: &Replica) -> bool {
     let template = pods::spec_of(state, replica).and_then(workloads::pod_template);
     template.is_some_and(|pod| {
         let node = pod.text("spec.nodeName");
-        !node.is_empty() && state.node_named(node).is_none() && document::read(state, "Node", "", node).is_none()
+        !node.is_empty()
+            && state.node_named(node).is_none()
+            && document::read(state, KubeKind::Node, "", node).is_none()
     })
 }
 
 /// Deletes the pod of a replica as a client would, and records why.
 pub(super) fn delete(write: &mut Write<'_>, replica: &Replica) -> Option<()> {
-    let resource = ResourceType::named("Pod");
+    let resource = ResourceType::named(KubeKind::Pod);
     let name = pods::name_of(write.state(), replica);
     let pod = operations::get(
         write.state(),

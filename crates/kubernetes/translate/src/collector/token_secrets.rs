@@ -4,7 +4,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_leader::admission::policy;
 use gantry_model::resource::{FIELD_SETTINGS, Kind, Resource};
 use gantry_state::{Key, State};
@@ -24,7 +24,7 @@ pub(super) fn all(state: &State) -> impl Iterator<Item = &Resource> {
 
 /// Issues a token if the Secret needs one, or deletes the Secret with its account. `None` if there is nothing to do.
 pub(super) fn refresh(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
-    let resource = ResourceType::named("Secret");
+    let resource = ResourceType::named(KubeKind::Secret);
     let state = write.state().clone();
     let settings = document::value_of(resource, stored).remove_at(FIELD_SETTINGS)?;
     let namespace = stored.metadata.namespace.as_ref()?.as_str();
@@ -39,7 +39,7 @@ pub(super) fn refresh(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
     .value;
     write.depend_on(Key::Resource(stored.key()));
     let account_key = ObjectKey::new(namespace, settings.text("account"));
-    let Some(account) = operations::get(&state, ResourceType::named("ServiceAccount"), &account_key) else {
+    let Some(account) = operations::get(&state, ResourceType::named(KubeKind::ServiceAccount), &account_key) else {
         // An account that is created later is waited for.
         secret.at("data.token").as_str()?;
         return document::delete(write, resource, &secret, &DeleteOptions::default()).ok();

@@ -6,7 +6,7 @@
 use gantry_auth::verb::DELETE;
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status, managed};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status, managed};
 use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource, Spec};
 use gantry_model::{Name, NodeId, ServiceId, Uid};
 use gantry_state::State;
@@ -64,7 +64,7 @@ pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
             let mut object = json!({"metadata": submitted.take()});
             object.set_or_omit("metadata.ownerReferences", owners.clone());
             // All types have the same metadata.
-            let schemas = Schemas::of(ResourceType::named("ConfigMap"));
+            let schemas = Schemas::of(ResourceType::named(KubeKind::ConfigMap));
             managed::release_removed(
                 schemas.root(),
                 &json!({"metadata": {"ownerReferences": listed}}),
@@ -100,12 +100,15 @@ pub(crate) fn shift_generation(metadata: &mut Value, by: i64) {
 
 /// Returns whether the start of a deletion sets the grace period and counts as a generation. Kubernetes deletes two kinds in another way.
 pub(super) fn has_grace_period(resource: &ResourceType) -> bool {
-    !matches!(resource.built_in_kind(), "Namespace" | "CustomResourceDefinition")
+    !matches!(
+        resource.built_in_kind(),
+        KubeKind::Namespace | KubeKind::CustomResourceDefinition
+    )
 }
 
 /// Returns the reference of a view to the object that controls it.
 #[must_use]
-pub fn owner_reference(kind: &str, name: &str, uid: &str) -> Value {
+pub fn owner_reference(kind: KubeKind, name: &str, uid: &str) -> Value {
     let api_version = ResourceType::named(kind).api_version();
     json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid, "controller": true, "blockOwnerDeletion": true})
 }
@@ -118,7 +121,7 @@ pub(super) fn extract(
     existing: Option<&Resource>,
 ) -> Result<ObjectMeta, Status> {
     // The collector deletes the claim of an ephemeral volume with its pod.
-    let is_ephemeral = resource.built_in_kind() == "PersistentVolumeClaim" && document.has("settings.replica");
+    let is_ephemeral = resource.built_in_kind() == KubeKind::PersistentVolumeClaim && document.has("settings.replica");
     let metadata = document.at_mut("metadata");
     let invalid = |field: &str, error: &dyn std::fmt::Display| {
         let cause = FieldError::invalid(format!("metadata.{field}"), metadata.at(field), error);
@@ -209,8 +212,8 @@ pub(crate) fn track_owner(state: &State, namespace: Option<&Name>, owner: &Value
     // The kind of an owner that is gone no longer matters. The view of a revision exists without being stored.
     if !state.has_uid(uid) {
         let provided = uid::of_provided(namespace.map_or("", Name::as_str), name.as_str());
-        let may_be_view =
-            matches!(owner.text("kind"), "ReplicaSet" | "ControllerRevision") || owner.text("uid") == provided;
+        let may_be_view = matches!(owner.kind(), KubeKind::ReplicaSet | KubeKind::ControllerRevision)
+            || owner.text("uid") == provided;
         return reference(OwnerKind::Service, name).filter(|_| !may_be_view);
     }
     let namespaces = [namespace.map_or("", Name::as_str), ""];

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::event::{Event, EventKind};
 use gantry_model::object::{Replica, Service};
 use gantry_model::{Name, ObjectKind, ObjectRef, Text};
@@ -38,7 +38,7 @@ fn named_service<'a>(state: &'a State, object: &ObjectRef) -> Option<&'a Service
 pub(super) fn pod(state: &State, replica: &Replica) -> Value {
     let name = pods::name_of(state, replica);
     let uid = pods::uid_in(state, replica);
-    reference("Pod", replica.namespace.as_str(), &name, uid)
+    reference(KubeKind::Pod, replica.namespace.as_str(), &name, uid)
 }
 
 /// Resolves the events of one state. It reads the history at most once, and only as far back as needed.
@@ -67,7 +67,10 @@ impl<'a> Subjects<'a> {
         let namespace = object.namespace.as_str();
         if object.kind == ObjectKind::Node {
             // kubectl describes a node with the events whose uid is its name.
-            return (reference("Node", "", &object.name, object.name.to_string()), message);
+            return (
+                reference(KubeKind::Node, "", &object.name, object.name.to_string()),
+                message,
+            );
         }
         if let Some((context, replica)) = object.replica.and_then(|replica| state.last_version(replica.id)) {
             return (pod(&context, replica), message);
@@ -89,7 +92,7 @@ impl<'a> Subjects<'a> {
             return (reference(kind, namespace, &name, uid), message);
         }
         let Some((kind, name)) = deletion.and_then(Option::as_deref).and_then(workload) else {
-            let involved = reference("Namespace", "", namespace, String::new());
+            let involved = reference(KubeKind::Namespace, "", namespace, String::new());
             return (involved, format!("{object}: {message}"));
         };
         (reference(kind, namespace, name, String::new()), message)
@@ -112,15 +115,15 @@ impl<'a> Subjects<'a> {
 }
 
 /// Returns the kind and name of a workload, whose reference has the plural name of its resource.
-fn workload(object: &ObjectRef) -> Option<(&'static str, &str)> {
+fn workload(object: &ObjectRef) -> Option<(KubeKind, &str)> {
     let plural = object.kind.to_string();
     let resource = ResourceType::built_in()
         .iter()
         .find(|resource| resource.plural == plural)?;
-    Some((resource.kind.as_str(), object.name.as_str()))
+    Some((resource.built_in_kind(), object.name.as_str()))
 }
 
-pub(super) fn reference(kind: &str, namespace: &str, name: &str, uid: String) -> Value {
+pub(super) fn reference(kind: KubeKind, namespace: &str, name: &str, uid: String) -> Value {
     let mut reference = json!({"kind": kind, "name": name, "apiVersion": ResourceType::named(kind).api_version()});
     reference.set_or_omit("namespace", namespace);
     reference.set_or_omit("uid", uid);

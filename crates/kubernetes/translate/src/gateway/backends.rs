@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::spec::{BackendRef, BackendTls, Protocol, UpstreamProtocol, WeightedBackend};
 use serde_json::Value;
 
@@ -112,7 +112,7 @@ impl<'a, 'r> Backends<'a, 'r> {
 
     /// Returns the `appProtocol` of a TCP port in lower case.
     fn app_protocol(&mut self, service: ObjectKey, port: u16) -> String {
-        let resource = ResourceType::named("Service");
+        let resource = ResourceType::named(KubeKind::Service);
         let ports = self.ports.entry(service).or_insert_with_key(|service| {
             let stored = self.reader.resource(document::key_of(resource, service));
             let written = stored.and_then(|stored| document::value_of(resource, stored).remove_at("spec.ports"));

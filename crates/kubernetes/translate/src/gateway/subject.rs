@@ -3,7 +3,7 @@
 use std::fmt;
 use std::hash::Hasher;
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::resource::{GATEWAY_API_GROUP, GenericType, Kind, OwnerKind, Resource, ResourceKey, Spec};
 use gantry_model::{LONG_NAME_LENGTH_MAX, Name, Text, Timestamp};
 use gantry_state::State;
@@ -55,7 +55,7 @@ impl Type {
     /// Returns the key of its CustomResourceDefinition.
     pub(super) fn definition(self) -> ResourceKey {
         let name = ObjectKey::new("", format!("{}.{GATEWAY_API_GROUP}", self.plural()));
-        document::key_of(ResourceType::named("CustomResourceDefinition"), &name)
+        document::key_of(ResourceType::named(KubeKind::CustomResourceDefinition), &name)
     }
 
     fn stored_as(generic: &GenericType) -> Option<Self> {

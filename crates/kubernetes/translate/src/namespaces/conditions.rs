@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_model::object::Replica;
 use gantry_model::resource::{Kind, Resource};
 use gantry_reconcile::deletion_blocker;
@@ -113,7 +113,7 @@ impl<'a> Remaining<'a> {
                 remaining.add("services.gantry".to_string(), &service.metadata.finalizers);
             }
             // A submitted pod has been counted as a document.
-            let is_submitted = appearance::identity(service).0 == "Pod";
+            let is_submitted = appearance::identity(service).0 == KubeKind::Pod;
             let is_left = |replica: &&Replica| {
                 !is_submitted && (replica.holds_resources() || !replica.metadata().finalizers.is_empty())
             };

@@ -3,7 +3,7 @@
 
 use std::net::Ipv4Addr;
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::cluster_network::{API_ADDRESS, API_PORT, DNS_ADDRESS, DNS_NAMESPACE, DNS_PORT, DNS_SERVICE};
 use gantry_state::State;
 use serde_json::{Value, json};
@@ -75,7 +75,7 @@ impl BuiltIn {
         let ports: Value = ports
             .map(|(name, protocol, port)| json!({"name": name, "port": port, "protocol": protocol}))
             .collect();
-        if resource.kind == "Endpoints" {
+        if resource.built_in_kind() == KubeKind::Endpoints {
             value.set(
                 "metadata.labels",
                 json!({"endpointslice.kubernetes.io/skip-mirror": "true"}),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::dispatch::{Target, targets};
 use gantry_model::object::{LABEL_ZONE, Replica};
 use gantry_model::phase::Desired;
@@ -107,7 +107,7 @@ impl<'a> Backends<'a> {
             let namespace = replica.namespace.as_str();
             value.set(
                 "targetRef",
-                json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": pods::uid_in(state, replica)}),
+                json!({"kind": KubeKind::Pod, "namespace": namespace, "name": name, "uid": pods::uid_in(state, replica)}),
             );
         }
         value
@@ -180,7 +180,7 @@ impl<'a> Backends<'a> {
         let labels = object.value.at_mut("metadata.labels");
         labels[LABEL_SERVICE_NAME] = name.into();
         labels[LABEL_MANAGED_BY] = SLICE_CONTROLLER.into();
-        let owner = document::owner_reference("Service", name, service.text("metadata.uid"));
+        let owner = document::owner_reference(KubeKind::Service, name, service.text("metadata.uid"));
         object.value.set("metadata.ownerReferences", vec![owner]);
         let endpoints = replicas.iter().map(|(replica, target)| {
             let mut value = self.describe(replica, target);
@@ -233,7 +233,7 @@ fn affected_services(state: &State, change: &Change) -> BTreeSet<ObjectKey> {
             .into_iter()
             .chain(state.frontend(replica.service))
     });
-    let mirrored = document::entry_of(ResourceType::named("Endpoints"), &change.key).map(|entry| entry.key);
+    let mirrored = document::entry_of(ResourceType::named(KubeKind::Endpoints), &change.key).map(|entry| entry.key);
     frontends
         .map(|frontend| ObjectKey::new(frontend.namespace.as_str(), frontend.name.as_str()))
         .chain(service_view::key_of(change))

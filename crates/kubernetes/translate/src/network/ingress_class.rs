@@ -1,6 +1,6 @@
 //! IngressClasses: the built-in one, and stored ones of other controllers.
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_state::State;
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ pub(super) fn set_default_class(state: &State, ingress: &mut Value) {
     if named_class(ingress).is_some() {
         return;
     }
-    let classes = document::read_all(state, "IngressClass", None);
+    let classes = document::read_all(state, KubeKind::IngressClass, None);
     let defaults = classes.iter().rev().filter(|class| is_default(class));
     if let Some(class) = defaults.max_by_key(|class| class.text("metadata.creationTimestamp")) {
         ingress.set("spec.ingressClassName", class.text("metadata.name"));
@@ -39,7 +39,7 @@ fn is_default(class: &Value) -> bool {
 /// Returns the class of an Ingress if the built-in ingress does not serve it. A stored default class replaces the built-in one.
 pub(super) fn foreign_class(state: &State, ingress: &Value) -> Option<String> {
     let named = named_class(ingress);
-    let classes = document::read_all(state, "IngressClass", None);
+    let classes = document::read_all(state, KubeKind::IngressClass, None);
     let class = classes.iter().find(|class| match named {
         Some(name) => class.text("metadata.name") == name,
         None => is_default(class),

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::Name;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::net::METADATA_ADDRESSES;
@@ -34,7 +34,7 @@ const LABEL_SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Returns the Service that a submitted Endpoints or EndpointSlice is for.
 pub(super) fn service_of(resource: &ResourceType, object: &Value) -> ObjectKey {
     let mut key = ObjectKey::of(object);
-    if resource.kind == "EndpointSlice" {
+    if resource.built_in_kind() == KubeKind::EndpointSlice {
         key.name = object.at("metadata.labels")[LABEL_SERVICE_NAME].text("").to_string();
     }
     key
@@ -54,12 +54,12 @@ pub(super) fn fill(write: &mut Write<'_>, service: &ObjectKey, frontend: &mut Fr
         return;
     }
     if frontend.selector.is_empty() {
-        let key = document::key_of(ResourceType::named("Endpoints"), service);
+        let key = document::key_of(ResourceType::named(KubeKind::Endpoints), service);
         write.depend_on(Key::Resource(key));
     }
     // Once the frontend lists endpoints, a write of a slice changes it, and so conflicts with this one.
     if listing_frontend(write.state(), service).is_none() {
-        write.depend_on_all(ResourceType::named("EndpointSlice"), &service.namespace);
+        write.depend_on_all(ResourceType::named(KubeKind::EndpointSlice), &service.namespace);
         for slice in written_slices(write.state(), service) {
             write.depend_on(slice.source);
         }
@@ -116,7 +116,7 @@ pub(super) fn check_unused(write: &mut Write<'_>, service: &ObjectKey) -> Result
 
 /// Returns the stored slices of a Service. Those with the label of one of Kubernetes' controllers are restored copies of views.
 fn written_slices(state: &State, service: &ObjectKey) -> Vec<Entry> {
-    let resource = ResourceType::named("EndpointSlice");
+    let resource = ResourceType::named(KubeKind::EndpointSlice);
     let mut entries = document::list(state, resource, Some(service.namespace.as_str()));
     entries.retain(|entry| {
         document::source(state, entry).is_some_and(|stored| {
@@ -153,7 +153,7 @@ fn usable_endpoints(write: &mut Write<'_>, service: &ObjectKey, frontend: &Front
 
 /// Returns the ready IPv4 addresses that clients have written for a Service with this frontend.
 fn endpoints(state: &State, service: &ObjectKey, frontend: &FrontendSpec) -> Vec<ListedEndpoint> {
-    let resource = ResourceType::named("EndpointSlice");
+    let resource = ResourceType::named(KubeKind::EndpointSlice);
     let entries = written_slices(state, service);
     let written = entries
         .iter()
@@ -202,7 +202,7 @@ pub(super) fn mirrors(state: &State, service: &ObjectKey) -> Vec<Object> {
 
 /// Returns a slice named `SERVICE-mINDEX` for each subset of the submitted Endpoints.
 fn slices_of_endpoints(state: &State, service: &ObjectKey) -> Vec<Object> {
-    let resource = ResourceType::named("Endpoints");
+    let resource = ResourceType::named(KubeKind::Endpoints);
     let source = document::render(state, resource, &entry(resource, service.clone()));
     let Some(source) = source.filter(|source| source.value.at("metadata.labels")[LABEL_SKIP_MIRROR] != "true") else {
         return Vec::new();
@@ -219,11 +219,11 @@ fn slices_of_endpoints(state: &State, service: &ObjectKey) -> Vec<Object> {
         let mut ports = subset.items("ports").to_vec();
         ports.iter_mut().for_each(|port| port.set_default("name", ""));
         let value = json!({
-            "kind": "EndpointSlice", "apiVersion": "discovery.k8s.io/v1",
+            "kind": KubeKind::EndpointSlice, "apiVersion": "discovery.k8s.io/v1",
             "metadata": {
                 "uid": uid::of_view(stored_uid, &name), "name": name, "namespace": service.namespace, "labels": labels,
                 "creationTimestamp": metadata["creationTimestamp"],
-                "ownerReferences": [document::owner_reference("Endpoints", &service.name, metadata.text("uid"))],
+                "ownerReferences": [document::owner_reference(KubeKind::Endpoints, &service.name, metadata.text("uid"))],
             },
             "addressType": "IPv4", "endpoints": slice_endpoints(subset), "ports": ports,
         });

@@ -80,7 +80,7 @@ fn keep_written_addresses(state: &State, resource: &ResourceType, old: Option<&V
         return;
     }
     let namespace = new.text("metadata.namespace");
-    let stored = document::read(state, &resource.kind, namespace, new.text("metadata.name"));
+    let stored = document::read(state, resource.built_in_kind(), namespace, new.text("metadata.name"));
     let written = stored.filter(has_written_addresses);
     new.set(
         PATH,

@@ -1,6 +1,6 @@
 //! The frontend of a Service or the route of an Ingress: a resource with the object's name that the object owns.
 
-use gantry_kube_objects::{ResourceType, Status};
+use gantry_kube_objects::{KubeKind, ResourceType, Status};
 use gantry_leader::admission::frontends::check_server_ports;
 use gantry_leader::admission::resources::{self, Admitted};
 use gantry_model::resource::{Kind, OwnerKind, OwnerReference, Resource, ResourceKey, Spec};
@@ -83,7 +83,7 @@ impl Part<'_> {
 /// Returns the part of a Service.
 pub(super) fn frontend_of(key: &ObjectKey) -> Part<'_> {
     Part {
-        resource: ResourceType::named("Service"),
+        resource: ResourceType::named(KubeKind::Service),
         key,
         kind: Kind::Frontend,
     }

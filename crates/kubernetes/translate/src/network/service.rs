@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_env::FreshIds;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::addresses::pending_reason;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::pools;
@@ -119,11 +119,11 @@ impl Handler for Services {
 
 /// Deletes the Endpoints of a Service that is gone, as kube-apiserver does.
 fn release_endpoints(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Status> {
-    let is_gone = document::stored(write.state(), ResourceType::named("Service"), key).is_none();
-    let endpoints = document::read(write.state(), "Endpoints", &key.namespace, &key.name);
+    let is_gone = document::stored(write.state(), ResourceType::named(KubeKind::Service), key).is_none();
+    let endpoints = document::read(write.state(), KubeKind::Endpoints, &key.namespace, &key.name);
     match endpoints.filter(|endpoints| is_gone && !endpoints.has("metadata.deletionTimestamp")) {
         Some(endpoints) => {
-            let resource = ResourceType::named("Endpoints");
+            let resource = ResourceType::named(KubeKind::Endpoints);
             document::delete(write, resource, &endpoints, &DeleteOptions::default())
         }
         None => Ok(()),
@@ -333,7 +333,7 @@ fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String
     if state
         .claimants_of_vip(address.into())
         .any(|holder| Some(holder.id.0) != own)
-        || (own.is_none() && document::read(state, "IPAddress", "", text).is_some())
+        || (own.is_none() && document::read(state, KubeKind::IPAddress, "", text).is_some())
     {
         return Err("provided IP is already allocated".to_string());
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::pools::PoolChanges;
 use gantry_model::net::Ipv4Net;
 use gantry_model::pools::{self, POOLS_MAX};
@@ -17,7 +17,7 @@ use super::addresses::cluster_scoped;
 use super::{entry, view_metadata};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
-const KIND: &str = "ServiceCIDR";
+const KIND: KubeKind = KubeKind::ServiceCIDR;
 
 /// Keeps a deleted ServiceCIDR while an address is in no other.
 pub(crate) const CIDR_FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";

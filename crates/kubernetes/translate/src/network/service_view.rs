@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::json::{format_time, from_string_map};
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::Name;
 use gantry_model::resource::{Kind, LABEL_SERVICE};
 use gantry_model::spec::{EndpointMode, PortMapping, PortMode, Protocol};
@@ -28,7 +28,7 @@ pub(super) enum Origin<'a> {
 
 impl<'a> Origin<'a> {
     pub(super) fn of(state: &'a State, key: &ObjectKey) -> Option<Self> {
-        let resource = ResourceType::named("Service");
+        let resource = ResourceType::named(KubeKind::Service);
         if let Some(service) = BuiltIn::named(key) {
             return Some(Self::BuiltIn(service));
         }
@@ -61,7 +61,7 @@ pub(super) fn keys(state: &State, namespace: Option<&str>) -> BTreeSet<ObjectKey
         Some(Err(_)) => BTreeSet::new(),
     };
     keys.extend(
-        document::list(state, ResourceType::named("Service"), namespace)
+        document::list(state, ResourceType::named(KubeKind::Service), namespace)
             .into_iter()
             .map(|entry| entry.key),
     );
@@ -76,12 +76,12 @@ pub(super) fn key_of(change: &Change) -> Option<ObjectKey> {
     let record = change.after.as_deref().or(change.before.as_deref())?;
     match Claimant::of(record) {
         Some(claimant) => Some(ObjectKey::new(claimant.namespace.as_str(), claimant.name.as_str())),
-        None => document::entry_of(ResourceType::named("Service"), &change.key).map(|entry| entry.key),
+        None => document::entry_of(ResourceType::named(KubeKind::Service), &change.key).map(|entry| entry.key),
     }
 }
 
 pub(super) fn render(state: &State, key: &ObjectKey) -> Option<Object> {
-    let resource = ResourceType::named("Service");
+    let resource = ResourceType::named(KubeKind::Service);
     let mut object = match Origin::of(state, key)? {
         Origin::Document => document::render(state, resource, &entry(resource, key.clone()))?,
         Origin::BuiltIn(service) => {

@@ -2,7 +2,7 @@
 
 use gantry_auth::Principal;
 use gantry_env::{Env, Seeded};
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::Timestamp;
 use gantry_model::object::{ClusterConfig, ClusterRecord, RootCertificate};
 use gantry_model::resource::{Kind, ResourceKey, Spec};
@@ -53,7 +53,7 @@ impl Cluster {
     }
 
     fn create(&mut self, kind: &str, name: &str, mut object: Value) -> Result<Value, Status> {
-        let resource = ResourceType::named(kind);
+        let resource = ResourceType::named(KubeKind::from_name(kind));
         object.set("kind", kind);
         object.set("apiVersion", resource.api_version());
         object.set("metadata.namespace", "default");
@@ -164,8 +164,14 @@ fn address_and_node_port_are_allocated_once_and_freed_by_a_deletion() {
         let error = cluster.service("other", spec).expect_err(text);
         assert!(error.code == 422 && error.message.contains(text), "{error}");
     }
-    let deleted = cluster
-        .write(|write| operations::delete(write, ResourceType::named("Service"), &web, &DeleteOptions::default()));
+    let deleted = cluster.write(|write| {
+        operations::delete(
+            write,
+            ResourceType::named(KubeKind::Service),
+            &web,
+            &DeleteOptions::default(),
+        )
+    });
     assert_eq!(deleted, Ok(None));
     assert_eq!(
         cluster
@@ -242,7 +248,11 @@ fn the_endpoints_of_a_service_are_listed_and_return_after_a_deletion() {
         .service("web", json!({"clusterIP": "None"}))
         .expect("it is valid");
     let names = |cluster: &Cluster, kind: &str| -> Vec<String> {
-        let entries = operations::list(&cluster.state, ResourceType::named(kind), Some("default"));
+        let entries = operations::list(
+            &cluster.state,
+            ResourceType::named(KubeKind::from_name(kind)),
+            Some("default"),
+        );
         entries.into_iter().map(|entry| entry.key.name).collect()
     };
     assert_eq!(names(&cluster, "Service"), ["kubernetes", "web"]);
@@ -250,7 +260,7 @@ fn the_endpoints_of_a_service_are_listed_and_return_after_a_deletion() {
         [names(&cluster, "Endpoints"), names(&cluster, "EndpointSlice")],
         [["kubernetes", "web"], ["kubernetes", "web-s0"]]
     );
-    let resource = ResourceType::named("EndpointSlice");
+    let resource = ResourceType::named(KubeKind::EndpointSlice);
     let slice = operations::get(&cluster.state, resource, &ObjectKey::new("default", "web-s0")).expect("it is listed");
     assert_eq!(slice.value["metadata"]["labels"]["kubernetes.io/service-name"], "web");
     let deleted = cluster.write(|write| operations::delete(write, resource, &slice.value, &DeleteOptions::default()));
@@ -268,7 +278,7 @@ fn a_service_that_is_created_beside_a_slice_does_not_miss_it() {
     let service =
         json!({"kind": "Service", "apiVersion": "v1", "metadata": metadata, "spec": {"ports": [{"port": 80}]}});
     let mut write = Write::new(&cluster.state, &cluster.env, &principal, &[]);
-    operations::put(&mut write, ResourceType::named("Service"), "", None, &service).expect("it is valid");
+    operations::put(&mut write, ResourceType::named(KubeKind::Service), "", None, &service).expect("it is valid");
     let (late, _) = write.finish();
 
     let namespace = gantry_state::Key::Resource(ResourceKey::new(Kind::Namespace, "", "default"));
@@ -298,7 +308,7 @@ fn written_endpoints_and_slices_become_those_of_a_service_without_a_selector() {
         .expect("it is valid");
     let first = json!({"address": "192.0.2.1", "ports": {"sql": 5432}});
     assert_eq!(listed(&cluster), json!([first]));
-    let resource = ResourceType::named("EndpointSlice");
+    let resource = ResourceType::named(KubeKind::EndpointSlice);
     let mirror =
         operations::get(&cluster.state, resource, &ObjectKey::new("default", "db-m0")).expect("it is mirrored");
     assert_eq!(mirror.value["endpoints"][1]["conditions"]["ready"], false);
@@ -307,8 +317,15 @@ fn written_endpoints_and_slices_become_those_of_a_service_without_a_selector() {
     let version = cluster.state.modified(&frontend);
     let mut renewed = endpoints.clone();
     renewed.set("metadata.annotations", json!({"leader": "db-0"}));
-    let written =
-        cluster.write(|write| operations::put(write, ResourceType::named("Endpoints"), "", Some(&endpoints), &renewed));
+    let written = cluster.write(|write| {
+        operations::put(
+            write,
+            ResourceType::named(KubeKind::Endpoints),
+            "",
+            Some(&endpoints),
+            &renewed,
+        )
+    });
     written.expect("it is valid");
     assert_eq!(cluster.state.modified(&frontend), version, "a lock changes no frontend");
 
@@ -361,7 +378,7 @@ fn network_policies_are_limited_singly_and_per_namespace() {
         assert!(error.code == 403 && error.message.contains(text), "{error}");
 
         let mut smaller = first.clone();
-        let resource = ResourceType::named("NetworkPolicy");
+        let resource = ResourceType::named(KubeKind::NetworkPolicy);
         smaller.set("spec", policy(1022)["spec"].take());
         let updated = cluster.write(|write| operations::put(write, resource, "", Some(&first), &smaller));
         updated.expect("it shrinks");

@@ -4,7 +4,7 @@
 //! the metadata, and a deletion replaces that document with a new one.
 
 use gantry_kube_objects::json::from_string_map;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::policy::is_terminating;
 use gantry_state::State;
 use serde_json::{Value, json};
@@ -81,11 +81,12 @@ pub(super) fn delete(
         document::delete(write, resource, view, options)?;
     }
     let state = write.state();
-    let is_deleting = |kind: &str| {
+    let is_deleting = |kind: KubeKind| {
         let stored = document::stored(state, ResourceType::named(kind), service);
         stored.is_some_and(|stored| stored.metadata.deleted_at.is_some())
     };
-    let is_ending = is_deleting("Service") || is_deleting("Endpoints") || is_terminating(state, &key.namespace);
+    let is_ending =
+        is_deleting(KubeKind::Service) || is_deleting(KubeKind::Endpoints) || is_terminating(state, &key.namespace);
     if is_ending || document::stored(state, resource, &key).is_some() {
         return Ok(());
     }

@@ -18,7 +18,7 @@ mod volumes;
 
 use std::collections::BTreeSet;
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
 use gantry_model::spec::{Behavior, DataKind, Identity, PodNaming, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Name};
@@ -63,7 +63,7 @@ pub fn translate(
     admitted: Option<&ServiceSpec>,
 ) -> Result<ServiceSpec, Status> {
     let name = service_account(input.template.at("spec"));
-    let account = document::read(write.state(), "ServiceAccount", input.namespace.as_str(), name);
+    let account = document::read(write.state(), KubeKind::ServiceAccount, input.namespace.as_str(), name);
     let mut account = account.unwrap_or_default();
     if let Some(admitted) = admitted {
         let mut mounts = admitted
@@ -247,17 +247,21 @@ fn identity(input: &Input<'_>) -> Identity {
 /// Returns the rules of Kubernetes.
 fn behavior(input: &Input<'_>) -> Behavior {
     Behavior {
-        unique_slots: matches!(input.resource.kind.as_str(), "Pod" | "Job" | "CronJob" | "StatefulSet"),
+        unique_slots: matches!(
+            input.resource.built_in_kind(),
+            KubeKind::Pod | KubeKind::Job | KubeKind::CronJob | KubeKind::StatefulSet
+        ),
         outside_project: true,
         pod_network_member: true,
         claimed_volumes: true,
         temporary_anonymous_volumes: true,
         needs_workload_to_recover: true,
         evicts_pinned_replicas: true,
-        constraints_only_at_placement: input.resource.kind != "DaemonSet",
+        constraints_only_at_placement: input.resource.built_in_kind() != KubeKind::DaemonSet,
         zero_surge_stops_first: true,
         scale_in_waits_for_readiness: true,
-        replaces_rejected_replicas: input.resource.kind == "StatefulSet" && input.template.has("spec.nodeName"),
+        replaces_rejected_replicas: input.resource.built_in_kind() == KubeKind::StatefulSet
+            && input.template.has("spec.nodeName"),
         retries_rejected_pulls: true,
         retries_starts_in_place: true,
         sidecars_stop_in_turn: true,
@@ -274,13 +278,13 @@ fn behavior(input: &Input<'_>) -> Behavior {
         probes_from_node: true,
         storage_limits_cover_replica: true,
         host_ports_ignore_readiness: true,
-        updates_images_in_place: input.resource.kind == "Pod",
+        updates_images_in_place: input.resource.built_in_kind() == KubeKind::Pod,
         always_applies_fs_group: input.template.text("spec.securityContext.fsGroupChangePolicy") != "OnRootMismatch",
         interruptions_count_as_failures: true,
         resume_restarts_deadline: true,
         job_outcome_is_final: true,
         parallelism_stops_surplus: true,
-        limits_bind_replicas: input.resource.kind != "Pod",
+        limits_bind_replicas: input.resource.built_in_kind() != KubeKind::Pod,
         ended_job_releases_quota: true,
     }
 }

@@ -1,7 +1,7 @@
 //! Node selectors, affinities, tolerations, topology spread and priority.
 
 use gantry_kube_objects::selector::LabelSelector;
-use gantry_kube_objects::{FieldError, Json, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, Status};
 use gantry_model::limits::DURATION_MAX;
 use gantry_model::spec::{
     Affinity, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread, Placement, Rebalance,
@@ -155,7 +155,7 @@ impl Rules<'_> {
             value: String::new(),
             effect: TaintEffect::NoSchedule,
         };
-        self.placement.ignores_cordon = self.input.resource.kind == "DaemonSet"
+        self.placement.ignores_cordon = self.input.resource.built_in_kind() == KubeKind::DaemonSet
             || tolerations.iter().any(|toleration| toleration.tolerates(&cordon));
         self.placement.tolerations = tolerations;
     }

@@ -1,5 +1,6 @@
 //! Tests of the translation of containers and volumes. `agent/src/replica` tests what nodes resolve.
 
+use gantry_kube_objects::KubeKind;
 use gantry_model::spec::{
     DataKind, EnvValue, FileSource, Hook, MountKind, PodField, ProbeAction, Protocol, RestartCondition, ValueSource,
     WritableLayer,
@@ -18,7 +19,7 @@ fn run(mut pod: Value, account: &Value) -> (ServiceSpec, Vec<String>, Vec<String
     }
     let input = Input {
         namespace: &Name::new("shop").unwrap(),
-        resource: ResourceType::named("StatefulSet"),
+        resource: ResourceType::named(KubeKind::StatefulSet),
         name: "db",
         template: &json!({"metadata": {"annotations": {"b": "x\"y", "a": "1"}}, "spec": pod}),
         path: "spec",
@@ -316,7 +317,7 @@ fn translation_stops_when_the_copies_of_values_exceed_the_size_of_a_spec() {
     ] {
         let input = Input {
             namespace: &Name::new("shop").unwrap(),
-            resource: ResourceType::named("Deployment"),
+            resource: ResourceType::named(KubeKind::Deployment),
             name: "web",
             template: &json!({"metadata": {"annotations": {"a": large}}, "spec": pod}),
             path: "spec",
@@ -336,7 +337,7 @@ fn an_annotation_sets_the_drain_timeout() {
         let pod = json!({"terminationGracePeriodSeconds": 3600, "containers": [{"name": "a", "image": "app"}]});
         let input = Input {
             namespace: &Name::new("shop").unwrap(),
-            resource: ResourceType::named("Deployment"),
+            resource: ResourceType::named(KubeKind::Deployment),
             name: "web",
             template: &json!({"metadata": {"annotations": annotations}, "spec": pod}),
             path: "spec.template.spec",

@@ -4,7 +4,7 @@ pub(super) mod usage;
 
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::types::split_api_version;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::object::Service;
 use gantry_model::spec::{
     Amount, Autoscale, Container, Mode, ScaleTarget, ScalingBehavior, ScalingPolicy, ScalingRules, ServiceSpec,
@@ -18,10 +18,10 @@ use super::{SCALED_KINDS, active, count};
 use crate::input::amount;
 use crate::{ObjectKey, Write, appearance};
 
-pub(crate) const KIND: &str = "HorizontalPodAutoscaler";
+pub(crate) const KIND: KubeKind = KubeKind::HorizontalPodAutoscaler;
 
 /// As in Kubernetes, a target that is scaled to 0 is left alone, and one without usable metrics is only kept within the bounds.
-pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &str), spec: &mut ServiceSpec) {
+pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (KubeKind, &str), spec: &mut ServiceSpec) {
     spec.autoscale = None;
     let mut all = active(write.state(), KIND, namespace);
     all.retain(|other| built_in_target(other) == Some(target));
@@ -241,9 +241,11 @@ pub(crate) fn target_of(autoscaler: &Value) -> (&str, &str) {
 }
 
 /// Returns the kind and name of the target, unless that is a custom resource, whose kind may be that of a built-in one.
-fn built_in_target(autoscaler: &Value) -> Option<(&str, &str)> {
+fn built_in_target(autoscaler: &Value) -> Option<(KubeKind, &str)> {
     let (group, _) = split_api_version(autoscaler.text("spec.scaleTargetRef.apiVersion"));
-    Some(target_of(autoscaler)).filter(|(kind, _)| SCALED_KINDS.contains(kind) && !group.contains('.'))
+    let (kind, name) = target_of(autoscaler);
+    let kind = KubeKind::from_name(kind);
+    (SCALED_KINDS.contains(&kind) && !group.contains('.')).then_some((kind, name))
 }
 
 /// Whether a reference is to an object of a type. One without a group may be to any built-in type.

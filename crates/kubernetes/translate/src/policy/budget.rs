@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use gantry_kube_objects::json::parse_time;
 use gantry_kube_objects::selector::LabelSelector;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Amount, Mode, ServiceSpec, SharedBudget};
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::{active, count, services};
 use crate::{ObjectKey, Write, appearance, document, status_of};
 
-const KIND: &str = "PodDisruptionBudget";
+const KIND: KubeKind = KubeKind::PodDisruptionBudget;
 
 /// The type of the condition that is computed.
 const CONDITION_ALLOWED: &str = "DisruptionAllowed";

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gantry_kube_objects::quantity::Quantity;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::resource::{FIELD_SETTINGS, ResourceRange, Setting, format_amount, resource_names};
 use gantry_model::spec::ServiceSpec;
 use gantry_state::State;
@@ -144,7 +144,7 @@ pub(crate) fn show_defaults(pod: &mut Value, spec: &ServiceSpec) {
 
 /// Returns the items of a type in the ranges of a namespace.
 fn items(state: &State, namespace: &str, kind: &str) -> Vec<Value> {
-    let ranges = active(state, "LimitRange", namespace);
+    let ranges = active(state, KubeKind::LimitRange, namespace);
     let items = ranges.iter().flat_map(|range| range.items("spec.limits"));
     items.filter(|item| item.text("type") == kind).cloned().collect()
 }

@@ -8,7 +8,7 @@ mod limits;
 mod quota;
 mod usage;
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission;
 use gantry_model::ServiceId;
 use gantry_model::object::Service;
@@ -25,7 +25,12 @@ pub(crate) use limits::{LimitRanges, keep_defaults, limit_claim, show_defaults, 
 pub(crate) use quota::{Quotas, authorize};
 
 /// The kinds that have a replica count.
-const SCALED_KINDS: [&str; 4] = ["Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"];
+const SCALED_KINDS: [KubeKind; 4] = [
+    KubeKind::Deployment,
+    KubeKind::StatefulSet,
+    KubeKind::ReplicaSet,
+    KubeKind::ReplicationController,
+];
 
 /// The handler of HorizontalPodAutoscalers and PodDisruptionBudgets.
 pub(crate) struct Policies;
@@ -44,8 +49,8 @@ impl Handler for Policies {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let mut object = document::render(state, resource, entry)?;
-        let status = match resource.kind.as_str() {
-            "HorizontalPodAutoscaler" => autoscaler::status(state, &object.value),
+        let status = match resource.built_in_kind() {
+            KubeKind::HorizontalPodAutoscaler => autoscaler::status(state, &object.value),
             _ => budget::status(state, &object.value),
         };
         object.value.set("status", status);
@@ -73,7 +78,7 @@ impl Handler for Policies {
             new,
         } = put;
         let mut stored = new.clone();
-        if resource.kind == "HorizontalPodAutoscaler" {
+        if resource.built_in_kind() == KubeKind::HorizontalPodAutoscaler {
             if subresource.is_empty() {
                 autoscaler::warn(write, new);
             }
@@ -107,7 +112,12 @@ fn carry_out(write: &mut Write<'_>, former: &Value) -> Result<(), Status> {
 }
 
 /// Sets the autoscaling and the disruption budget in the spec of a workload.
-pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&str, &str), spec: &mut ServiceSpec) {
+pub(crate) fn configure(
+    write: &mut Write<'_>,
+    namespace: &str,
+    (kind, name): (KubeKind, &str),
+    spec: &mut ServiceSpec,
+) {
     if matches!(spec.mode, Mode::Global | Mode::GlobalJob) {
         return;
     }
@@ -148,7 +158,7 @@ pub fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), Status> {
 }
 
 /// Returns the objects of a kind that are not being deleted.
-pub(crate) fn active(state: &State, kind: &str, namespace: &str) -> Vec<Value> {
+pub(crate) fn active(state: &State, kind: KubeKind, namespace: &str) -> Vec<Value> {
     let mut all = document::read_all(state, kind, Some(namespace));
     all.retain(|object| !object.has("metadata.deletionTimestamp"));
     all

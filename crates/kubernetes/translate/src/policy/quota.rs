@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use gantry_auth::verb::UPDATE;
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::quantity::Quantity;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::Service;
 use gantry_model::resource::{FIELD_SETTINGS, Kind};
 use gantry_model::{ApiError, Name};
@@ -124,7 +124,7 @@ impl Quotas {
             return Err(ApiError::internal("", failure.to_string()));
         }
         for stored in quotas {
-            let quota = document::value_of(ResourceType::named("ResourceQuota"), stored);
+            let quota = document::value_of(ResourceType::named(KubeKind::ResourceQuota), stored);
             let namespace = format!("namespace {}", quota.text("metadata.namespace"));
             if self
                 .is_raised((state, &after), &quota)
@@ -190,7 +190,7 @@ fn check_service(state: &State, service: &Service) -> Result<(), Refusal> {
 
 /// Checks that the caller may write or delete an object that limits its namespace. Other kinds need nothing.
 pub(crate) fn authorize(write: &Write<'_>, resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
-    if !matches!(resource.built_in_kind(), "LimitRange" | "ResourceQuota") {
+    if !matches!(resource.built_in_kind(), KubeKind::LimitRange | KubeKind::ResourceQuota) {
         return Ok(());
     }
     let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(&key.namespace);

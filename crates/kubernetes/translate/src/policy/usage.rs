@@ -3,7 +3,7 @@
 use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::types::Access;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::Name;
 use gantry_model::resource::{
     GenericType, Kind, Measure, QuotaScope, ReplicaQuota, Resource, ResourceKey, ScopeProperty, Setting, Spec,
@@ -58,14 +58,14 @@ pub(super) fn of(state: &State, quota: &Value, key: &str, list: Lister) -> Optio
         "persistentvolumeclaims" | "count/persistentvolumeclaims" => claims(state, quota, class).len(),
         _ if !scopes(quota).is_empty() => 0,
         "services.loadbalancers" => {
-            let services = document::read_all(state, "Service", Some(namespace));
+            let services = document::read_all(state, KubeKind::Service, Some(namespace));
             services
                 .iter()
                 .filter(|service| service.text("spec.type") == "LoadBalancer")
                 .count()
         }
         "services.nodeports" => {
-            let services = document::read_all(state, "Service", Some(namespace));
+            let services = document::read_all(state, KubeKind::Service, Some(namespace));
             services.iter().map(node_ports).sum::<usize>() + published_ports(state, &Name::new(namespace).ok()?)
         }
         _ if COUNTED.contains(&key) => count(state, namespace, key, list),
@@ -138,7 +138,11 @@ fn is_negated(scope: &Value) -> bool {
 /// Returns the claims that a quota counts, of one class or of all.
 fn claims(state: &State, quota: &Value, class: Option<&str>) -> Vec<Value> {
     let scopes = scopes(quota);
-    let mut claims = document::read_all(state, "PersistentVolumeClaim", Some(quota.text("metadata.namespace")));
+    let mut claims = document::read_all(
+        state,
+        KubeKind::PersistentVolumeClaim,
+        Some(quota.text("metadata.namespace")),
+    );
     claims.retain(|claim| {
         let annotated = claim.at("metadata.annotations")[STORAGE_CLASS].as_str();
         let own_class = annotated.unwrap_or_else(|| claim.text("spec.storageClassName"));
@@ -181,7 +185,7 @@ fn published_ports(state: &State, namespace: &Name) -> usize {
 /// Whether a frontend is counted with its Service.
 fn is_part_of_service(state: &State, namespace: &Name, frontend: &Resource) -> bool {
     let key = ObjectKey::new(namespace.as_str(), frontend.metadata.name.as_str());
-    let service = document::stored(state, ResourceType::named("Service"), &key);
+    let service = document::stored(state, ResourceType::named(KubeKind::Service), &key);
     let mut owners = frontend.metadata.owners.iter();
     service.is_some_and(|service| owners.any(|owner| owner.uid == service.metadata.uid))
 }
@@ -196,7 +200,9 @@ fn count(state: &State, namespace: &str, resource: &str, list: Lister) -> usize 
     match document::built_in_type(&generic) {
         Some(built_in) if !built_in.is_namespaced || built_in.access != Access::ReadWrite => 0,
         // The cluster's own events must not keep anything from being written.
-        Some(built_in) if built_in.kind == "Event" => document::list(state, built_in, Some(namespace)).len(),
+        Some(built_in) if built_in.built_in_kind() == KubeKind::Event => {
+            document::list(state, built_in, Some(namespace)).len()
+        }
         Some(built_in) => list(state, built_in, Some(namespace)).len(),
         None => {
             let first = ResourceKey::new(Kind::Generic, namespace, "").with_type(Some(generic));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::selector::LabelSelector;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
 use gantry_model::spec::ScalingBehavior;
@@ -86,7 +86,7 @@ pub(super) fn query(metric: &Value, selector: &LabelSelector, types: &[ResourceT
 }
 
 fn object_path(object: &Value, metric: String, types: &[ResourceType]) -> Result<Vec<String>, String> {
-    if object.text("kind") == "Namespace" {
+    if object.kind() == KubeKind::Namespace {
         return Ok(vec!["metrics".to_string(), metric]);
     }
     let resource = types.iter().find(|resource| refers_to(object, resource));

@@ -9,7 +9,7 @@ use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::selector::{LabelSelector, parse_labels};
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::Replica;
 use gantry_model::{DurationMs, Name};
 use gantry_reconcile::ScaleHistory;
@@ -266,7 +266,7 @@ fn report(write: &mut Write<'_>, autoscaler: &Value, kind: &str, reason: &str, m
     let metadata = autoscaler.at("metadata");
     let own_uid = uid::generate(write.env);
     let event = json!({
-        "kind": "Event", "apiVersion": "v1",
+        "kind": KubeKind::Event, "apiVersion": "v1",
         "metadata": {
             "name": format!("autoscaler.{own_uid}"), "namespace": metadata["namespace"], "uid": own_uid, "creationTimestamp": now,
         },
@@ -278,5 +278,5 @@ fn report(write: &mut Write<'_>, autoscaler: &Value, kind: &str, reason: &str, m
         "source": {"component": "horizontal-pod-autoscaler"}, "eventTime": null,
         "reportingComponent": "horizontal-pod-autoscaler", "reportingInstance": "",
     });
-    Events.put(write, Put::create(ResourceType::named("Event"), &event))
+    Events.put(write, Put::create(ResourceType::named(KubeKind::Event), &event))
 }

@@ -16,7 +16,7 @@ pub(crate) mod stateful_sets;
 mod volumes;
 
 use gantry_kube_objects::defaults::STORAGE_CLASS;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::ReplicaId;
 use gantry_model::claim_volumes::volume_of_resource;
 use gantry_model::object::VolumeRecord;
@@ -42,8 +42,8 @@ pub(crate) use reclaim::{DELETE, release_volumes, warn_of_namespace};
 pub(crate) use stateful_sets::apply_retention_policy;
 pub(crate) use volumes::Volumes;
 
-const CLAIM: &str = "PersistentVolumeClaim";
-const VOLUME: &str = "PersistentVolume";
+const CLAIM: KubeKind = KubeKind::PersistentVolumeClaim;
+const VOLUME: KubeKind = KubeKind::PersistentVolume;
 
 /// Keeps a deleted volume while it is bound.
 pub(crate) const VOLUME_FINALIZER: &str = "kubernetes.io/pv-protection";
@@ -91,7 +91,7 @@ fn class_name(object: &Value) -> Option<&str> {
 
 /// Returns the class of a claim that names none: the newest default, which a submitted one is.
 fn default_class_name(state: &State) -> String {
-    let mut classes = document::read_all(state, "StorageClass", None);
+    let mut classes = document::read_all(state, KubeKind::StorageClass, None);
     classes.retain(|class| class.at("metadata.annotations")[DEFAULT_CLASS] == "true");
     let created_at = |class: &&Value| class.text("metadata.creationTimestamp").to_string();
     let newest = classes.iter().rev().max_by_key(created_at);
@@ -102,8 +102,8 @@ fn default_class_name(state: &State) -> String {
 fn class_of(state: &State, claim: &Value) -> Value {
     let name = class_name(claim).map_or_else(|| default_class_name(state), String::from);
     match name == CLASS {
-        true => default_class(state, ResourceType::named("StorageClass"), CLASS).value,
-        false => document::read(state, "StorageClass", "", &name).unwrap_or_default(),
+        true => default_class(state, ResourceType::named(KubeKind::StorageClass), CLASS).value,
+        false => document::read(state, KubeKind::StorageClass, "", &name).unwrap_or_default(),
     }
 }
 
@@ -118,7 +118,7 @@ pub(crate) const REPLICA: &str = "settings.replica";
 /// Returns the replica that a claim was created for, unless a client has removed the owner reference to its pod.
 pub(crate) fn replica_of(claim: &Value) -> Option<ReplicaId> {
     let mut owners = claim.items("metadata.ownerReferences").iter();
-    let is_owned = owners.any(|owner| owner["kind"] == "Pod" && owner.is_true("controller"));
+    let is_owned = owners.any(|owner| owner.kind() == KubeKind::Pod && owner.is_true("controller"));
     serde_json::from_value(claim.at(REPLICA).clone())
         .ok()
         .filter(|_| is_owned)

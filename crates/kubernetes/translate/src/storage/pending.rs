@@ -1,7 +1,7 @@
 //! What a claim without a volume waits for, and the events that report it.
 
-use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_model::Uid;
 use gantry_model::claim_volumes::{released_key, volume_of};
 use gantry_model::limits::truncate;
@@ -167,7 +167,12 @@ pub(super) fn show_unbound(state: &State, claim: &mut Value) {
 pub(crate) fn event_of(write: &Write<'_>, old: &Value) -> Option<Value> {
     const SOURCE: &str = "persistentvolume-controller";
     let key = ObjectKey::of(old);
-    let claim = document::read(write.state(), "PersistentVolumeClaim", &key.namespace, &key.name)?;
+    let claim = document::read(
+        write.state(),
+        KubeKind::PersistentVolumeClaim,
+        &key.namespace,
+        &key.name,
+    )?;
     let message = static_of(&claim).filter(|settings| settings.volume.is_none())?.hint;
     if message.is_empty() || static_of(old).is_some_and(|known| known.hint == message) {
         return None;
@@ -177,11 +182,11 @@ pub(crate) fn event_of(write: &Write<'_>, old: &Value) -> Option<Value> {
     let stem = truncate(&key.name, CLAIM_NAME_LENGTH_MAX).trim_end_matches(['-', '.']);
     let now = format_time(write.env.now().0);
     Some(json!({
-        "kind": "Event",
+        "kind": KubeKind::Event,
         "apiVersion": "v1",
         "metadata": {"name": format!("{stem}.{uid}"), "namespace": key.namespace, "uid": uid},
         "involvedObject": {
-            "kind": "PersistentVolumeClaim", "apiVersion": "v1",
+            "kind": KubeKind::PersistentVolumeClaim, "apiVersion": "v1",
             "namespace": key.namespace, "name": key.name, "uid": claim.text("metadata.uid"),
         },
         "reason": format!("{reason:?}"),

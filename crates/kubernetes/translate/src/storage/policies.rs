@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_kube_objects::json::from_string_map;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission;
 use gantry_leader::volumes::backups;
 use gantry_model::claim_volumes::{claim_of, slot_volumes, volume_of};
@@ -77,9 +77,9 @@ pub(crate) fn authorize(
 ) -> Result<(), Status> {
     let claims = |object: &Value| -> Vec<Settings> {
         let claims = match resource.built_in_kind() {
-            "PersistentVolumeClaim" => std::slice::from_ref(object),
-            "StatefulSet" => object.items("spec.volumeClaimTemplates"),
-            "StorageClass" => return vec![Settings::at(object, "parameters")],
+            KubeKind::PersistentVolumeClaim => std::slice::from_ref(object),
+            KubeKind::StatefulSet => object.items("spec.volumeClaimTemplates"),
+            KubeKind::StorageClass => return vec![Settings::at(object, "parameters")],
             _ => &[],
         };
         claims.iter().map(|claim| Settings::at(claim, ANNOTATIONS)).collect()
@@ -92,8 +92,10 @@ pub(crate) fn authorize(
         }
         let key = ObjectKey::of(new);
         let effective = match (old, resource.built_in_kind()) {
-            (_, "StatefulSet") => initial_settings(write.state(), &new.items("spec.volumeClaimTemplates")[index]),
-            (None, "PersistentVolumeClaim") => initial_settings(write.state(), new),
+            (_, KubeKind::StatefulSet) => {
+                initial_settings(write.state(), &new.items("spec.volumeClaimTemplates")[index])
+            }
+            (None, KubeKind::PersistentVolumeClaim) => initial_settings(write.state(), new),
             _ => settings,
         };
         check_backup(write, &key.namespace, &effective).map_err(|why| Status::forbidden(resource, &key.name, why))?;
@@ -192,12 +194,12 @@ pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut S
 
 fn of_volume(write: &mut Write<'_>, templates: &[Value], name: &Name, volume: &str) -> Option<VolumePolicy> {
     let (namespace, claim) = claim_of(volume)?;
-    let resource = ResourceType::named("PersistentVolumeClaim");
+    let resource = ResourceType::named(KubeKind::PersistentVolumeClaim);
     write.depend_on(Key::Resource(document::key_of(
         resource,
         &ObjectKey::new(namespace, claim.as_str()),
     )));
-    let claim = document::read(write.state(), "PersistentVolumeClaim", namespace, &claim).or_else(|| {
+    let claim = document::read(write.state(), KubeKind::PersistentVolumeClaim, namespace, &claim).or_else(|| {
         let mut templates = templates.iter();
         let mut template = templates
             .find(|template| template.text("metadata.name") == name.as_str())?
@@ -236,7 +238,7 @@ pub(super) fn carry_out(
             let Some((_, first)) = claim_of(&volume) else {
                 continue;
             };
-            let leading = document::read(&state, "PersistentVolumeClaim", &key.namespace, &first);
+            let leading = document::read(&state, KubeKind::PersistentVolumeClaim, &key.namespace, &first);
             if first == key.name {
                 users.push(set);
             } else if leading.is_some_and(|claim| of_claim(&claim, &any_volume()).ok().as_ref() != Some(&policy)) {
@@ -292,7 +294,7 @@ pub fn inherit_backup_policy(state: &State, now: Timestamp, volume: &VolumeRecor
     if !is_bound || state.backup_policy(volume).is_some() || state.is_declared(volume, &own) {
         return None;
     }
-    let claim = document::read(state, "PersistentVolumeClaim", namespace, &name)?;
+    let claim = document::read(state, KubeKind::PersistentVolumeClaim, namespace, &name)?;
     let backup = of_claim(&claim, &any_volume()).ok()??.backup?;
     backups::set_policy(state, now, volume, Some((&own, &backup)))
 }

@@ -4,7 +4,7 @@
 //! Only what clients write to it is in the volume's record, since that must outlast the claim.
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::volumes::deletion;
 use gantry_model::claim_volumes::{claim_of, original_name, released_key, volume_of, volume_of_resource};
 use gantry_model::object::VolumeRecord;
@@ -70,7 +70,7 @@ pub(super) fn inherit(state: &State, claim: &mut Value) {
 /// Returns the stored claim that is bound to a volume.
 pub(super) fn claim_of_record(state: &State, record: &VolumeRecord) -> Option<Value> {
     let (namespace, name) = claim_of(&record.name).filter(|_| !record.is_released())?;
-    document::read(state, "PersistentVolumeClaim", namespace, &name)
+    document::read(state, KubeKind::PersistentVolumeClaim, namespace, &name)
 }
 
 /// Returns the name of the PersistentVolume of a record, which stays the same when its claim is deleted.
@@ -117,7 +117,7 @@ pub(super) fn spec_of(state: &State, record: &VolumeRecord, metadata: &Value, cl
     let mut spec = json!({
         "capacity": {"storage": format_amount("storage", size.map_or(1, |size| size.0.max(1)))},
         "accessModes": ["ReadWriteOnce"],
-        "claimRef": {"kind": "PersistentVolumeClaim", "namespace": namespace, "name": name, "apiVersion": "v1"},
+        "claimRef": {"kind": KubeKind::PersistentVolumeClaim, "namespace": namespace, "name": name, "apiVersion": "v1"},
         "persistentVolumeReclaimPolicy": RETAIN,
         "storageClassName": CLASS,
     });
@@ -164,7 +164,7 @@ pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Resu
     let Some(volume) = volume_of_resource(&key).filter(|_| state.resource(&key).is_none()) else {
         return Ok(());
     };
-    let claim = document::value_of(ResourceType::named("PersistentVolumeClaim"), removed);
+    let claim = document::value_of(ResourceType::named(KubeKind::PersistentVolumeClaim), removed);
     for record in records(&state, &volume) {
         release(write, record, &claim)?;
     }
@@ -246,7 +246,7 @@ pub(super) fn warn_of_claim(write: &mut Write<'_>, claim: &Value) {
 /// Reports what happens to the data of the claims in a namespace that is being deleted.
 pub(crate) fn warn_of_namespace(write: &mut Write<'_>, namespace: &str) {
     let state = write.state().clone();
-    let mut claims = document::read_all(&state, "PersistentVolumeClaim", Some(namespace));
+    let mut claims = document::read_all(&state, KubeKind::PersistentVolumeClaim, Some(namespace));
     claims.retain(|claim| {
         let volume = volume_of(namespace, claim.text("metadata.name"));
         records(&state, &volume).any(|record| record.lost.is_none())

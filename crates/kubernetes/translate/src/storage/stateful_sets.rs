@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::resource::{Resource, ResourceKey};
 use gantry_state::State;
 use serde_json::Value;
@@ -14,7 +14,7 @@ use super::is_in_use;
 use super::reclaim::DELETE;
 use crate::{ObjectKey, Write, document};
 
-pub(crate) const CLAIM: &str = "PersistentVolumeClaim";
+pub(crate) const CLAIM: KubeKind = KubeKind::PersistentVolumeClaim;
 pub(crate) const OWNERS: &str = "metadata.ownerReferences";
 const TEMPLATES: &str = "spec.volumeClaimTemplates";
 pub(crate) const WHEN_DELETED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenDeleted";
@@ -53,7 +53,11 @@ impl Member {
         if set.text(WHEN_DELETED) != DELETE {
             owners.retain(|owner| owner.text("uid") != uid || !owner.is_true("controller"));
         } else if self.has_pod && !owners.iter().any(is_controlled) {
-            owners.push(document::owner_reference("StatefulSet", set.text("metadata.name"), uid));
+            owners.push(document::owner_reference(
+                KubeKind::StatefulSet,
+                set.text("metadata.name"),
+                uid,
+            ));
         }
         claim.set_or_omit(OWNERS, owners);
         if set.text(WHEN_SCALED) != DELETE {
@@ -76,7 +80,7 @@ pub(crate) fn prefix(set: &Value, template: &Value) -> String {
 /// Returns the name of an older set whose claims have the same names as those of a template: `data` of `node-tool` and `data-node`
 /// of `tool` both yield `data-node-tool-0`.
 pub(super) fn other_owner(state: &State, set: &ObjectKey, template: &Value) -> Option<String> {
-    let resource = ResourceType::named("StatefulSet");
+    let resource = ResourceType::named(KubeKind::StatefulSet);
     let created_at = document::stored(state, resource, set).map(|stored| stored.metadata.created_at);
     let stem = format!("{}-{}", template.text("metadata.name"), set.name);
     let mut splits = stem.match_indices('-').map(|(at, _)| (&stem[..at], &stem[at + 1..]));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_kube_objects::json::{format_time, from_string_map};
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::{Replica, RevisionRecord, Service};
 use gantry_model::{ServiceId, Uid};
 use gantry_state::{Key, Object as Record, Op, State};
@@ -31,10 +31,10 @@ pub(super) struct View<'a> {
 }
 
 /// Returns the kinds whose revisions appear as objects of a type.
-fn owner_kinds(resource: &ResourceType) -> &'static [&'static str] {
-    match resource.kind.as_str() {
-        "ReplicaSet" => &["Deployment"],
-        _ => &["StatefulSet", "DaemonSet"],
+fn owner_kinds(resource: &ResourceType) -> &'static [KubeKind] {
+    match resource.built_in_kind() {
+        KubeKind::ReplicaSet => &[KubeKind::Deployment],
+        _ => &[KubeKind::StatefulSet, KubeKind::DaemonSet],
     }
 }
 
@@ -151,7 +151,7 @@ impl<'a> View<'a> {
         }
         let by_prefix = owner_kinds(resource).iter().filter_map(|kind| {
             let (name, _) = key.name.rsplit_once('-')?;
-            service_of(state, ResourceType::named(kind), &ObjectKey::new(&key.namespace, name))
+            service_of(state, ResourceType::named(*kind), &ObjectKey::new(&key.namespace, name))
         });
         let has_name = |record: &RevisionRecord| record.spec.labels.get(LABEL_NAME) == Some(&key.name);
         let by_label = services(state, Some(&key.namespace));
@@ -196,7 +196,7 @@ impl<'a> View<'a> {
         for (key, text) in template::annotations(spec) {
             template::set_entry(value, "metadata.annotations", &key, text);
         }
-        if resource.kind == "ReplicaSet" {
+        if resource.built_in_kind() == KubeKind::ReplicaSet {
             object.version = object.version.max(self.add_replicas(state, value));
         } else {
             value.set("revision", template::revision_number(spec));
@@ -221,7 +221,7 @@ impl<'a> View<'a> {
         if template::is_mutated(spec) {
             value.set_or_omit("metadata.labels", pods.at("metadata.labels").clone());
         }
-        if kind != "Deployment" {
+        if kind != KubeKind::Deployment {
             // `kubectl rollout undo` sends the data as a strategic merge patch, and compares its bytes with those of a Go map.
             value.set("data.spec.template", template::without_hash(kind, pods));
             value.set("data.spec.template.$patch", "replace");

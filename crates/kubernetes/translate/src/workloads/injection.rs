@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** a template that has pods keeps its changes, so no write but a new template replaces pods or needs those webhooks.
 
-use gantry_kube_objects::{Json, ResourceType, Status, defaults, validate};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, defaults, validate};
 use gantry_model::object::Service;
 use gantry_model::resource::LabelSelector;
 use gantry_model::spec::ServiceSpec;
@@ -25,7 +25,7 @@ pub(super) fn mutate(
     existing: Option<&Service>,
     submitted: &Value,
 ) -> Result<Option<Value>, Status> {
-    if workload.text("kind") == "Pod" {
+    if workload.kind() == KubeKind::Pod {
         return Ok(None);
     }
     let is_known = |spec: &&ServiceSpec| {
@@ -76,12 +76,12 @@ fn first_pod(state: &State, workload: &Value, existing: Option<&Service>, templa
     let name = workload.text("metadata.name");
     let own_uid = workload.text("metadata.uid");
     let hash = template.at("metadata.labels")["pod-template-hash"].text("");
-    let owner = match workload.text("kind") {
-        "Deployment" => {
+    let owner = match workload.kind() {
+        KubeKind::Deployment => {
             let uid = uid::of_view(existing.map_or(0, |service| service.id.0), hash);
-            document::owner_reference("ReplicaSet", &format!("{name}-{hash}"), &uid)
+            document::owner_reference(KubeKind::ReplicaSet, &format!("{name}-{hash}"), &uid)
         }
-        "CronJob" => document::owner_reference("Job", name, own_uid),
+        KubeKind::CronJob => document::owner_reference(KubeKind::Job, name, own_uid),
         kind => document::owner_reference(kind, name, own_uid),
     };
     let metadata = json!({
@@ -89,12 +89,12 @@ fn first_pod(state: &State, workload: &Value, existing: Option<&Service>, templa
         "namespace": workload.text("metadata.namespace"),
         "ownerReferences": [owner],
     });
-    let mut pod = json!({"kind": "Pod", "apiVersion": "v1", "metadata": metadata, "spec": template.at("spec")});
+    let mut pod = json!({"kind": KubeKind::Pod, "apiVersion": "v1", "metadata": metadata, "spec": template.at("spec")});
     for path in ["metadata.labels", "metadata.annotations"] {
         pod.set_or_omit(path, template.at(path).clone());
     }
     complete(state, &mut pod);
-    if workload.text("kind") == "DaemonSet" {
+    if workload.kind() == KubeKind::DaemonSet {
         crate::tolerations::add_for_daemon(pod.at_mut("spec"));
     }
     crate::tolerations::add_defaults(pod.at_mut("spec"));
@@ -116,7 +116,7 @@ pub(crate) fn complete(state: &State, pod: &mut Value) {
     pod.set_or_omit("spec.volumes", volumes);
     pod.set("spec.serviceAccountName", account_name.as_str());
     pod.set("spec.serviceAccount", account_name);
-    defaults::apply(ResourceType::named("Pod"), pod);
+    defaults::apply(ResourceType::named(KubeKind::Pod), pod);
 }
 
 /// Gives a pod that is being submitted the volume with its token, or the one that it has already to containers that lack it.
@@ -125,13 +125,18 @@ pub(super) fn add_token(state: &State, pod: &mut Value) {
     let name = names.find(|name| name.starts_with("kube-api-access-"));
     let name = name.map_or_else(|| token_volume_name(state.revision(), pod), str::to_string);
     mount_token(state, pod, &name);
-    defaults::apply(ResourceType::named("Pod"), pod);
+    defaults::apply(ResourceType::named(KubeKind::Pod), pod);
 }
 
 /// Mounts the volume `name` in the containers that have nothing at the token's path, unless the pod or its account opts out.
 fn mount_token(state: &State, pod: &mut Value, name: &str) {
     let account_name = service_account(pod.at("spec"));
-    let account = document::read(state, "ServiceAccount", pod.text("metadata.namespace"), account_name);
+    let account = document::read(
+        state,
+        KubeKind::ServiceAccount,
+        pod.text("metadata.namespace"),
+        account_name,
+    );
     let settings = [pod.at("spec"), account.as_ref().unwrap_or(&Value::Null)];
     let settings = settings.map(|object| object.at("automountServiceAccountToken").as_bool());
     if settings.into_iter().flatten().next() == Some(false) {
@@ -203,7 +208,7 @@ fn mounted_volumes(pod: &Value) -> Vec<&str> {
 
 /// Checks that the changed pod is valid, can be carried out, and still belongs to its workload.
 fn check(write: &mut Write<'_>, workload: &Value, pod: &Value, mutated: &Value) -> Result<(), Status> {
-    let resource = ResourceType::named("Pod");
+    let resource = ResourceType::named(KubeKind::Pod);
     let name = pod.text("metadata.generateName");
     let blame = |mut status: Status| {
         status.message = format!("after the changes of admission webhooks, {}", status.message);
@@ -215,13 +220,13 @@ fn check(write: &mut Write<'_>, workload: &Value, pod: &Value, mutated: &Value) 
     if !errors.is_empty() {
         return Err(blame(Status::invalid(resource, name, &errors)));
     }
-    let selector = match workload.text("kind") {
-        "CronJob" => LabelSelector::default(),
-        "ReplicationController" => LabelSelector::from_map(&workload.string_map("spec.selector")),
+    let selector = match workload.kind() {
+        KubeKind::CronJob => LabelSelector::default(),
+        KubeKind::ReplicationController => LabelSelector::from_map(&workload.string_map("spec.selector")),
         _ => LabelSelector::from_json(workload.at("spec.selector")).unwrap_or_default(),
     };
     let label = |pod: &Value, key: &str| pod.at("metadata.labels")[key].clone();
-    let hash_label = template::hash_label(workload.text("kind"));
+    let hash_label = template::hash_label(workload.kind());
     let mut fixed = selector.keys().chain(hash_label);
     if let Some(key) = fixed.find(|key| label(pod, key) != label(mutated, key)) {
         let why = format!("the label {key} has changed, by which its workload finds it");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_kube_objects::json::parse_time;
-use gantry_kube_objects::{Json, Status};
+use gantry_kube_objects::{Json, KubeKind, Status};
 use gantry_model::limits::CRON_HISTORY_MAX;
 use gantry_model::object::Service;
 use gantry_model::spec::{
@@ -26,8 +26,8 @@ const JOB_CONTROLLER: &str = "kubernetes.io/job-controller";
 impl Workload<'_> {
     /// Returns the spec of a Job or CronJob.
     pub(super) fn translate_job(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
-        match self.resource.kind.as_str() {
-            "CronJob" => self.cron_job(write),
+        match self.resource.built_in_kind() {
+            KubeKind::CronJob => self.cron_job(write),
             _ => self.job(write, "spec"),
         }
     }
@@ -36,7 +36,12 @@ impl Workload<'_> {
     fn job(&self, write: &mut Write<'_>, path: &str) -> Result<ServiceSpec, Status> {
         let settings = self.object.at(path);
         let prefix = self.name().to_string();
-        let template = template::with_hash(write.state(), self.existing, ("Job", ""), settings.at("template"));
+        let template = template::with_hash(
+            write.state(),
+            self.existing,
+            (KubeKind::Job, ""),
+            settings.at("template"),
+        );
         let is_same = |service: &&Service| {
             let has_run = service.job.ended.is_some() || write.state().replicas_of(service.id).next().is_some();
             (has_run || service.is_cron_run())

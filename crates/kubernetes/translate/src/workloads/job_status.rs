@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_model::object::{JobEndReason, JobOutcome, Replica, Service, Slot, StopCause};
 use gantry_model::phase::Desired;
 use gantry_model::{Timestamp, Uid};
@@ -112,7 +112,7 @@ pub(super) fn cron_job(state: &State, service: &Service) -> Value {
         let namespace = run.namespace.as_str();
         let name = run.name.as_str();
         let uid = uid::format(Uid(run.id.0));
-        json!({"kind": "Job", "namespace": namespace, "name": name, "uid": uid, "apiVersion": "batch/v1"})
+        json!({"kind": KubeKind::Job, "namespace": namespace, "name": name, "uid": uid, "apiVersion": "batch/v1"})
     };
     let mut status = json!({});
     let job = &service.job;

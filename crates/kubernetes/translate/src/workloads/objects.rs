@@ -1,6 +1,6 @@
 //! The handler of the objects that own a service.
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::{Service, Suspension};
 use gantry_model::resource::Kind;
 use gantry_model::spec::Mode;
@@ -34,8 +34,8 @@ impl Handler for Workloads {
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
-        let views =
-            services(state, namespace).filter(|service| is_view(service) && kind_by_mode(service) == resource.kind);
+        let views = services(state, namespace)
+            .filter(|service| is_view(service) && kind_by_mode(service) == resource.built_in_kind());
         let views = views.map(|service| entry(resource, service.namespace.as_str(), service.name.as_str()));
         let mut entries = document::list(state, resource, namespace);
         entries.extend(views.filter(|view| state.get(&view.source).is_none()));
@@ -77,7 +77,7 @@ impl Handler for Workloads {
         });
         let entries = services.filter_map(|service| {
             let (kind, name, _) = identity(service);
-            (kind == resource.kind).then(|| entry(resource, service.namespace.as_str(), name.as_str()))
+            (kind == resource.built_in_kind()).then(|| entry(resource, service.namespace.as_str(), name.as_str()))
         });
         let mut entries: Vec<Entry> = entries.collect();
         entries.dedup();
@@ -107,7 +107,7 @@ impl Handler for Workloads {
             return document::put(write, resource, new);
         }
         let mut stored = written_status::to_document(new);
-        if resource.kind == "Deployment" {
+        if resource.built_in_kind() == KubeKind::Deployment {
             document::remove_annotation(&mut stored, ANNOTATION_REVISION);
         }
         if let Some(service) = existing
@@ -126,11 +126,11 @@ impl Handler for Workloads {
                 service::scale(write, resource, &service, new)?;
                 crate::policy::reconfigure(write, service.id)
             }
-            None if resource.kind == "Deployment" => {
+            None if resource.built_in_kind() == KubeKind::Deployment => {
                 replica_sets::adopt_matching(write, &key)?;
                 service::put(write, resource, new)
             }
-            None if resource.kind == "ReplicaSet" => {
+            None if resource.built_in_kind() == KubeKind::ReplicaSet => {
                 service::put(write, resource, new)?;
                 replica_sets::offer(write, new)
             }
@@ -147,7 +147,10 @@ impl Handler for Workloads {
     ) -> Result<(), Status> {
         let key = ObjectKey::of(old);
         let is_stored = document::stored(write.state(), resource, &key).is_some();
-        if is_stored && resource.kind == "Deployment" && options.propagation == Some(Propagation::Orphan) {
+        if is_stored
+            && resource.built_in_kind() == KubeKind::Deployment
+            && options.propagation == Some(Propagation::Orphan)
+        {
             replica_sets::orphan(write, old)?;
         }
         match service_of(write.state(), resource, &key)
@@ -169,14 +172,16 @@ impl Handler for Workloads {
 
 /// Shows what the autoscaler and the native API may have changed since the object was stored.
 fn show_native_changes(object: &mut Value, resource: &ResourceType, service: &Service) {
-    let kind = resource.kind.as_str();
+    let kind = resource.built_in_kind();
     let spec = &service.spec;
     if let Mode::Replicated { replicas } = spec.mode {
         object.set("spec.replicas", replicas);
     }
     if let Some(cron) = &spec.cron {
         object.set("spec.suspend", cron.suspend);
-    } else if kind == "Job" && object.integer("spec.parallelism") != Some(0) && !job_spec::is_managed_elsewhere(object)
+    } else if kind == KubeKind::Job
+        && object.integer("spec.parallelism") != Some(0)
+        && !job_spec::is_managed_elsewhere(object)
     {
         object.set("spec.suspend", service.suspension == Some(Suspension::Stopped));
     }
@@ -184,11 +189,11 @@ fn show_native_changes(object: &mut Value, resource: &ResourceType, service: &Se
     let Some(current) = template::of_spec(spec).filter(|_| !service.is_cron_run()) else {
         return;
     };
-    if kind == "Deployment" {
+    if kind == KubeKind::Deployment {
         let revision = template::revision_number(spec).to_string();
         template::set_entry(object, "metadata.annotations", ANNOTATION_REVISION, revision);
     }
-    let path = if kind == "CronJob" {
+    let path = if kind == KubeKind::CronJob {
         "spec.jobTemplate.spec.template"
     } else {
         "spec.template"

@@ -1,6 +1,7 @@
 //! The events that follow from one status of a pod: its creation and deletion, the latest start and the stop of each container,
 //! and what keeps the pod from running or from being ready. The event history has only the changes of a replica's phase.
 
+use gantry_kube_objects::KubeKind;
 use gantry_model::Timestamp;
 use gantry_model::explain::{Blocker, WaitReason};
 use gantry_model::object::{NodeStatus, Replica, ReplicaStatus, Service, StopCause};
@@ -59,7 +60,7 @@ pub(crate) struct PodEvent {
     /// The position of its container in the start order, and the `fieldPath` of that container.
     pub container: Option<(usize, String)>,
     /// The kind, name and uid of the pod's controller, if the event is listed for that.
-    pub controller: Option<(&'static str, String, String)>,
+    pub controller: Option<(KubeKind, String, String)>,
 }
 
 impl PodEvent {
@@ -114,7 +115,7 @@ fn of_controller(state: &State, service: &Service, spec: &ServiceSpec, replica: 
     };
     let pod = pods::name_of(state, replica);
     let event = |reason, verb: &str, past: &str, at| {
-        let message = if kind == "StatefulSet" {
+        let message = if kind == KubeKind::StatefulSet {
             format!("{verb} Pod {pod} in StatefulSet {name} successful")
         } else {
             format!("{past} pod: {pod}")

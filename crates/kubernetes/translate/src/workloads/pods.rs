@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{Json, ResourceType, Status, defaults, strategy};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, defaults, strategy};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::Kind;
@@ -42,7 +42,7 @@ type Prototypes = BTreeMap<(ServiceId, u32), Value>;
 /// Returns the replica of a pod.
 #[must_use]
 pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> Option<&'a Replica> {
-    let resource = ResourceType::named("Pod");
+    let resource = ResourceType::named(KubeKind::Pod);
     let key = ObjectKey::new(namespace, pod_name);
     if document::stored(state, resource, &key).is_some() {
         return current(state, state.replicas_of(service_of(state, resource, &key)?.id));
@@ -86,7 +86,7 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
 /// # Errors
 /// Fails with 403 if the class of a new pod is missing, or has another priority or preemption policy.
 pub fn admit(state: &State, resource: &ResourceType, old: Option<&Value>, new: &mut Value) -> Result<(), Status> {
-    if resource.built_in_kind() != "Pod" || !new.at("spec").is_object() {
+    if resource.built_in_kind() != KubeKind::Pod || !new.at("spec").is_object() {
         return Ok(());
     }
     crate::tolerations::add_defaults(new.at_mut("spec"));
@@ -128,7 +128,7 @@ pub fn uid_of(replica: &Replica) -> String {
 pub fn uid_in(state: &State, replica: &Replica) -> String {
     match (&replica.metadata().origin, state.service(replica.service).map(identity)) {
         (Some(origin), _) => uid::format(origin.uid),
-        (None, Some(("Pod", _, own))) => uid::format(own),
+        (None, Some((KubeKind::Pod, _, own))) => uid::format(own),
         _ => uid_of(replica),
     }
 }
@@ -479,8 +479,7 @@ fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<
 pub(crate) fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
     let mut template = views::pod_template(service.name.as_str(), spec);
     let metadata = json!({"name": "", "namespace": service.namespace.as_str()});
-    let mut pod =
-        json!({"kind": "Pod", "apiVersion": "v1", "metadata": metadata, "spec": template.at_mut("spec").take()});
+    let mut pod = json!({"kind": KubeKind::Pod, "apiVersion": "v1", "metadata": metadata, "spec": template.at_mut("spec").take()});
     for path in ["metadata.labels", "metadata.annotations"] {
         pod.set_or_omit(path, template.at_mut(path).take());
     }
@@ -496,7 +495,7 @@ pub(crate) fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
     pod.set_or_omit("spec.serviceAccountName", identity.service_account.clone());
     pod.set_or_omit("spec.subdomain", identity.subdomain.clone());
     super::injection::show_token(&mut pod, spec);
-    defaults::apply(ResourceType::named("Pod"), &mut pod);
+    defaults::apply(ResourceType::named(KubeKind::Pod), &mut pod);
     crate::policy::show_defaults(&mut pod, spec);
     crate::priority::show(&mut pod, &spec.placement);
     if spec.mode == Mode::Global {
@@ -507,13 +506,13 @@ pub(crate) fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
 }
 
 /// Returns the kind, name and uid of the object that controls the pods of a revision.
-pub(super) fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, String, String)> {
+pub(super) fn controller(service: &Service, spec: &ServiceSpec) -> Option<(KubeKind, String, String)> {
     let (kind, name, owner) = identity(service);
-    if kind == "Pod" || is_orphan(service) {
+    if kind == KubeKind::Pod || is_orphan(service) {
         return None;
     }
-    match name_and_uid(service, spec).filter(|_| kind == "Deployment") {
-        Some((name, uid)) => Some(("ReplicaSet", name, uid)),
+    match name_and_uid(service, spec).filter(|_| kind == KubeKind::Deployment) {
+        Some((name, uid)) => Some((KubeKind::ReplicaSet, name, uid)),
         None => Some((kind, name.to_string(), uid::format(owner))),
     }
 }

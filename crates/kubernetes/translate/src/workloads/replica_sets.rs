@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use gantry_auth::verb;
 use gantry_kube_objects::selector::LabelSelector;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::ServiceId;
 use gantry_model::object::{Replica, Service};
 use gantry_state::{Key, Op, State};
@@ -20,8 +20,8 @@ use super::template::{self, ANNOTATION_REVISION, LABEL_DELETED, LABEL_NAME, LABE
 use super::{service, service_of, written_status};
 use crate::{Entry, ObjectKey, Write, document};
 
-const DEPLOYMENT: &str = "Deployment";
-const REPLICA_SET: &str = "ReplicaSet";
+const DEPLOYMENT: KubeKind = KubeKind::Deployment;
+const REPLICA_SET: KubeKind = KubeKind::ReplicaSet;
 const OWNERS: &str = "metadata.ownerReferences";
 
 /// Adopts the ReplicaSets that a stored Deployment selects. One without a service takes over that of the first.
@@ -49,7 +49,7 @@ pub(super) fn adopt_matching(write: &mut Write<'_>, key: &ObjectKey) -> Result<(
 pub(super) fn offer(write: &mut Write<'_>, written: &Value) -> Result<(), Status> {
     let state = write.state().clone();
     let key = ObjectKey::of(written);
-    let is_foreign = controller_of(written).is_some_and(|owner| owner.text("kind") != DEPLOYMENT);
+    let is_foreign = controller_of(written).is_some_and(|owner| owner.kind() != DEPLOYMENT);
     let Some(set) = document::read(&state, REPLICA_SET, &key.namespace, &key.name).filter(|_| !is_foreign) else {
         return Ok(());
     };
@@ -106,7 +106,7 @@ fn controller_of(object: &Value) -> Option<&Value> {
 }
 
 fn service_by_object<'a>(state: &'a State, object: &Value) -> Option<&'a Service> {
-    service_of(state, ResourceType::named(object.text("kind")), &ObjectKey::of(object))
+    service_of(state, ResourceType::named(object.kind()), &ObjectKey::of(object))
 }
 
 /// Whether a ReplicaSet has no controller, or names this Deployment as such and still runs its pods itself.
@@ -188,7 +188,7 @@ fn name_revisions(write: &mut Write<'_>, source: &Service, replicas: &[&Replica]
 
 /// Makes a service that of another stored object.
 fn hand_over(write: &mut Write<'_>, id: ServiceId, object: &Value) -> Result<(), Status> {
-    let resource = ResourceType::named(object.text("kind"));
+    let resource = ResourceType::named(object.kind());
     let owner = document::stored(write.state(), resource, &ObjectKey::of(object)).map(document::as_owner);
     edit_service(write, id, |service| {
         service.metadata.owners.clear();

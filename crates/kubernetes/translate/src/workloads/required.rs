@@ -3,7 +3,7 @@
 //!
 //! **Invariant:** a write of an account replaces no pod, and neither it nor that of a class fails because of a workload.
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission;
 use gantry_model::object::Service;
 use gantry_model::spec::ServiceSpec;
@@ -21,7 +21,7 @@ const SETTINGS: [&str; 2] = ["automountServiceAccountToken", "imagePullSecrets"]
 
 /// Checks that the account of a new Pod exists.
 pub(crate) fn admit_pod(state: &State, resource: &ResourceType, pod: &Value) -> Result<(), Status> {
-    if resource.built_in_kind() != "Pod" {
+    if resource.built_in_kind() != KubeKind::Pod {
         return Ok(());
     }
     let checked = check_account(
@@ -35,7 +35,12 @@ pub(crate) fn admit_pod(state: &State, resource: &ResourceType, pod: &Value) -> 
 /// Checks that the account of a Pod allows the Secrets of its ephemeral containers.
 pub(crate) fn admit_ephemeral(state: &State, resource: &ResourceType, pod: &Value) -> Result<(), Status> {
     let key = ObjectKey::of(pod);
-    let account = document::read(state, "ServiceAccount", &key.namespace, service_account(pod.at("spec")));
+    let account = document::read(
+        state,
+        KubeKind::ServiceAccount,
+        &key.namespace,
+        service_account(pod.at("spec")),
+    );
     let added = json!({"ephemeralContainers": pod.at("spec.ephemeralContainers")});
     let checked = mountable_secrets::check(&account.unwrap_or_default(), &added);
     checked.map_err(|why| Status::forbidden(resource, &key.name, why))
@@ -56,7 +61,7 @@ pub(crate) fn follow_account(write: &mut Write<'_>, old: Option<&Value>, account
     for service in services(&state, Some(&key.namespace)).filter(uses_account) {
         let (kind, name, _) = identity(service);
         let resource = ResourceType::named(kind);
-        if kind == "Pod" || service.job.ended.is_some() {
+        if kind == KubeKind::Pod || service.job.ended.is_some() {
             continue;
         }
         let step = |write: &mut Write<'_>| match state.replicas_of(service.id).next() {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, Resource, Spec};
@@ -31,8 +31,8 @@ pub(crate) fn expired_revisions(state: &State) -> impl Iterator<Item = Key> {
             return false;
         };
         let resource = match (generic.generic_type.group.as_str(), generic.generic_type.kind.as_str()) {
-            ("apps", "replicasets") => ResourceType::named("ReplicaSet"),
-            ("apps", "controllerrevisions") => ResourceType::named("ControllerRevision"),
+            ("apps", "replicasets") => ResourceType::named(KubeKind::ReplicaSet),
+            ("apps", "controllerrevisions") => ResourceType::named(KubeKind::ControllerRevision),
             _ => return false,
         };
         let owners = stored.metadata.owners.iter();
@@ -133,7 +133,7 @@ impl<Submitted: Handler> Handler for Revisions<Submitted> {
         if view.service.deleting {
             return Ok(());
         }
-        if resource.kind == "ReplicaSet" && options.propagation != Some(Propagation::Orphan) {
+        if resource.built_in_kind() == KubeKind::ReplicaSet && options.propagation != Some(Propagation::Orphan) {
             stop_pods(write, &view.active(&state))?;
         }
         forget(write, resource, &view, old)
@@ -161,7 +161,7 @@ fn update(
     }
     let mut stored = written_status::to_document(new);
     stored.set(IS_REVISION, true);
-    if resource.kind == "ReplicaSet" {
+    if resource.built_in_kind() == KubeKind::ReplicaSet {
         stored.set("spec.replicas", 0);
     }
     // The workload would adopt it again at once.
@@ -202,8 +202,12 @@ fn forget(write: &mut Write<'_>, resource: &ResourceType, view: &View<'_>, old: 
             && owners.any(|owner| owner.at("uid") == controller.at("uid"))
     };
     let mut substitute = None;
-    if view.is_current() && resource.kind == "ControllerRevision" {
-        let others = document::read_all(write.state(), &resource.kind, Some(view.service.namespace.as_str()));
+    if view.is_current() && resource.built_in_kind() == KubeKind::ControllerRevision {
+        let others = document::read_all(
+            write.state(),
+            resource.built_in_kind(),
+            Some(view.service.namespace.as_str()),
+        );
         substitute = others.into_iter().find(is_substitute);
     }
     let mut added = vec![(LABEL_UID, uid::generate(write.env))];

@@ -1,6 +1,6 @@
 //! Writes and deletes the service of a workload.
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::{self, Decision, DeleteScope, owners, suspend};
 use gantry_model::limits::truncate;
 use gantry_model::object::{MapDiff, Service, SingleReplica, Suspension};
@@ -41,7 +41,7 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     else {
         return Ok(());
     };
-    if resource.kind == "StatefulSet" && key.name.len() > STATEFUL_SET_NAME_MAX {
+    if resource.built_in_kind() == KubeKind::StatefulSet && key.name.len() > STATEFUL_SET_NAME_MAX {
         write.warn(format!(
             "metadata.name: it gets no pods, because their label controller-revision-hash has room for only {STATEFUL_SET_NAME_MAX} characters of it"
         ));
@@ -52,7 +52,9 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     if existing.map_or(is_held, |service| service.deleting) {
         return Ok(());
     }
-    if let Some(orphans) = existing.filter(|service| resource.kind == "StatefulSet" && service.is_orphan()) {
+    if let Some(orphans) =
+        existing.filter(|service| resource.built_in_kind() == KubeKind::StatefulSet && service.is_orphan())
+    {
         check_orphans(&state, resource, object, orphans)?;
     }
     let name = existing.map_or_else(|| free_name(&state, namespace, stored), |service| service.name.clone());
@@ -66,7 +68,7 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     let mut spec = workload.translate(write)?;
     crate::storage::mark_file_shares(write.state(), existing.map(|service| &*service.spec), &mut spec);
     crate::storage::configure(write, object.items("spec.volumeClaimTemplates"), &mut spec);
-    if resource.kind == "StatefulSet" {
+    if resource.built_in_kind() == KubeKind::StatefulSet {
         crate::storage::apply_retention_policy(write, object, spec.mode.slots().unwrap_or(0))?;
     }
     let application = admission::application_of(write.state(), namespace, &name, &spec);
@@ -84,7 +86,7 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     }
     add(write, resource, &key.name, decision)?;
     let is_stopped = existing.is_some_and(|service| service.suspension == Some(Suspension::Stopped));
-    if resource.kind == "Job" && job_spec::is_suspended(object) != is_stopped {
+    if resource.built_in_kind() == KubeKind::Job && job_spec::is_suspended(object) != is_stopped {
         let change = if is_stopped { suspend::start } else { suspend::stop };
         let decision = change(write.state(), write.env, namespace, &[name]);
         add(write, resource, &key.name, decision)?;
@@ -95,10 +97,11 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
 /// Gives a service the selector of its workload, or the current labels and annotations of its pod.
 fn set_selection(service: &mut Service, resource: &ResourceType, object: &Value) {
     // The selector of each ReplicaSet of a Deployment also requires the hash of its template.
-    let hash_label = template::hash_label(&resource.kind).filter(|_| resource.kind == "Deployment");
+    let hash_label =
+        template::hash_label(resource.built_in_kind()).filter(|_| resource.built_in_kind() == KubeKind::Deployment);
     service.metadata.revision_label = hash_label.map(str::to_string);
-    match resource.kind.as_str() {
-        "Pod" => {
+    match resource.built_in_kind() {
+        KubeKind::Pod => {
             let template = template::of_pods(&service.spec).unwrap_or_default();
             let annotations = template.string_map("metadata.annotations");
             let owners = object.items("metadata.ownerReferences");
@@ -113,11 +116,11 @@ fn set_selection(service: &mut Service, resource: &ResourceType, object: &Value)
             };
             service.metadata.single_replica = Some(single);
         }
-        "CronJob" => {}
+        KubeKind::CronJob => {}
         _ => {
             let old = std::mem::replace(&mut service.metadata.selector, selector_of(resource, object));
             // The selectors of the other kinds are immutable.
-            let may_change = resource.kind == "ReplicationController" && old.is_some();
+            let may_change = resource.built_in_kind() == KubeKind::ReplicationController && old.is_some();
             service.metadata.has_new_selector |= may_change && old != service.metadata.selector;
         }
     }
@@ -143,9 +146,9 @@ pub(super) fn delete_with_object(
     options: &DeleteOptions,
 ) -> Result<(), Status> {
     let key = ObjectKey::of(old);
-    let kind = resource.kind.as_str();
+    let kind = resource.built_in_kind();
     let service = service_of(write.state(), resource, &key).cloned();
-    if kind == "Job" && options.propagation.is_none() {
+    if kind == KubeKind::Job && options.propagation.is_none() {
         write.warn("child pods are preserved by default when jobs are deleted; set propagationPolicy to Background to delete them");
     }
     let options = DeleteOptions {
@@ -155,8 +158,8 @@ pub(super) fn delete_with_object(
     document::delete(write, resource, old, &options)?;
     let remains = document::stored(write.state(), resource, &key).is_some();
     let is_kept = match options.propagation {
-        _ if kind == "Pod" => false,
-        Some(Propagation::Orphan) if kind == "CronJob" => {
+        _ if kind == KubeKind::Pod => false,
+        Some(Propagation::Orphan) if kind == KubeKind::CronJob => {
             if let Some(cron_job) = &service {
                 cron_runs::orphan(write, cron_job)?;
             }
@@ -169,7 +172,7 @@ pub(super) fn delete_with_object(
     if let Some(service) = service
         .as_ref()
         .filter(|_| options.propagation == Some(Propagation::Orphan))
-        && matches!(kind, "ReplicaSet" | "ReplicationController")
+        && matches!(kind, KubeKind::ReplicaSet | KubeKind::ReplicationController)
     {
         return release_all(write, resource, service.id);
     }
@@ -178,7 +181,7 @@ pub(super) fn delete_with_object(
             write,
             resource,
             &service,
-            options.grace_period_seconds.filter(|_| kind == "Pod"),
+            options.grace_period_seconds.filter(|_| kind == KubeKind::Pod),
         ),
         None => Ok(()),
     }
@@ -254,8 +257,8 @@ fn free_name(state: &State, namespace: &Name, stored: &Resource) -> Name {
 /// by their labels. The reconciler adopts the other orphans one by one, as a Job must, which would otherwise count as having run.
 fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey, object: &Value) -> Option<&'a Service> {
     let is_free = |service: &&Service| service.is_orphan() && !service.deleting;
-    let is_global = match resource.kind.as_str() {
-        "StatefulSet" => {
+    let is_global = match resource.built_in_kind() {
+        KubeKind::StatefulSet => {
             let has_name = |service: &&Service| {
                 let naming = &service.spec.template.identity.naming;
                 matches!(naming, Some(PodNaming::Ordinal { prefix }) if *prefix == key.name)
@@ -264,8 +267,8 @@ fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey, 
                 .filter(is_free)
                 .find(has_name);
         }
-        "DaemonSet" => true,
-        "ReplicaSet" | "ReplicationController" => false,
+        KubeKind::DaemonSet => true,
+        KubeKind::ReplicaSet | KubeKind::ReplicationController => false,
         _ => return None,
     };
     let selector = selector_of(resource, object)?;
@@ -295,8 +298,8 @@ fn check_orphans(state: &State, resource: &ResourceType, set: &Value, orphans: &
 }
 
 fn selector_of(resource: &ResourceType, workload: &Value) -> Option<LabelSelector> {
-    match resource.kind.as_str() {
-        "ReplicationController" => Some(LabelSelector::from_map(&workload.string_map("spec.selector"))),
+    match resource.built_in_kind() {
+        KubeKind::ReplicationController => Some(LabelSelector::from_map(&workload.string_map("spec.selector"))),
         _ => LabelSelector::from_json(workload.at("spec.selector")).ok(),
     }
 }

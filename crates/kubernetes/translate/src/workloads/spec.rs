@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU8;
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::limits::{DURATION_MAX, REPLICAS_MAX};
 use gantry_model::object::Service;
 use gantry_model::spec::{
@@ -28,10 +28,10 @@ pub(super) struct Workload<'a> {
 impl Workload<'_> {
     /// Returns the spec of the service.
     pub(super) fn translate(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
-        let kind = self.resource.kind.as_str();
+        let kind = self.resource.built_in_kind();
         let mut spec = match kind {
-            "Pod" => self.pod(write)?,
-            "Job" | "CronJob" => self.translate_job(write)?,
+            KubeKind::Pod => self.pod(write)?,
+            KubeKind::Job | KubeKind::CronJob => self.translate_job(write)?,
             _ => self.controller(write)?,
         };
         crate::policy::configure(write, self.namespace.as_str(), (kind, self.name()), &mut spec);
@@ -86,7 +86,7 @@ impl Workload<'_> {
 
     /// Translates an object that keeps a number of pods running.
     fn controller(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
-        let kind = self.resource.kind.as_str();
+        let kind = self.resource.built_in_kind();
         let settings = self.object.at("spec");
         let paused = self.existing.filter(|_| settings.is_true("paused"));
         let template = paused
@@ -106,12 +106,12 @@ impl Workload<'_> {
             self.naming(write.state(), &template),
         )?;
         spec.mode = match kind {
-            "DaemonSet" => Mode::Global,
+            KubeKind::DaemonSet => Mode::Global,
             _ => Mode::Replicated {
                 replicas: self.count("spec.replicas", 1)?,
             },
         };
-        if kind == "StatefulSet" {
+        if kind == KubeKind::StatefulSet {
             make_stateful(settings, &mut spec);
         }
         let update = update_config(kind, settings, &spec);
@@ -126,7 +126,7 @@ impl Workload<'_> {
             }
             None => {}
         }
-        if kind == "StatefulSet" && settings.text("updateStrategy.type") == "OnDelete" {
+        if kind == KubeKind::StatefulSet && settings.text("updateStrategy.type") == "OnDelete" {
             let earlier = self
                 .existing
                 .and_then(|service| template::current_revision(write.state(), service));
@@ -139,16 +139,17 @@ impl Workload<'_> {
 
     fn naming(&self, state: &State, template: &Value) -> PodNaming {
         let mut prefix = self.name().to_string();
-        if self.resource.kind == "StatefulSet" {
+        if self.resource.built_in_kind() == KubeKind::StatefulSet {
             return PodNaming::Ordinal { prefix };
         }
         // The pods of an adopted ReplicaSet keep its name.
-        let earlier = template::retained(state, self.existing, template).filter(|_| self.resource.kind == "Deployment");
+        let earlier = template::retained(state, self.existing, template)
+            .filter(|_| self.resource.built_in_kind() == KubeKind::Deployment);
         if let Some(prefix) = earlier.and_then(|spec| spec.labels.get(template::LABEL_NAME)).cloned() {
             return PodNaming::Generated { prefix };
         }
         let hash = template.at("metadata.labels")["pod-template-hash"].as_str();
-        if let Some(hash) = hash.filter(|_| self.resource.kind == "Deployment") {
+        if let Some(hash) = hash.filter(|_| self.resource.built_in_kind() == KubeKind::Deployment) {
             prefix = format!("{prefix}-{hash}");
         }
         PodNaming::Generated { prefix }
@@ -207,7 +208,7 @@ impl Workload<'_> {
             return Ok(spec);
         }
         // Stop-first, because the successor has the same name.
-        let update = update_config("Pod", settings, &spec);
+        let update = update_config(KubeKind::Pod, settings, &spec);
         spec.update = update.clone().into();
         spec.rollback = update.into();
         Ok(spec)
@@ -258,7 +259,7 @@ fn make_stateful(settings: &Value, spec: &mut ServiceSpec) {
     spec.template.identity.subdomain = Some(settings.text("serviceName").to_string()).filter(|name| !name.is_empty());
 }
 
-fn update_config(kind: &str, settings: &Value, spec: &ServiceSpec) -> UpdateConfig {
+fn update_config(kind: KubeKind, settings: &Value, spec: &ServiceSpec) -> UpdateConfig {
     let limits = limits(kind, settings);
     let starts_first = limits.surge(1) > 0 && !spec.is_single_writer();
     let default = UpdateConfig::default();
@@ -275,15 +276,15 @@ fn update_config(kind: &str, settings: &Value, spec: &ServiceSpec) -> UpdateConf
     }
 }
 
-fn limits(kind: &str, settings: &Value) -> RolloutLimits {
-    let strategy = settings.at(if kind == "Deployment" {
+fn limits(kind: KubeKind, settings: &Value) -> RolloutLimits {
+    let strategy = settings.at(if kind == KubeKind::Deployment {
         "strategy"
     } else {
         "updateStrategy"
     });
     let (replacement, surge) = match (kind, strategy.text("type")) {
         // A new template applies only to new pods, which need not wait for the ones that they replace.
-        ("ReplicaSet" | "ReplicationController", _) => (Replacement::OnDelete, 1),
+        (KubeKind::ReplicaSet | KubeKind::ReplicationController, _) => (Replacement::OnDelete, 1),
         (_, "OnDelete") => (Replacement::OnDelete, 0),
         (_, "Recreate") => (Replacement::Recreate, 0),
         _ => (Replacement::Rolling, 0),

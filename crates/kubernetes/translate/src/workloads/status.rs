@@ -2,8 +2,8 @@
 //!
 //! **Invariant:** `observedGeneration` lags while that status does, so that no client takes old counts for the result of its write.
 
-use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_model::object::{ConditionKind, ConditionReason, Replica, ReplicaCounts, Service, ServiceStatus};
 use gantry_model::spec::Replacement;
 use gantry_model::{DurationMs, Timestamp};
@@ -25,12 +25,12 @@ struct Progress<'a> {
 
 /// Returns the status of a workload. It has no service if it was created paused or is being deleted.
 pub(super) fn of(state: &State, object: &Value, service: Option<&Service>) -> Value {
-    let kind = object.text("kind");
+    let kind = object.kind();
     let generation = object.integer("metadata.generation").unwrap_or(1);
     let Some(service) = service else {
         return match kind {
-            "Job" | "CronJob" => json!({}),
-            "DaemonSet" => daemon_set(ReplicaCounts::default(), 0),
+            KubeKind::Job | KubeKind::CronJob => json!({}),
+            KubeKind::DaemonSet => daemon_set(ReplicaCounts::default(), 0),
             _ => json!({"observedGeneration": generation, "replicas": 0}),
         };
     };
@@ -43,14 +43,14 @@ pub(super) fn of(state: &State, object: &Value, service: Option<&Service>) -> Va
         counts: status.map(|status| status.replicas).unwrap_or_default(),
     };
     let mut value = match kind {
-        "Job" => return job_status::job(state, object, service),
-        "CronJob" => return job_status::cron_job(state, service),
-        "Deployment" => progress.deployment(),
-        "StatefulSet" => progress.stateful_set(),
-        "DaemonSet" => daemon_set(progress.counts, progress.available()),
+        KubeKind::Job => return job_status::job(state, object, service),
+        KubeKind::CronJob => return job_status::cron_job(state, service),
+        KubeKind::Deployment => progress.deployment(),
+        KubeKind::StatefulSet => progress.stateful_set(),
+        KubeKind::DaemonSet => daemon_set(progress.counts, progress.available()),
         _ => replica_set(progress.counts.active, progress.counts.ready, progress.available()),
     };
-    if !matches!(kind, "StatefulSet" | "DaemonSet") {
+    if !matches!(kind, KubeKind::StatefulSet | KubeKind::DaemonSet) {
         add_replica_failure(&mut value, state, service);
     }
     value.set_or_omit(

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 
-use gantry_kube_objects::Json;
 use gantry_kube_objects::json::from_string_map;
+use gantry_kube_objects::{Json, KubeKind};
 use gantry_model::object::Service;
 use gantry_model::spec::ServiceSpec;
 use gantry_state::State;
@@ -44,22 +44,22 @@ const HASH_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const HASH_LENGTH: usize = 10;
 
 /// Returns the label that distinguishes the revisions of a kind, if it has a history.
-pub(super) fn hash_label(kind: &str) -> Option<&'static str> {
+pub(super) fn hash_label(kind: KubeKind) -> Option<&'static str> {
     match kind {
-        "Deployment" => Some("pod-template-hash"),
-        "StatefulSet" | "DaemonSet" => Some("controller-revision-hash"),
+        KubeKind::Deployment => Some("pod-template-hash"),
+        KubeKind::StatefulSet | KubeKind::DaemonSet => Some("controller-revision-hash"),
         _ => None,
     }
 }
 
 /// Returns the hash of a revision's template. The label of a StatefulSet has its name before the hash.
-pub(super) fn hash_of<'a>(kind: &str, spec: &'a ServiceSpec) -> Option<&'a str> {
+pub(super) fn hash_of(kind: KubeKind, spec: &ServiceSpec) -> Option<&str> {
     spec.template.labels.get(hash_label(kind)?)?.rsplit('-').next()
 }
 
 /// Returns the name of the revision of a StatefulSet's spec.
 pub(super) fn revision_name(spec: &ServiceSpec) -> Option<&String> {
-    spec.template.labels.get(hash_label("StatefulSet")?)
+    spec.template.labels.get(hash_label(KubeKind::StatefulSet)?)
 }
 
 /// Returns the `currentRevision` of a StatefulSet. Only a rolling update advances it, when it completes.
@@ -98,7 +98,7 @@ pub(super) fn mutated_source(submitted: &Value, mutated: &Value) -> String {
 }
 
 /// Removes the hash label from a template.
-pub(super) fn without_hash(kind: &str, mut template: Value) -> Value {
+pub(super) fn without_hash(kind: KubeKind, mut template: Value) -> Value {
     let labels = template.existing_mut("metadata.labels").and_then(Value::as_object_mut);
     if let (Some(labels), Some(key)) = (labels, hash_label(kind)) {
         labels.shift_remove(key);
@@ -110,7 +110,7 @@ pub(super) fn without_hash(kind: &str, mut template: Value) -> Value {
 pub(super) fn with_hash(
     state: &State,
     service: Option<&Service>,
-    (kind, name): (&str, &str),
+    (kind, name): (KubeKind, &str),
     submitted: &Value,
 ) -> Value {
     let mut template = without_hash(kind, submitted.clone());
@@ -124,7 +124,7 @@ pub(super) fn with_hash(
     }
     if let Some(key) = hash_label(kind) {
         let hash = hash(&template);
-        let value = if kind == "StatefulSet" {
+        let value = if kind == KubeKind::StatefulSet {
             format!("{name}-{hash}")
         } else {
             hash

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_env::Seeded;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder, PodToken};
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_kube_translate::{DeleteOptions, ObjectKey, document, operations};
@@ -313,7 +313,7 @@ fn a_provided_object_keeps_its_uid_and_age_when_it_is_stored() {
         "Pod/a",
         &format!("spec: {{containers: [{{name: main, env: [{variable}]}}]}}"),
     );
-    assert!(document::read(cluster.state(), "ConfigMap", "default", "kube-root-ca.crt").is_some());
+    assert!(document::read(cluster.state(), KubeKind::ConfigMap, "default", "kube-root-ca.crt").is_some());
     cluster.apply(objects[0], "metadata: {labels: {team: shop}}");
     for (object, before) in objects.into_iter().zip(before) {
         for path in ["metadata.uid", "metadata.creationTimestamp"] {
@@ -345,7 +345,7 @@ fn a_requested_token_does_not_return_with_the_uid_of_a_provided_account() {
     };
     let token = requested(&cluster, &creator);
     assert!(is_valid(&cluster, &token));
-    let resource = ResourceType::named("ServiceAccount");
+    let resource = ResourceType::named(KubeKind::ServiceAccount);
     let key = ObjectKey::new("default", "default");
     let removal = vec![Op::Delete(Key::Resource(document::key_of(resource, &key)))];
     let mut state = cluster.state().clone();
@@ -361,7 +361,7 @@ fn a_requested_token_does_not_return_with_the_uid_of_a_provided_account() {
 #[test]
 fn watches_see_the_provided_objects_of_a_native_namespace_and_a_new_root() {
     let cluster = Cluster::new();
-    let resource = ResourceType::named("ConfigMap");
+    let resource = ResourceType::named(KubeKind::ConfigMap);
     let before = cluster.state();
     let affected = |op: Op| {
         let mut after = before.clone();

@@ -2,7 +2,7 @@
 
 use gantry_auth::Principal;
 use gantry_env::Seeded;
-use gantry_kube_objects::{Json, ResourceType, defaults};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, defaults};
 use gantry_kube_translate::Write;
 use gantry_kube_translate::admission::{Effects, amend};
 use gantry_leader::admission::rollback;
@@ -23,7 +23,7 @@ fn inject(pod: &mut Value) {
     containers.push(json!({"name": "proxy", "image": "app:v2", "args": [owner["kind"]], "volumeMounts": mounts}));
     pod.set("spec.containers", containers);
     pod.set("metadata.labels.mesh", "yes");
-    defaults::apply(ResourceType::named("Pod"), pod);
+    defaults::apply(ResourceType::named(KubeKind::Pod), pod);
 }
 
 /// Lists the argument of the sidecar of each pod, which is empty without one.

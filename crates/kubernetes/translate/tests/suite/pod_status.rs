@@ -1,6 +1,6 @@
 //! The status and the events of a pod, from what its agent reports.
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_kube_translate::DeleteOptions;
 use gantry_kube_translate::operations::handler_of;
 use gantry_kube_translate::workloads::pods::replica_named;
@@ -103,7 +103,7 @@ fn a_pod_ends_in_a_terminal_phase_even_if_one_transaction_stops_and_removes_it()
     ] {
         let mut after = before.clone();
         after.apply(before.revision() + 1, 0, &Transaction::new(cluster.now(), ops));
-        let last = handler_of(ResourceType::named("Pod")).last_rendering(before, &after, &cluster.get("Pod/a"));
+        let last = handler_of(ResourceType::named(KubeKind::Pod)).last_rendering(before, &after, &cluster.get("Pod/a"));
         let status = last.expect("a last rendering")["status"].take();
         assert_eq!(status.text("phase"), "Failed");
         assert_eq!(

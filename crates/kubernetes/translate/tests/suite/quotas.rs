@@ -1,7 +1,7 @@
 //! ResourceQuotas and LimitRanges.
 
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_kube_translate::{ObjectKey, operations};
 use gantry_model::{ErrorCode, MilliCpu};
 use gantry_state::{Key, Op, Transaction};
@@ -339,7 +339,11 @@ fn a_pod_shows_its_defaults_before_it_has_a_replica() {
         .map(|replica| Op::Delete(Key::Replica(replica.id)))
         .collect();
     state.apply(state.revision() + 1, 0, &Transaction::new(cluster.now(), ops));
-    let pod = operations::get(&state, ResourceType::named("Pod"), &ObjectKey::new("default", "a"));
+    let pod = operations::get(
+        &state,
+        ResourceType::named(KubeKind::Pod),
+        &ObjectKey::new("default", "a"),
+    );
     let pod = pod.expect("it exists").value;
     assert_eq!(pod.text("status.phase"), "Pending");
     assert_eq!(pod.text("status.qosClass"), "Burstable");

@@ -5,6 +5,7 @@ use std::time::Duration;
 use gantry_apply::kubernetes::{Object, WORKLOADS};
 use gantry_client::{Client, KubernetesRequest};
 use gantry_kube_objects::Json as _;
+use gantry_kube_objects::KubeKind;
 use gantry_model::{ApiError, ErrorCode};
 use serde_json::Value;
 
@@ -68,7 +69,9 @@ async fn incident(client: &Client, object: &Object, reason: &str) -> Option<Inci
         let mut owners = service.metadata.owners.iter();
         let has_name =
             service.name.as_str() == object.name() || owners.any(|owner| owner.name.as_str() == object.name());
-        has_name && (object.kind() == "Pod" || service.spec.mode.is_job() == (object.kind() == "Job"))
+        has_name
+            && (object.built_in_kind() == KubeKind::Pod
+                || service.spec.mode.is_job() == (object.built_in_kind() == KubeKind::Job))
     })?;
     let failed = Failed {
         revision: service.revision,
@@ -105,15 +108,15 @@ fn progress(live: &Value) -> Progress {
     let failure = condition("Failed", "True").or_else(|| condition("Progressing", "False"));
     let count = |path: &str| live.integer(path).unwrap_or_default();
     let is_observed = count("status.observedGeneration") >= count("metadata.generation");
-    match (live.text("kind"), live.text("status.phase"), failure) {
-        (kind, _, Some(failure)) if is_observed || kind == "Job" => {
+    match (live.kind(), live.text("status.phase"), failure) {
+        (kind, _, Some(failure)) if is_observed || kind == KubeKind::Job => {
             Progress::Failed(failure.text("message").to_string())
         }
-        ("Job", ..) if condition("Complete", "True").is_some() => Progress::Done,
-        ("Job", ..) => Progress::Pending("not complete".to_string()),
-        ("Pod", "Failed", _) => Progress::Failed("the pod failed".to_string()),
-        ("Pod", phase, _) if phase == "Succeeded" || condition("Ready", "True").is_some() => Progress::Done,
-        ("Pod", ..) => Progress::Pending("not ready".to_string()),
+        (KubeKind::Job, ..) if condition("Complete", "True").is_some() => Progress::Done,
+        (KubeKind::Job, ..) => Progress::Pending("not complete".to_string()),
+        (KubeKind::Pod, "Failed", _) => Progress::Failed("the pod failed".to_string()),
+        (KubeKind::Pod, phase, _) if phase == "Succeeded" || condition("Ready", "True").is_some() => Progress::Done,
+        (KubeKind::Pod, ..) => Progress::Pending("not ready".to_string()),
         _ if !is_observed => Progress::Pending("the rollout has not started".to_string()),
         _ => rollout(live),
     }
@@ -121,8 +124,8 @@ fn progress(live: &Value) -> Progress {
 
 fn rollout(live: &Value) -> Progress {
     let count = |path: &str| live.integer(path).unwrap_or_default();
-    let (desired, current, available, updated) = match live.text("kind") {
-        "DaemonSet" => (
+    let (desired, current, available, updated) = match live.kind() {
+        KubeKind::DaemonSet => (
             count("status.desiredNumberScheduled"),
             count("status.currentNumberScheduled"),
             count("status.numberAvailable"),

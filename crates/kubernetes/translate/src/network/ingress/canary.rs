@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** a canary has no route. Its backends join the rules of the main Ingress, whose protections therefore apply to them.
 
-use gantry_kube_objects::{FieldError, Json, ResourceType};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType};
 use gantry_model::resource::Spec;
 use gantry_model::spec::{BACKEND_WEIGHT_MAX, IngressRule, RegexScope, ValueMatch, WeightedBackend, compile_regex};
 use gantry_state::State;
@@ -28,7 +28,7 @@ pub(super) fn is_canary(ingress: &Value) -> bool {
 
 /// Returns the canaries of a namespace, without parsing the documents of most other Ingresses.
 pub(super) fn all(state: &State, namespace: &str) -> Vec<Value> {
-    let resource = ResourceType::named("Ingress");
+    let resource = ResourceType::named(KubeKind::Ingress);
     let entries = document::list(state, resource, Some(namespace));
     let stored = entries.iter().filter_map(|entry| document::source(state, entry));
     let likely = stored.filter(|stored| match &stored.spec {
@@ -41,7 +41,7 @@ pub(super) fn all(state: &State, namespace: &str) -> Vec<Value> {
 
 /// Returns the Ingresses from which a canary diverts requests.
 pub(super) fn mains(state: &State, canary: &Value) -> Vec<Value> {
-    let mut all = document::read_all(state, "Ingress", Some(canary.text("metadata.namespace")));
+    let mut all = document::read_all(state, KubeKind::Ingress, Some(canary.text("metadata.namespace")));
     all.retain(|other| !is_canary(other) && shares_path(canary, other));
     all
 }

@@ -9,7 +9,7 @@ mod protections;
 mod rules;
 mod settings;
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::resource::{Kind, ResourceKey, RouteSpec, Spec};
 use gantry_state::{Change, Key, State, Table};
 use serde_json::{Value, json};
@@ -106,7 +106,7 @@ impl Handler for Ingresses {
 
 fn route_of(key: &ObjectKey) -> Part<'_> {
     Part {
-        resource: ResourceType::named("Ingress"),
+        resource: ResourceType::named(KubeKind::Ingress),
         key,
         kind: Kind::Route,
     }
@@ -114,7 +114,7 @@ fn route_of(key: &ObjectKey) -> Part<'_> {
 
 /// Updates the routes that lead to a Service that has just been written.
 pub(super) fn follow_service(write: &mut Write<'_>, service: &ObjectKey) -> Result<(), Status> {
-    for ingress in document::read_all(write.state(), "Ingress", Some(&service.namespace)) {
+    for ingress in document::read_all(write.state(), KubeKind::Ingress, Some(&service.namespace)) {
         if backends(&ingress).any(|backend| backend.text("service.name") == service.name) {
             refresh(write, &ingress)?;
             follow_canary(write, &ingress)?;
@@ -125,7 +125,7 @@ pub(super) fn follow_service(write: &mut Write<'_>, service: &ObjectKey) -> Resu
 
 /// Starts or stops serving the Ingresses that name an IngressClass that has just been written.
 pub(crate) fn follow_class(write: &mut Write<'_>, class: &str) -> Result<(), Status> {
-    for ingress in document::read_all(write.state(), "Ingress", None) {
+    for ingress in document::read_all(write.state(), KubeKind::Ingress, None) {
         let key = ObjectKey::of(&ingress);
         let is_served = route_of(&key).stored(write.state()).is_some();
         if named_class(&ingress) == Some(class) && is_served == foreign_class(write.state(), &ingress).is_some() {
@@ -145,7 +145,7 @@ fn follow_canary(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
         return Ok(());
     }
     let namespace = ingress.text("metadata.namespace");
-    write.depend_on_all(ResourceType::named("Ingress"), namespace);
+    write.depend_on_all(ResourceType::named(KubeKind::Ingress), namespace);
     for main in canary::mains(write.state(), ingress) {
         refresh(write, &main)?;
     }
@@ -163,7 +163,10 @@ fn refresh(write: &mut Write<'_>, ingress: &Value) -> Result<(), Status> {
 }
 
 fn depend_on(write: &mut Write<'_>, ingress: &ObjectKey) {
-    write.depend_on(Key::Resource(document::key_of(ResourceType::named("Ingress"), ingress)));
+    write.depend_on(Key::Resource(document::key_of(
+        ResourceType::named(KubeKind::Ingress),
+        ingress,
+    )));
 }
 
 fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_leader::dispatch::Overlaps;
 use gantry_state::{Claimant, State};
 use serde_json::{Value, json};
@@ -26,7 +26,8 @@ pub(super) fn report(write: &mut Write<'_>, part: Part<'_>) -> Vec<String> {
     for rival in neighbors.into_values() {
         let messages = describe(&state, rival);
         if let Some(message) = messages.first()
-            && let Some(ingress) = document::read(&state, "Ingress", rival.namespace.as_str(), rival.name.as_str())
+            && let Some(ingress) =
+                document::read(&state, KubeKind::Ingress, rival.namespace.as_str(), rival.name.as_str())
         {
             record(write, &ingress, message);
         }
@@ -55,21 +56,21 @@ fn record(write: &mut Write<'_>, ingress: &Value, message: &str) {
     (ingress.text("metadata.uid"), message).hash(&mut hasher);
     let name = format!("ingress.{:016x}", hasher.finish());
     let namespace = ingress.text("metadata.namespace");
-    if document::read(write.state(), "Event", namespace, &name).is_some() {
+    if document::read(write.state(), KubeKind::Event, namespace, &name).is_some() {
         return;
     }
     let now = format_time(write.env.now().0);
     let event = json!({
-        "apiVersion": "v1", "kind": "Event",
+        "apiVersion": "v1", "kind": KubeKind::Event,
         "metadata": {"name": name, "namespace": namespace, "uid": uid::generate(write.env)},
         "involvedObject": {
-            "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+            "apiVersion": "networking.k8s.io/v1", "kind": KubeKind::Ingress,
             "namespace": namespace, "name": ingress.at("metadata.name"), "uid": ingress.at("metadata.uid"),
         },
         "type": "Warning", "reason": "Overridden", "message": message, "source": {"component": "ingress"},
         "count": 1, "firstTimestamp": now, "lastTimestamp": now,
     });
-    if let Err(error) = Events.put(write, Put::create(ResourceType::named("Event"), &event)) {
+    if let Err(error) = Events.put(write, Put::create(ResourceType::named(KubeKind::Event), &event)) {
         write.warn(format!("failed to record an event: {}", error.message));
     }
 }

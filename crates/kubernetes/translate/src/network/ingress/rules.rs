@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_kube_objects::{FieldError, Json};
+use gantry_kube_objects::{FieldError, Json, KubeKind};
 use gantry_model::Name;
 use gantry_model::cluster_network::is_cluster_name;
 use gantry_model::spec::{
@@ -72,7 +72,7 @@ fn listed_hosts(ingress: &Value) -> Vec<(usize, HostPattern)> {
 
 /// Returns the ports of a Service that speak HTTP/2 without TLS.
 fn h2c_ports(state: &State, key: &ObjectKey) -> BTreeSet<u16> {
-    let submitted = document::read(state, "Service", &key.namespace, &key.name).unwrap_or_default();
+    let submitted = document::read(state, KubeKind::Service, &key.namespace, &key.name).unwrap_or_default();
     let ports = submitted.items("spec.ports").iter();
     let h2c = ports.filter(|port| matches!(port.text("appProtocol"), "kubernetes.io/h2c" | "grpc"));
     h2c.filter_map(|port| number(&port["port"])).collect()

@@ -5,7 +5,7 @@
 
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::validate::validate;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::in_place;
 use gantry_model::claim_volumes::volume_of;
 use gantry_model::object::{Node, Replica, Slot};
@@ -24,13 +24,13 @@ use crate::{Handler, ObjectKey, Put, Write, document};
 /// Fails with 404 if the pod or the node is missing, with 409 if the pod cannot be bound, and with 503 if it has no replica yet.
 pub fn bind(write: &mut Write<'_>, key: &ObjectKey, binding: &Value) -> Result<(), Status> {
     let state = write.state().clone();
-    let pods = ResourceType::named("Pod");
+    let pods = ResourceType::named(KubeKind::Pod);
     let target = target_of(key, binding)?;
     let pod = pod_of(&state, key).ok_or_else(|| Status::not_found(pods, &key.name))?;
     let Some(node) = state.node_named(target) else {
-        return Err(match document::read(&state, "Node", "", target) {
+        return Err(match document::read(&state, KubeKind::Node, "", target) {
             Some(_) => Status::conflict(pods, &key.name, format!("no agent has joined as node {target}")),
-            None => Status::not_found(ResourceType::named("Node"), target),
+            None => Status::not_found(ResourceType::named(KubeKind::Node), target),
         });
     };
     let replica = replica_named(&state, &key.namespace, &key.name);
@@ -101,7 +101,7 @@ pub(super) fn show(pod: &mut Value, state: &State, spec: &ServiceSpec, replica: 
 }
 
 fn pod_of(state: &State, key: &ObjectKey) -> Option<Value> {
-    let pods = ResourceType::named("Pod");
+    let pods = ResourceType::named(KubeKind::Pod);
     Some(Pods.render(state, pods, &Pods.find(state, pods, key)?)?.value)
 }
 
@@ -111,7 +111,11 @@ fn target_of<'a>(key: &ObjectKey, binding: &'a Value) -> Result<&'a str, Status>
         ("" | "Node", name) => return Ok(name),
         _ => FieldError::unsupported("target.kind", binding.at("target.kind"), &["Node", "<empty>"]),
     };
-    Err(Status::invalid(ResourceType::named("Binding"), &key.name, &[error]))
+    Err(Status::invalid(
+        ResourceType::named(KubeKind::Binding),
+        &key.name,
+        &[error],
+    ))
 }
 
 /// Returns why a pod cannot be bound to the node.
@@ -142,7 +146,7 @@ fn obstacle(pod: &Value, replica: Option<&Replica>, binding: &Value, node: &Node
 /// Gives the pod the annotations of its binding.
 fn copy_annotations(write: &mut Write<'_>, key: &ObjectKey, binding: &Value) -> Result<(), Status> {
     let added = binding.string_map("metadata.annotations");
-    let pods = ResourceType::named("Pod");
+    let pods = ResourceType::named(KubeKind::Pod);
     let Some(old) = pod_of(write.state(), key).filter(|_| !added.is_empty()) else {
         return Ok(());
     };

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_kube_objects::{Json, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_model::object::Replica;
 use gantry_state::{Key, State};
 use serde_json::Value;
@@ -81,7 +81,9 @@ impl Shared {
 }
 
 fn rendered(state: &State, entry: &Entry) -> Option<Value> {
-    let mut pod = Pods.render(state, ResourceType::named("Pod"), entry)?.versioned();
+    let mut pod = Pods
+        .render(state, ResourceType::named(KubeKind::Pod), entry)?
+        .versioned();
     pod.remove_at("kind");
     pod.remove_at("apiVersion");
     Some(pod)

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::quantity::Quantity;
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::in_place::{self, Request};
 use gantry_model::Bytes64;
 use gantry_model::object::{Node, Replica};
@@ -121,7 +121,7 @@ fn read_fields(
     if PLACEMENT_FIELDS.iter().any(is_changed) {
         // The template of a workload does not show what its RuntimeClass adds.
         let of_workload = Input {
-            resource: ResourceType::named("ReplicaSet"),
+            resource: ResourceType::named(KubeKind::ReplicaSet),
             ..input.clone()
         };
         let classed = runtime_classes::complete_template(state, &of_workload)?;
@@ -210,7 +210,7 @@ pub(super) fn without_changes(state: &State, pod: &Value) -> Value {
     let Some(updates) = overlay.integer("updates") else {
         return pod;
     };
-    let stored = document::read(state, "Pod", &key.namespace, &key.name).unwrap_or_default();
+    let stored = document::read(state, KubeKind::Pod, &key.namespace, &key.name).unwrap_or_default();
     pod.set(
         "metadata.generation",
         pod.integer("metadata.generation").unwrap_or(1) - updates,

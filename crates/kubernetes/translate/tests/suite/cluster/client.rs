@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use gantry_auth::GROUP_MASTERS;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
-use gantry_kube_objects::{Json, ResourceType, Status, decode, defaults, patch, strategy, validate};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, decode, defaults, patch, strategy, validate};
 use gantry_kube_translate::workloads::pods;
 use gantry_kube_translate::{DeleteOptions, ObjectKey, Propagation, Write, operations, status_of, uid};
 use gantry_leader::admission::{Decision, policy};
@@ -174,7 +174,7 @@ impl Cluster {
     }
 
     pub fn list(&self, kind: &str) -> Vec<Value> {
-        let resource = ResourceType::named(kind);
+        let resource = ResourceType::named(KubeKind::from_name(kind));
         let entries = operations::list(&self.state, resource, resource.is_namespaced.then_some("default"));
         let objects = entries
             .iter()
@@ -260,7 +260,7 @@ fn describe(pod: &Value) -> String {
 fn locate(object: &str) -> (&'static ResourceType, ObjectKey) {
     let (kind, name) = object.split_once('/').expect("Kind/name");
     let (namespace, name) = name.split_once('/').unwrap_or(("default", name));
-    let resource = ResourceType::named(kind);
+    let resource = ResourceType::named(KubeKind::from_name(kind));
     (
         resource,
         ObjectKey::new(if resource.is_namespaced { namespace } else { "" }, name),

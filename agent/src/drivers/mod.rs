@@ -152,7 +152,7 @@ impl Sandbox {
     pub(crate) fn of(replica: ReplicaId, behavior: &Behavior) -> Option<Self> {
         let sandbox = Self {
             replica,
-            shares_ipc: behavior.containers_share_ipc,
+            shares_ipc: behavior.containers_share_ipc(),
             shares_processes: behavior.containers_share_processes,
             shares_users: behavior.containers_share_users,
             limits: behavior.containers_share_limits.then(Box::default),

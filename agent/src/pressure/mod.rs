@@ -198,7 +198,7 @@ impl Monitor {
 
 /// Returns the status message for a replica that uses too much disk space. `dir` returns the directory of a container.
 fn exceeded_limit(dir: &dyn Fn(ReplicaId) -> PathBuf, id: ReplicaId, spec: &ServiceSpec) -> Option<String> {
-    let covers_replica = spec.behavior.storage_limits_cover_replica;
+    let covers_replica = spec.behavior.storage_limits_cover_replica();
     let total_limit = spec
         .template
         .peak_of_containers(|container| container.spec.writable_layer_limit.map_or(0, |limit| limit.0));
@@ -269,7 +269,9 @@ mod tests {
             std::fs::write(dir.path().join(path).join("file"), vec![1_u8; 2 << 20]).unwrap();
             let mut spec = ServiceSpec::default();
             spec.template.first_mut().spec.writable_layer_limit = Some(ByteSize::mib(1));
-            spec.behavior.storage_limits_cover_replica = covers_replica;
+            if covers_replica {
+                spec.behavior.semantics = gantry_model::spec::Semantics::Kubernetes;
+            }
             let message = exceeded_limit(&|_| dir.path().to_path_buf(), ReplicaId(1), &spec);
             assert_eq!(message.is_some(), expected.is_some(), "{path}");
             assert!(message.unwrap_or_default().contains(expected.unwrap_or_default()));

@@ -83,7 +83,7 @@ pub(super) async fn prepare_container(
             target.spec.image
         )));
     }
-    if target.spec.writable_layer == WritableLayer::Discard && item.spec.behavior.temporary_anonymous_volumes {
+    if target.spec.writable_layer == WritableLayer::Discard && item.spec.behavior.temporary_anonymous_volumes() {
         shared.drivers.volumes.discard_anonymous(id).await?;
     }
     let Content {
@@ -333,7 +333,7 @@ fn open_docker_socket(
 /// Returns the data directories of the named volumes that a container is about to create for its project.
 fn new_project_volumes(shared: &Shared, item: &ReplicaAssignment, container: &ContainerSpec) -> Vec<PathBuf> {
     let mut names = volumes::named(Some(&item.namespace), container);
-    names.retain(|name| !item.spec.behavior.claimed_volumes && !item.spec.external_volumes.contains(name));
+    names.retain(|name| !item.spec.behavior.claimed_volumes() && !item.spec.external_volumes.contains(name));
     let paths = names.iter().map(|name| shared.disk.volume_data(name));
     paths.filter(|data| !data.exists()).collect()
 }
@@ -689,7 +689,7 @@ fn host_files(
         .host_network
         .then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
     match of_node {
-        hosts if item.spec.behavior.managed_hosts_file => {
+        hosts if item.spec.behavior.managed_hosts_file() => {
             files::managed_resolution(container, host_info, hosts.as_deref(), resolv_conf)
         }
         Some(hosts) => files::resolution_of_node(container, hostname, &hosts, resolv_conf),

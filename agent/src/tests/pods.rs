@@ -6,7 +6,7 @@ use gantry_model::assignment::{Assignment, PodAssignment, ReplicaAssignment};
 use gantry_model::object::DataRecord;
 use gantry_model::phase::{Desired, Phase, StateReason};
 use gantry_model::resource::single_entry;
-use gantry_model::spec::DataKind;
+use gantry_model::spec::{DataKind, Semantics};
 use gantry_model::{DataId, DurationMs, Timestamp};
 use serde_json::json;
 
@@ -66,8 +66,8 @@ async fn a_new_image_restarts_the_container_within_its_replica() {
     let with_image = |image: &str| {
         let mut item = replica(1);
         let spec = Arc::make_mut(&mut item.spec);
+        spec.behavior.semantics = Semantics::Kubernetes;
         spec.behavior.updates_images_in_place = true;
-        spec.behavior.reports_each_container = true;
         let container = &mut spec.template.first_mut().spec;
         container.image = image.to_string();
         container.image_digest = Some(format!("sha256:{}", "a".repeat(64)));

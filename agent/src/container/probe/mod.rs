@@ -52,7 +52,7 @@ impl Route {
 
     /// Returns the route to the address that clients use, or to the loopback address if that is unknown.
     pub(crate) fn to(item: &ReplicaAssignment) -> Self {
-        let is_from_node = item.spec.behavior.probes_from_node;
+        let is_from_node = item.spec.behavior.probes_from_node();
         let address = match item.pod.as_ref().and_then(|pod| pod.host_ip) {
             Some(IpAddr::V4(address)) if item.spec.host_network && is_from_node => address,
             _ if item.spec.host_network || item.spec.networks.is_empty() => return Self::LOOPBACK,
@@ -212,7 +212,7 @@ mod tests {
     fn a_replica_without_a_network_is_never_probed_from_the_node() {
         let mut item = crate::testing::replica(1);
         let spec = std::sync::Arc::make_mut(&mut item.spec);
-        spec.behavior.probes_from_node = true;
+        spec.behavior.semantics = gantry_model::spec::Semantics::Kubernetes;
         spec.networks = Default::default();
         assert!(!Route::to(&item).is_from_node);
     }

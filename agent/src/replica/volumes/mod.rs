@@ -320,7 +320,7 @@ impl MountSteps {
     /// Takes the subpaths out of `mounts`, so that the driver resolves whole volumes, whose access is set first.
     pub(super) fn take(shared: &Shared, item: &ReplicaAssignment, container: &Container, mounts: &mut [Mount]) -> Self {
         let template = &item.spec.template;
-        let is_claimed = item.spec.behavior.claimed_volumes;
+        let is_claimed = item.spec.behavior.claimed_volumes();
         // An external volume may be a directory of the host.
         let sets_access = (is_claimed || template.fs_group.is_some()) && item.spec.external_volumes.is_empty();
         let mut by_target = BTreeMap::new();

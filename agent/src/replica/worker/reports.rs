@@ -120,7 +120,7 @@ impl Worker {
             return None;
         };
         let index = *index;
-        let has_kinds = self.record.item.spec.behavior.reports_each_container;
+        let has_kinds = self.record.item.spec.behavior.reports_each_container();
         let is_watched = || has_kinds && self.record.machine.containers()[index].is_running();
         let (kind, message) = match event {
             ContainerEvent::HooksFinished {

@@ -69,7 +69,7 @@ fn namespaces_and_limits_are_shared_and_outlive_the_first_container() {
         let _client = host.with_image().await;
         let mut item = shell(1, "exec sleep 600");
         let spec = Arc::make_mut(&mut item.spec);
-        spec.behavior.containers_share_ipc = true;
+        spec.behavior.semantics = gantry_model::spec::Semantics::Kubernetes;
         spec.behavior.containers_share_processes = true;
         spec.behavior.containers_share_limits = true;
         spec.behavior.containers_share_users = true;

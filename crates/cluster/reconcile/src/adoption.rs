@@ -69,7 +69,7 @@ fn transfer_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'static st
 /// Returns why a replica cannot change its slot.
 pub(crate) fn slot_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'static str> {
     let belongs_to_slot = |(kind, name): (LocalKind, String)| match kind {
-        LocalKind::Anonymous => !spec.behavior.temporary_anonymous_volumes,
+        LocalKind::Anonymous => !spec.behavior.temporary_anonymous_volumes(),
         LocalKind::Bind => spec.is_pinned(),
         LocalKind::Named | LocalKind::Memory => name.contains(VOLUME_SLOT),
     };

@@ -142,7 +142,7 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn recovers_replicas(&self) -> bool {
         let service = self.service;
         let has_workload = service.metadata.single_replica.is_none() && !service.is_orphan();
-        has_workload || !service.spec.behavior.needs_workload_to_recover
+        has_workload || !service.spec.behavior.needs_workload_to_recover()
     }
 
     /// The replicas of a slot, oldest first.

@@ -173,7 +173,7 @@ fn delete_records(builder: &mut PlanBuilder<'_>) {
 
 /// Returns the object of a service, such as `pods/web`. The Kubernetes API lists the events of the deleted service for it.
 fn appears_as(service: &Service) -> Option<ObjectRef> {
-    if service.owner.is_some() && service.spec.behavior.outside_project {
+    if service.owner.is_some() && service.spec.behavior.outside_project() {
         return Some(ObjectRef::new("jobs".into(), &service.name));
     }
     service.managing_object()

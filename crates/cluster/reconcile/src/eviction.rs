@@ -57,7 +57,7 @@ fn evict_tainted(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<Sto
         builder.requeue_at(due);
         return None;
     }
-    let is_pinned = spec.behavior.evicts_pinned_replicas && replica.slot.index().is_some() && spec.is_pinned();
+    let is_pinned = spec.behavior.evicts_pinned_replicas() && replica.slot.index().is_some() && spec.is_pinned();
     let cannot_move = is_pinned || builder.service.metadata.single_replica.is_some() || builder.service.is_orphan();
     if !cannot_move || !node_is_live(builder.view, replica) || !builder.may_disrupt(replica, Disruption::Eviction) {
         return None;

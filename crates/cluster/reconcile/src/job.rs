@@ -43,7 +43,7 @@ fn stop_surplus(builder: &mut PlanBuilder<'_>) {
     else {
         return;
     };
-    if !spec.behavior.parallelism_stops_surplus {
+    if !spec.behavior.parallelism_stops_surplus() {
         return;
     }
     let active = builder

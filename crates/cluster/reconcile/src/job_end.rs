@@ -29,7 +29,7 @@ const ATTACHED_PENDING_MAX: DurationMs = DurationMs::secs(1_800);
 /// Updates the job's status. Returns whether the job is still running.
 pub(crate) fn update_status(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, results: &JobResults<'_>) -> bool {
     let spec = &builder.service.spec;
-    let is_final = spec.behavior.job_outcome_is_final;
+    let is_final = spec.behavior.job_outcome_is_final();
     let may_reopen = !wanted.slots.is_empty() && !spec.is_one_off() && !is_final;
     let by_rule = results.meets_success_rule(spec).then_some(JobEndReason::SuccessRule);
     let mut status = current_status(builder);
@@ -218,7 +218,7 @@ fn stop_all(builder: &mut PlanBuilder<'_>, ended: &JobOutcome) {
     let reason = StopReason::new(StopCause::JobEnded, message);
     // An agent ends the restarts at the backoff limit by itself. That replica is stopped like one that it would still restart.
     let spec = &builder.service.spec;
-    let stops_exhausted = spec.behavior.job_outcome_is_final
+    let stops_exhausted = spec.behavior.job_outcome_is_final()
         && ended.reason == JobEndReason::BackoffLimit
         && spec.restart.condition == RestartCondition::OnFailure;
     for replica in builder.replicas() {

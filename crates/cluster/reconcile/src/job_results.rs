@@ -100,7 +100,7 @@ pub fn has_failed(spec: &ServiceSpec, replica: &Replica) -> bool {
     match replica.observed.phase {
         Phase::Failed => true,
         Phase::Completed | Phase::Rejected => false,
-        _ if !spec.behavior.interruptions_count_as_failures => false,
+        _ if !spec.behavior.interruptions_count_as_failures() => false,
         Phase::Lost => true,
         _ if replica.observed.is_interrupted_by_shutdown() => false,
         phase if replica.desired == Desired::Run => phase == Phase::Stopped,

@@ -38,7 +38,7 @@ pub fn live_specs<'a>(state: &'a State, service: &'a Service) -> Vec<&'a Service
 /// Returns whether the service has ended, and is a run of a cron job or a job that then releases its quota. Restarting or scaling it afterwards can reopen it.
 fn is_finished_run(service: &Service) -> bool {
     let ended = service.job.ended.as_ref();
-    (service.owner.is_some() || service.spec.behavior.ended_job_releases_quota)
+    (service.owner.is_some() || service.spec.behavior.ended_job_releases_quota())
         && service.job.revision == service.revision
         && ended.is_some_and(|end| end.at >= service.updated_at)
 }

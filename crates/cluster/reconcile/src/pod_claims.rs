@@ -18,7 +18,7 @@ use crate::{released, volumes};
 
 /// Explains that a claim that all pods of a service name does not exist.
 pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanation> {
-    if !service.spec.behavior.claimed_volumes {
+    if !service.spec.behavior.claimed_volumes() {
         return None;
     }
     let mut claims = service.spec.local_volumes(&service.namespace);
@@ -190,7 +190,7 @@ pub(crate) fn preconditions(state: &State, spec: &ServiceSpec, replica: &Replica
 }
 
 fn volumes_of(state: &State, (service, spec): (&Service, &ServiceSpec), slot: Slot) -> Vec<VolumeClaim> {
-    match spec.behavior.claimed_volumes && spec.has_local_data() {
+    match spec.behavior.claimed_volumes() && spec.has_local_data() {
         true => state.volume_claims(service, spec, slot),
         false => Vec::new(),
     }

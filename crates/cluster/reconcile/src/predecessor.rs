@@ -37,7 +37,7 @@ pub(crate) fn successors<'a>(state: &'a State, old: &'a Service) -> impl Iterato
 pub(crate) fn has_identity(service: &Service) -> bool {
     let spec = &service.spec;
     let has_stable_names = spec.stateful.is_some() && spec.template.identity.naming.is_some();
-    has_stable_names || (spec.behavior.claimed_volumes && spec.has_local_data())
+    has_stable_names || (spec.behavior.claimed_volumes() && spec.has_local_data())
 }
 
 fn precedes(old: &Service, new: &Service) -> bool {

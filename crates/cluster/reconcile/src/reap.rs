@@ -121,7 +121,7 @@ fn keeps_logs(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     };
     let spec = &builder.service.spec;
     let is_scaled_to_zero = spec.mode == (Mode::Replicated { replicas: 0 })
-        && !spec.behavior.temporary_anonymous_volumes
+        && !spec.behavior.temporary_anonymous_volumes()
         && replica.slot.index().is_some_and(|index| index < LOG_SLOTS_MAX);
     let is_last = || replica.is_active() || was_scaled_in(replica) || (replica.desired == Desired::Run && is_newest());
     has_node && (is_scaled_to_zero || (spec.mode == Mode::Global && is_last()))

@@ -44,7 +44,7 @@ pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool
     let spec = &builder.service.spec;
     let is_unready = |slot: Slot| !builder.slot(slot).iter().any(|replica| replica.is_endpoint());
     let is_lower_unready = |other: &Replica| other.slot < replica.slot && other.is_active() && !other.is_endpoint();
-    if spec.behavior.scale_in_waits_for_readiness
+    if spec.behavior.scale_in_waits_for_readiness()
         && (spec.numbered_slots().any(is_unready)
             || (!replica.is_endpoint() && builder.replicas().any(is_lower_unready)))
     {

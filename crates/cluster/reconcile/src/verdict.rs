@@ -57,7 +57,7 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
         return Verdict::Failed(ConditionReason::JobFailed, format!("the job failed: {failure}"));
     }
     let is_rolling = rollout.is_some_and(Rollout::is_running);
-    let has_ended_for_good = service.spec.behavior.job_outcome_is_final && service.job.ended.is_some();
+    let has_ended_for_good = service.spec.behavior.job_outcome_is_final() && service.job.ended.is_some();
     let has_succeeded = (service.deleting || has_ended_for_good) && service.job.revision == service.revision;
     if has_succeeded || (!is_rolling && tally.is_settled(service) && !is_migrating(state, service, tally)) {
         return Verdict::Converged(ConditionReason::ReplicasReady, String::new());

@@ -26,7 +26,7 @@ impl State {
         let declares = |user: &Service| {
             let spec = &user.spec;
             // Jobs and DaemonSets do not carry the policy of their claims.
-            let is_passive = spec.behavior.claimed_volumes && !matches!(spec.mode, Mode::Replicated { .. });
+            let is_passive = spec.behavior.claimed_volumes() && !matches!(spec.mode, Mode::Replicated { .. });
             user.namespace == *namespace
                 && !spec.is_one_off()
                 && !is_passive

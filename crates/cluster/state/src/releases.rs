@@ -56,7 +56,7 @@ impl State {
             .volumes(&prefix)
             .filter(|record| record.deleted_at.is_none() && record.lost.is_none() && record.used);
         let nodes: BTreeMap<String, NodeId> = kept.map(|record| (record.key.clone(), record.node)).collect();
-        if nodes.is_empty() || service.spec.behavior.outside_project {
+        if nodes.is_empty() || service.spec.behavior.outside_project() {
             return;
         }
         let left = Arc::new(LeftVolumes {

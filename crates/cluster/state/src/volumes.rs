@@ -160,7 +160,7 @@ impl State {
     #[must_use]
     pub fn volume_claims(&self, service: &Service, spec: &ServiceSpec, slot: Slot) -> Vec<VolumeClaim> {
         let mut claims = self.claims_with(service, spec, slot, &self.submitted_volumes(spec, slot));
-        claims.retain(|claim| !spec.behavior.claimed_volumes || self.static_claim(&claim.name).is_none());
+        claims.retain(|claim| !spec.behavior.claimed_volumes() || self.static_claim(&claim.name).is_none());
         claims
     }
 
@@ -175,7 +175,7 @@ impl State {
         let spec = &*spec.with_submitted(submitted, slot);
         let rule = spec.placement.volumes;
         let has_own_copy =
-            rule == VolumeRule::Ignore || (matches!(slot, Slot::Node(_)) && !spec.behavior.claimed_volumes);
+            rule == VolumeRule::Ignore || (matches!(slot, Slot::Node(_)) && !spec.behavior.claimed_volumes());
         let needs_record = |claim: &VolumeClaim| {
             let mut located = submitted.iter().filter(|volume| volume.has_node_affinity);
             !located.any(|volume| matches!(&volume.source, MountKind::Bind { source, .. } if *source == claim.name))

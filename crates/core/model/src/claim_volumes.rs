@@ -98,7 +98,7 @@ pub fn settings_of(resource: &Resource) -> Option<(String, ClaimSettings)> {
 impl ServiceSpec {
     /// Iterates over the volumes of the claims that a slot mounts. May contain duplicates.
     pub fn claimed_volumes(&self, slot: Slot) -> impl Iterator<Item = String> {
-        let containers = self.containers().filter(|_| self.behavior.claimed_volumes);
+        let containers = self.containers().filter(|_| self.behavior.claimed_volumes());
         let mounts = containers.flat_map(|container| &container.mounts);
         let volumes = mounts.filter_map(move |mount| Some(slot.volume_name(mount.kind.node_name()?)));
         volumes.filter(|volume| claim_of(volume).is_some())
@@ -113,7 +113,7 @@ impl ServiceSpec {
     /// Returns whether the name in one of its mounts is an [`ephemeral_volume`].
     #[must_use]
     pub fn is_ephemeral_volume(&self, volume: &str) -> bool {
-        self.behavior.claimed_volumes && ephemeral_of(volume).is_some()
+        self.behavior.claimed_volumes() && ephemeral_of(volume).is_some()
     }
 
     /// Returns whether a container mounts an [`ephemeral_volume`].

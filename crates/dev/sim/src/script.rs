@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::resource::LABEL_SERVICE;
-use gantry_model::spec::{Amount, Mode, Rebalance, Replacement, RolloutLimits, ServiceSpec};
+use gantry_model::spec::{Amount, Mode, Rebalance, Replacement, RolloutLimits, Semantics, ServiceSpec};
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -344,12 +344,15 @@ fn add_pod_rules(steps: &mut [Step], seed: u64) {
         return;
     }
     for step in steps {
-        if let ScriptAction::Apply { spec, .. } = &mut step.action
+        if let ScriptAction::Apply { service, spec } = &mut step.action
             && spec.cron.is_none()
         {
             let prefix = "pod".to_string();
             spec.template.identity.naming = Some(gantry_model::spec::PodNaming::Generated { prefix });
-            spec.behavior.needs_workload_to_recover = true;
+            // Only this service releases replicas. The others have volumes without claims, which Kubernetes would wait for.
+            if service == "pool" {
+                spec.behavior.semantics = Semantics::Kubernetes;
+            }
         }
     }
 }

@@ -171,7 +171,7 @@ impl NodeNetwork {
                 }
             }
         }
-        if replica.spec.behavior.host_ports_ignore_readiness {
+        if replica.spec.behavior.host_ports_ignore_readiness() {
             let ports = replica.spec.ports.iter().filter(|port| port.mode == PortMode::Host);
             self.held_ports
                 .extend(ports.map(|port| ((replica.service, port.clone()), replica.address)));

@@ -234,15 +234,15 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
         policy.counts_starts = true;
         policy.restart.condition = RestartCondition::None;
     }
-    policy.counts_starts |= spec.behavior.retries_starts_in_place;
-    policy.stops_in_turn = role == Role::Sidecar && spec.behavior.sidecars_stop_in_turn;
+    policy.counts_starts |= spec.behavior.retries_starts_in_place();
+    policy.stops_in_turn = role == Role::Sidecar && spec.behavior.sidecars_stop_in_turn();
     policy.fails_alone =
-        role.is_main() && spec.behavior.containers_fail_alone && policy.restart.condition == RestartCondition::None;
-    policy.reports_details = spec.behavior.reports_each_container;
-    policy.stop_grace_min = spec.behavior.extends_grace_period.then_some(STOP_GRACE_MIN);
+        role.is_main() && spec.behavior.containers_fail_alone() && policy.restart.condition == RestartCondition::None;
+    policy.reports_details = spec.behavior.reports_each_container();
+    policy.stop_grace_min = spec.behavior.extends_grace_period().then_some(STOP_GRACE_MIN);
     if role == Role::Init {
         // The time that fencing allows for a shutdown does not include init containers.
-        policy.stop_grace = match spec.behavior.init_containers_stop_gracefully {
+        policy.stop_grace = match spec.behavior.init_containers_stop_gracefully() {
             true => policy.stop_grace.min(spec.shutdown_time()),
             false => DurationMs::ZERO,
         };

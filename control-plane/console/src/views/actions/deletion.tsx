@@ -2,6 +2,7 @@
 
 import { Cluster, VolumeDisposition } from "@proto/cluster_pb";
 import { Kind } from "@proto/resources_pb";
+import { Semantics } from "@proto/service_spec_pb";
 import { useState } from "react";
 import { useLocation } from "wouter";
 import { useCan } from "@/api/access";
@@ -20,7 +21,7 @@ import { Names } from "./parts";
 async function plan(namespace: string, withVolumes: boolean, signal: AbortSignal) {
   const listed = await listResources(Kind.SERVICE, namespace, signal);
   const services = listed.flatMap(({ spec }) => (spec.case === "service" && !spec.value.deleting ? [spec.value] : []));
-  const outside = services.filter(({ spec, owner }) => spec?.behavior?.outsideProject && !owner);
+  const outside = services.filter(({ spec, owner }) => spec?.behavior?.semantics === Semantics.KUBERNETES && !owner);
   const project = { namespace, services: services.map(({ name }) => name), ofManifest: true };
   const others = { namespace, services: outside.map(({ name }) => name) };
   const dryRun = (request: object) => call(Cluster.method.delete, { ...request, dryRun: true }, { signal });

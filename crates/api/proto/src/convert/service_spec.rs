@@ -9,6 +9,8 @@ message! { spec::ServiceSpec => api::ServiceSpec }
 
 message! { spec::Behavior => api::Behavior }
 
+enumeration! { spec::Semantics => api::Semantics { Docker, Kubernetes } default Docker }
+
 oneof! { spec::Mode => api::Mode, kind: api::mode::Kind {
     Replicated { replicas } in api::mode::Replicated,
     Global,

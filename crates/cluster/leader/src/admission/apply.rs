@@ -142,7 +142,7 @@ fn others<'a>(state: &'a State, application: &'a Application, prune: bool) -> Ve
         let named = application.services.contains_key(&service.name) || application.unselected.contains(&service.name);
         // A one-off command is never in a manifest. It is pruned once it has finished.
         let is_kept = service.spec.is_one_off() && !(prune && service.job.ended.is_some());
-        let is_kept = is_kept || service.spec.behavior.outside_project;
+        let is_kept = is_kept || service.spec.behavior.outside_project();
         !named && !service.deleting && service.owner.is_none() && !is_kept
     };
     state.services_in(&application.namespace).filter(is_unlisted).collect()

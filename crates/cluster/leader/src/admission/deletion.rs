@@ -27,7 +27,7 @@ impl DeleteScope {
     pub(super) fn selector(&self) -> impl Fn(&Service) -> bool + '_ {
         let names = self.names();
         move |service| {
-            let is_foreign = matches!(self, Self::OfManifest(_)) && service.spec.behavior.outside_project;
+            let is_foreign = matches!(self, Self::OfManifest(_)) && service.spec.behavior.outside_project();
             !is_foreign && names.as_ref().is_none_or(|names| names.contains(&service.name))
         }
     }

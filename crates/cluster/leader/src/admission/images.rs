@@ -26,7 +26,7 @@ pub fn pin(
     let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
     let mut pulls: Vec<PendingImage> = Vec::new();
     let keeps_digests = existing.is_some_and(|old| has_same_source(old, spec));
-    let may_wait = spec.behavior.retries_rejected_pulls;
+    let may_wait = spec.behavior.retries_rejected_pulls();
     for (image, digest) in spec.images_mut() {
         let image = image.as_str();
         let policy = settings.images.get(image).map(|options| options.policy);
@@ -95,7 +95,7 @@ pub(super) fn is_held(state: &State, digest: &str) -> bool {
 
 /// Records whether the pinned images declare volumes, which restricts placement.
 pub fn note_volumes(state: &State, spec: &mut ServiceSpec) {
-    let is_temporary = spec.behavior.temporary_anonymous_volumes;
+    let is_temporary = spec.behavior.temporary_anonymous_volumes();
     let image_volumes = !is_temporary && spec.containers().any(|container| has_image_volume(state, container));
     if spec.placement.image_volumes != image_volumes {
         spec.placement.image_volumes = image_volumes;

@@ -55,7 +55,7 @@ pub fn record_apply(
 
 /// Returns whether a release can have a service with this spec.
 pub(super) fn is_in_project(spec: &ServiceSpec) -> bool {
-    !spec.is_one_off() && !spec.behavior.outside_project
+    !spec.is_one_off() && !spec.behavior.outside_project()
 }
 
 /// Returns whether a transaction creates, deletes or changes a service of a project, or makes one pull its images.

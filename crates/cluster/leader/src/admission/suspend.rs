@@ -329,7 +329,7 @@ fn resume(service: &mut Service, now: Timestamp) {
         service.metadata.stopped_slots.clear();
     }
     service.updated_at = now;
-    if service.spec.behavior.resume_restarts_deadline && service.spec.mode.is_job() && service.job.ended.is_none() {
+    if service.spec.behavior.resume_restarts_deadline() && service.spec.mode.is_job() && service.job.ended.is_none() {
         service.job.started_at = service.job.started_at.and(Some(now));
         service.job.resumed_at = Some(now);
     }

@@ -46,7 +46,7 @@ pub(super) fn check_conflicts(before: &State, after: &State, service: &Service) 
         return Ok(());
     }
     // A run keeps the policies that its cron job had. Those of a claimed volume all come from its claim, whose change updates them in turn.
-    let is_claimed = |service: &Service| service.spec.behavior.claimed_volumes;
+    let is_claimed = |service: &Service| service.spec.behavior.claimed_volumes();
     let is_compared = |other: &&Service| other.owner.is_none() && !(is_claimed(service) && is_claimed(other));
     for (volume, own) in policies(service) {
         for other in after.volume_users(&volume).filter(is_compared) {

@@ -88,7 +88,7 @@ pub(super) fn reject_new_pods(service: &Service) -> Result<(), ApiError> {
     reject_uncontrolled(service)?;
     let spec = &service.spec;
     let has_object = service.managing_owner().is_some() || service.is_cron_run();
-    if !has_object || !spec.behavior.job_outcome_is_final || !spec.mode.is_job() || spec.cron.is_some() {
+    if !has_object || !spec.behavior.job_outcome_is_final() || !spec.mode.is_job() || spec.cron.is_some() {
         return Ok(());
     }
     let error = ApiError::about(

@@ -117,7 +117,7 @@ pub(super) fn is_attached(spec: &ServiceSpec, frontend: Frontend<'_>) -> bool {
 
 /// Returns whether replicas on the host network count as being on the pod network.
 pub(super) fn is_host_pod(spec: &ServiceSpec) -> bool {
-    spec.host_network && spec.behavior.pod_network_member
+    spec.host_network && spec.behavior.pod_network_member()
 }
 
 impl Target<'_> {

@@ -261,7 +261,7 @@ impl Pull {
             true => format!("{} ({})", error.reason, error.hint),
             false => error.reason.clone(),
         };
-        let failed = failed && !service.spec.behavior.retries_rejected_pulls;
+        let failed = failed && !service.spec.behavior.retries_rejected_pulls();
         let text = truncate(&text, MESSAGE_BYTES_MAX / 4);
         let count = |status: &mut PullStatus, failed: bool| {
             let wait = DurationMs(BACKOFF_FIRST.0 << status.attempts.min(16)).min(BACKOFF_MAX);

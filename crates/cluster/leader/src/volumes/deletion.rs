@@ -160,7 +160,7 @@ pub fn is_left_behind(state: &State, record: &VolumeRecord) -> bool {
     let last = state.service_named(&record.user.namespace, &record.user.name);
     record.kind.is_named()
         && !is_anonymous_volume(&record.name)
-        && last.is_some_and(|service| !service.spec.behavior.claimed_volumes)
+        && last.is_some_and(|service| !service.spec.behavior.claimed_volumes())
         && users(state, &record.name).is_empty()
         && !state.is_mounted(record)
 }

@@ -9,7 +9,7 @@ use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{NodeFacts, Replica, ReplicaMetadata};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::resource::{GenericObject, NamespaceSpec, NetworkPolicy, Resource, Spec};
-use gantry_model::spec::{Application, EndpointMode, NetworkAttachment, ServiceSpec};
+use gantry_model::spec::{Application, EndpointMode, NetworkAttachment, Semantics, ServiceSpec};
 use gantry_model::{Bytes64, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Object, Op, Transaction};
 use serde_json::{Value, from_value, json};
@@ -29,8 +29,7 @@ fn pod(app: &str, port: u16) -> ServiceSpec {
     spec.template.labels = [("app".to_string(), app.to_string())].into();
     spec.template.first_mut().ports =
         from_value(json!([{"name": "main", "port": port, "protocol": "tcp"}])).expect("valid ports");
-    spec.behavior.pod_network_member = true;
-    spec.behavior.outside_project = true;
+    spec.behavior.semantics = Semantics::Kubernetes;
     spec
 }
 

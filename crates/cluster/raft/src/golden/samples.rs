@@ -109,7 +109,7 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         ] }))),
     });
     spec.source = "{}".into();
-    spec.behavior.outside_project = true;
+    spec.behavior.semantics = gantry_model::spec::Semantics::Kubernetes;
     spec.placement.slot_offset = 1;
     spec.placement.scheduler = "other".to_string();
     spec.template.fs_group = Some(1000);

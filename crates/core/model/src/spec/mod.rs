@@ -44,7 +44,7 @@ mod volume_policy;
 pub use application::{Application, DataSpec, NetworkSpec, VolumeSpec};
 pub use autoscale::{Autoscale, ScaleTarget, ScalingBehavior, ScalingPolicy, ScalingRules, ScheduledBounds, Usage};
 pub use balance::Balance;
-pub use behavior::Behavior;
+pub use behavior::{Behavior, Semantics};
 pub use build::{BuildSecret, BuildSpec};
 pub use build_cache::{BuildCache, BuildCacheError};
 pub use confidential::{HIDDEN, LABEL_CONFIDENTIAL};

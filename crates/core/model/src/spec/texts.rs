@@ -119,15 +119,9 @@ structs! {
     BackendRef { Other: namespace frontend port resolved; }
     BackendTls { Other: server_name trust subject_alt_names client_certificate; }
     Behavior {
-        Other: outside_project pod_network_member host_ports_ignore_readiness claimed_volumes
-            temporary_anonymous_volumes unique_slots needs_workload_to_recover evicts_pinned_replicas
-            constraints_only_at_placement zero_surge_stops_first scale_in_waits_for_readiness replaces_rejected_replicas
-            retries_rejected_pulls retries_starts_in_place sidecars_stop_in_turn init_containers_stop_gracefully
-            extends_grace_period containers_fail_alone reports_each_container managed_hosts_file containers_share_users
-            adds_image_groups containers_share_limits containers_share_processes containers_share_ipc probes_from_node
-            storage_limits_cover_replica always_applies_fs_group updates_images_in_place interruptions_count_as_failures
-            resume_restarts_deadline job_outcome_is_final parallelism_stops_surplus limits_bind_replicas
-            ended_job_releases_quota;
+        Other: semantics unique_slots constraints_only_at_placement replaces_rejected_replicas containers_share_users
+            adds_image_groups containers_share_limits containers_share_processes always_applies_fs_group
+            updates_images_in_place limits_bind_replicas;
     }
     BlockIo { Other: weight device_weight device_read_bps device_write_bps device_read_iops device_write_iops; }
     ConditionPattern { Other: kind status; }
@@ -275,8 +269,8 @@ without_strings! {
     EndpointMode, Expansion, FailureAction, FailureEffect, HostPathType, IndexRange, Ipv4Net, JoinKind, LinkName,
     LogDriverKind, Mode, PolicyPorts, PortMode, Propagation, Protocol, PullPolicy, Rebalance, RegexScope,
     RestartCondition, Retention, RolloutLimits, ScaleTarget<ByteSize>, ScaleTarget<MilliCpu>, ScalingPolicy, Scheme,
-    ServiceAffinityRule, ServiceLinks, StandbyPolicy, Stateful, Strategy, SwapLimit, TaintEffect, Ulimit, UpdateOrder,
-    UpstreamProtocol, UserNamespace, VolumeRule, WritableLayer,
+    Semantics, ServiceAffinityRule, ServiceLinks, StandbyPolicy, Stateful, Strategy, SwapLimit, TaintEffect, Ulimit,
+    UpdateOrder, UpstreamProtocol, UserNamespace, VolumeRule, WritableLayer,
 }
 
 impl Classified for String {

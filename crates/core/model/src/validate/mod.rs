@@ -5,6 +5,7 @@
 //! Out of scope: rules that need the cluster's state (`leader/src/admission`).
 
 mod application;
+mod behavior;
 mod container;
 mod expansion;
 mod field;

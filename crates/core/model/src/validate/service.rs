@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Violations;
+use super::behavior::check_behavior;
 use super::expansion::check_expansion;
 use super::field::{Field, collect};
 use super::ingress::check_service_rules;
@@ -35,6 +36,7 @@ impl ServiceSpec {
 
 pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     mode(at.key("mode"), spec.mode);
+    check_behavior(at.key("behavior"), &spec.behavior);
     check_template(at.key("template"), spec);
     check_expansion(at, spec);
     image_pull(at.key("image_pull"), spec);

@@ -103,7 +103,7 @@ fn container(at: Field<'_>, container: &Container, spec: &ServiceSpec, names: &m
     }
     let image = &container.spec.image;
     // The replicas wait for an image that is not a valid reference, as for one that does not exist.
-    match spec.behavior.retries_rejected_pulls
+    match spec.behavior.retries_rejected_pulls()
         && image.len() <= IDENTIFIER_BYTES_MAX
         && !image.contains(char::is_control)
     {

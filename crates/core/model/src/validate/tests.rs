@@ -102,6 +102,46 @@ fn each_violation_names_its_field() {
 }
 
 #[test]
+fn behavior_is_that_of_some_kind_of_workload() {
+    const UNIQUE: &str = "unique_slots constraints_only_at_placement";
+    for (semantics, options, rejected) in [
+        ("docker", String::new(), None),
+        ("docker", "containers_share_processes".to_string(), Some("behavior")),
+        // A DaemonSet, a StatefulSet that names a node, and a bare pod.
+        ("kubernetes", "limits_bind_replicas".to_string(), None),
+        (
+            "kubernetes",
+            format!("{UNIQUE} limits_bind_replicas replaces_rejected_replicas"),
+            None,
+        ),
+        ("kubernetes", format!("{UNIQUE} updates_images_in_place"), None),
+        ("kubernetes", "unique_slots".to_string(), Some("behavior.unique_slots")),
+        (
+            "kubernetes",
+            format!("{UNIQUE} replaces_rejected_replicas"),
+            Some("behavior.replaces_rejected_replicas"),
+        ),
+        (
+            "kubernetes",
+            format!("{UNIQUE} limits_bind_replicas updates_images_in_place"),
+            Some("behavior.updates_images_in_place"),
+        ),
+    ] {
+        let mut behavior = json!({ "semantics": semantics });
+        for option in options.split_whitespace() {
+            behavior[option] = json!(true);
+        }
+        let found = violations(json!({ "web": { "behavior": behavior } }));
+        let paths: Vec<&str> = found
+            .iter()
+            .filter_map(|violation| violation.split(':').next())
+            .collect();
+        let expected = rejected.map(|path| format!("services.web.{path}"));
+        assert_eq!(paths, expected.as_slice(), "{semantics}: {options}");
+    }
+}
+
+#[test]
 fn values_at_the_limits_pass() {
     let found = violations(json!({
         "a": { "mode": { "replicated": { "replicas": 100_000 } } },

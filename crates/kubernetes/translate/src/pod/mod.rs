@@ -20,7 +20,9 @@ use std::collections::BTreeSet;
 
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
-use gantry_model::spec::{Behavior, DataKind, Identity, PodNaming, RestartCondition, RestartPolicy, ServiceSpec};
+use gantry_model::spec::{
+    Behavior, DataKind, Identity, PodNaming, RestartCondition, RestartPolicy, Semantics, ServiceSpec,
+};
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
 
@@ -244,48 +246,24 @@ fn identity(input: &Input<'_>) -> Identity {
     }
 }
 
-/// Returns the rules of Kubernetes.
+/// Returns the rules of Kubernetes for this kind of workload and this pod.
 fn behavior(input: &Input<'_>) -> Behavior {
     Behavior {
+        semantics: Semantics::Kubernetes,
         unique_slots: matches!(
             input.resource.built_in_kind(),
             KubeKind::Pod | KubeKind::Job | KubeKind::CronJob | KubeKind::StatefulSet
         ),
-        outside_project: true,
-        pod_network_member: true,
-        claimed_volumes: true,
-        temporary_anonymous_volumes: true,
-        needs_workload_to_recover: true,
-        evicts_pinned_replicas: true,
         constraints_only_at_placement: input.resource.built_in_kind() != KubeKind::DaemonSet,
-        zero_surge_stops_first: true,
-        scale_in_waits_for_readiness: true,
         replaces_rejected_replicas: input.resource.built_in_kind() == KubeKind::StatefulSet
             && input.template.has("spec.nodeName"),
-        retries_rejected_pulls: true,
-        retries_starts_in_place: true,
-        sidecars_stop_in_turn: true,
-        init_containers_stop_gracefully: true,
-        extends_grace_period: true,
-        containers_fail_alone: true,
-        reports_each_container: true,
-        managed_hosts_file: true,
         containers_share_users: input.template.at("spec.hostUsers").as_bool() == Some(false),
         adds_image_groups: Some(input.template.text("spec.securityContext.supplementalGroupsPolicy") != "Strict"),
         containers_share_limits: container::has_total_limit(input.template.at("spec")),
         containers_share_processes: input.template.is_true("spec.shareProcessNamespace"),
-        containers_share_ipc: true,
-        probes_from_node: true,
-        storage_limits_cover_replica: true,
-        host_ports_ignore_readiness: true,
         updates_images_in_place: input.resource.built_in_kind() == KubeKind::Pod,
         always_applies_fs_group: input.template.text("spec.securityContext.fsGroupChangePolicy") != "OnRootMismatch",
-        interruptions_count_as_failures: true,
-        resume_restarts_deadline: true,
-        job_outcome_is_final: true,
-        parallelism_stops_surplus: true,
         limits_bind_replicas: input.resource.built_in_kind() != KubeKind::Pod,
-        ended_job_releases_quota: true,
     }
 }
 

@@ -136,7 +136,7 @@ pub(crate) fn mark_file_shares(state: &State, stored: Option<&ServiceSpec>, spec
 }
 
 fn is_outdated(state: &State, spec: &ServiceSpec) -> bool {
-    spec.behavior.claimed_volumes && file_shares(state, None, spec) != spec.placement.file_shares
+    spec.behavior.claimed_volumes() && file_shares(state, None, spec) != spec.placement.file_shares
 }
 
 /// Returns whether a claim of the service has become a file share, or is none any more.

@@ -139,7 +139,7 @@ impl Plan {
             .collect();
         let stored: Vec<Service> = listed.into_iter().map(|(service, _)| service).collect();
         let mut deployed = selection::declared(&stored);
-        deployed.retain(|service| !service.deleting && !service.spec.behavior.outside_project);
+        deployed.retain(|service| !service.deleting && !service.spec.behavior.outside_project());
 
         let mut kept = BTreeMap::new();
         for service in deployed.iter().filter(|service| selected.contains(&service.name)) {

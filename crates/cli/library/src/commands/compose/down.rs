@@ -167,7 +167,7 @@ pub fn orphans(defined: &Names, stored: &[Service]) -> Names {
     };
     let own = stored
         .iter()
-        .filter(|service| !service.deleting && !service.spec.behavior.outside_project);
+        .filter(|service| !service.deleting && !service.spec.behavior.outside_project());
     own.filter(is_orphan).map(|service| service.name.clone()).collect()
 }
 

@@ -92,7 +92,7 @@ impl Removal<'_> {
     /// A service outside the project stays, even one of the same name. The runs of a cron job are removed with it.
     fn removes(&self, service: &Service) -> bool {
         let is_named = self.services.contains(&service.name) || self.orphans.contains(&service.name);
-        is_named && !service.spec.behavior.outside_project
+        is_named && !service.spec.behavior.outside_project()
     }
 
     /// Returns the services whose anonymous volumes are deleted.

@@ -43,7 +43,10 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &RmArgs) -> Ou
     let mut names = project.named_to_stop(&Services::of(project.manifest.as_ref(), &deployed), &args.services)?;
 
     let mut view = View::default();
-    for service in deployed.iter().filter(|service| !service.spec.behavior.outside_project) {
+    for service in deployed
+        .iter()
+        .filter(|service| !service.spec.behavior.outside_project())
+    {
         view.set_service(service.clone(), None, false);
     }
     for replica in replicas {

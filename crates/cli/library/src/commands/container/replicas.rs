@@ -311,7 +311,7 @@ async fn is_restored_by_up(client: &Client, replica: &Replica) -> Result<bool, A
     let service = client
         .service(replica.namespace.as_str(), replica.service_name.as_str())
         .await?;
-    Ok(!service.spec.behavior.outside_project && !service.spec.mode.is_job())
+    Ok(!service.spec.behavior.outside_project() && !service.spec.mode.is_job())
 }
 
 /// Removes a replica. The job of a one-off command goes with it.

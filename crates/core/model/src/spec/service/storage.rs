@@ -16,14 +16,14 @@ impl ServiceSpec {
     /// Whether anonymous volumes pass to the slot's next replica. Each attempt of a job starts with new ones.
     #[must_use]
     pub fn keeps_anonymous_volumes(&self) -> bool {
-        !self.mode.is_job() && !self.behavior.temporary_anonymous_volumes
+        !self.mode.is_job() && !self.behavior.temporary_anonymous_volumes()
     }
 
     /// Whether the anonymous volumes of each attempt of a job become deleted copies. Those of `run --rm` are temporary.
     #[must_use]
     pub fn has_recoverable_job_volumes(&self) -> bool {
         let removes_itself = self.is_one_off() && self.job.ttl.is_some();
-        self.mode.is_job() && !self.behavior.temporary_anonymous_volumes && !removes_itself
+        self.mode.is_job() && !self.behavior.temporary_anonymous_volumes() && !removes_itself
     }
 
     /// Node-local storage of all containers, with its mount; the volumes that images declare have none.

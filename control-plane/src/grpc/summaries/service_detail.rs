@@ -40,8 +40,8 @@ pub fn detail(reader: &Reader<'_>, request: &api::ServiceDetailRequest) -> Resul
         false => (Vec::new(), 0),
     };
     let stages = service.rollout.as_deref().map(|rollout| match rollout.kind {
-        RolloutKind::Update => service.spec.update.strategy.stages(),
-        RolloutKind::Rollback => service.spec.rollback.strategy.stages(),
+        RolloutKind::Update => service.spec.update.strategy().stages(),
+        RolloutKind::Rollback => service.spec.rollback.strategy().stages(),
     });
     let exposure = Exposure::new(reader, &request.namespace);
     let rules = exposure.rules(service).into_iter();

@@ -157,7 +157,7 @@ pub fn disrupted_budget_members(state: &State, service: ServiceId, ops: &[Op]) -
 pub(crate) fn stops_first(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
     let has_no_surge =
-        spec.behavior.zero_surge_stops_first() && spec.update.limits.is_some_and(|limits| limits.surge(1) == 0);
+        spec.behavior.zero_surge_stops_first() && spec.update.limits().is_some_and(|limits| limits.surge(1) == 0);
     has_no_surge || crate::is_exclusive(spec) || volumes::has_single_writer(state, service)
 }
 

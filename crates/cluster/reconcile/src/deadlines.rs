@@ -8,7 +8,7 @@ use gantry_state::State;
 
 use crate::depends::{dependencies, has_run, is_migration};
 use crate::names::display_name;
-use crate::strategy::{available_at, config_of};
+use crate::strategy::{available_at, engine_of};
 use crate::tally::Tally;
 use crate::verdict::NO_ELIGIBLE_NODE;
 
@@ -35,7 +35,7 @@ const NEIGHBORS_MAX: usize = 64;
 /// Describes a replica that is still crashing after a grace period. Does not apply if there is no progress deadline.
 pub(crate) fn crash_loop(state: &State, service: &Service, tally: &Tally<'_>, now: Timestamp) -> Option<String> {
     let spec = &service.spec;
-    if spec.update.progress_deadline == DurationMs::ZERO {
+    if spec.update.progress_deadline() == DurationMs::ZERO {
         return None;
     }
     let crashes = tally
@@ -132,7 +132,7 @@ fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp
         .containers()
         .filter_map(|container| container.healthcheck.as_deref());
     let start_period = checks.map(|check| check.start_period).max().unwrap_or_default();
-    let grace = minimum.max(spec.update.monitor).max(start_period);
+    let grace = minimum.max(spec.update.monitor()).max(start_period);
     started.max().unwrap_or(service.updated_at).after(grace)
 }
 
@@ -166,7 +166,8 @@ pub(crate) struct Deadline<'a> {
 impl<'a> Deadline<'a> {
     /// A job only has to be scheduled by its deadline.
     pub(crate) fn of(service: &Service, tally: &Tally<'a>) -> Option<Self> {
-        let deadline = Some(service.spec.update.progress_deadline).filter(|deadline| *deadline != DurationMs::ZERO)?;
+        let deadline =
+            Some(service.spec.update.progress_deadline()).filter(|deadline| *deadline != DurationMs::ZERO)?;
         if tally.has_no_node(service) {
             let at = service.updated_at.after(deadline);
             return Some(Self { at, late: None });
@@ -192,7 +193,7 @@ impl<'a> Deadline<'a> {
     }
 
     pub(crate) fn describe(&self, state: &State, service: &Service) -> String {
-        let deadline = service.spec.update.progress_deadline;
+        let deadline = service.spec.update.progress_deadline();
         let Some(late) = self.late else {
             return format!("has no replica after the progress deadline of {deadline}: {NO_ELIGIBLE_NODE}");
         };
@@ -219,7 +220,7 @@ fn is_probed(service: &Service, replica: &Replica) -> bool {
 /// Until then, its start does not prove that it works.
 pub(crate) fn unproven_until(service: &Service, tally: &Tally<'_>) -> Option<Timestamp> {
     let spec = &service.spec;
-    if spec.update.limits.is_some() {
+    if spec.update.limits().is_some() {
         let ready = tally.replicas.iter().filter(|replica| replica.is_ready());
         return ready.filter_map(|replica| available_at(spec, replica)).max();
     }
@@ -231,13 +232,13 @@ pub(crate) fn unproven_until(service: &Service, tally: &Tally<'_>) -> Option<Tim
     let started_at = unproven
         .filter_map(|replica| replica.observed.last_started_at())
         .max()?;
-    Some(started_at.after(spec.update.monitor))
+    Some(started_at.after(spec.update.monitor()))
 }
 
 /// Returns when a running rollout completes, if it has replaced all replicas and only monitors the last batch.
 pub(crate) fn rollout_monitored_until(service: &Service, tally: &Tally<'_>) -> Option<Timestamp> {
     let rollout = service.rollout.as_deref()?;
-    let config = config_of(&service.spec, rollout.kind);
+    let config = engine_of(&service.spec, rollout.kind).batches()?;
     let is_last = rollout.stage >= config.strategy.stages() && tally.is_settled(service);
     Some(rollout.batch_done_at.filter(|_| is_last)?.after(config.monitor))
 }
@@ -249,8 +250,9 @@ pub(crate) fn is_proven(service: &Service, tally: &Tally<'_>) -> bool {
         rollout.kind == RolloutKind::Update && rollout.retained.is_empty() && rollout.failed.is_empty()
     };
     let mut active = tally.replicas.iter().filter(|replica| replica.is_active()).peekable();
+    let failure_action = service.spec.update.batches().map(|config| config.failure_action);
     service.rollout.as_deref().is_some_and(is_plain)
-        && service.spec.update.failure_action != FailureAction::Rollback
+        && failure_action != Some(FailureAction::Rollback)
         && active.peek().is_some()
         && active.all(|replica| is_probed(service, replica))
 }

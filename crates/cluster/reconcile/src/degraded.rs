@@ -81,7 +81,8 @@ fn closed_port(state: &State, service: &Service, replica: &Replica, now: Timesta
         Some(StateReason::NotListening) => (ConditionReason::NotListening, None),
         Some(StateReason::WrongPort) => {
             let since = observed.ready_since.get().max(observed.started_at.get())?;
-            let deadline = Some(service.spec.update.progress_deadline).filter(|deadline| *deadline != DurationMs::ZERO);
+            let deadline =
+                Some(service.spec.update.progress_deadline()).filter(|deadline| *deadline != DurationMs::ZERO);
             match since.after(deadline.map_or(WRONG_PORT_PERIOD, |deadline| deadline.min(WRONG_PORT_PERIOD))) {
                 due if due > now => (ConditionReason::AwaitingPort, Some(due)),
                 _ => (ConditionReason::WrongPort, None),

@@ -16,7 +16,7 @@ pub fn drain_failure(state: &State, node: NodeId, now: Timestamp) -> Option<Stri
         let is_successor = |replica: &&Replica| replica.slot == old.slot && replica.created_at > old.created_at;
         let successors = state.replicas_of(old.service).filter(is_successor);
         let next = successors.max_by_key(|successor| successor.created_at)?;
-        let deadline = state.service(old.service)?.spec.update.progress_deadline;
+        let deadline = state.service(old.service)?.spec.update.progress_deadline();
         let is_late = deadline > DurationMs::ZERO && now >= next.created_at.after(deadline);
         let what = match next.observed.phase {
             _ if next.desired > Desired::Run || next.is_ready() => return None,

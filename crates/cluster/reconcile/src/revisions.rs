@@ -25,7 +25,7 @@ pub fn runnable_revisions<'a>(service: &Service, replicas: impl Iterator<Item = 
 /// Whether replicas of any revision count as current, as those that a ReplicaSet has adopted do. Not while a new template is rolled out.
 pub(crate) fn ignores_revisions(service: &Service) -> bool {
     let spec = &service.spec;
-    let replacement = spec.update.limits.map(|limits| limits.replacement);
+    let replacement = spec.update.limits().map(|limits| limits.replacement);
     replacement == Some(Replacement::OnDelete)
         && matches!(spec.mode, Mode::Replicated { .. })
         && !spec.template.identity.has_stable_names()

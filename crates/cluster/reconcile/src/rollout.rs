@@ -17,7 +17,7 @@ use gantry_model::event::EventKind;
 use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{FailureAction, UpdateConfig, UpdateOrder};
+use gantry_model::spec::{FailureAction, RolloutEngine, UpdateConfig, UpdateOrder};
 use gantry_model::{DurationMs, ReplicaId, Timestamp, plural};
 
 use crate::builder::PlanBuilder;
@@ -29,7 +29,7 @@ use crate::plan::{DesiredSlots, Goal};
 use crate::progress::{SlotProgress, progress};
 use crate::revisions::ignores_revisions;
 use crate::rollback::{rollback_to, rollback_warning};
-use crate::strategy::{self, config_of};
+use crate::strategy::{self, engine_of};
 use crate::{budget, failures, fence, overlap, stage, stateful, surplus, unhealthy};
 
 /// Returns the goal of each slot, and advances the stored rollout.
@@ -40,7 +40,11 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots:
             paused_goals(builder, slots, &rollout)
         }
         Some(rollout) if rollout.is_running() && builder.gate.is_some() => paused_goals(builder, slots, &rollout),
-        Some(rollout) if rollout.is_running() => advance(builder, slots, &rollout),
+        Some(rollout) if rollout.is_running() => match engine_of(&builder.service.spec, rollout.kind).clone() {
+            RolloutEngine::Batches(config) => advance(builder, slots, &rollout, &config),
+            // Only `window::goals` advances a window.
+            RolloutEngine::Window(_) => paused_goals(builder, slots, &rollout),
+        },
         Some(rollout) if rollout.state == RolloutState::Paused => {
             let mut goals = paused_goals(builder, slots, &rollout);
             restore_failed(builder, wanted, &rollout, &mut goals);
@@ -156,7 +160,7 @@ fn steady_goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Vec<(Slot, Goa
         );
         builder.requeue_at(now);
     }
-    let order = Some(budget::order(builder.budget, builder.service.spec.update.order));
+    let order = Some(budget::order(builder.budget, builder.service.spec.update_order()));
     let goal = |slot: &Slot| match progress(builder, *slot, &pseudo) {
         SlotProgress::Waiting { .. } => keep(builder, *slot, &pseudo),
         SlotProgress::Fresh | SlotProgress::InFlight | SlotProgress::Held | SlotProgress::Settled => Goal {
@@ -177,14 +181,18 @@ pub(crate) fn on_delete_goal(builder: &PlanBuilder<'_>, slot: Slot) -> Goal {
 }
 
 /// Advances a running rollout by one step.
-fn advance(builder: &mut PlanBuilder<'_>, slots: &[Slot], stored: &Rollout) -> Vec<(Slot, Goal)> {
-    let config = config_of(&builder.service.spec, stored.kind).clone();
+fn advance(
+    builder: &mut PlanBuilder<'_>,
+    slots: &[Slot],
+    stored: &Rollout,
+    config: &UpdateConfig,
+) -> Vec<(Slot, Goal)> {
     let mut rollout = stored.clone();
-    let failed = failures::new_failures(builder, &rollout, strategy::monitor(&rollout, &config));
+    let failed = failures::new_failures(builder, &rollout, strategy::monitor(&rollout, config));
     rollout.failed.extend(failed);
     let stuck = failures::stuck(builder, slots, &rollout, config.progress_deadline);
     rollout.failed.extend(stuck);
-    if let Some(message) = exceeded(&rollout, &config, slots.len())
+    if let Some(message) = exceeded(&rollout, config, slots.len())
         && config.failure_action != FailureAction::Continue
         && !unhealthy::is_tolerated(builder.view.state, builder.service.id, &rollout)
     {
@@ -192,7 +200,7 @@ fn advance(builder: &mut PlanBuilder<'_>, slots: &[Slot], stored: &Rollout) -> V
             Some(how) => format!("{message}; {how}"),
             None => message,
         };
-        handle_failure(builder, rollout, &config, message);
+        handle_failure(builder, rollout, config, message);
         let after = builder.edit_service().rollout.clone();
         return after.map_or_else(Vec::new, |after| paused_goals(builder, slots, &after));
     }
@@ -200,13 +208,13 @@ fn advance(builder: &mut PlanBuilder<'_>, slots: &[Slot], stored: &Rollout) -> V
         .iter()
         .map(|slot| (*slot, progress(builder, *slot, &rollout)))
         .collect();
-    let selected = schedule(builder, &mut rollout, &progress, &config);
-    let surplus = surplus(builder, &progress, rollout.to, batch_size(&progress, &config));
-    let order = overlap::order(builder, &config, slots.len());
+    let selected = schedule(builder, &mut rollout, &progress, config);
+    let surplus = surplus(builder, &progress, rollout.to, batch_size(&progress, config));
+    let order = overlap::order(builder, config, slots.len());
     let from = rollout.from;
     let to = rollout.to;
     let beyond = match builder.is_runnable(from) {
-        true => stage::over_quota(builder, &rollout, &config, &progress),
+        true => stage::over_quota(builder, &rollout, config, &progress),
         false => Vec::new(),
     };
     if rollout != *stored {
@@ -321,7 +329,7 @@ fn needs_first_batch_monitor(rollout: &Rollout, slots: &[(Slot, SlotProgress)]) 
 /// Describes what the second batch is waiting for.
 pub(crate) fn describe_monitor_wait(service: &Service) -> Option<String> {
     let rollout = service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
-    let config = config_of(&service.spec, rollout.kind);
+    let config = engine_of(&service.spec, rollout.kind).batches()?;
     let waits = !rollout.first_batch_verified && rollout.batch_done_at.is_some() && rollout.kind == RolloutKind::Update;
     (waits && config.monitor > config.delay).then(|| {
         format!(

@@ -4,7 +4,7 @@ use gantry_model::Timestamp;
 use gantry_model::explain::Filter;
 use gantry_model::object::{Node, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::UpdateOrder;
+use gantry_model::spec::{RolloutEngine, UpdateOrder};
 use gantry_state::Op;
 
 use crate::budget::Disruption;
@@ -219,11 +219,14 @@ fn keep_blue(builder: &mut PlanBuilder<'_>, survivor: &Replica, replicas: &[&Rep
 /// Whether a rollout that starts first only by default has to stop first after all, for lack of CPU or memory.
 fn needs_its_capacity(builder: &PlanBuilder<'_>, old_replica: &Replica, successor: &Replica) -> bool {
     let service = builder.service;
-    let config = service
-        .rollout
-        .as_deref()
-        .map(|rollout| strategy::config_of(&service.spec, rollout.kind));
-    config.is_some_and(|config| config.order == UpdateOrder::StopFirst)
+    let Some(rollout) = service.rollout.as_deref() else {
+        return false;
+    };
+    let order = match strategy::engine_of(&service.spec, rollout.kind) {
+        RolloutEngine::Batches(config) => config.order,
+        RolloutEngine::Window(_) => service.spec.update_order(),
+    };
+    order == UpdateOrder::StopFirst
         && overlap::is_unschedulable(successor)
         && overlap::fits_instead(builder, successor, old_replica, |other| other.id == old_replica.id)
 }
@@ -253,7 +256,7 @@ fn fill(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], goal: 
         .service
         .spec
         .update
-        .limits
+        .limits()
         .is_some_and(|limits| limits.surge(1) > 0)
         && !builder.is_exclusive()
         && !builder.is_single_writer(slot, goal.revision);

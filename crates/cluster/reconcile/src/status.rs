@@ -81,7 +81,7 @@ fn refusal(state: &State, service: &Service, tally: &Tally<'_>) -> Option<String
     let is_rolling = service.rollout.as_deref().is_some_and(Rollout::is_running);
     let limits = spec
         .update
-        .limits
+        .limits()
         .filter(|limits| limits.replacement == Replacement::Rolling && limits.partition == 0);
     let surge = limits
         .filter(|_| is_rolling)
@@ -118,7 +118,9 @@ impl Assessor<'_> {
                 Some(until) => monitoring(Some(until)),
                 None => (converged, None),
             },
-            rolling @ Verdict::Progressing(ConditionReason::RollingOut, _) if service.spec.update.limits.is_none() => {
+            rolling @ Verdict::Progressing(ConditionReason::RollingOut, _)
+                if service.spec.update.limits().is_none() =>
+            {
                 let until = deadlines::rollout_monitored_until(service, tally);
                 match until.filter(|_| !is_migrating(state, service, tally)) {
                     Some(_) if deadlines::is_proven(service, tally) => {
@@ -145,7 +147,7 @@ impl Assessor<'_> {
             // A slow pull has no deadline, but one that keeps failing does.
             Verdict::Progressing(reason @ ConditionReason::PullingImage, message) if service.pull.attempts > 0 => {
                 let deadline =
-                    Some(service.spec.update.progress_deadline).filter(|deadline| *deadline != DurationMs::ZERO);
+                    Some(service.spec.update.progress_deadline()).filter(|deadline| *deadline != DurationMs::ZERO);
                 match deadline.map(|deadline| service.updated_at.after(deadline)) {
                     Some(due) if due <= self.now => (Verdict::Failed(ConditionReason::ImagePullFailed, message), None),
                     due => (Verdict::Progressing(reason, message), due),
@@ -162,7 +164,7 @@ impl Assessor<'_> {
         let stored = self
             .stored
             .filter(|status| status.observed_generation == self.service.generation());
-        let latest = self.now.after(self.service.spec.update.monitor);
+        let latest = self.now.after(self.service.spec.update.monitor());
         let until = match stored.map(|status| (status.is_converged(), status.monitor_until)) {
             Some((true, _)) if until > latest => return None,
             Some((_, Some(earlier))) if until > latest => earlier,
@@ -203,7 +205,7 @@ impl Assessor<'_> {
             Verdict::Progressing(ConditionReason::Monitoring, _) => {
                 let running = service.rollout.as_deref().filter(|rollout| rollout.is_running());
                 let kind = running.map_or(RolloutKind::Update, |rollout| rollout.kind);
-                let period = strategy::config_of(&service.spec, kind).monitor;
+                let period = strategy::engine_of(&service.spec, kind).monitor();
                 text.push_str(&format!("; watching for failures for the monitor period of {period}"));
             }
             Verdict::Converged(_, message) | Verdict::Progressing(_, message) if message.is_empty() => {}

@@ -1,11 +1,11 @@
 //! Rollout strategy, derived from the stored service's rollout configuration and stage.
 
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service};
-use gantry_model::spec::{RolloutStrategy, ServiceSpec, UpdateConfig, UpdateOrder};
+use gantry_model::spec::{RolloutEngine, RolloutStrategy, ServiceSpec, UpdateConfig, UpdateOrder};
 use gantry_model::{DurationMs, Timestamp};
 
-/// Returns the configuration for a rollout of this kind.
-pub(crate) fn config_of(spec: &ServiceSpec, kind: RolloutKind) -> &UpdateConfig {
+/// Returns the engine for a rollout of this kind.
+pub(crate) fn engine_of(spec: &ServiceSpec, kind: RolloutKind) -> &RolloutEngine {
     match kind {
         RolloutKind::Update => &spec.update,
         RolloutKind::Rollback => &spec.rollback,
@@ -40,7 +40,7 @@ pub(crate) fn batch(config: &UpdateConfig, slots: usize) -> usize {
 /// Describes the stage if the rollout is waiting for promotion.
 pub(crate) fn awaiting_promotion(service: &Service) -> Option<String> {
     let rollout = service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
-    let config = config_of(&service.spec, rollout.kind);
+    let config = engine_of(&service.spec, rollout.kind).batches()?;
     let hold = config.strategy.hold(rollout.stage)?;
     (hold.is_none() && rollout.stage_reached_at.is_some()).then(|| describe(rollout, config, hold))
 }
@@ -73,7 +73,7 @@ pub(crate) fn holds(service: &Service, revision: u32) -> bool {
 pub(crate) fn is_side_by_side(service: &Service, revision: u32) -> bool {
     service.rollout.as_deref().is_some_and(|rollout| {
         let is_open = matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
-        let strategy = &config_of(&service.spec, rollout.kind).strategy;
+        let strategy = engine_of(&service.spec, rollout.kind).strategy();
         let blue_green = matches!(strategy, RolloutStrategy::BlueGreen { .. });
         is_open && blue_green && rollout.to == revision && rollout.from != revision
     })
@@ -82,20 +82,20 @@ pub(crate) fn is_side_by_side(service: &Service, revision: u32) -> bool {
 /// Returns when a ready replica counts as available, by its node's clock; `None` if it does as soon as it is ready.
 #[must_use]
 pub fn available_at(spec: &ServiceSpec, replica: &Replica) -> Option<Timestamp> {
-    let config = &spec.update;
+    let min_ready = spec.update.limits()?.min_ready;
     let observed = &replica.observed;
-    if config.limits.is_none() || config.monitor == DurationMs::ZERO {
+    if min_ready == DurationMs::ZERO {
         return None;
     }
     let since = observed.ready_since.get().max(observed.last_started_at())?;
-    Some(since.after(config.monitor))
+    Some(since.after(min_ready))
 }
 
 /// Like [`available_at`], but counts from the placement if the node's clock is far ahead of `now`.
 pub(crate) fn available_by(spec: &ServiceSpec, replica: &Replica, now: Timestamp) -> Option<Timestamp> {
     let at = available_at(spec, replica)?;
-    match at.is_ahead_of(now.after(spec.update.monitor)) {
-        true => Some(replica.assigned_at.get()?.after(spec.update.monitor)),
+    match at.is_ahead_of(now.after(spec.update.monitor())) {
+        true => Some(replica.assigned_at.get()?.after(spec.update.monitor())),
         false => Some(at),
     }
 }

@@ -122,7 +122,7 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         return NO_ELIGIBLE_NODE.to_string();
     }
     // An ordered rollout with limits also waits for old replicas.
-    let awaits_old = service.spec.update.limits.is_some() && crate::stateful::is_ordered(service);
+    let awaits_old = service.spec.update.limits().is_some() && crate::stateful::is_ordered(service);
     let is_current = |replica: &&&Replica| (awaits_old || replica.revision == service.revision) && replica.is_active();
     let mut current = tally.replicas.iter().filter(is_current);
     let reason = current.find_map(|replica| {
@@ -143,7 +143,7 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         })
     };
     let is_rolling = service.rollout.as_deref().is_some_and(Rollout::is_running);
-    let limits = service.spec.update.limits.filter(|_| is_rolling);
+    let limits = service.spec.update.limits().filter(|_| is_rolling);
     match reason {
         None if limits.is_some_and(|limits| limits.partition > 0) => {
             "the rollout is paused or has a partition".to_string()

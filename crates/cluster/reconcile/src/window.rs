@@ -45,7 +45,7 @@ struct SlotState {
 /// Returns the goals of the slots that may change; `None` unless a rollout with limits is running.
 pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec<(Slot, Goal)>> {
     let service = builder.service;
-    let limits = service.spec.update.limits?;
+    let limits = service.spec.update.limits()?;
     requeue_when_available(builder);
     let stored = service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let mut states: Vec<SlotState> = slots.iter().map(|slot| state_of(builder, *slot, stored)).collect();

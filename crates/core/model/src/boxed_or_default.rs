@@ -113,20 +113,20 @@ impl<'de, T: StaticDefault + Deserialize<'de>> Deserialize<'de> for BoxedOrDefau
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::UpdateConfig;
+    use crate::spec::RolloutEngine;
 
     #[test]
     fn serializes_as_its_content_and_allocates_only_when_set() {
-        let written = serde_json::to_string(&UpdateConfig::default()).expect("JSON");
-        let static_default: BoxedOrDefault<UpdateConfig> = serde_json::from_str(&written).expect("valid JSON");
+        let written = serde_json::to_string(&RolloutEngine::default()).expect("JSON");
+        let static_default: BoxedOrDefault<RolloutEngine> = serde_json::from_str(&written).expect("valid JSON");
         assert!(static_default.0.is_none());
         assert_eq!(serde_json::to_string(&static_default).expect("JSON"), written);
 
         let mut changed = static_default.clone();
-        changed.parallelism += 1;
+        changed.batches_mut().parallelism += 1;
         assert!(changed != static_default && !changed.is_default());
-        assert_eq!(changed.parallelism, static_default.parallelism + 1);
-        changed.parallelism -= 1;
+        assert_eq!(changed.batches().map(|config| config.parallelism), Some(2));
+        changed.batches_mut().parallelism -= 1;
         assert!(changed == static_default && changed.is_default());
     }
 }

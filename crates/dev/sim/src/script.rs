@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use gantry_model::resource::LABEL_SERVICE;
-use gantry_model::spec::{Amount, Mode, Rebalance, Replacement, RolloutLimits, Semantics, ServiceSpec};
+use gantry_model::spec::{
+    Amount, Mode, PROGRESS_DEADLINE, Rebalance, Replacement, RolloutEngine, RolloutLimits, Semantics, ServiceSpec,
+};
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -428,14 +430,16 @@ fn add_relabeling(steps: &mut Vec<Step>, seed: u64) {
     for version in 0..3 {
         let mut spec = specs::plain(Mode::Replicated { replicas: 3 });
         if has_limits {
-            spec.update.limits = Some(RolloutLimits {
+            spec.behavior.semantics = Semantics::Kubernetes;
+            *spec.update = RolloutEngine::Window(RolloutLimits {
                 replacement: Replacement::Rolling,
                 max_surge: Amount::Count(1),
                 max_unavailable: Amount::Count(1),
                 partition: 0,
+                // As in Kubernetes, this period counts from a time of the node, whose clock may be an hour ahead here.
+                min_ready: DurationMs::ZERO,
+                progress_deadline: PROGRESS_DEADLINE,
             });
-            // As in Kubernetes, this period counts from a time of the node, whose clock may be an hour ahead here.
-            spec.update.monitor = DurationMs::ZERO;
             spec.rollback = spec.update.clone();
         }
         spec.template.labels = label("app", "pool");

@@ -4,8 +4,8 @@ use gantry_model::spec::{
     Affinity, Amount, Autoscale, CanaryStep, Concurrency, ConstraintKey, Container, CronSpec, Dependency,
     DependencyCondition, FailureAction, GenericResource, HealthCheck, HealthTest, Hook, JobSpec, Mode, Mount,
     MountKind, NetworkAttachment, Placement, PortMode, PortSpec, Preference, Probe, ProbeAction, Protocol, Resources,
-    RestartCondition, RolloutStrategy, ScaleTarget, ServiceAffinity, ServiceAffinityRule, ServiceSpec, StartOrder,
-    Stateful, Toleration, UpdateConfig, UpdateOrder, VOLUME_SLOT, VolumeRule,
+    RestartCondition, RolloutEngine, RolloutStrategy, ScaleTarget, ServiceAffinity, ServiceAffinityRule, ServiceSpec,
+    StartOrder, Stateful, Toleration, UpdateConfig, UpdateOrder, VOLUME_SLOT, VolumeRule,
 };
 use gantry_model::{ByteSize, DurationMs, MilliCpu, Name};
 
@@ -245,7 +245,7 @@ pub fn add_policies(spec: &mut ServiceSpec, rng: &mut Rng) {
         };
         spec.placement.preferences.push(preference);
     }
-    spec.update.batch_percent = rng.one_in(6).then_some(50);
+    spec.update.batches_mut().batch_percent = rng.one_in(6).then_some(50);
     let supports_stages = matches!(spec.mode, Mode::Replicated { .. }) && spec.stateful.is_none();
     let hold = Some(DurationMs::secs(rng.between(1, 4)));
     let strategies = [
@@ -257,7 +257,7 @@ pub fn add_policies(spec: &mut ServiceSpec, rng: &mut Rng) {
     ];
     let chosen = rng.below(8) as usize;
     if let Some(strategy) = strategies.get(chosen).filter(|_| supports_stages) {
-        spec.update.strategy = strategy.clone();
+        spec.update.batches_mut().strategy = strategy.clone();
     }
 }
 
@@ -402,7 +402,9 @@ pub fn healed(spec: &ServiceSpec) -> ServiceSpec {
     healed.placement = Placement::default().into();
     healed.template.containers[0].resources = Resources::default();
     healed.ports.clear();
-    healed.update.strategy = RolloutStrategy::Rolling;
+    if let RolloutEngine::Batches(config) = &mut *healed.update {
+        config.strategy = RolloutStrategy::Rolling;
+    }
     healed.depends_on.clear();
     healed.autoscale = None;
     if let Some(cron) = &mut healed.cron {

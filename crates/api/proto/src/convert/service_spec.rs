@@ -28,6 +28,10 @@ message! { spec::LabelAffinity => api::LabelAffinity }
 
 message! { spec::LabelSpread => api::LabelSpread }
 
+oneof! { spec::RolloutEngine => api::RolloutEngine, kind: api::rollout_engine::Kind {
+    Batches(batches), Window(window),
+} default Self::default() }
+
 message! { spec::UpdateConfig => api::UpdateConfig {
     parallelism = Self::default().parallelism,
     batch_percent,
@@ -38,7 +42,7 @@ message! { spec::UpdateConfig => api::UpdateConfig {
     order = Self::default().order,
     allow_downtime = Self::default().allow_downtime,
     progress_deadline as progress_deadline_ms = Self::default().progress_deadline,
-    strategy, limits,
+    strategy,
 } }
 
 message! { spec::RolloutLimits => api::RolloutLimits }

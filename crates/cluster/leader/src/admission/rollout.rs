@@ -4,7 +4,6 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::object::{Rollout, RolloutKind, RolloutState, Service};
 use gantry_model::phase::Phase;
-use gantry_model::spec::UpdateConfig;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_reconcile::is_migration;
 use gantry_state::{Key, Op, State};
@@ -109,11 +108,11 @@ fn resume(
 }
 
 fn promote(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(EventKind, String), ApiError> {
-    let config: &UpdateConfig = match rollout.kind {
+    let engine = match rollout.kind {
         RolloutKind::Update => &service.spec.update,
         RolloutKind::Rollback => &service.spec.rollback,
     };
-    let stages = config.strategy.stages();
+    let stages = engine.strategy().stages();
     if rollout.stage >= stages {
         return Err(ApiError::about(
             ErrorCode::Conflict,

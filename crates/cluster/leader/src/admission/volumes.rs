@@ -18,7 +18,7 @@ use super::{TransactionBuilder, service_positions, volume_policies};
 pub(super) fn check(builder: &mut TransactionBuilder<'_>) -> Result<(), ApiError> {
     check_conflicts(builder)?;
     let is_overridden =
-        |service: &&Service| service.spec.is_single_writer() && service.spec.update.order == UpdateOrder::StartFirst;
+        |service: &&Service| service.spec.is_single_writer() && service.spec.update_order() == UpdateOrder::StartFirst;
     let overridden = builder.services().filter(has_data).filter(is_overridden);
     let stops_first = Warning {
         reason: "updates stop the old replica first, so that two never write to its volume at once".to_string(),

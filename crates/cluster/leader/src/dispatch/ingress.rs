@@ -125,7 +125,7 @@ fn split(state: &State, service: &Service) -> Option<TrafficSplit> {
         open && rollout.kind == RolloutKind::Update
     };
     let rollout = service.rollout.as_deref().filter(open)?;
-    let RolloutStrategy::Canary { steps } = &service.spec.update.strategy else {
+    let RolloutStrategy::Canary { steps } = service.spec.update.strategy() else {
         return None;
     };
     let percent = steps.get(rollout.stage as usize)?.percent;

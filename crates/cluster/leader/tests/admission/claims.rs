@@ -110,7 +110,7 @@ fn failing_after(former: &ServiceSpec) -> Cluster {
 fn fail_after(cluster: &mut Cluster, service: &str, former: &ServiceSpec) {
     cluster.apply(&application(&[(service, former.clone())]));
     let mut next = spec();
-    next.update.failure_action = FailureAction::Rollback;
+    next.update.batches_mut().failure_action = FailureAction::Rollback;
     cluster.apply(&application(&[(service, next)]));
     cluster.edit(service, |service| {
         service.rollout.as_mut().expect("a rollout").failed.push(ReplicaId(1));

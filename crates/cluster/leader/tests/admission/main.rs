@@ -185,7 +185,7 @@ fn canary() -> Cluster {
     let mut cluster = Cluster::new();
     let mut web = spec();
     let step = |percent| CanaryStep { percent, hold: None };
-    web.update.strategy = RolloutStrategy::Canary {
+    web.update.batches_mut().strategy = RolloutStrategy::Canary {
         steps: vec![step(10), step(50)],
     };
     cluster.apply(&application(&[("web", web.clone())]));

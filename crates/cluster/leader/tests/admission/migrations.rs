@@ -88,7 +88,7 @@ fn abort_warns_that_the_previous_revision_runs_again() {
 fn automatic_rollback_warns_that_the_previous_revision_runs_again() {
     let mut cluster = paused_migration();
     cluster.edit("migrate", |service| {
-        Arc::make_mut(&mut service.spec).update.failure_action = FailureAction::Rollback;
+        Arc::make_mut(&mut service.spec).update.batches_mut().failure_action = FailureAction::Rollback;
         service.rollout.as_mut().expect("it has a rollout").state = RolloutState::Running;
     });
     let migrate = cluster.service("migrate");

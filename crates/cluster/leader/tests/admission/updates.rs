@@ -223,8 +223,8 @@ fn edits() -> Vec<(&'static str, Edit)> {
         ],
         placement: [|s| s.placement.max_replicas_per_node = 4, |s| s.placement.priority = 1],
         restart: [|s| s.restart.max_attempts = Some(3)],
-        update: [|s| s.update.parallelism = 0, |s| s.update.parallelism = 2],
-        rollback: [|s| s.rollback.parallelism = 0],
+        update: [|s| s.update.batches_mut().parallelism = 0, |s| s.update.batches_mut().parallelism = 2],
+        rollback: [|s| s.rollback.batches_mut().parallelism = 0],
         endpoint_mode: [|s| s.endpoint_mode = EndpointMode::Dnsrr],
         balance: [|s| s.balance.sticky = true],
         ports: [

@@ -88,9 +88,12 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         specs.extend(application.services.into_values());
     }
     let mut spec = ServiceSpec::default();
-    let limits = json!({"replacement": "recreate", "max_surge": {"count": 1}, "max_unavailable": {"percent": 25}, "partition": 2});
-    spec.update.limits = serde_json::from_value(limits).unwrap();
-    spec.rollback.limits = spec.update.limits;
+    let limits = json!({
+        "replacement": "recreate", "max_surge": {"count": 1}, "max_unavailable": {"percent": 25}, "partition": 2,
+        "min_ready": 3000, "progress_deadline": 600_000,
+    });
+    spec.update = record(json!({ "window": limits }));
+    spec.rollback.clone_from(&spec.update);
     let placement = json!({
         "alternatives": [{"constraints": ["node.labels.disk==ssd"]}],
         "shared_budgets": [{"name": "web", "min_available": {"count": 1}, "max_unavailable": {"percent": 25}}],

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use gantry_model::object::{Replica, Slot, StopCause};
-use gantry_model::spec::Replacement;
+use gantry_model::spec::{Replacement, RolloutEngine};
 
 use super::Step;
 use crate::budget::serves;
 use crate::desired::wanted;
-use crate::strategy::config_of;
+use crate::strategy::engine_of;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let rollout = step.service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
@@ -33,10 +33,10 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
         .map(|replica| replica.slot)
         .collect();
     let size = wanted(step.before, step.service).slots.len();
-    let batch = match step.service.spec.update.limits {
-        Some(limits) if limits.replacement == Replacement::Recreate => return None,
-        Some(limits) => limits.surge(size).max(limits.unavailable(size)),
-        None => config_of(&step.service.spec, rollout.kind).batch(slots.len()),
+    let batch = match engine_of(&step.service.spec, rollout.kind) {
+        RolloutEngine::Window(limits) if limits.replacement == Replacement::Recreate => return None,
+        RolloutEngine::Window(limits) => limits.surge(size).max(limits.unavailable(size)),
+        RolloutEngine::Batches(config) => config.batch(slots.len()),
     };
     (taken.len() > batch).then(|| {
         format!(

@@ -22,7 +22,7 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let known = step.before.service(step.service.id)?.spec.placement.max_unavailable;
     let recreates = spec
         .update
-        .limits
+        .limits()
         .is_some_and(|limits| limits.replacement == Replacement::Recreate);
     if known != spec.placement.max_unavailable || recreates {
         return None;

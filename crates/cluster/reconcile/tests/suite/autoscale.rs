@@ -265,7 +265,7 @@ fn scales_to_zero_only_with_request_rate_target() {
 fn held_replicas_do_not_count_as_idle() {
     let mut fixture = Fixture::new(4, cpu(50));
     let mut spec = (*fixture.world.state.service(fixture.service).expect("the service").spec).clone();
-    spec.update.strategy = RolloutStrategy::BlueGreen { hold: None };
+    spec.update.batches_mut().strategy = RolloutStrategy::BlueGreen { hold: None };
     fixture.world.apply_spec("web", spec);
     fixture.world.rounds(30);
     assert_eq!(fixture.step(0, 100, 4).map(|scaled| scaled.0), Some(8));

@@ -84,8 +84,8 @@ fn probed_update_converges_at_readiness_unless_it_may_be_rolled_back() {
     ] {
         let (mut world, _) = World::with_nodes(1);
         let mut spec = replicated(1);
-        spec.update.monitor = DurationMs::secs(600);
-        spec.update.failure_action = action;
+        spec.update.batches_mut().monitor = DurationMs::secs(600);
+        spec.update.batches_mut().failure_action = action;
         let id = world.apply_spec("web", spec.clone());
         world.rounds(6);
         spec.template.containers[0].spec.image = "app:2".to_string();
@@ -239,8 +239,8 @@ fn restart_of_a_sidecar_fails_a_rollout() {
     let id = world.apply_spec("web", replicated(1));
     world.rounds(6);
     let mut spec = with_helper(true);
-    spec.update.monitor = DurationMs::secs(600);
-    spec.update.failure_action = FailureAction::Pause;
+    spec.update.batches_mut().monitor = DurationMs::secs(600);
+    spec.update.batches_mut().failure_action = FailureAction::Pause;
     world.apply_spec("web", spec);
     world.rounds(15);
     let now = world.now;

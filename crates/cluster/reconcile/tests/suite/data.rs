@@ -302,7 +302,7 @@ fn pinned_replica_keeps_serving_on_drained_node_and_update_waits() {
 fn a_start_first_update_never_has_two_writers() {
     let (mut world, _) = World::with_nodes(2);
     let mut spec = mounting(1, &["data"]);
-    spec.update.order = UpdateOrder::StartFirst;
+    spec.update.batches_mut().order = UpdateOrder::StartFirst;
     let id = world.apply_spec("db", spec.clone());
     world.rounds(6);
     spec.restart_generation = 1;

@@ -157,7 +157,7 @@ fn an_update_waits_for_the_new_revision_of_its_dependency() {
 #[test]
 fn after_a_failed_dependency_the_old_revision_serves_and_is_still_replaced() {
     let mut rolling_back = replicated(1);
-    rolling_back.update.failure_action = FailureAction::Rollback;
+    rolling_back.update.batches_mut().failure_action = FailureAction::Rollback;
     for (spec, condition) in [
         (plain(JOB), DependencyCondition::CompletedSuccessfully),
         (replicated(1), DependencyCondition::Healthy),

@@ -156,7 +156,7 @@ fn host_port_conflict_stops_old_replica_first() {
         interface: None,
         name: None,
     });
-    spec.update.order = gantry_model::spec::UpdateOrder::StartFirst;
+    spec.update.batches_mut().order = gantry_model::spec::UpdateOrder::StartFirst;
     let id = world.apply_spec("web", spec.clone());
     world.rounds(6);
     assert_eq!(world.endpoints(id).len(), nodes.len());

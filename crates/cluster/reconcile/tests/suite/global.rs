@@ -86,7 +86,7 @@ fn old_replica_stops_first_if_successor_does_not_fit() {
     let (mut world, _) = World::with_nodes(3);
     let mut spec = plain(Mode::Global);
     spec.template.containers[0].resources.cpu_reservation = MilliCpu(2_500);
-    spec.update.order = UpdateOrder::StartFirst;
+    spec.update.batches_mut().order = UpdateOrder::StartFirst;
     let id = world.apply_spec("agent", spec.clone());
     world.rounds(6);
     spec.restart_generation += 1;

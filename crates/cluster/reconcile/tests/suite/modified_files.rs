@@ -103,7 +103,7 @@ fn a_slot_waits_for_the_unreachable_node_of_its_modified_file() {
 #[test]
 fn an_update_never_has_two_writers_on_a_modified_file() {
     let mut spec = with_file("a");
-    spec.update.order = UpdateOrder::StartFirst;
+    spec.update.batches_mut().order = UpdateOrder::StartFirst;
     let (mut world, id, home) = serving(&spec);
     modify(&mut world, id, &spec);
     spec.restart_generation = 1;

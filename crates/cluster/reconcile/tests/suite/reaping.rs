@@ -11,7 +11,7 @@ use crate::world::users::replicated;
 fn replica_and_revision_history_is_limited() {
     let (mut world, _) = World::with_nodes(2);
     let mut spec = replicated(2);
-    spec.update.monitor = gantry_model::DurationMs::ZERO;
+    spec.update.batches_mut().monitor = gantry_model::DurationMs::ZERO;
     let id = world.apply_spec("web", spec.clone());
     for _ in 0..20 {
         spec.restart_generation += 1;

@@ -271,7 +271,7 @@ fn a_failing_rollback_pauses() {
     let (mut world, id) = broken_update(FailureAction::Rollback, UpdateOrder::StopFirst, 0);
     world.edit_service(id, |service| {
         let mut spec = (*service.spec).clone();
-        spec.rollback.failure_action = FailureAction::Rollback;
+        spec.rollback.batches_mut().failure_action = FailureAction::Rollback;
         service.spec = spec.into();
     });
     world.rounds(3);
@@ -431,7 +431,7 @@ fn a_global_service_is_rolled_out_node_by_node() {
 fn failed_first_rollout_pauses_instead_of_rolling_back() {
     let (mut world, _) = World::with_nodes(2);
     let mut spec = replicated(3);
-    spec.update.failure_action = FailureAction::Rollback;
+    spec.update.batches_mut().failure_action = FailureAction::Rollback;
     let id = world.apply_spec("web", spec);
     world.broken.insert((id, 1));
     let now = world.now;

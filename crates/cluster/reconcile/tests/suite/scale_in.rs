@@ -114,7 +114,7 @@ fn the_only_replica_serves_through_an_update_unless_stop_first_is_explicit() {
     for (mode, allow_downtime) in [(Mode::default(), false), (Mode::Global, false), (Mode::default(), true)] {
         let (mut world, _) = World::with_nodes(1);
         let mut spec = ServiceSpec { mode, ..sized(1, 0) };
-        spec.update.allow_downtime = allow_downtime;
+        spec.update.batches_mut().allow_downtime = allow_downtime;
         let id = world.apply_spec("web", spec.clone());
         world.rounds(6);
         world.apply_spec("web", spec);

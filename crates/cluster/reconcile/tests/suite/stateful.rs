@@ -13,7 +13,7 @@ use crate::world::users::{plain, replicated};
 fn stateful(replicas: u32, start: StartOrder, exclusive: bool) -> ServiceSpec {
     let mut spec = replicated(replicas);
     spec.stateful = Some(Stateful { start, exclusive });
-    spec.update.monitor = DurationMs::ZERO;
+    spec.update.batches_mut().monitor = DurationMs::ZERO;
     spec
 }
 

@@ -3,7 +3,7 @@
 //! A rule that holds for every Kubernetes pod is a method of [`Behavior`], and follows from its [`Semantics`]. A rule that depends on
 //! the kind of workload or on a field of the pod is a field.
 //!
-//! **Invariant:** code behind the translators asks for the rule that it applies by name, and never compares the semantics.
+//! **Invariant:** code behind the translators asks for a rule by its name. Only validation compares the semantics.
 
 use serde::{Deserialize, Serialize};
 

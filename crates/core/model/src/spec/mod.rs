@@ -93,8 +93,8 @@ pub use resize::Resize;
 pub use resources::{BlockIo, GenericResource, MEMORY_LIMIT_MIN, Resources, SwapLimit};
 pub use restart::{RestartCondition, RestartPolicy};
 pub use rollout::{
-    CanaryStep, FailureAction, PROGRESS_DEADLINE, Replacement, RolloutLimits, RolloutStrategy, UpdateConfig,
-    UpdateOrder,
+    CanaryStep, FailureAction, PROGRESS_DEADLINE, Replacement, RolloutEngine, RolloutLimits, RolloutStrategy,
+    UpdateConfig, UpdateOrder,
 };
 pub use service::{Dependency, DependencyCondition, EndpointMode, Mode, NetworkAttachment, ServiceSpec};
 pub use stateful::{StartOrder, Stateful};

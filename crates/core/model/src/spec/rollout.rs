@@ -3,12 +3,152 @@
 use serde::{Deserialize, Serialize};
 
 use super::Amount;
-use crate::DurationMs;
+use crate::{BoxedOrDefault, DurationMs};
 
 /// How long a replica may take to settle before it counts as failed, as Kubernetes' `progressDeadlineSeconds` (600 s).
 pub const PROGRESS_DEADLINE: DurationMs = DurationMs::secs(600);
 
-/// Rollout settings, with Swarm's defaults; the progress deadline is Kubernetes'.
+/// The algorithm that replaces the replicas of a service, with its settings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", try_from = "EngineFields")]
+pub enum RolloutEngine {
+    /// The next slot is replaced whenever one has an available new replica, and nothing counts as a failure, as in Kubernetes.
+    Window(RolloutLimits),
+    /// Slots are replaced batch by batch, and too many failures end the rollout, as in Swarm.
+    // Without a tag, the paths in plans, errors and `inspect` stay close to those of a Compose file.
+    #[serde(untagged)]
+    Batches(UpdateConfig),
+}
+
+/// The fields of both engines. Serde would otherwise copy each value into a buffer to try the variants, which slows the replay of the log.
+#[derive(Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct EngineFields {
+    window: Option<RolloutLimits>,
+    parallelism: Option<u32>,
+    batch_percent: Option<u32>,
+    delay: DurationMs,
+    failure_action: FailureAction,
+    monitor: DurationMs,
+    max_failure_permille: u32,
+    order: UpdateOrder,
+    allow_downtime: bool,
+    progress_deadline: DurationMs,
+    strategy: RolloutStrategy,
+}
+
+impl Default for EngineFields {
+    fn default() -> Self {
+        let config = UpdateConfig::default();
+        Self {
+            window: None,
+            parallelism: None,
+            batch_percent: config.batch_percent,
+            delay: config.delay,
+            failure_action: config.failure_action,
+            monitor: config.monitor,
+            max_failure_permille: config.max_failure_permille,
+            order: config.order,
+            allow_downtime: config.allow_downtime,
+            progress_deadline: config.progress_deadline,
+            strategy: config.strategy,
+        }
+    }
+}
+
+impl TryFrom<EngineFields> for RolloutEngine {
+    type Error = &'static str;
+
+    fn try_from(fields: EngineFields) -> Result<Self, Self::Error> {
+        let parallelism = match (fields.window, fields.parallelism) {
+            (Some(limits), None) => return Ok(Self::Window(limits)),
+            (None, Some(parallelism)) => parallelism,
+            _ => return Err("a rollout needs either `window` or `parallelism`"),
+        };
+        Ok(Self::Batches(UpdateConfig {
+            parallelism,
+            batch_percent: fields.batch_percent,
+            delay: fields.delay,
+            failure_action: fields.failure_action,
+            monitor: fields.monitor,
+            max_failure_permille: fields.max_failure_permille,
+            order: fields.order,
+            allow_downtime: fields.allow_downtime,
+            progress_deadline: fields.progress_deadline,
+            strategy: fields.strategy,
+        }))
+    }
+}
+
+impl RolloutEngine {
+    /// Returns the settings of a rollout in batches.
+    #[must_use]
+    pub const fn batches(&self) -> Option<&UpdateConfig> {
+        match self {
+            Self::Batches(config) => Some(config),
+            Self::Window(_) => None,
+        }
+    }
+
+    /// Selects a rollout in batches and returns its settings, which are the defaults if this was a window.
+    pub fn batches_mut(&mut self) -> &mut UpdateConfig {
+        match self {
+            Self::Batches(config) => config,
+            Self::Window(_) => {
+                *self = Self::default();
+                self.batches_mut()
+            }
+        }
+    }
+
+    /// Returns the limits of a window.
+    #[must_use]
+    pub const fn limits(&self) -> Option<RolloutLimits> {
+        match self {
+            Self::Batches(_) => None,
+            Self::Window(limits) => Some(*limits),
+        }
+    }
+
+    /// Returns the stages of the rollout. A window has none.
+    #[must_use]
+    pub fn strategy(&self) -> &RolloutStrategy {
+        static ROLLING: RolloutStrategy = RolloutStrategy::Rolling;
+        self.batches().map_or(&ROLLING, |config| &config.strategy)
+    }
+
+    /// Returns how long a new replica must work before the rollout relies on it.
+    #[must_use]
+    pub const fn monitor(&self) -> DurationMs {
+        match self {
+            Self::Batches(config) => config.monitor,
+            Self::Window(limits) => limits.min_ready,
+        }
+    }
+
+    /// Returns how long the service may make no progress before its status reports that. Zero is unlimited.
+    #[must_use]
+    pub const fn progress_deadline(&self) -> DurationMs {
+        match self {
+            Self::Batches(config) => config.progress_deadline,
+            Self::Window(limits) => limits.progress_deadline,
+        }
+    }
+}
+
+impl Default for RolloutEngine {
+    fn default() -> Self {
+        Self::Batches(UpdateConfig::default())
+    }
+}
+
+impl From<UpdateConfig> for BoxedOrDefault<RolloutEngine> {
+    fn from(config: UpdateConfig) -> Self {
+        RolloutEngine::Batches(config).into()
+    }
+}
+
+/// The settings of a rollout in batches, with Swarm's defaults; the progress deadline is Kubernetes'.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateConfig {
@@ -37,10 +177,6 @@ pub struct UpdateConfig {
     /// The rollout strategy.
     #[serde(default, skip_serializing_if = "RolloutStrategy::is_rolling")]
     pub strategy: RolloutStrategy,
-    /// If set, the rollout has no batches and counts no failures, as in Kubernetes. `monitor` is then how long a replica must be ready
-    /// to count as available, `progress_deadline` only affects the status, and the other settings are unused.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub limits: Option<RolloutLimits>,
 }
 
 /// The limits of a rollout that starts on the next slot whenever one has an available new replica.
@@ -55,6 +191,10 @@ pub struct RolloutLimits {
     pub max_unavailable: Amount,
     /// Slots with a lower zero-based index keep their revision.
     pub partition: u32,
+    /// How long a replica must be ready to count as available.
+    pub min_ready: DurationMs,
+    /// The status reports a rollout that has made no progress for this long, but the rollout continues. Zero is unlimited.
+    pub progress_deadline: DurationMs,
 }
 
 /// When a rollout with [`RolloutLimits`] replaces old replicas.
@@ -104,7 +244,6 @@ impl Default for UpdateConfig {
             allow_downtime: false,
             progress_deadline: PROGRESS_DEADLINE,
             strategy: RolloutStrategy::Rolling,
-            limits: None,
         }
     }
 }
@@ -269,6 +408,27 @@ mod tests {
         let shares: Vec<usize> = (0..3).map(|stage| canary.share(stage, 9)).collect();
         assert_eq!(shares, [1, 5, 9]);
         assert_eq!((canary.stages(), canary.hold(1), canary.hold(2)), (2, Some(None), None));
+    }
+
+    #[test]
+    fn the_settings_of_two_engines_cannot_be_mixed() {
+        let window = serde_json::json!({"window": {
+            "replacement": "rolling", "max_surge": {"count": 1}, "max_unavailable": {"percent": 25}, "partition": 0,
+            "min_ready": 3000, "progress_deadline": 0,
+        }});
+        let engine: RolloutEngine = serde_json::from_value(window.clone()).expect("a window deserializes");
+        assert_eq!(
+            engine.limits().map(|limits| limits.min_ready),
+            Some(DurationMs::secs(3))
+        );
+
+        let mut mixed = serde_json::to_value(UpdateConfig::default()).expect("JSON");
+        assert_eq!(
+            serde_json::from_value(mixed.clone()).ok(),
+            Some(RolloutEngine::default())
+        );
+        mixed["window"] = window["window"].clone();
+        assert!(serde_json::from_value::<RolloutEngine>(mixed).is_err());
     }
 
     #[test]

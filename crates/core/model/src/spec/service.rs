@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Autoscale, Balance, Behavior, ContainerSpec, CronSpec, DataKind, IngressRule, JobSpec, Join, JoinSource,
-    NamespaceMode, Placement, PolicyRule, PortMode, PortSpec, ReplicaTemplate, RestartPolicy, Stateful, UpdateConfig,
+    NamespaceMode, Placement, PolicyRule, PortMode, PortSpec, ReplicaTemplate, RestartPolicy, RolloutEngine, Stateful,
 };
 use crate::boxed_or_default::static_default;
 use crate::limits::REPLICAS_MAX;
@@ -50,10 +50,10 @@ pub struct ServiceSpec {
     pub restart: BoxedOrDefault<RestartPolicy>,
     /// How a new revision is rolled out.
     #[serde(default)]
-    pub update: BoxedOrDefault<UpdateConfig>,
+    pub update: BoxedOrDefault<RolloutEngine>,
     /// How a rollback is rolled out.
     #[serde(default)]
-    pub rollback: BoxedOrDefault<UpdateConfig>,
+    pub rollback: BoxedOrDefault<RolloutEngine>,
     /// How the service's name resolves.
     #[serde(default)]
     pub endpoint_mode: EndpointMode,
@@ -121,7 +121,7 @@ pub struct ServiceSpec {
     pub confidential: BoxedOrDefault<Vec<String>>,
 }
 
-static_default!(JobSpec, NamespaceMode, Placement, RestartPolicy, UpdateConfig);
+static_default!(JobSpec, NamespaceMode, Placement, RestartPolicy, RolloutEngine);
 static_default!(Vec<super::ProjectMount>, Vec<super::VolumePolicy>, Vec<String>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.

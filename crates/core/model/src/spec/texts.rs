@@ -216,7 +216,7 @@ structs! {
     Toleration { Other: key value effect duration; }
     UpdateConfig {
         Other: parallelism batch_percent delay failure_action monitor max_failure_permille order allow_downtime
-            progress_deadline strategy limits;
+            progress_deadline strategy;
     }
     User { Other: user group; }
     VolumePolicy { Other: volume size backup standby; }
@@ -257,6 +257,7 @@ enums! {
     PodNaming { Generated { Other: prefix; }, Ordinal { Other: prefix; }, Indexed { Other: prefix; }, Fixed(Other: name), }
     PolicyPeer { Service(Other: service), Namespace(Other: namespace), Net(Other: network), }
     Preference { Spread(Other: key), Even { Other: by max_skew; }, }
+    RolloutEngine { Window(Other: limits), Batches(Other: config), }
     RolloutStrategy { Rolling, Canary { Other: steps; }, BlueGreen { Other: hold; }, }
     SubjectAltName { Dns(Other: name), Uri(Other: uri), }
     ValueSource { Key { Other: source key; }, Field(Other: field), }

@@ -17,7 +17,8 @@ use crate::resource::LabelSelector;
 use crate::slot::Slot;
 use crate::spec::{
     Amount, Autoscale, EndpointMode, LabelAffinity, Mode, NetworkAttachment, PREFERENCES_MAX, Placement, PortSpec,
-    RestartCondition, RolloutStrategy, ScaleTarget, ServiceAffinityRule, ServiceSpec, UpdateConfig, WEIGHT_MAX,
+    RestartCondition, RolloutEngine, RolloutLimits, RolloutStrategy, ScaleTarget, Semantics, ServiceAffinityRule,
+    ServiceSpec, UpdateConfig, WEIGHT_MAX,
 };
 use crate::{ByteSize, MilliCpu, Name, system_ports};
 
@@ -43,12 +44,7 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     placement(at.key("placement"), &spec.placement);
     file_shares(at.key("placement"), spec);
     restart(at.key("restart"), spec);
-    update(at.key("update"), &spec.update);
-    update(at.key("rollback"), &spec.rollback);
-    if spec.update.limits.is_some() != spec.rollback.limits.is_some() {
-        at.key("rollback")
-            .reject("updates and rollbacks must both have limits, or neither");
-    }
+    rollouts(at, spec);
     at.key("ports").list(&spec.ports, PORTS_PER_SERVICE_MAX, port);
     networks(at, spec);
     job(at, spec);
@@ -210,7 +206,34 @@ fn restart(at: Field<'_>, spec: &ServiceSpec) {
     at.key("window").duration(spec.restart.window);
 }
 
-fn update(at: Field<'_>, config: &UpdateConfig) {
+fn rollouts(at: Field<'_>, spec: &ServiceSpec) {
+    match (&*spec.update, &*spec.rollback) {
+        (RolloutEngine::Batches(update), RolloutEngine::Batches(rollback)) => {
+            batches(at.key("update"), update);
+            batches(at.key("rollback"), rollback);
+        }
+        (RolloutEngine::Window(update), RolloutEngine::Window(rollback)) if update == rollback => {
+            window(at.key("update").key("window"), update, spec.behavior.semantics);
+        }
+        // The reconciler reads the window of a rollback from `update`.
+        (RolloutEngine::Window(_), _) | (_, RolloutEngine::Window(_)) => {
+            at.key("rollback")
+                .reject("updates and rollbacks must have the same window, or none");
+        }
+    }
+}
+
+fn window(at: Field<'_>, limits: &RolloutLimits, semantics: Semantics) {
+    if semantics != Semantics::Kubernetes {
+        at.reject_with("requires Kubernetes' semantics", "roll the service out in batches");
+    }
+    amount(at.key("max_surge"), limits.max_surge);
+    amount(at.key("max_unavailable"), limits.max_unavailable);
+    at.key("min_ready").duration(limits.min_ready);
+    at.key("progress_deadline").duration(limits.progress_deadline);
+}
+
+fn batches(at: Field<'_>, config: &UpdateConfig) {
     replicas(at.key("parallelism"), config.parallelism);
     at.key("batch_percent").within(config.batch_percent, 1..=100_u32);
     at.key("max_failure_permille")
@@ -218,14 +241,6 @@ fn update(at: Field<'_>, config: &UpdateConfig) {
     at.key("delay").duration(config.delay);
     at.key("monitor").duration(config.monitor);
     at.key("progress_deadline").duration(config.progress_deadline);
-    if let Some(limits) = config.limits {
-        amount(at.key("limits").key("max_surge"), limits.max_surge);
-        amount(at.key("limits").key("max_unavailable"), limits.max_unavailable);
-        if !config.strategy.is_rolling() {
-            at.key("limits")
-                .reject("a canary or blue-green rollout cannot have limits");
-        }
-    }
     let at = at.key("strategy");
     match &config.strategy {
         RolloutStrategy::Rolling => {}

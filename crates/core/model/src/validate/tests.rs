@@ -155,6 +155,29 @@ fn values_at_the_limits_pass() {
 }
 
 #[test]
+fn a_window_needs_kubernetes_semantics_and_is_the_same_for_rollbacks() {
+    let window = |partition: u32| {
+        json!({ "window": {
+            "replacement": "rolling", "max_surge": { "count": 1 }, "max_unavailable": { "count": 0 },
+            "partition": partition, "min_ready": 0, "progress_deadline": 0,
+        } })
+    };
+    let batches = json!(crate::spec::UpdateConfig::default());
+    let differs = "services.web.rollback: updates and rollbacks must have the same window, or none";
+    let is_docker = "services.web.update.window: requires Kubernetes' semantics";
+    for (semantics, update, rollback, expected) in [
+        ("kubernetes", window(0), window(0), vec![]),
+        ("kubernetes", window(0), window(1), vec![differs]),
+        ("kubernetes", window(0), batches.clone(), vec![differs]),
+        ("kubernetes", batches, window(0), vec![differs]),
+        ("docker", window(0), window(0), vec![is_docker]),
+    ] {
+        let spec = json!({ "behavior": { "semantics": semantics }, "update": update, "rollback": rollback });
+        assert_eq!(violations(json!({ "web": spec })), expected, "{spec}");
+    }
+}
+
+#[test]
 fn replicas_are_summed_over_services() {
     let spec = json!({ "autoscale": { "min": 1, "max": 100_000 } });
     assert_eq!(

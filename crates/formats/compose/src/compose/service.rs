@@ -160,7 +160,7 @@ fn check_order(at: &Cursor<'_>, spec: &ServiceSpec) {
         .ports
         .iter()
         .any(|port| port.mode == PortMode::Host && port.published.is_some());
-    if (has_host_port || spec.host_network) && spec.update.order == UpdateOrder::StartFirst {
+    if (has_host_port || spec.host_network) && spec.update_order() == UpdateOrder::StartFirst {
         let warn = |order: &Cursor<'_>| {
             order.warn(if has_host_port {
                 "a port with mode: host can be bound only once per node, so the new replica needs another node"

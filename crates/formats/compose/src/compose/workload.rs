@@ -47,32 +47,32 @@ fn rollout(at: &Cursor<'_>, spec: &mut ServiceSpec) {
     }
     if let Some(batch) = at.get("batch") {
         match percent_or_count(&batch) {
-            Some(Batch::Percent(percent)) => spec.update.batch_percent = Some(percent),
-            Some(Batch::Count(count)) => spec.update.parallelism = count,
+            Some(Batch::Percent(percent)) => spec.update.batches_mut().batch_percent = Some(percent),
+            Some(Batch::Count(count)) => spec.update.batches_mut().parallelism = count,
             None => {}
         }
     }
     if let Some(deadline) = at.read("progress_deadline", parsed) {
-        spec.update.progress_deadline = deadline;
-        spec.rollback.progress_deadline = deadline;
+        spec.update.batches_mut().progress_deadline = deadline;
+        spec.rollback.batches_mut().progress_deadline = deadline;
     }
     spec.revisions_kept = at.read("history", |at| {
         u8::try_from(integer(at, 1, u8::MAX.into())?).ok()?.try_into().ok()
     });
     let steps = at.read_list("canary", canary_step);
     if !steps.is_empty() {
-        spec.update.strategy = RolloutStrategy::Canary { steps };
+        spec.update.batches_mut().strategy = RolloutStrategy::Canary { steps };
     }
     if let Some(blue_green) = at.get("blue_green") {
         blue_green.check_keys(keys::BLUE_GREEN);
-        if !spec.update.strategy.is_rolling() {
+        if !spec.update.strategy().is_rolling() {
             blue_green.error_key("'canary' and 'blue_green' are mutually exclusive", None);
         }
         if spec.stateful.is_some_and(|stateful| stateful.exclusive) {
             blue_green.error_key("an exclusive replica cannot run alongside its replacement", None);
         }
         let hold = blue_green.read("hold", parsed);
-        spec.update.strategy = RolloutStrategy::BlueGreen { hold };
+        spec.update.batches_mut().strategy = RolloutStrategy::BlueGreen { hold };
     }
 }
 
@@ -213,7 +213,7 @@ fn stateful(at: &Cursor<'_>, spec: &ServiceSpec) -> Option<Stateful> {
         return None;
     }
     let exclusive = at.read("exclusive", boolean).unwrap_or(false);
-    if exclusive && spec.update.order == UpdateOrder::StartFirst {
+    if exclusive && spec.update_order() == UpdateOrder::StartFirst {
         at.read("exclusive", |at| {
             at.error_with(
                 "an exclusive replica cannot run alongside its replacement during an update",

@@ -36,12 +36,12 @@ fn first_diagnostic(fields: &str) -> String {
 #[test]
 fn a_rollout_has_stages_batches_and_a_deadline() {
     let plain = service("deploy: {replicas: 2}");
-    assert_eq!(plain.update.progress_deadline, PROGRESS_DEADLINE);
+    assert_eq!(plain.update.progress_deadline(), PROGRESS_DEADLINE);
     let canary = service(
         "x-gantry:\n  rollout: {batch: 25%, progress_deadline: 2m, canary: [{percent: 10, hold: 5m}, {percent: 50}]}",
     );
-    assert_eq!(canary.update.batch_percent, Some(25));
-    assert_eq!(canary.update.progress_deadline, DurationMs::secs(120));
+    assert_eq!(canary.update.batches().expect("batches").batch_percent, Some(25));
+    assert_eq!(canary.update.progress_deadline(), DurationMs::secs(120));
     let steps = vec![
         CanaryStep {
             percent: 10,
@@ -52,8 +52,9 @@ fn a_rollout_has_stages_batches_and_a_deadline() {
             hold: None,
         },
     ];
-    assert_eq!(canary.update.strategy, RolloutStrategy::Canary { steps });
+    assert_eq!(*canary.update.strategy(), RolloutStrategy::Canary { steps });
     let blue_green = service("x-gantry: {rollout: {batch: 3, blue_green: {}}}").update;
+    let blue_green = blue_green.batches().expect("batches");
     assert_eq!((blue_green.parallelism, blue_green.batch_percent), (3, None));
     assert_eq!(blue_green.strategy, RolloutStrategy::BlueGreen { hold: None });
 }

@@ -253,7 +253,7 @@ impl<'a> View<'a> {
         let surge = service
             .spec
             .update
-            .limits
+            .limits()
             .map_or(0, |limits| limits.surge(desired as usize));
         let revision = Some(template::revision_number(spec)).filter(|number| *number > 0);
         let annotations = [
@@ -270,7 +270,7 @@ impl<'a> View<'a> {
             }
         }
         value.set("spec.replicas", if has_all { desired } else { active });
-        value.set_or_omit("spec.minReadySeconds", spec.update.monitor.0 / 1000);
+        value.set_or_omit("spec.minReadySeconds", spec.update.monitor().0 / 1000);
         let mut computed = status::replica_set(active, ready, status::count_available(state, service, is_own));
         computed.set("observedGeneration", value.at("metadata.generation").clone());
         if self.is_current() {

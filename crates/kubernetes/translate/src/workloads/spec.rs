@@ -6,8 +6,8 @@ use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_model::limits::{DURATION_MAX, REPLICAS_MAX};
 use gantry_model::object::Service;
 use gantry_model::spec::{
-    Amount, Mode, OneOff, PodNaming, Replacement, RolloutLimits, ServiceSpec, StartOrder, Stateful, UpdateConfig,
-    UpdateOrder,
+    Amount, Mode, OneOff, PROGRESS_DEADLINE, PodNaming, Replacement, RolloutEngine, RolloutLimits, ServiceSpec,
+    StartOrder, Stateful,
 };
 use gantry_model::{DurationMs, Name};
 use gantry_state::State;
@@ -114,9 +114,7 @@ impl Workload<'_> {
         if kind == KubeKind::StatefulSet {
             make_stateful(settings, &mut spec);
         }
-        let update = update_config(kind, settings, &spec);
-        spec.update = update.clone().into();
-        spec.rollback = update.into();
+        set_window(kind, settings, &mut spec);
         let kept = number(settings, "revisionHistoryLimit").unwrap_or(0).saturating_add(1);
         spec.revisions_kept = NonZeroU8::new(u8::try_from(kept).unwrap_or(u8::MAX));
         match paused {
@@ -208,9 +206,7 @@ impl Workload<'_> {
             return Ok(spec);
         }
         // Stop-first, because the successor has the same name.
-        let update = update_config(KubeKind::Pod, settings, &spec);
-        spec.update = update.clone().into();
-        spec.rollback = update.into();
+        set_window(KubeKind::Pod, settings, &mut spec);
         Ok(spec)
     }
 }
@@ -259,21 +255,9 @@ fn make_stateful(settings: &Value, spec: &mut ServiceSpec) {
     spec.template.identity.subdomain = Some(settings.text("serviceName").to_string()).filter(|name| !name.is_empty());
 }
 
-fn update_config(kind: KubeKind, settings: &Value, spec: &ServiceSpec) -> UpdateConfig {
-    let limits = limits(kind, settings);
-    let starts_first = limits.surge(1) > 0 && !spec.is_single_writer();
-    let default = UpdateConfig::default();
-    UpdateConfig {
-        order: if starts_first {
-            UpdateOrder::StartFirst
-        } else {
-            UpdateOrder::StopFirst
-        },
-        monitor: seconds(settings, "minReadySeconds").unwrap_or_default(),
-        progress_deadline: seconds(settings, "progressDeadlineSeconds").unwrap_or(default.progress_deadline),
-        limits: Some(limits),
-        ..default
-    }
+fn set_window(kind: KubeKind, settings: &Value, spec: &mut ServiceSpec) {
+    spec.update = RolloutEngine::Window(limits(kind, settings)).into();
+    spec.rollback.clone_from(&spec.update);
 }
 
 fn limits(kind: KubeKind, settings: &Value) -> RolloutLimits {
@@ -299,6 +283,8 @@ fn limits(kind: KubeKind, settings: &Value) -> RolloutLimits {
         } else {
             partition
         },
+        min_ready: seconds(settings, "minReadySeconds").unwrap_or_default(),
+        progress_deadline: seconds(settings, "progressDeadlineSeconds").unwrap_or(PROGRESS_DEADLINE),
     }
 }
 

@@ -158,8 +158,8 @@ impl Progress<'_> {
     }
 
     fn available(&self) -> u32 {
-        let update = &self.service.spec.update;
-        if update.limits.is_none() || update.monitor == DurationMs::ZERO {
+        let limits = self.service.spec.update.limits();
+        if limits.is_none_or(|limits| limits.min_ready == DurationMs::ZERO) {
             return self.counts.ready;
         }
         count_available(self.state, self.service, |_| true).min(self.counts.ready)
@@ -178,7 +178,7 @@ impl Progress<'_> {
             "unavailableReplicas",
             counts.active.max(desired).saturating_sub(available),
         );
-        let limits = self.service.spec.update.limits;
+        let limits = self.service.spec.update.limits();
         let rolling = limits.filter(|limits| limits.replacement == Replacement::Rolling);
         let tolerated = rolling.map_or(0, |limits| limits.unavailable(desired as usize));
         let is_available = available as usize + tolerated >= desired as usize;

@@ -36,9 +36,10 @@ fn web_service_updates_one_by_one_with_rollback() {
         "{:?}",
         web.mode
     );
-    assert_eq!((web.update.parallelism, web.update.order), (1, UpdateOrder::StartFirst));
+    let update = web.update.batches().expect("Compose rolls out in batches");
+    assert_eq!((update.parallelism, update.order), (1, UpdateOrder::StartFirst));
     assert_eq!(
-        (web.update.monitor, web.update.failure_action),
+        (update.monitor, update.failure_action),
         (DurationMs::secs(1), FailureAction::Rollback)
     );
     assert_eq!(

@@ -88,7 +88,7 @@ pub fn random_spec(rng: &mut Rng) -> ServiceSpec {
     }
     if spec.is_exclusive() {
         // A manifest cannot combine exclusive with blue-green.
-        for config in [&mut spec.update, &mut spec.rollback] {
+        for config in [spec.update.batches_mut(), spec.rollback.batches_mut()] {
             if matches!(config.strategy, RolloutStrategy::BlueGreen { .. }) {
                 config.strategy = RolloutStrategy::Rolling;
             }
@@ -125,7 +125,6 @@ fn random_update(rng: &mut Rng) -> UpdateConfig {
         batch_percent: rng.one_in(4).then(|| 1 + rng.below(100) as u32),
         progress_deadline: DurationMs::secs(rng.below(3) * 60),
         strategy: random_strategy(rng),
-        limits: None,
     }
 }
 

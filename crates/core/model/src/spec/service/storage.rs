@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use super::{Mode, ServiceSpec};
 use crate::slot::Slot;
 use crate::spec::{
-    Delivery, LocalKind, Mount, MountKind, ProjectMount, RolloutStrategy, SubmittedVolume, VOLUME_SLOT, VolumePolicy,
-    VolumeRule,
+    Delivery, LocalKind, Mount, MountKind, ProjectMount, RolloutEngine, RolloutStrategy, SubmittedVolume, UpdateOrder,
+    VOLUME_SLOT, VolumePolicy, VolumeRule,
 };
 use crate::{ByteSize, Name, NodeId};
 
@@ -141,10 +141,20 @@ impl ServiceSpec {
         self.has_private_data() && !self.is_blue_green()
     }
 
+    /// Returns the order that updates ask for. A window starts first if it has a surge and its replicas may overlap.
+    #[must_use]
+    pub fn update_order(&self) -> UpdateOrder {
+        match &*self.update {
+            RolloutEngine::Batches(config) => config.order,
+            RolloutEngine::Window(limits) if limits.surge(1) > 0 && !self.is_single_writer() => UpdateOrder::StartFirst,
+            RolloutEngine::Window(_) => UpdateOrder::StopFirst,
+        }
+    }
+
     /// Whether updates or rollbacks run both revisions side by side.
     #[must_use]
     pub fn is_blue_green(&self) -> bool {
-        let strategies = [&self.update.strategy, &self.rollback.strategy];
+        let strategies = [self.update.strategy(), self.rollback.strategy()];
         strategies
             .iter()
             .any(|strategy| matches!(strategy, RolloutStrategy::BlueGreen { .. }))

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::ServiceId;
 use gantry_model::object::{NodeStatus, Replica, Slot};
+use gantry_model::spec::RolloutEngine;
 
 use super::Checker;
 
@@ -19,7 +20,7 @@ impl Checker {
             return;
         };
         let state = &self.state;
-        let config = match rollout.kind {
+        let engine: &RolloutEngine = match rollout.kind {
             gantry_model::object::RolloutKind::Update => &service.spec.update,
             gantry_model::object::RolloutKind::Rollback => &service.spec.rollback,
         };
@@ -27,10 +28,11 @@ impl Checker {
         // The batch size is based on the initial slot count, because a node may be removed before the first
         // replacement.
         let batch = self.batches.entry(id).or_default();
-        let limit = config
-            .limits
-            .map(|limits| limits.surge(slots.len()) + limits.unavailable(slots.len()));
-        *batch = limit.unwrap_or_else(|| config.batch(slots.len())).max(*batch);
+        let limit = match engine {
+            RolloutEngine::Batches(config) => config.batch(slots.len()),
+            RolloutEngine::Window(limits) => limits.surge(slots.len()) + limits.unavailable(slots.len()),
+        };
+        *batch = limit.max(*batch);
         let Some(retired) = self.retired.get_mut(&id) else {
             return;
         };

@@ -1,4 +1,15 @@
 //! What a request does, in the terms that rules use.
+//!
+//! # Example
+//!
+//! A rule has the verb `get`, the API group `*` and the resource `*`, as the roles of monitoring tools often do.
+//!
+//! - It grants `get services 'web'`: the verb is listed, both wildcards match, and the rule is not restricted to names.
+//! - It does not grant `get keys`, which reveals the unlock key. Such a permission amounts to full access, so a rule must spell out
+//!   Gantry's API group and the resource, or have `*` for both verbs and resources.
+//! - With `resourceNames: [web]` it would still grant `get services 'web'`, but no request without a name.
+//!
+//! The [`Scope`] of a permission plays no part here. It selects the bindings whose rules are tried.
 
 use std::fmt;
 
@@ -284,29 +295,48 @@ impl Attributes {
     /// A rule that was written for Kubernetes, such as one that reads everything, must not yield full access by accident. A
     /// permission that amounts to it therefore needs a rule that names its group and resource, or that is full access itself.
     pub(crate) fn is_granted_for_some_name_by(&self, rule: &Rule) -> bool {
-        let names = |items: &[String], item: &str| items.iter().any(|own| own == item);
-        let has = |items: &[String], item: &str| names(items, WILDCARD) || names(items, item);
-        if !has(&rule.verbs, &self.verb) || !has(&rule.api_groups, &self.api_group) {
+        if !includes(&rule.verbs, &self.verb) || !includes(&rule.api_groups, &self.api_group) {
             return false;
         }
         if self.amounts_to_full_access() {
-            let is_full_access =
-                names(&rule.verbs, WILDCARD) && names(&rule.resources, WILDCARD) && rule.resource_names.is_empty();
-            return is_full_access || (names(&rule.api_groups, API_GROUP) && names(&rule.resources, &self.resource));
+            let is_spelled_out = lists(&rule.api_groups, API_GROUP) && lists(&rule.resources, &self.resource);
+            return is_spelled_out || is_unrestricted(rule);
         }
-        let has_subresource = self.resource.split_once('/').is_some_and(|(_, subresource)| {
-            let mut resources = rule.resources.iter();
-            resources.any(|own| own.strip_prefix("*/") == Some(subresource))
-        });
-        has(&rule.resources, &self.resource) || has_subresource
+        includes(&rule.resources, &self.resource) || self.is_subresource_in(rule)
     }
 
+    /// Returns whether the rule names this subresource for all resources, as `*/scale` does for `services/scale`.
+    fn is_subresource_in(&self, rule: &Rule) -> bool {
+        let Some((_, subresource)) = self.resource.split_once('/') else {
+            return false;
+        };
+        rule.resources
+            .iter()
+            .any(|pattern| pattern.strip_prefix("*/") == Some(subresource))
+    }
+
+    /// Returns whether the holder of this permission can obtain every other one, for example by reading the CA's key in a backup.
     fn amounts_to_full_access(&self) -> bool {
         let resource = self.resource.as_str();
         let is_read = [verb::GET, verb::LIST, verb::WATCH].contains(&self.verb.as_str());
         self.api_group == API_GROUP
             && (FULL_ACCESS.contains(&resource) || (!is_read && FULL_ACCESS_IF_WRITTEN.contains(&resource)))
     }
+}
+
+/// Returns whether a list of a rule has exactly this item.
+pub(crate) fn lists(items: &[String], item: &str) -> bool {
+    items.iter().any(|listed| listed == item)
+}
+
+/// Returns whether a list of a rule has this item or the wildcard.
+pub(crate) fn includes(items: &[String], item: &str) -> bool {
+    lists(items, WILDCARD) || lists(items, item)
+}
+
+/// Returns whether a rule allows every verb on every object of its API groups.
+fn is_unrestricted(rule: &Rule) -> bool {
+    lists(&rule.verbs, WILDCARD) && lists(&rule.resources, WILDCARD) && rule.resource_names.is_empty()
 }
 
 impl fmt::Display for Attributes {

@@ -1,4 +1,18 @@
 //! Decides requests against one snapshot of the roles and bindings.
+//!
+//! # Example
+//!
+//! The namespace `shop` has a binding of the cluster role `edit` to the group `developers`, of which alice is a member.
+//!
+//! - She updates a service in `shop`. [`Authorizer::rules`] finds the binding, because its namespace is the request's and it names
+//!   one of her groups. A rule of `edit` grants the permission, so the request is allowed.
+//! - She lists the services of all namespaces, which is a [`Scope::Cluster`] request. Only cluster-wide bindings count, so it is
+//!   denied. The same request would succeed in `shop`, and the hint is "try `-n shop`".
+//! - She lists the nodes, which is a [`Scope::Shared`] request. A binding in any namespace counts, so it is allowed.
+//!
+//! Rules only add permissions: none denies, and their order is irrelevant. A binding to a missing role grants nothing. Three kinds of
+//! principals need no binding: [`GROUP_MASTERS`] may do everything, the cluster's own tasks have the role `edit` everywhere, and a
+//! Docker socket has a fixed role in its namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,10 +43,34 @@ const NAMESPACED: [&str; 11] = [
 /// A view of the roles and bindings. Creating one takes time linear in their number.
 #[derive(Debug, Default)]
 pub struct Authorizer<'a> {
-    roles: Vec<(Option<&'a Name>, &'a Name, &'a RoleSpec)>,
-    /// The cluster roles with their labels, by which other roles aggregate them.
-    labeled: Vec<(&'a BTreeMap<String, String>, &'a RoleSpec)>,
-    pub(crate) bindings: Vec<(Option<&'a Name>, &'a RoleBindingSpec)>,
+    roles: Vec<StoredRole<'a>>,
+    /// The stored roles without a namespace. Only these can be aggregated.
+    cluster_roles: Vec<ClusterRole<'a>>,
+    pub(crate) bindings: Vec<Binding<'a>>,
+}
+
+/// A role or cluster role, as a binding finds it.
+#[derive(Debug)]
+struct StoredRole<'a> {
+    /// `None` for a cluster role.
+    namespace: Option<&'a Name>,
+    name: &'a Name,
+    spec: &'a RoleSpec,
+}
+
+/// A cluster role, as an aggregating role finds it.
+#[derive(Debug)]
+struct ClusterRole<'a> {
+    labels: &'a BTreeMap<String, String>,
+    spec: &'a RoleSpec,
+}
+
+/// A role binding or cluster role binding.
+#[derive(Debug)]
+pub(crate) struct Binding<'a> {
+    /// `None` for a cluster-wide binding.
+    pub(crate) namespace: Option<&'a Name>,
+    pub(crate) spec: &'a RoleBindingSpec,
 }
 
 impl<'a> Authorizer<'a> {
@@ -42,13 +80,15 @@ impl<'a> Authorizer<'a> {
         for Resource { metadata, spec } in resources {
             let namespace = metadata.namespace.as_ref();
             match spec {
-                Spec::Role(role) => {
-                    authorizer.roles.push((namespace, &metadata.name, role));
+                Spec::Role(spec) => {
+                    let name = &metadata.name;
+                    authorizer.roles.push(StoredRole { namespace, name, spec });
                     if namespace.is_none() {
-                        authorizer.labeled.push((&metadata.labels, role));
+                        let labels = &metadata.labels;
+                        authorizer.cluster_roles.push(ClusterRole { labels, spec });
                     }
                 }
-                Spec::RoleBinding(binding) => authorizer.bindings.push((namespace, binding)),
+                Spec::RoleBinding(spec) => authorizer.bindings.push(Binding { namespace, spec }),
                 _ => {}
             }
         }
@@ -73,20 +113,31 @@ impl<'a> Authorizer<'a> {
         if self.allows(principal, attributes) {
             return Ok(());
         }
-        let mut namespaces = self.namespaces(principal).into_iter();
-        let allows_in = |namespace: &&Name| {
+        let allowed_in = self.first_namespace_allowing(principal, attributes);
+        Err(denied(principal, attributes).hint(hint(attributes, allowed_in)))
+    }
+
+    /// Returns a namespace in which a denied request would succeed. The usual cause of a denial is a forgotten `-n`.
+    fn first_namespace_allowing(&self, principal: &Principal, attributes: &Attributes) -> Option<&'a Name> {
+        for namespace in self.namespaces(principal) {
             let mut narrowed = attributes.clone();
             narrowed.scope = Scope::of(namespace.as_str());
-            self.allows(principal, &narrowed)
-        };
-        Err(denied(principal, attributes).hint(hint(attributes, namespaces.find(allows_in))))
+            if self.allows(principal, &narrowed) {
+                return Some(namespace);
+            }
+        }
+        None
     }
 
     /// Returns the namespaces in which the principal has a binding, sorted.
     #[must_use]
     pub fn namespaces(&self, principal: &Principal) -> Vec<&'a Name> {
-        let bindings = self.bindings.iter().filter(|(_, binding)| applies(binding, principal));
-        let mut namespaces: Vec<&Name> = bindings.filter_map(|(namespace, _)| *namespace).collect();
+        let mut namespaces: Vec<&Name> = self
+            .bindings
+            .iter()
+            .filter(|binding| binding.applies_to(principal))
+            .filter_map(|binding| binding.namespace)
+            .collect();
         namespaces.sort();
         namespaces.dedup();
         namespaces
@@ -95,33 +146,50 @@ impl<'a> Authorizer<'a> {
     /// Returns the rules of the role that a binding in `namespace` refers to; `None` if the role does not exist.
     #[must_use]
     pub fn role_rules(&self, namespace: Option<&Name>, reference: &RoleRef) -> Option<Vec<&'a Rule>> {
-        let namespace = match reference {
-            RoleRef::Role(_) => Some(namespace?),
-            RoleRef::ClusterRole(name) => match self.built_in_rules(name.as_str()) {
-                Some(rules) => return Some(rules),
-                None => None,
-            },
-        };
-        let mut roles = self.roles.iter();
-        let role = match roles.find(|(own, name, _)| *own == namespace && *name == reference.name()) {
-            Some(&(_, _, stored)) => stored,
-            None => default_role(namespace.map_or("", Name::as_str), reference.name().as_str())?,
+        let role = match reference {
+            // A cluster-wide binding has no namespace in which to find a role.
+            RoleRef::Role(_) if namespace.is_none() => return None,
+            RoleRef::Role(name) => self.find_role(namespace, name)?,
+            RoleRef::ClusterRole(name) => {
+                // The built-in roles come first, so that a stored role cannot redefine one.
+                if let Some(rules) = self.built_in_rules(name.as_str()) {
+                    return Some(rules);
+                }
+                self.find_role(None, name)?
+            }
         };
         Some(self.rules_of(role))
+    }
+
+    /// Returns the stored role with this name, or else the default role that it would replace.
+    fn find_role(&self, namespace: Option<&Name>, name: &Name) -> Option<&'a RoleSpec> {
+        for role in &self.roles {
+            if role.namespace == namespace && role.name == name {
+                return Some(role.spec);
+            }
+        }
+        default_role(namespace.map_or("", Name::as_str), name.as_str())
+    }
+
+    /// Returns the rules that a binding grants to its subjects, which are none if its role does not exist.
+    pub(crate) fn bound_rules(&self, binding: &Binding<'_>) -> Vec<&'a Rule> {
+        self.role_rules(binding.namespace, &binding.spec.role)
+            .unwrap_or_default()
     }
 
     /// Returns the rules of a role, followed by those of the cluster roles that it aggregates, directly or through others.
     #[must_use]
     pub fn rules_of(&self, role: &'a RoleSpec) -> Vec<&'a Rule> {
         let mut rules: Vec<&Rule> = role.rules.iter().collect();
-        let mut pending: Vec<&String> = role.aggregates.iter().collect();
-        let mut seen = BTreeSet::new();
-        while let Some(text) = pending.pop() {
+        let mut pending_selectors: Vec<&String> = role.aggregates.iter().collect();
+        // Roles can aggregate each other in a cycle.
+        let mut included = BTreeSet::new();
+        while let Some(text) = pending_selectors.pop() {
             let selector = LabelSelector::parse(text).unwrap_or(LabelSelector::NOTHING);
-            for (index, &(labels, other)) in self.labeled.iter().enumerate() {
-                if selector.matches(labels) && seen.insert(index) {
-                    rules.extend(&other.rules);
-                    pending.extend(&other.aggregates);
+            for (index, other) in self.cluster_roles.iter().enumerate() {
+                if selector.matches(other.labels) && included.insert(index) {
+                    rules.extend(&other.spec.rules);
+                    pending_selectors.extend(&other.spec.aggregates);
                 }
             }
         }
@@ -132,10 +200,9 @@ impl<'a> Authorizer<'a> {
     #[must_use]
     pub fn built_in_rules(&self, name: &str) -> Option<Vec<&'a Rule>> {
         let mut rules: Vec<&'a Rule> = built_in_role(name)?.rules.iter().collect();
-        for &(labels, role) in &self.labeled {
-            let mut keys = aggregation_labels(name).iter();
-            if keys.any(|key| labels.get(*key).is_some_and(|value| value == "true")) {
-                rules.extend(self.rules_of(role));
+        for role in &self.cluster_roles {
+            if role.is_aggregated_to(name) {
+                rules.extend(self.rules_of(role.spec));
             }
         }
         Some(rules)
@@ -147,26 +214,52 @@ impl<'a> Authorizer<'a> {
         if principal.is_in(GROUP_TASKS) {
             return self.built_in_rules("edit").unwrap_or_default();
         }
-        let is_in_scope = |own: &str| match scope {
-            Scope::Cluster => false,
-            Scope::Namespace(requested) => own == requested.as_str(),
-            Scope::Shared => true,
-        };
         let mut rules = Vec::new();
-        if principal.docker_socket_namespace().is_some_and(is_in_scope) {
+        if let Some(namespace) = principal.docker_socket_namespace()
+            && namespace_counts_in(namespace, scope)
+        {
             rules.extend(&DOCKER_SOCKET.rules);
         }
-        for &(namespace, binding) in &self.bindings {
-            if namespace.is_none_or(|own| is_in_scope(own.as_str())) && applies(binding, principal) {
-                rules.extend(self.role_rules(namespace, &binding.role).unwrap_or_default());
+        for binding in &self.bindings {
+            if binding.counts_in(scope) && binding.applies_to(principal) {
+                rules.extend(self.bound_rules(binding));
             }
         }
         rules
     }
 }
 
-fn applies(binding: &RoleBindingSpec, principal: &Principal) -> bool {
-    binding.subjects.iter().any(|subject| principal.is(subject))
+impl ClusterRole<'_> {
+    /// Returns whether the role has a label that adds its rules to the built-in role with this name.
+    fn is_aggregated_to(&self, built_in: &str) -> bool {
+        aggregation_labels(built_in)
+            .iter()
+            .any(|key| self.labels.get(*key).is_some_and(|value| value == "true"))
+    }
+}
+
+impl Binding<'_> {
+    /// Returns whether the binding names the principal or one of its groups.
+    fn applies_to(&self, principal: &Principal) -> bool {
+        self.spec.subjects.iter().any(|subject| principal.is(subject))
+    }
+
+    /// Returns whether the binding can grant a request with this scope.
+    fn counts_in(&self, scope: &Scope) -> bool {
+        match self.namespace {
+            Some(namespace) => namespace_counts_in(namespace.as_str(), scope),
+            None => true,
+        }
+    }
+}
+
+/// Returns whether a grant in one namespace can allow a request with this scope.
+fn namespace_counts_in(granted_in: &str, scope: &Scope) -> bool {
+    match scope {
+        Scope::Cluster => false,
+        Scope::Namespace(requested) => granted_in == requested.as_str(),
+        Scope::Shared => true,
+    }
 }
 
 /// Returns what to do about a denied request. `allowed_in` is a namespace in which the user has the permission.
@@ -190,6 +283,7 @@ fn hint(attributes: &Attributes, allowed_in: Option<&Name>) -> String {
     }
 }
 
+/// Returns the error for a missing permission, without a hint.
 pub(crate) fn denied(principal: &Principal, attributes: &Attributes) -> ApiError {
     let reason = format!("permission denied: cannot {attributes}");
     ApiError::denied(format!("user {}", principal.name), reason)

@@ -1,6 +1,15 @@
 //! Finds the users and groups who control the workloads of a namespace. If it is privileged, they are root on every node.
 //!
 //! **Invariant:** each binding is judged by itself, so neither a revocation nor a change of a user's groups yields a new editor.
+//!
+//! # Example
+//!
+//! In `shop`, the role `edit` is bound to alice and to the service account `ci/deployer`, and `view` to carol. In `ci`, `edit` is bound
+//! to bob. Cluster-wide, `cluster-admin` is bound to dave. The editors of `shop` are:
+//!
+//! - alice, because `edit` can change what a workload runs;
+//! - bob, because he can run a pod as `ci/deployer`, and so do whatever that account can;
+//! - not carol, who can only read, and not dave, whose binding gives host access and thus makes him root anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -8,6 +17,7 @@ use std::sync::LazyLock;
 use gantry_model::Name;
 use gantry_model::resource::{API_GROUP, Rule, Subject};
 
+use crate::authorizer::Binding;
 use crate::{Attributes, Authorizer, GROUP_MASTERS, Scope, resource, verb};
 
 /// The resources that decide what a workload runs, or lead into it: API groups with their resources.
@@ -48,23 +58,22 @@ impl Authorizer<'_> {
     #[must_use]
     pub fn editors(&self, namespace: &Name) -> BTreeSet<String> {
         let mut editors = BTreeSet::new();
-        // `None` stands for the cluster-wide bindings.
+        // The namespaces whose bindings are yet to be read. `None` stands for the cluster-wide bindings.
         let mut pending = vec![None, Some(namespace.as_str())];
+        // The accounts of two namespaces can each be editors of the other.
         let mut seen = BTreeSet::from([namespace.as_str()]);
-        while let Some(scope) = pending.pop() {
-            for &(bound_in, binding) in &self.bindings {
-                if bound_in.map(Name::as_str) != scope {
+        while let Some(bound_in) = pending.pop() {
+            for binding in &self.bindings {
+                if binding.namespace.map(Name::as_str) != bound_in || !self.makes_editors(binding) {
                     continue;
                 }
-                let rules = self.role_rules(bound_in, &binding.role).unwrap_or_default();
-                if !grants_control(&rules) || (bound_in.is_none() && grants_host_access(&rules)) {
-                    continue;
-                }
-                for subject in &binding.subjects {
-                    match account_namespace(subject) {
-                        Some(other) if seen.insert(other) => pending.push(Some(other)),
-                        Some(_) => {}
-                        None => editors.extend(describe(subject)),
+                for subject in &binding.spec.subjects {
+                    let Some(home) = account_namespace(subject) else {
+                        editors.extend(describe(subject));
+                        continue;
+                    };
+                    if seen.insert(home) {
+                        pending.push(Some(home));
                     }
                 }
             }
@@ -72,29 +81,41 @@ impl Authorizer<'_> {
         editors
     }
 
+    /// Returns whether a binding gives its subjects control of workloads, but no host access. Only a cluster-wide binding can give that.
+    fn makes_editors(&self, binding: &Binding<'_>) -> bool {
+        let rules = self.bound_rules(binding);
+        let is_cluster_wide = binding.namespace.is_none();
+        grants_control(&rules) && !(is_cluster_wide && grants_host_access(&rules))
+    }
+
     /// Returns the namespaces with a service account that may use host access, each with one such subject. Their editors can act as
     /// that account, and are therefore root like those of a privileged namespace.
     #[must_use]
     pub fn namespaces_with_host_access(&self) -> BTreeMap<Name, String> {
         let mut namespaces = BTreeMap::new();
-        for (_, binding) in self.bindings.iter().filter(|(bound_in, _)| bound_in.is_none()) {
-            if !grants_host_access(&self.role_rules(None, &binding.role).unwrap_or_default()) {
+        for binding in &self.bindings {
+            if binding.namespace.is_some() || !grants_host_access(&self.bound_rules(binding)) {
                 continue;
             }
-            for subject in &binding.subjects {
-                let namespace = account_namespace(subject).and_then(|namespace| Name::new(namespace).ok());
-                let (Subject::User(name) | Subject::Group(name)) = subject;
-                namespaces.extend(namespace.map(|namespace| (namespace, name.clone())));
+            for subject in &binding.spec.subjects {
+                if let Some(home) = account_namespace(subject)
+                    && let Ok(namespace) = Name::new(home)
+                {
+                    let (Subject::User(name) | Subject::Group(name)) = subject;
+                    namespaces.insert(namespace, name.clone());
+                }
             }
         }
         namespaces
     }
 }
 
+/// Returns whether the rules grant a controlling permission. One for a single name counts, because one workload is enough to be root.
 fn grants_control(rules: &[&Rule]) -> bool {
     rules.iter().any(|rule| {
-        let mut permissions = CONTROLLING_PERMISSIONS.iter();
-        permissions.any(|permission| permission.is_granted_for_some_name_by(rule))
+        CONTROLLING_PERMISSIONS
+            .iter()
+            .any(|permission| permission.is_granted_for_some_name_by(rule))
     })
 }
 
@@ -106,7 +127,10 @@ fn grants_host_access(rules: &[&Rule]) -> bool {
 /// Returns the namespace of a service account, or of the group of a namespace's accounts.
 fn account_namespace(subject: &Subject) -> Option<&str> {
     match subject {
-        Subject::User(name) => Some(name.strip_prefix("system:serviceaccount:")?.split_once(':')?.0),
+        Subject::User(name) => {
+            let (namespace, _account) = name.strip_prefix("system:serviceaccount:")?.split_once(':')?;
+            Some(namespace)
+        }
         Subject::Group(name) => name.strip_prefix("system:serviceaccounts:"),
     }
 }

@@ -1,11 +1,25 @@
 //! Prevents privilege escalation: a caller can only grant permissions that it has, unless it has `escalate` or `bind`.
+//!
+//! # Example
+//!
+//! alice has the role `admin` in the namespace `shop`, so she may write roles and bindings there.
+//!
+//! - She binds `edit` to bob in `shop`. The rules of `edit` are expanded into single permissions (one verb, group, resource and name
+//!   each). She has all of them in `shop`, so the write is allowed.
+//! - She binds `cluster-admin` to herself in `shop`. It grants the verb `*` on the resource `*`, and a wildcard is held only through
+//!   a wildcard. The write is denied, and the error names that permission.
+//! - She binds a role that does not exist yet. Another user could later create it with any rules, so the write is denied unless she has
+//!   `bind` for that role.
 
-use gantry_model::resource::{Kind, Resource, RoleRef, Rule, Spec};
+use gantry_model::resource::{Kind, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec};
 use gantry_model::{ApiError, Name};
 
 use crate::authorizer::denied;
 use crate::built_in::DOCKER_SOCKET;
 use crate::{Attributes, Authorizer, Principal, Scope, resource, verb};
+
+/// The hint of a denial that names a permission which the written role or binding would grant.
+const HINT_NOT_HELD: &str = "a user can only grant permissions that they have";
 
 impl Authorizer<'_> {
     /// Checks that writing a validated resource grants nothing that the principal lacks. The permission for the write itself is
@@ -14,38 +28,18 @@ impl Authorizer<'_> {
     /// # Errors
     /// [`gantry_model::ErrorCode::Denied`], naming a permission that the principal lacks.
     pub fn check_escalation(&self, principal: &Principal, written: &Resource) -> Result<(), ApiError> {
-        let namespace = written.metadata.namespace.as_ref();
-        let scope = Scope::of(namespace.map_or("", Name::as_str));
-        if matches!(written.kind(), Kind::Role | Kind::RoleBinding) && !written.metadata.finalizers.is_empty() {
-            let everywhere = Attributes {
-                scope: Scope::Cluster,
-                ..Attributes::of_key(verb::UPDATE, &written.key())
-            };
-            let allowed = self.authorize(principal, &everywhere);
-            allowed.map_err(|denial| denial.hint("a finalizer would delay the revocation of a grant"))?;
-        }
+        self.check_finalizers(principal, written)?;
         match &written.spec {
-            Spec::Role(role) => {
-                let escalate = Attributes::of_key(verb::ESCALATE, &written.key());
-                if !role.aggregates.is_empty() {
-                    let allowed = self.authorize(principal, &escalate);
-                    return allowed.map_err(|denial| denial.hint("an aggregated role can get any rules"));
+            Spec::Role(role) => self.check_role(principal, written, role),
+            Spec::RoleBinding(binding) => self.check_binding(principal, written, binding),
+            Spec::User(user) => {
+                // A member gets every present and future binding of the group, so holding today's permissions is not enough.
+                for group in &user.groups {
+                    let bind = Attributes::new(verb::BIND, resource::GROUPS, Scope::Cluster).named(group.as_str());
+                    self.authorize(principal, &bind)?;
                 }
-                self.check_grant(principal, Some(role.rules.iter().collect()), &escalate)
+                Ok(())
             }
-            Spec::RoleBinding(binding) => {
-                // A permission to bind a role by name must not extend to a cluster role of the same name, or the reverse.
-                let plural = match binding.role {
-                    RoleRef::Role(_) => Kind::Role.plural(),
-                    RoleRef::ClusterRole(_) => resource::CLUSTER_ROLES,
-                };
-                let bind = Attributes::new(verb::BIND, plural, scope).named(binding.role.name().as_str());
-                self.check_grant(principal, self.role_rules(namespace, &binding.role), &bind)
-            }
-            Spec::User(user) => user.groups.iter().try_for_each(|group| {
-                let bind = Attributes::new(verb::BIND, resource::GROUPS, Scope::Cluster);
-                self.authorize(principal, &bind.named(group.as_str()))
-            }),
             Spec::Namespace(_)
             | Spec::AccessToken(_)
             | Spec::Config(_)
@@ -59,6 +53,50 @@ impl Authorizer<'_> {
         }
     }
 
+    /// Reserves finalizers on roles and bindings for those who may update them in all namespaces. A finalizer keeps a deleted grant
+    /// in force, so the admin of a namespace could otherwise outlast their own removal.
+    fn check_finalizers(&self, principal: &Principal, written: &Resource) -> Result<(), ApiError> {
+        let is_grant = matches!(written.kind(), Kind::Role | Kind::RoleBinding);
+        if !is_grant || written.metadata.finalizers.is_empty() {
+            return Ok(());
+        }
+        let everywhere = Attributes {
+            scope: Scope::Cluster,
+            ..Attributes::of_key(verb::UPDATE, &written.key())
+        };
+        self.authorize(principal, &everywhere)
+            .map_err(|denial| denial.hint("a finalizer would delay the revocation of a grant"))
+    }
+
+    /// Checks that the principal has `escalate` on the role, or all of its rules.
+    fn check_role(&self, principal: &Principal, written: &Resource, role: &RoleSpec) -> Result<(), ApiError> {
+        let escalate = Attributes::of_key(verb::ESCALATE, &written.key());
+        if !role.aggregates.is_empty() {
+            return self
+                .authorize(principal, &escalate)
+                .map_err(|denial| denial.hint("an aggregated role can get any rules"));
+        }
+        self.check_grant(principal, Some(role.rules.iter().collect()), &escalate)
+    }
+
+    /// Checks that the principal has `bind` on the role of a binding, or all of that role's rules where the binding applies.
+    fn check_binding(
+        &self,
+        principal: &Principal,
+        written: &Resource,
+        binding: &RoleBindingSpec,
+    ) -> Result<(), ApiError> {
+        let namespace = written.metadata.namespace.as_ref();
+        let scope = Scope::of(namespace.map_or("", Name::as_str));
+        // A permission to bind a role by name must not extend to a cluster role of the same name, or the reverse.
+        let plural = match binding.role {
+            RoleRef::Role(_) => Kind::Role.plural(),
+            RoleRef::ClusterRole(_) => resource::CLUSTER_ROLES,
+        };
+        let bind = Attributes::new(verb::BIND, plural, scope).named(binding.role.name().as_str());
+        self.check_grant(principal, self.role_rules(namespace, &binding.role), &bind)
+    }
+
     /// Checks that a principal who changes the owners of a resource may delete it, because the garbage collector then can.
     ///
     /// # Errors
@@ -67,8 +105,9 @@ impl Authorizer<'_> {
         if stored.metadata.owners == written.metadata.owners {
             return Ok(());
         }
-        let allowed = self.authorize(principal, &Attributes::of_key(verb::DELETE, &stored.key()));
-        allowed.map_err(|denial| denial.hint("changing the owners of an object needs the permission to delete it"))
+        let delete = Attributes::of_key(verb::DELETE, &stored.key());
+        self.authorize(principal, &delete)
+            .map_err(|denial| denial.hint("changing the owners of an object needs the permission to delete it"))
     }
 
     /// Checks that a principal who gives a container the Docker socket may itself read what the socket shows.
@@ -77,11 +116,14 @@ impl Authorizer<'_> {
     /// [`gantry_model::ErrorCode::Denied`], naming a permission that the principal lacks.
     pub fn check_docker_socket(&self, principal: &Principal, namespace: &Name) -> Result<(), ApiError> {
         let scope = Scope::of(namespace.as_str());
-        let mut granted = DOCKER_SOCKET.rules.iter().flat_map(|rule| expand(rule, &scope));
-        let allowed = granted.try_for_each(|permission| self.authorize(principal, &permission));
-        allowed.map_err(|denial| {
-            denial.hint("the Docker socket has that permission: remove its mount, or ask for the role edit")
-        })
+        for rule in &DOCKER_SOCKET.rules {
+            for permission in expand(rule, &scope) {
+                self.authorize(principal, &permission).map_err(|denial| {
+                    denial.hint("the Docker socket has that permission: remove its mount, or ask for the role edit")
+                })?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the principal has `exemption`, or every permission of `role` in the same scope. A missing role could later be
@@ -98,35 +140,40 @@ impl Authorizer<'_> {
         let Some(role) = role else {
             return Err(denied(principal, exemption).hint("create the role first"));
         };
+        let scope = &exemption.scope;
         // A binding in a namespace grants no paths.
-        for rule in role.iter().filter(|_| exemption.scope == Scope::Cluster) {
-            self.check_paths(principal, rule)?;
+        if *scope == Scope::Cluster {
+            for rule in &role {
+                self.check_paths(principal, rule)?;
+            }
         }
-        let held = self.rules(principal, &exemption.scope);
-        let mut granted = role.into_iter().flat_map(|rule| expand(rule, &exemption.scope));
-        match granted.find(|permission| !held.iter().any(|rule| permission.is_granted_by(rule))) {
-            Some(missing) => Err(denied(principal, &missing).hint("a user can only grant permissions that they have")),
-            None => Ok(()),
+        let held_rules = self.rules(principal, scope);
+        for rule in role {
+            for permission in expand(rule, scope) {
+                if !held_rules.iter().any(|held| permission.is_granted_by(held)) {
+                    return Err(denied(principal, &permission).hint(HINT_NOT_HELD));
+                }
+            }
         }
+        Ok(())
     }
 
+    /// Checks that the principal may use each method of a rule on each of its paths.
     fn check_paths(&self, principal: &Principal, rule: &Rule) -> Result<(), ApiError> {
         for path in &rule.non_resource_urls {
-            if let Some(method) = rule
-                .verbs
-                .iter()
-                .find(|method| !self.allows_path(principal, method, path))
-            {
-                let reason = format!("permission denied: cannot {method} path {path}");
-                let denial = ApiError::denied(format!("user {}", principal.name), reason);
-                return Err(denial.hint("a user can only grant permissions that they have"));
+            for method in &rule.verbs {
+                if !self.allows_path(principal, method, path) {
+                    let reason = format!("permission denied: cannot {method} path {path}");
+                    return Err(ApiError::denied(format!("user {}", principal.name), reason).hint(HINT_NOT_HELD));
+                }
             }
         }
         Ok(())
     }
 }
 
-/// Returns every single permission that a rule grants.
+/// Returns every single permission that a rule grants. A wildcard stays a wildcard, and a rule for all names yields the empty name,
+/// which a rule for some names does not grant.
 fn expand(rule: &Rule, scope: &Scope) -> Vec<Attributes> {
     let unnamed = [String::new()];
     let names: &[String] = if rule.resource_names.is_empty() {

@@ -6,6 +6,17 @@
 //! **Invariant:** knowing a digest grants nothing here. The nodes' stores keep that promise for what a namespace pulls or imports.
 //! **Invariant:** no shared tag changes the meaning of a name that a namespace has a private tag for.
 //! Out of scope: the permissions of callers, and the grants that nodes present to each other (`control-plane`).
+//!
+//! # Example
+//!
+//! An editor of `shop` builds `web:v1`, which is stored as the private tag `gantry.local/shop/web:v1`.
+//!
+//! - A service of `shop` names `web:v1`. [`resolve`] finds the private tag, even if a shared tag `web:v1` exists.
+//! - A service of `blog` names the image by its digest. `blog` sees no tag of it and has never used it, so [`check_use`] denies the write.
+//! - The tag is removed while the service of `shop` uses the image. It remains [available](is_available) to `shop`, so that the service
+//!   can still be updated and rolled back.
+//! - A node asks for the image. It [may fetch](may_fetch) it if it runs a replica of that service, but not if it only runs `blog`, unless
+//!   it builds images.
 
 use std::collections::BTreeSet;
 
@@ -22,12 +33,14 @@ const INDEX_DEPTH_MAX: usize = 4;
 /// none for a pinned image, or if that name would be invalid.
 #[must_use]
 pub fn private_tag(namespace: &Name, reference: &ImageReference) -> Option<String> {
-    let tag = reference.tag().filter(|_| reference.digest().is_none())?;
+    if reference.digest().is_some() {
+        return None;
+    }
+    let tag = reference.tag()?;
+    // The registry becomes a path component, which can have neither capitals nor a port.
     let registry = reference.registry().to_ascii_lowercase().replace(':', "_");
-    let name = format!(
-        "{NAMESPACE_IMAGE_PREFIX}{namespace}/{registry}/{}:{tag}",
-        reference.repository()
-    );
+    let repository = reference.repository();
+    let name = format!("{NAMESPACE_IMAGE_PREFIX}{namespace}/{registry}/{repository}:{tag}");
     name.parse::<ImageReference>().ok().map(|parsed| parsed.to_string())
 }
 
@@ -56,8 +69,10 @@ pub fn tag_for<'a>(state: &'a State, namespace: &Name, reference: &ImageReferenc
 /// Returns the digest that a reference means in `namespace`, if the namespace may use that image.
 #[must_use]
 pub fn resolve(state: &State, namespace: &Name, reference: &ImageReference) -> Option<String> {
-    let own = own_tag(state, namespace, reference).map(|tag| tag.digest.clone());
-    own.or_else(|| resolve_exactly(state, namespace, reference))
+    match own_tag(state, namespace, reference) {
+        Some(tag) => Some(tag.digest.clone()),
+        None => resolve_exactly(state, namespace, reference),
+    }
 }
 
 /// Like [`resolve`], for a name under which an image was just built, or pushed to the cluster's registry. No other tag stands in for it.
@@ -75,44 +90,68 @@ pub fn resolve_exactly(state: &State, namespace: &Name, reference: &ImageReferen
 /// Returns whether `namespace` may use the image.
 #[must_use]
 pub fn is_available(state: &State, namespace: &Name, digest: &str) -> bool {
-    let is_used_by = |service: &Service| {
-        uses(&service.spec, digest)
-            || state
-                .revisions_of(service.id)
-                .any(|revision| uses(&revision.spec, digest))
-    };
-    let is_released = || {
-        let mut specs = state.releases(namespace).flat_map(Release::specs);
-        specs.any(|(_, spec)| uses(spec, digest))
-    };
-    state.image(digest).is_some()
-        && (is_named(state, Some(namespace), digest) || state.services_in(namespace).any(is_used_by) || is_released())
+    if state.image(digest).is_none() {
+        return false;
+    }
+    is_named(state, Some(namespace), digest)
+        || state
+            .services_in(namespace)
+            .any(|service| has_used(state, service, digest))
+        || is_in_release(state, namespace, digest)
 }
 
+/// Returns whether a service uses the image, or can be rolled back to a revision that does.
+fn has_used(state: &State, service: &Service, digest: &str) -> bool {
+    uses(&service.spec, digest)
+        || state
+            .revisions_of(service.id)
+            .any(|revision| uses(&revision.spec, digest))
+}
+
+/// Returns whether the namespace's project can be rolled back to a release with the image. A release outlives its services.
+fn is_in_release(state: &State, namespace: &Name, digest: &str) -> bool {
+    state
+        .releases(namespace)
+        .flat_map(Release::specs)
+        .any(|(_, spec)| uses(spec, digest))
+}
+
+/// Returns whether an image of the spec has been resolved to the digest.
 fn uses(spec: &ServiceSpec, digest: &str) -> bool {
     spec.images().any(|(_, used)| used.as_deref() == Some(digest))
 }
 
+/// Returns whether a tag or repository is shared, or private to `namespace`. With `None`, only shared ones are visible.
 fn is_visible(name: &str, namespace: Option<&Name>) -> bool {
-    image_namespace(name).is_none_or(|owner| namespace.is_some_and(|namespace| namespace.as_str() == owner))
+    match image_namespace(name) {
+        Some(owner) => namespace.map(Name::as_str) == Some(owner),
+        None => true,
+    }
 }
 
 /// Returns whether the image, or an index that lists it, is in a shared repository or in one of `namespace`.
 fn is_named(state: &State, namespace: Option<&Name>, digest: &str) -> bool {
     let digests = with_indexes(state, digest);
-    let mut tags = state.tags();
-    let mut pushed = state.registry_manifests();
-    tags.any(|tag| digests.contains(&tag.digest) && is_visible(&tag.reference, namespace))
-        || pushed.any(|link| is_visible(&link.repository, namespace) && digests.contains(&link.digest.to_string()))
+    let is_tagged = state
+        .tags()
+        .any(|tag| digests.contains(&tag.digest) && is_visible(&tag.reference, namespace));
+    // A manifest that was pushed by its digest is in a repository without having a tag.
+    is_tagged
+        || state
+            .registry_manifests()
+            .any(|link| is_visible(&link.repository, namespace) && digests.contains(&link.digest.to_string()))
 }
 
 /// Returns the digest, and those of the indexes that list it directly or indirectly.
 fn with_indexes(state: &State, digest: &str) -> BTreeSet<String> {
     let mut digests = BTreeSet::from([digest.to_string()]);
     for _ in 0..INDEX_DEPTH_MAX {
-        let members = digests.iter().filter_map(|digest| digest.parse::<Digest>().ok());
-        let indexes = members.flat_map(|member| state.indexes_with(member));
-        let indexes: Vec<String> = indexes.map(|index| index.digest.clone()).collect();
+        let indexes: Vec<String> = digests
+            .iter()
+            .filter_map(|digest| digest.parse::<Digest>().ok())
+            .flat_map(|member| state.indexes_with(member))
+            .map(|index| index.digest.clone())
+            .collect();
         digests.extend(indexes);
     }
     digests
@@ -127,13 +166,13 @@ pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiErro
         let namespace = &service.namespace;
         let stored = state.service(service.id);
         for (image, digest) in service.spec.images() {
+            // Without a digest, the spec names no stored image yet.
             let Some(digest) = digest else { continue };
-            let is_tagged = || {
-                let reference = image.parse::<ImageReference>();
-                reference.is_ok_and(|reference| resolve(state, namespace, &reference).as_ref() == Some(digest))
-            };
-            let is_unchanged = stored.is_some_and(|stored| uses(&stored.spec, digest));
-            if !is_unchanged && !is_tagged() && !is_available(state, namespace, digest) {
+            // The first two conditions are the common cases, and spare the scan of all tags in the third.
+            let is_allowed = stored.is_some_and(|stored| uses(&stored.spec, digest))
+                || resolves_to(state, namespace, image, digest)
+                || is_available(state, namespace, digest);
+            if !is_allowed {
                 let reason = format!("image '{image}' is not shared with namespace {namespace}");
                 return Err(ApiError::denied(service.object(), reason).hint(format!(
                     "ask an administrator to tag it outside {NAMESPACE_IMAGE_PREFIX} or under {NAMESPACE_IMAGE_PREFIX}{namespace}/"
@@ -142,6 +181,14 @@ pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiErro
         }
     }
     Ok(())
+}
+
+/// Returns whether the name of an image means this digest in `namespace`.
+fn resolves_to(state: &State, namespace: &Name, image: &str, digest: &str) -> bool {
+    let Ok(reference) = image.parse::<ImageReference>() else {
+        return false;
+    };
+    resolve(state, namespace, &reference).as_deref() == Some(digest)
 }
 
 /// Checks that the project files which a transaction adds to services are images that a node has accepted. An agent would take any
@@ -181,47 +228,87 @@ pub fn default_builder(state: &State) -> Option<&Node> {
 
 /// Like [`default_builder`], among some nodes.
 pub(crate) fn best_builder<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<&'a Node> {
-    let rank = |node: &&Node| {
-        (
-            !node.is_trusted_for_images(),
-            node.facts.conditions.contains(&NodeCondition::DiskPressure),
-            node.availability == Availability::Drain,
-            node.joined_at,
-            node.id,
-        )
-    };
-    let ready = nodes.filter(|node| node.status == NodeStatus::Ready);
-    ready.min_by_key(rank)
+    nodes
+        .filter(|node| node.status == NodeStatus::Ready)
+        .min_by_key(|node| {
+            // `false` sorts first, and an earlier criterion outweighs all later ones.
+            (
+                !node.is_trusted_for_images(),
+                node.facts.conditions.contains(&NodeCondition::DiskPressure),
+                node.availability == Availability::Drain,
+                node.joined_at,
+                node.id,
+            )
+        })
 }
 
 /// Returns whether a node has a reason to fetch an image from other nodes: its replicas need the image, the image is shared, or the node
 /// builds for a namespace that may use it.
 #[must_use]
 pub fn may_fetch(state: &State, node: NodeId, digest: &str) -> bool {
-    let digests = with_indexes(state, digest);
-    // The agent checks the image of a pinned reference against the index that the reference names.
-    let is_pinned_by = |image: &String| image.split_once('@').is_some_and(|(_, pinned)| pinned == digest);
-    let is_needed_by = |spec: &ServiceSpec| {
-        let mut used = spec.containers().flat_map(|container| container.image_digests());
-        used.any(|used| digests.contains(used)) || spec.images().any(|(image, _)| is_pinned_by(image))
+    let requested = RequestedImage {
+        digest,
+        with_indexes: with_indexes(state, digest),
     };
-    let is_needed_for_move = || {
-        let mut images = state
+    requested.is_needed_by_replica(state, node)
+        || is_named(state, None, digest)
+        || requested.is_needed_for_move(state, node)
+        || may_build_with(state, node, digest)
+}
+
+/// An image that a node asks for.
+struct RequestedImage<'a> {
+    digest: &'a str,
+    /// The digest and those of its indexes. A spec can name an index, of which the node fetches the image for its platform.
+    with_indexes: BTreeSet<String>,
+}
+
+impl RequestedImage<'_> {
+    /// Returns whether a replica on the node needs the image, also through a change of its own such as an ephemeral container.
+    fn is_needed_by_replica(&self, state: &State, node: NodeId) -> bool {
+        for replica in state.replicas_on(node) {
+            if let Some(revision) = state.revision_of(replica.service, replica.revision)
+                && self.is_needed_by(&replica.metadata().changes.applied(&revision.spec))
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn is_needed_by(&self, spec: &ServiceSpec) -> bool {
+        let is_used = spec
+            .containers()
+            .flat_map(|container| container.image_digests())
+            .any(|used| self.with_indexes.contains(used));
+        is_used || spec.images().any(|(image, _)| self.is_pinned_by(image))
+    }
+
+    /// Returns whether the move of a volume has instructed the node to fetch the image ahead of the replica that will need it.
+    fn is_needed_for_move(&self, state: &State, node: NodeId) -> bool {
+        state
             .move_assignments(node)
             .into_iter()
-            .flat_map(|assignment| assignment.images);
-        images.any(|(used, image)| digests.contains(&used) || is_pinned_by(&image))
+            .flat_map(|assignment| assignment.images)
+            .any(|(used, image)| self.with_indexes.contains(&used) || self.is_pinned_by(&image))
+    }
+
+    /// Returns whether a reference ends in the digest. The agent checks the image of such a reference against the index that it names.
+    fn is_pinned_by(&self, reference: &str) -> bool {
+        reference
+            .split_once('@')
+            .is_some_and(|(_, pinned)| pinned == self.digest)
+    }
+}
+
+/// Returns whether a build on the node can have the image as its base. A trusted node and the default builder build for every namespace.
+fn may_build_with(state: &State, id: NodeId, digest: &str) -> bool {
+    let Some(node) = state.node(id) else {
+        return false;
     };
-    let mut specs = state.replicas_on(node).filter_map(|replica| {
-        let revision = state.revision_of(replica.service, replica.revision)?;
-        Some(replica.metadata().changes.applied(&revision.spec))
-    });
-    specs.any(|spec| is_needed_by(&spec))
-        || is_named(state, None, digest)
-        || is_needed_for_move()
-        || state.node(node).is_some_and(Node::is_trusted_for_images)
-        || default_builder(state).is_some_and(|builder| builder.id == node)
-        || state.node(node).is_some_and(|node| builds_with(state, node, digest))
+    node.is_trusted_for_images()
+        || default_builder(state).is_some_and(|builder| builder.id == id)
+        || builds_with(state, node, digest)
 }
 
 /// Returns whether the image is available to an isolated namespace that may build on the node.

@@ -2,6 +2,17 @@
 //!
 //! **Invariant:** only a privileged namespace has services or backup policies with host access. It stays privileged for as long as it has one.
 //! Out of scope: who its editors are (`gantry-auth`).
+//!
+//! # Example
+//!
+//! The namespace `tools` has no level, and an administrator deploys a service there that mounts `/var/log` of the node.
+//!
+//! 1. [`raise_levels`] adds the level `privileged` to the same transaction, with an annotation that names the cause. Had a user set any
+//!    level, or isolated the namespace, nothing would be raised.
+//! 2. The administrator tries to set the level `baseline`. [`check_change`] denies that, because the level would promise something that
+//!    the running service breaks.
+//! 3. The service is deleted. Once no revision, ephemeral container or backup policy has host access, [`reset_level`] removes the level.
+//!    It never removes one that a user has set, which lacks the annotation.
 
 use std::collections::BTreeMap;
 
@@ -18,11 +29,39 @@ use gantry_reconcile::live_specs;
 use gantry_state::{Key, NewEvent, Object, Op, State, Table, Transaction};
 
 use super::pod_security::violations;
-use super::{new_violations, writes_by_namespace};
+use super::{Writes, new_violations, writes_by_namespace};
 use crate::admission::{Decision, resources};
 
 /// Maximum length of the value of [`ANNOTATION_PRIVILEGED_FOR`], which can contain a path.
 const CAUSE_BYTES_MAX: usize = 256;
+
+/// Something in a namespace that has access to the nodes.
+struct HostAccess {
+    /// Describes the service or volume.
+    object: String,
+    /// The name of the service; `None` for the backup policy of a volume.
+    service: Option<Name>,
+    /// Describes the first setting that gives the access.
+    setting: String,
+}
+
+impl HostAccess {
+    fn of_service(service: &Service, setting: String) -> Self {
+        Self {
+            object: service.object(),
+            service: Some(service.name.clone()),
+            setting,
+        }
+    }
+
+    const fn of_volume(object: String, setting: String) -> Self {
+        Self {
+            object,
+            service: None,
+            setting,
+        }
+    }
+}
 
 /// Makes each namespace without a level privileged if the decision gives one of its services or volumes host access, and adds a warning. Call it
 /// before [`super::check_write`], and only for a caller who may use host access.
@@ -37,18 +76,16 @@ pub fn raise_levels(state: &State, env: &dyn Env, decision: &mut Decision) -> Re
         if is_isolated || configured_level(state, namespace).is_some() || written.contains_key(namespace.as_str()) {
             continue;
         }
-        let of_service = writes.active_services().find_map(|service| {
-            let found = new_violations(state, service, PodSecurityLevel::Baseline, true);
-            Some((service.object(), Some(service.name.clone()), found.into_iter().next()?))
-        });
-        let of_volume = writes
-            .backups
-            .into_iter()
-            .next()
-            .map(|(volume, setting)| (volume, None, setting));
-        raised.extend(of_service.or(of_volume).map(|cause| (namespace.clone(), cause)));
+        if let Some(access) = added_host_access(state, writes) {
+            raised.push((namespace.clone(), access));
+        }
     }
-    for (namespace, (object, service, setting)) in raised {
+    for (namespace, access) in raised {
+        let HostAccess {
+            object,
+            service,
+            setting,
+        } = access;
         let cause = format!("{object} ({setting})");
         let step = raise(state, env, &namespace, truncate(&cause, CAUSE_BYTES_MAX))?;
         decision.transaction.require.extend(step.require);
@@ -65,10 +102,27 @@ pub fn raise_levels(state: &State, env: &dyn Env, decision: &mut Decision) -> Re
     Ok(())
 }
 
+/// Returns the first host access that the writes add. Services come before volumes.
+fn added_host_access(state: &State, writes: Writes<'_>) -> Option<HostAccess> {
+    // Only a caller with host access raises a level.
+    let has_host_access = true;
+    for service in writes.active_services() {
+        let found = new_violations(state, service, PodSecurityLevel::Baseline, has_host_access);
+        if let Some(setting) = found.into_iter().next() {
+            return Some(HostAccess::of_service(service, setting));
+        }
+    }
+    let backup = writes.backups.into_iter().next()?;
+    Some(HostAccess::of_volume(backup.volume, backup.setting))
+}
+
+/// Returns the transaction that makes a namespace privileged and records why. An implicit namespace gets stored settings for that.
 fn raise(state: &State, env: &dyn Env, namespace: &Name, cause: &str) -> Result<Transaction, ApiError> {
     let stored = state.resource(&namespace_key(namespace));
-    let implicit = || Resource::new(None, namespace.clone(), Spec::Namespace(NamespaceSpec::default()));
-    let mut resource = stored.cloned().unwrap_or_else(implicit);
+    let mut resource = match stored {
+        Some(stored) => stored.clone(),
+        None => Resource::new(None, namespace.clone(), Spec::Namespace(NamespaceSpec::default())),
+    };
     set_level(&mut resource, Some(PodSecurityLevel::Privileged));
     let annotations = &mut resource.metadata.annotations;
     annotations.insert(ANNOTATION_PRIVILEGED_FOR.to_string(), cause.to_string());
@@ -94,20 +148,24 @@ pub fn reset_level(state: &State, env: &dyn Env, stored: &Resource) -> Option<Tr
     let mut resource = stored.clone();
     set_level(&mut resource, None);
     resource.metadata.annotations.remove(ANNOTATION_PRIVILEGED_FOR);
-    let metadata = &resource.metadata;
-    let was_implicit = resource.spec == Spec::Namespace(NamespaceSpec::default())
-        && metadata.document.is_empty()
-        && metadata.labels.is_empty()
-        && metadata.annotations.is_empty()
-        && metadata.finalizers.is_empty()
-        && state.owned_by(metadata.uid).next().is_none();
-    let admitted = if was_implicit {
+    let admitted = if could_be_implicit(state, &resource) {
         resources::delete(state, env, &resource.key(), 0)
     } else {
         resources::update(state, env, &resource, 0)
     };
     let message = "is no longer privileged, because none of its services has host access".to_string();
     Some(with_event(admitted.ok()?.transaction, namespace, message))
+}
+
+/// Returns whether the settings of a namespace hold nothing that a user has added, so that deleting them loses nothing.
+fn could_be_implicit(state: &State, namespace: &Resource) -> bool {
+    let metadata = &namespace.metadata;
+    namespace.spec == Spec::Namespace(NamespaceSpec::default())
+        && metadata.document.is_empty()
+        && metadata.labels.is_empty()
+        && metadata.annotations.is_empty()
+        && metadata.finalizers.is_empty()
+        && state.owned_by(metadata.uid).next().is_none()
 }
 
 /// Returns the cause if [`raise_levels`], and no user, has made the namespace privileged.
@@ -128,12 +186,12 @@ pub(super) fn check_change(state: &State, namespace: &str, level: PodSecurityLev
     let Ok(namespace) = Name::new(namespace) else {
         return Ok(());
     };
-    if level == PodSecurityLevel::Privileged
-        || configured_level(state, &namespace) != Some(PodSecurityLevel::Privileged)
-    {
+    let is_lowered = level != PodSecurityLevel::Privileged
+        && configured_level(state, &namespace) == Some(PodSecurityLevel::Privileged);
+    if !is_lowered {
         return Ok(());
     }
-    let Some((object, setting)) = host_access_in(state, &namespace) else {
+    let Some(HostAccess { object, setting, .. }) = host_access_in(state, &namespace) else {
         return Ok(());
     };
     let reason = format!("must remain privileged while {object} has host access ({setting})");
@@ -160,6 +218,7 @@ pub(super) fn written_levels(ops: &[Op]) -> BTreeMap<&str, PodSecurityLevel> {
     levels
 }
 
+/// Returns the stored level; `None` if the namespace has no settings, or settings without a level.
 pub(super) fn configured_level(state: &State, namespace: &Name) -> Option<PodSecurityLevel> {
     state.namespace(namespace)?.pod_security
 }
@@ -170,8 +229,10 @@ pub(super) fn namespace_key(namespace: &Name) -> ResourceKey {
 
 /// Returns whether the write gives a service host access that its stored spec lacks.
 pub(super) fn gains_host_access(state: &State, written: &Service) -> bool {
-    let has_access = |service: &Service| host_access_of(state, &service.namespace, &service.spec).is_some();
-    has_access(written) && !state.service(written.id).is_some_and(has_access)
+    super::has_host_access(state, written)
+        && !state
+            .service(written.id)
+            .is_some_and(|stored| super::has_host_access(state, stored))
 }
 
 /// Describes the first setting of a spec that gives access to the host.
@@ -188,30 +249,43 @@ pub(super) fn directory_backup(record: &VolumeRecord) -> Option<(&Name, String)>
     Some((&status.namespace, format!("backup to host path {directory}")))
 }
 
-/// Describes an object that has host access, and the setting. That is a service, if only in an ephemeral container or a revision that still
-/// runs or that a rollout can start, or a volume, whose backup policy outlives its services.
-fn host_access_in(state: &State, namespace: &Name) -> Option<(String, String)> {
-    let of_service = state.services_in(namespace).find_map(|service| {
-        let mut specs = live_specs(state, service).into_iter();
-        let setting = specs.find_map(|spec| host_access_of(state, namespace, spec));
-        let setting = setting.or_else(|| {
-            state.replicas_of(service.id).find_map(|replica| {
-                let changes = &replica.metadata().changes;
-                let is_extended = !changes.ephemeral_containers.is_empty() && replica.holds_resources();
-                let revision = state
-                    .revision_of(service.id, replica.revision)
-                    .filter(|_| is_extended)?;
-                host_access_of(state, namespace, &changes.applied(&revision.spec))
-            })
-        })?;
-        Some((service.object(), setting))
-    });
-    of_service.or_else(|| {
-        state.volumes("").find_map(|record| {
-            let (owner, setting) = directory_backup(record)?;
-            (owner == namespace).then(|| (record.describe(), setting))
-        })
-    })
+/// Returns a service of the namespace that has host access, or else a volume, whose backup policy outlives its services.
+fn host_access_in(state: &State, namespace: &Name) -> Option<HostAccess> {
+    for service in state.services_in(namespace) {
+        if let Some(setting) = live_host_access(state, service) {
+            return Some(HostAccess::of_service(service, setting));
+        }
+    }
+    for record in state.volumes("") {
+        if let Some((owner, setting)) = directory_backup(record)
+            && owner == namespace
+        {
+            return Some(HostAccess::of_volume(record.describe(), setting));
+        }
+    }
+    None
+}
+
+/// Describes a setting with which a service has host access. The current spec is not enough: an earlier revision may still run
+/// or be started by a rollout, and an ephemeral container is in no revision.
+fn live_host_access(state: &State, service: &Service) -> Option<String> {
+    let namespace = &service.namespace;
+    for spec in live_specs(state, service) {
+        if let Some(setting) = host_access_of(state, namespace, spec) {
+            return Some(setting);
+        }
+    }
+    for replica in state.replicas_of(service.id) {
+        let changes = &replica.metadata().changes;
+        if !changes.ephemeral_containers.is_empty()
+            && replica.holds_resources()
+            && let Some(revision) = state.revision_of(service.id, replica.revision)
+            && let Some(setting) = host_access_of(state, namespace, &changes.applied(&revision.spec))
+        {
+            return Some(setting);
+        }
+    }
+    None
 }
 
 /// Returns whether `volume undelete` can bring back a backup policy of the namespace that needs host access.

@@ -2,6 +2,23 @@
 //!
 //! **Invariant:** the checks read the transaction, not the request, so they cover every method that writes a service.
 //! **Invariant:** a namespace is the unit of trust. Nothing in it is shielded from its editors.
+//!
+//! # Example
+//!
+//! A transaction stores the service `shop/web`, and `shop` has no configured level, which counts as `baseline`. "Host access" is the
+//! caller's permission `use hostaccess`, which administrators have.
+//!
+//! - The service mounts `/etc` of the node. That violates `baseline`, so [`check_write`] denies it, for every caller. For a caller
+//!   with host access, [`raise_levels`] has run before and added the level `privileged` to the same transaction, so the write passes.
+//! - The service publishes port 80. No level forbids that, but the port is *reserved*, because all namespaces compete for it. A
+//!   caller with host access may add it. An editor may not, but may keep it in later updates.
+//! - The service has neither. Only the quotas remain to be checked.
+//!
+//! # Concurrent writes
+//!
+//! The checks read a state that can be outdated at the commit. A transaction therefore requires that the namespace's settings are
+//! unchanged. One that consumes something limited, or that relies on the level `privileged`, also stores the settings again as they
+//! are. Of two such transactions only the first commits, and the second is decided again.
 
 mod expressions;
 mod isolation;
@@ -61,18 +78,26 @@ struct Writes<'a> {
     data: Vec<&'a Resource>,
     /// Stored frontends and routes whose spec is new.
     exposed: Vec<Claimant<'a>>,
-    /// Describes the volumes that get a backup policy with host access, and each policy.
-    backups: Vec<(String, String)>,
+    /// The volumes that get a backup policy with host access.
+    backups: Vec<HostBackup>,
+}
+
+/// A backup policy that makes a node write to one of its directories.
+struct HostBackup {
+    /// Describes the volume.
+    volume: String,
+    /// Describes the policy.
+    setting: String,
 }
 
 impl<'a> Writes<'a> {
+    /// Adds the changes of one replica. They are in no service's template, so the checks of services would miss them.
     fn add_changes(&mut self, state: &State, replica: &'a Replica, changes: &'a TemplateChanges) {
         let stored = &replica.metadata().changes;
         if changes.requested != stored.requested {
             self.resized.push((replica, changes));
         }
-        let [before, after] = [&**stored, changes].map(|version| version.own_images().map(|(image, ..)| image));
-        if before.ne(after)
+        if !has_same_images(stored, changes)
             && let Some(service) = state.service(replica.service)
             && let Some(revision) = state.revision_of(replica.service, replica.revision)
         {
@@ -90,6 +115,13 @@ impl<'a> Writes<'a> {
     }
 }
 
+/// Returns whether two versions of a replica's changes have the same images, including those of ephemeral containers.
+fn has_same_images(stored: &TemplateChanges, written: &TemplateChanges) -> bool {
+    let before = stored.own_images().map(|(image, ..)| image);
+    let after = written.own_images().map(|(image, ..)| image);
+    before.eq(after)
+}
+
 /// Checks what a transaction stores, and makes it conflict with concurrent writes that would invalidate a check or change a namespace's
 /// settings.
 ///
@@ -105,59 +137,22 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
     }
     let mut rewritten = Vec::new();
     for (namespace, writes) in writes_by_namespace(state, &transaction.ops) {
-        let settings = state.namespace(namespace);
+        // A level that the transaction stores already applies to the transaction's other writes.
         let written_level = written_levels.get(namespace.as_str()).copied();
-        let level = written_level.or_else(|| configured_level(state, namespace));
-        let level = level.unwrap_or(PodSecurityLevel::Baseline);
-        for service in &writes.services {
-            check_stop_timeout(state, service)?;
-        }
-        for service in writes.active_services() {
-            check_service(state, service, level, has_host_access)?;
-        }
-        if let Some((volume, setting)) = writes.backups.first().filter(|_| level != PodSecurityLevel::Privileged) {
-            return Err(denied(
-                state,
-                namespace,
-                volume.clone(),
-                level,
-                std::slice::from_ref(setting),
-            ));
-        }
-        let services = writes.services.iter().copied().map(Claimant::from);
-        let routed: Vec<Claimant<'_>> = services.chain(writes.exposed.iter().copied()).collect();
-        let uses_given = isolation::check(state, namespace, &routed)?;
-        if !has_host_access && level != PodSecurityLevel::Privileged {
-            check_reserved(state, &writes)?;
-        }
-        if !has_host_access {
-            quota::check_data(state, namespace, &writes.data, &transaction.ops)?;
-        }
-        // A rewrite of the settings makes a concurrent quota check or change of the level start again.
-        let mut rewrites_settings = level == PodSecurityLevel::Privileged
-            && (!writes.backups.is_empty()
-                || writes
-                    .active_services()
-                    .any(|service| level::gains_host_access(state, service)));
-        rewrites_settings |= uses_given;
-        rewrites_settings |= expressions::check(state, namespace, &routed)?;
-        if !has_host_access && level != PodSecurityLevel::Privileged {
-            rewrites_settings |= shares::check(state, namespace, &routed)?;
-        }
-        if let Some(settings) = settings {
-            for claimant in &writes.exposed {
-                quota::check_frontends(state, *claimant, &settings.quota)?;
-            }
-            rewrites_settings |= quota::check(state, namespace, &settings.quota, &writes.services)?;
-            for (replica, changes) in &writes.resized {
-                rewrites_settings |= quota::check_resize(state, replica, changes, &settings.quota)?;
-            }
-        }
+        let check = NamespaceCheck {
+            state,
+            namespace,
+            writes: &writes,
+            level: written_level.unwrap_or_else(|| effective_level(state, namespace)),
+            has_host_access,
+        };
+        let must_serialize = check.run(&transaction.ops)?;
         let key = namespace_key(namespace);
-        if rewrites_settings && written_level.is_none() {
+        // A transaction that writes the settings anyway must not have them overwritten with the stored ones.
+        if must_serialize && written_level.is_none() {
             rewritten.extend(state.resource(&key).cloned().map(Op::put));
         }
-        if settings.is_some() || !has_host_access {
+        if state.namespace(namespace).is_some() || !has_host_access {
             transaction.require.push(unchanged(state, Key::Resource(key)));
         }
     }
@@ -166,27 +161,127 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
     Ok(())
 }
 
+/// The checks of what a transaction stores in one namespace.
+struct NamespaceCheck<'a> {
+    state: &'a State,
+    namespace: &'a Name,
+    writes: &'a Writes<'a>,
+    /// The level that the namespace has after the transaction.
+    level: PodSecurityLevel,
+    /// Whether the caller may use host access.
+    has_host_access: bool,
+}
+
+impl NamespaceCheck<'_> {
+    /// Runs all checks. Returns whether a concurrent write in the namespace could invalidate one, so that the two must conflict.
+    fn run(&self, ops: &[Op]) -> Result<bool, ApiError> {
+        let Self {
+            state,
+            namespace,
+            writes,
+            ..
+        } = *self;
+        self.check_pod_security()?;
+
+        let services = writes.services.iter().copied().map(Claimant::from);
+        let claimants: Vec<Claimant<'_>> = services.chain(writes.exposed.iter().copied()).collect();
+        let mut must_serialize = isolation::check(state, namespace, &claimants)?;
+        if !self.may_take_shared_resources() {
+            check_reserved(state, writes)?;
+        }
+        if !self.has_host_access {
+            quota::check_data(state, namespace, &writes.data, ops)?;
+        }
+        must_serialize |= self.relies_on_privileged_level();
+        must_serialize |= expressions::check(state, namespace, &claimants)?;
+        if !self.may_take_shared_resources() {
+            must_serialize |= shares::check(state, namespace, &claimants)?;
+        }
+        must_serialize |= self.check_quotas()?;
+        Ok(must_serialize)
+    }
+
+    /// Returns whether the write may take what all namespaces compete for. The editors of a privileged namespace are root on every
+    /// node, so withholding it from them would protect nothing.
+    fn may_take_shared_resources(&self) -> bool {
+        self.has_host_access || self.level == PodSecurityLevel::Privileged
+    }
+
+    /// Checks the services and backup policies against the level.
+    fn check_pod_security(&self) -> Result<(), ApiError> {
+        for service in &self.writes.services {
+            check_stop_timeout(self.state, service)?;
+        }
+        for service in self.writes.active_services() {
+            check_service(self.state, service, self.level, self.has_host_access)?;
+        }
+        if self.level != PodSecurityLevel::Privileged
+            && let Some(backup) = self.writes.backups.first()
+        {
+            let settings = std::slice::from_ref(&backup.setting);
+            return Err(denied(
+                self.state,
+                self.namespace,
+                backup.volume.clone(),
+                self.level,
+                settings,
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the write adds host access, so that a concurrent write must not lower the level.
+    fn relies_on_privileged_level(&self) -> bool {
+        if self.level != PodSecurityLevel::Privileged {
+            return false;
+        }
+        !self.writes.backups.is_empty()
+            || self
+                .writes
+                .active_services()
+                .any(|service| level::gains_host_access(self.state, service))
+    }
+
+    /// Checks the quotas in the namespace's settings, which also bind administrators. Returns whether the write uses more of one.
+    fn check_quotas(&self) -> Result<bool, ApiError> {
+        let Some(settings) = self.state.namespace(self.namespace) else {
+            return Ok(false);
+        };
+        for claimant in &self.writes.exposed {
+            quota::check_frontends(self.state, *claimant, &settings.quota)?;
+        }
+        let mut uses_more = quota::check(self.state, self.namespace, &settings.quota, &self.writes.services)?;
+        for (replica, changes) in &self.writes.resized {
+            uses_more |= quota::check_resize(self.state, replica, changes, &settings.quota)?;
+        }
+        Ok(uses_more)
+    }
+}
+
+/// Returns the stored level of a namespace, or the default.
+fn effective_level(state: &State, namespace: &Name) -> PodSecurityLevel {
+    configured_level(state, namespace).unwrap_or(PodSecurityLevel::Baseline)
+}
+
 /// Returns the denial of an application that mounts another namespace's volume. It replaces an admission error, which could reveal
 /// whether that volume exists, where it is and what else its users mount.
 #[must_use]
 pub fn foreign_volume_denial(state: &State, application: &Application, has_host_access: bool) -> Option<ApiError> {
     let namespace = &application.namespace;
-    let level = configured_level(state, namespace).unwrap_or(PodSecurityLevel::Baseline);
+    let level = effective_level(state, namespace);
     if has_host_access || level == PodSecurityLevel::Privileged {
         return None;
     }
-    application.services.iter().find_map(|(name, spec)| {
-        let mut volumes = ownership::volumes(namespace, spec).into_iter();
-        let volume = volumes.find(|volume| !ownership::owns_volume(state, namespace, volume))?;
-        let violation = format!("volume '{volume}' outside the namespace");
-        Some(denied(
-            state,
-            namespace,
-            format!("service {namespace}/{name}"),
-            level,
-            &[violation],
-        ))
-    })
+    for (name, spec) in application.services.iter() {
+        for volume in ownership::volumes(namespace, spec) {
+            if !ownership::owns_volume(state, namespace, &volume) {
+                let object = format!("service {namespace}/{name}");
+                let violation = format!("volume '{volume}' outside the namespace");
+                return Some(denied(state, namespace, object, level, &[violation]));
+            }
+        }
+    }
+    None
 }
 
 /// Checks that the caller may run a process in a replica.
@@ -200,34 +295,24 @@ pub fn check_exec(
     options: ExecOptions,
     has_host_access: bool,
 ) -> Result<(), ApiError> {
-    let ExecOptions { privileged, sets_user } = options;
     let level = match configured_level(state, &replica.namespace) {
         Some(level) => level,
         None if has_host_access => PodSecurityLevel::Privileged,
         None => PodSecurityLevel::Baseline,
     };
-    if level == PodSecurityLevel::Privileged {
-        return Ok(());
-    }
-    if privileged {
-        return Err(denied(
-            state,
-            &replica.namespace,
-            replica.object(),
-            level,
-            &["exec --privileged".to_string()],
-        ));
-    }
-    if sets_user && level == PodSecurityLevel::Restricted {
-        return Err(denied(
-            state,
-            &replica.namespace,
-            replica.object(),
-            level,
-            &["exec --user or cp".to_string()],
-        ));
-    }
-    Ok(())
+    let violation = match level {
+        PodSecurityLevel::Baseline | PodSecurityLevel::Restricted if options.privileged => "exec --privileged",
+        // That user could be root, which `restricted` denies to the container itself.
+        PodSecurityLevel::Restricted if options.sets_user => "exec --user or cp",
+        PodSecurityLevel::Privileged | PodSecurityLevel::Baseline | PodSecurityLevel::Restricted => return Ok(()),
+    };
+    Err(denied(
+        state,
+        &replica.namespace,
+        replica.object(),
+        level,
+        &[violation.to_string()],
+    ))
 }
 
 /// Checks that a node may open the backup repository at `location` for a namespace. Its record outlives the policy that was checked.
@@ -240,7 +325,7 @@ pub fn check_repository(
     location: &str,
     has_host_access: bool,
 ) -> Result<(), ApiError> {
-    let level = configured_level(state, namespace).unwrap_or(PodSecurityLevel::Baseline);
+    let level = effective_level(state, namespace);
     if has_host_access || level == PodSecurityLevel::Privileged || !location.starts_with('/') {
         return Ok(());
     }
@@ -258,6 +343,7 @@ pub(crate) fn has_host_access(state: &State, service: &Service) -> bool {
     level::host_access_of(state, &service.namespace, &service.spec).is_some()
 }
 
+/// Sorts the operations that a check applies to by their namespaces.
 fn writes_by_namespace<'a>(state: &'a State, ops: &'a [Op]) -> BTreeMap<&'a Name, Writes<'a>> {
     let mut all: BTreeMap<&Name, Writes<'_>> = BTreeMap::new();
     for op in ops {
@@ -282,20 +368,28 @@ fn writes_by_namespace<'a>(state: &'a State, ops: &'a [Op]) -> BTreeMap<&'a Name
             all.entry(claimant.namespace).or_default().exposed.push(claimant);
         } else if let Object::Volume(record) = object.as_ref()
             && let Some((namespace, setting)) = level::directory_backup(record)
-            && !state
-                .volumes(&record.name)
-                .filter_map(level::directory_backup)
-                .any(|(owner, stored)| owner == namespace && stored == setting)
+            && !has_stored_backup(state, &record.name, namespace, &setting)
         {
+            let volume = record.describe();
             all.entry(namespace)
                 .or_default()
                 .backups
-                .push((record.describe(), setting));
+                .push(HostBackup { volume, setting });
         }
     }
     all
 }
 
+/// Returns whether the namespace already has this backup policy for the volume. A record is stored again whenever its status changes,
+/// and only a new policy needs a check.
+fn has_stored_backup(state: &State, volume: &str, namespace: &Name, setting: &str) -> bool {
+    state
+        .volumes(volume)
+        .filter_map(level::directory_backup)
+        .any(|(owner, stored)| owner == namespace && stored == setting)
+}
+
+/// Checks a service against the level, and against what other namespaces control.
 fn check_service(
     state: &State,
     service: &Service,
@@ -314,7 +408,8 @@ fn check_service(
 /// violations while its template is unchanged, or if the caller has host access.
 fn new_violations(state: &State, service: &Service, level: PodSecurityLevel, has_host_access: bool) -> Vec<String> {
     let mut found = violations(state, &service.namespace, &service.spec, level);
-    if let Some(stored) = predecessor(state, service).filter(|_| !found.is_empty())
+    if !found.is_empty()
+        && let Some(stored) = predecessor(state, service)
         && (has_host_access || stored.spec.template == service.spec.template)
     {
         let known = violations(state, &service.namespace, &stored.spec, level);
@@ -331,40 +426,46 @@ fn predecessor<'a>(state: &'a State, written: &Service) -> Option<&'a Service> {
 /// Checks that the writes add no reserved setting to a service, frontend or route.
 fn check_reserved(state: &State, writes: &Writes<'_>) -> Result<(), ApiError> {
     for service in writes.active_services() {
-        let settings = |service: &Service| reserved::of_service(state, &service.namespace, &service.spec);
-        let known = || predecessor(state, service).map(settings);
-        check_assigned(service.object(), settings(service), known)?;
+        let mut added = reserved::of_service(state, &service.namespace, &service.spec);
+        if !added.is_empty()
+            && let Some(stored) = predecessor(state, service)
+        {
+            let assigned = reserved::of_service(state, &stored.namespace, &stored.spec);
+            added.retain(|setting| !assigned.contains(setting));
+        }
+        if !added.is_empty() {
+            return Err(reserved_denial(service.object(), &added));
+        }
     }
     for claimant in &writes.exposed {
-        let known = || Some(reserved::of_claimant(state, state.claimant(claimant.id)?));
-        check_assigned(claimant.object(), reserved::of_claimant(state, *claimant), known)?;
+        let mut added = reserved::of_claimant(state, *claimant);
+        if !added.is_empty()
+            && let Some(stored) = state.claimant(claimant.id)
+        {
+            let assigned = reserved::of_claimant(state, stored);
+            added.retain(|setting| !assigned.contains(setting));
+        }
+        if !added.is_empty() {
+            return Err(reserved_denial(claimant.object(), &added));
+        }
     }
     Ok(())
 }
 
-/// Checks that the stored object has each of the `requested` settings.
-fn check_assigned(
-    object: String,
-    mut requested: Vec<String>,
-    known: impl FnOnce() -> Option<Vec<String>>,
-) -> Result<(), ApiError> {
-    if !requested.is_empty() {
-        let known = known().unwrap_or_default();
-        requested.retain(|setting| !known.contains(setting));
-    }
-    if requested.is_empty() {
-        return Ok(());
-    }
-    let reason = format!("has settings that only an administrator can add: {}", list(&requested));
-    Err(ApiError::denied(object, reason)
-        .hint("change these settings, or ask a user with the permission 'use hostaccess' to apply them once"))
+/// Returns the error for reserved settings that the stored object lacks.
+fn reserved_denial(object: String, added: &[String]) -> ApiError {
+    let reason = format!("has settings that only an administrator can add: {}", list(added));
+    ApiError::denied(object, reason)
+        .hint("change these settings, or ask a user with the permission 'use hostaccess' to apply them once")
 }
 
 /// Checks a new stop timeout. Unlike a spec, it can also change while the service is being deleted.
 fn check_stop_timeout(state: &State, service: &Service) -> Result<(), ApiError> {
     let timeout = service.metadata.stop_timeout;
-    let is_changed = |stored: &Service| stored.metadata.stop_timeout != timeout;
-    if timeout.is_some_and(|timeout| timeout > DURATION_MAX) && state.service(service.id).is_some_and(is_changed) {
+    if timeout.is_some_and(|timeout| timeout > DURATION_MAX)
+        && let Some(stored) = state.service(service.id)
+        && stored.metadata.stop_timeout != timeout
+    {
         let reason = format!("the stop timeout must be at most {DURATION_MAX}");
         return Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason));
     }
@@ -373,31 +474,23 @@ fn check_stop_timeout(state: &State, service: &Service) -> Result<(), ApiError> 
 
 /// Keeps a privileged namespace or an administrator from unknowingly sharing a volume or a network with another namespace.
 fn check_occupied_names(state: &State, service: &Service) -> Result<(), ApiError> {
-    let (reason, hint) = if let Some((volume, other)) = ownership::occupied_volume(state, service) {
+    if let Some((volume, other)) = ownership::occupied_volume(state, service) {
         let reason = format!("volume '{volume}' is in use by namespace {other}");
-        (reason, "rename the volume, or declare it external to share it")
-    } else if let Some((network, other)) = ownership::occupied_network(state, service) {
+        return Err(ApiError::about(ErrorCode::Denied, service.reference(), reason)
+            .hint("rename the volume, or declare it external to share it"));
+    }
+    if let Some((network, other)) = ownership::occupied_network(state, service) {
         let reason = format!("network '{network}' is in use by namespace {other}");
-        (
-            reason,
-            "rename the network, or share one made with `gantry network create`",
-        )
-    } else {
-        return Ok(());
-    };
-    Err(ApiError::about(ErrorCode::Denied, service.reference(), reason).hint(hint))
+        return Err(ApiError::about(ErrorCode::Denied, service.reference(), reason)
+            .hint("rename the network, or share one made with `gantry network create`"));
+    }
+    Ok(())
 }
 
 /// Keeps images whose tags the editors of another namespace can move out of services with host access.
 fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
-    let has_foreign_tag = |image: &&String| {
-        let reference = image.parse::<ImageReference>();
-        reference.is_ok_and(|parsed| {
-            let is_foreign = |owner: &str| owner != service.namespace.as_str();
-            parsed.digest().is_none() && image_namespace(&parsed.to_string()).is_some_and(is_foreign)
-        })
-    };
-    let Some(image) = service.spec.images().map(|(image, _)| image).find(has_foreign_tag) else {
+    let mut images = service.spec.images().map(|(image, _)| image);
+    let Some(image) = images.find(|image| is_foreign_tag(image, &service.namespace)) else {
         return Ok(());
     };
     if !has_host_access(state, service) {
@@ -408,9 +501,19 @@ fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
         .hint("refer to the image by digest, or tag it outside gantry.local/"))
 }
 
+/// Returns whether an image is named by another namespace's private tag. A digest pins the content, whatever the tag is.
+fn is_foreign_tag(image: &str, namespace: &Name) -> bool {
+    let Ok(reference) = image.parse::<ImageReference>() else {
+        return false;
+    };
+    reference.digest().is_none()
+        && image_namespace(&reference.to_string()).is_some_and(|owner| owner != namespace.as_str())
+}
+
 /// The length up to which the cause of a denial repeats a setting, which may contain a long path.
 const SETTING_BYTES_MAX: usize = 64;
 
+/// Returns the error for violations of a level. Its hint names the next level that is less strict.
 fn denied(state: &State, namespace: &Name, object: String, level: PodSecurityLevel, violations: &[String]) -> ApiError {
     let reason = format!("violates Pod Security level {level}: {}", list(violations));
     let (relaxed, risk) = match level {

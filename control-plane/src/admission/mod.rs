@@ -1,6 +1,17 @@
 //! The one place where webhooks and admission policies decide, for both APIs. See `docs/design/kubernetes.md`.
 //!
 //! **Invariant:** no lock or shared permit is held during a call, so a webhook that hangs delays only the requests that it matches.
+//!
+//! # Example
+//!
+//! A pod is created in a cluster with the mutating webhooks `a` and `b`, of which `a` has `reinvocationPolicy: IfNeeded`, with one
+//! ValidatingAdmissionPolicy, and with the validating webhooks `c` and `d`. The rules of all of them match.
+//!
+//! 1. [`Admission::mutate`] calls `a`, then `b`. If `b` changes the pod, `a` is called again. There is no third round.
+//! 2. [`Admission::validate`] evaluates the policy. If that denies the pod, neither `c` nor `d` is called.
+//! 3. It calls `c` and `d` concurrently and waits for both. If both deny the pod, the caller gets the error of `c`.
+//!
+//! A webhook that cannot be reached denies the request too, unless its `failurePolicy` is `Ignore`. The audit record then names it.
 
 mod collection;
 mod connection;
@@ -59,6 +70,19 @@ pub struct Admission<'a> {
     warnings: &'a Mutex<Vec<String>>,
 }
 
+/// A pass over the mutating webhooks.
+#[derive(Clone, Copy)]
+enum Round {
+    First,
+    Reinvocation,
+}
+
+/// The old and the new object, in the version that the rule of one policy names.
+struct Converted<'v> {
+    old: Cow<'v, Value>,
+    new: Cow<'v, Value>,
+}
+
 impl<'a> Submission<'a> {
     const fn action(&self) -> Action<'a> {
         Action {
@@ -97,15 +121,17 @@ impl<'a> Admission<'a> {
         }
         let mut clients = rules.webhooks.clone();
         clients.retain(|client| client.webhook.matching_type(&action).is_some());
+        // A `namespaceSelector` is matched against a namespace's own labels.
         let labeled = match submission.resource.built_in_kind() {
             KubeKind::Namespace => submission.name,
             _ => submission.namespace,
         };
         let principal = submission.controller.or(call.map(|call| &call.principal))?;
-        let caller = call.filter(|_| submission.controller.is_none());
-        let mut user = caller.map_or(Value::Null, |call| {
-            call.authorization.user_details(state, context.env.now())
-        });
+        // The caller's `uid` and `extra` do not describe a controller.
+        let mut user = match call {
+            Some(call) if submission.controller.is_none() => call.authorization.user_details(state, context.env.now()),
+            Some(_) | None => Value::Null,
+        };
         user.set("username", principal.name.as_str());
         user.set("groups", principal.groups.clone());
         let view = state.clone();
@@ -141,23 +167,30 @@ impl<'a> Admission<'a> {
 
     /// Calls the mutating webhooks in order. Those that ask for it are called once more if a later one has changed the object.
     pub async fn mutate(&self, old: &Value, new: &mut Value) -> Result<(), Status> {
-        let mut changes = 0;
-        let mut seen = vec![None; self.clients.len()];
-        for is_first in [true, false] {
-            for (client, seen) in self.clients.iter().zip(&mut seen) {
-                let is_repeated = client.webhook.spec.text("reinvocationPolicy") == "IfNeeded";
-                let is_due = is_first || (is_repeated && seen.is_some_and(|seen| seen < changes));
+        // How often the object has been changed, and for each webhook that was called, that number after its call.
+        let mut version = 0_usize;
+        let mut versions_seen: Vec<Option<usize>> = vec![None; self.clients.len()];
+        for round in [Round::First, Round::Reinvocation] {
+            for (client, version_seen) in self.clients.iter().zip(&mut versions_seen) {
+                let is_due = match round {
+                    Round::First => true,
+                    Round::Reinvocation => {
+                        wants_reinvocation(&client.webhook) && version_seen.is_some_and(|seen| seen < version)
+                    }
+                };
                 if !client.webhook.is_mutating || !is_due {
                     continue;
                 }
                 let Some(review) = self.review(client, old, new).await? else {
                     continue;
                 };
-                if let Some(patched) = self.call(client, &review).await?.filter(|patched| *patched != *new) {
+                if let Some(patched) = self.call(client, &review).await?
+                    && patched != *new
+                {
                     *new = patched;
-                    changes += 1_usize;
+                    version += 1;
                 }
-                *seen = Some(changes);
+                *version_seen = Some(version);
             }
         }
         Ok(())
@@ -165,21 +198,35 @@ impl<'a> Admission<'a> {
 
     /// Evaluates the policies, then calls the validating webhooks concurrently. Returns the error of the first that denies.
     pub async fn validate(&self, old: &Value, new: &Value) -> Result<(), Status> {
+        self.check_policies(old, new).await?;
+        self.call_validating_webhooks(old, new).await
+    }
+
+    /// Evaluates all policies, so that the warnings and audit annotations of each are reported even if another denies the request.
+    async fn check_policies(&self, old: &Value, new: &Value) -> Result<(), Status> {
         let action = self.attributes.action();
         let policies = &self.rules.policies;
-        if policies.iter().any(|policy| policy.matching_type(&action).is_some()) {
-            let mut versions = Vec::new();
-            for policy in policies {
-                let wanted = policy.matching_type(&action);
-                versions.push((
-                    self.convert(wanted.as_ref(), old).await?,
-                    self.convert(wanted.as_ref(), new).await?,
-                ));
-            }
-            let verdict = self.compute(|| self.evaluate_policies(&versions)).await?;
-            self.report(verdict.warnings, verdict.annotations);
-            verdict.denial.map_or(Ok(()), Err)?;
+        if !policies.iter().any(|policy| policy.matching_type(&action).is_some()) {
+            return Ok(());
         }
+        // A conversion can call a webhook, which the computation below cannot wait for.
+        let mut versions = Vec::new();
+        for policy in policies {
+            let wanted = policy.matching_type(&action);
+            let old = self.convert(wanted.as_ref(), old).await?;
+            let new = self.convert(wanted.as_ref(), new).await?;
+            versions.push(Converted { old, new });
+        }
+        let verdict = self.compute(|| self.evaluate_policies(&versions)).await?;
+        self.report(verdict.warnings, verdict.annotations);
+        match verdict.denial {
+            Some(denial) => Err(denial),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits for all calls, so that the error depends on the order of the webhooks and not on their speed.
+    async fn call_validating_webhooks(&self, old: &Value, new: &Value) -> Result<(), Status> {
         let mut calls = Vec::new();
         for client in &self.clients {
             if !client.webhook.is_mutating
@@ -210,28 +257,31 @@ impl<'a> Admission<'a> {
     }
 
     /// `versions` has the old and the new object for each policy.
-    fn evaluate_policies(&self, versions: &[(Cow<'_, Value>, Cow<'_, Value>)]) -> Verdict {
+    fn evaluate_policies(&self, versions: &[Converted<'_>]) -> Verdict {
         let state = &self.state;
         let name = self.attributes.namespace;
-        let namespace = operations::get(
-            state,
-            ResourceType::named(KubeKind::Namespace),
-            &ObjectKey::new("", name),
-        );
-        let namespace = namespace.filter(|_| !name.is_empty()).map(|found| found.versioned());
+        let key = ObjectKey::new("", name);
+        let stored = operations::get(state, ResourceType::named(KubeKind::Namespace), &key);
+        // The variable `namespaceObject` is null for an object that is in no namespace.
+        let namespace = stored.filter(|_| !name.is_empty()).map(|found| found.versioned());
         let mut verdict = Verdict::default();
-        for (policy, (old, new)) in self.rules.policies.iter().zip(versions) {
+        for (policy, Converted { old, new }) in self.rules.policies.iter().zip(versions) {
             let objects = Objects {
                 old,
                 new,
                 namespace: namespace.as_ref().unwrap_or(&Value::Null),
             };
-            let find_parameters = || parameters(state, policy, name);
-            policy.evaluate(&self.attributes, objects, &find_parameters, &mut verdict);
+            policy.evaluate(
+                &self.attributes,
+                objects,
+                &|| parameters(state, policy, name),
+                &mut verdict,
+            );
         }
         verdict
     }
 
+    /// Builds the AdmissionReview for a webhook; `None` if its selectors or conditions exclude the request, or fail and are ignored.
     async fn review<'r>(
         &'r self,
         client: &'r WebhookClient,
@@ -243,17 +293,23 @@ impl<'a> Admission<'a> {
         let wanted = webhook.matching_type(&self.attributes.action());
         let old = self.convert(wanted.as_ref(), old).await?;
         let new = self.convert(wanted.as_ref(), new).await?;
-        let build = || Review::new(webhook, &self.attributes, &old, &new, &uid);
-        self.compute(build).await?.or_else(|why| {
-            let why = format!("failed to match webhook {:?}: {why}", webhook.name());
-            self.fail(
-                webhook,
-                Status::forbidden(self.attributes.resource, self.attributes.name, why),
-            )
-        })
+        let built = self
+            .compute(|| Review::new(webhook, &self.attributes, &old, &new, &uid))
+            .await?;
+        match built {
+            Ok(review) => Ok(review),
+            Err(why) => {
+                let why = format!("failed to match webhook {:?}: {why}", webhook.name());
+                self.fail(
+                    webhook,
+                    Status::forbidden(self.attributes.resource, self.attributes.name, why),
+                )
+            }
+        }
     }
 
-    /// Returns the patched object.
+    /// Calls a webhook, and returns the patched object if it has sent a patch. The failure policy applies only if there is no valid
+    /// response: a denial is always an error.
     async fn call(&self, client: &WebhookClient, review: &Review<'_>) -> Result<Option<Value>, Status> {
         let response = match webhook_client::post(self.context, client, review.document.to_string()).await {
             Ok(body) => self.compute(|| review.read(&body)).await?,
@@ -319,6 +375,11 @@ impl<'a> Admission<'a> {
         let result = self.context.isolation.run(Cost::High, || Ok(contain(work))).await;
         result.map_err(Status::internal)?.map_err(Status::internal)
     }
+}
+
+/// Returns whether a mutating webhook asks to be called again after a later one has changed the object.
+fn wants_reinvocation(webhook: &Webhook) -> bool {
+    webhook.spec.text("reinvocationPolicy") == "IfNeeded"
 }
 
 /// Converts a denial. The failure of a webhook is one too, since clients would retry any other error without end.

@@ -1,6 +1,15 @@
 //! Submits what a transaction changes to webhooks and policies, as Kubernetes objects.
 //!
 //! **Invariant:** the transaction that is proposed is the one that they have seen. The cluster's own transactions are never submitted.
+//!
+//! # Example
+//!
+//! A user scales a Compose service through the native API, in a cluster with webhooks. The handler has decided on a transaction.
+//!
+//! 1. [`Effects`] renders it as Kubernetes requests: an update of a Deployment and of its `scale`, and the creation of a pod.
+//! 2. The mutating webhooks see each request. If one returns a patch, that is added to the transaction, and the requests are rendered
+//!    again. A patch that the native object cannot take, such as a sidecar for the pod, denies the call.
+//! 3. The policies and validating webhooks see each request of the final transaction. The first denial denies the whole call.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -34,12 +43,31 @@ pub struct TransactionReview<'a> {
     is_dry_run: bool,
 }
 
+/// What a transaction looks like to webhooks and policies.
+struct Rendered {
+    /// The state with the transaction.
+    after: State,
+    requests: Vec<Request>,
+}
+
+/// A request whose object the mutating webhooks have changed.
+struct Patch {
+    request: Request,
+    patched: Value,
+}
+
 impl<'a> TransactionReview<'a> {
     /// Returns `None` if the current task serves no user, or if no rule can match.
     pub fn new(context: &'a Context, extent: Extent, is_dry_run: bool) -> Option<Self> {
-        let call = Call::current().filter(|call| !call.is_of_member())?;
+        let call = Call::current()?;
+        if call.is_of_member() {
+            return None;
+        }
         let rules = context.admission_rules.get(&context.raft.shared_state())?;
-        (extent == Extent::Everything || rules.matches_pods()).then_some(Self {
+        if extent == Extent::Pods && !rules.matches_pods() {
+            return None;
+        }
+        Some(Self {
             context,
             call,
             rules,
@@ -57,54 +85,89 @@ impl<'a> TransactionReview<'a> {
             return Ok(());
         }
         let warnings = Mutex::default();
-        let (mut after, mut requests) = self.requests(state, &decision.transaction).await?;
-        let mut patches = Vec::new();
-        for request in &requests {
-            if !request.is_mutated
-                && let Some(admission) = self.admission(&after, request, &warnings)
-            {
-                let mut patched = request.new.clone();
-                let mutated = admission.mutate(&request.old, &mut patched).await;
-                mutated.map_err(|status| denial(request, &status))?;
-                if patched != request.new {
-                    patches.push((request.clone(), patched));
-                }
-            }
-        }
+        let mut rendered = self.render(state, &decision.transaction).await?;
+        let patches = self.collect_patches(&rendered, &warnings).await?;
         if !patches.is_empty() {
-            let patch = || self.patch(state, decision.transaction.clone(), patches);
-            decision.transaction = self.context.isolation.run(Cost::High, patch).await?;
-            (after, requests) = self.requests(state, &decision.transaction).await?;
+            decision.transaction = self
+                .context
+                .isolation
+                .run(Cost::High, || self.patch(state, decision.transaction.clone(), patches))
+                .await?;
+            // Validation must see what will be stored.
+            rendered = self.render(state, &decision.transaction).await?;
         }
-        for request in &requests {
-            if let Some(admission) = self.admission(&after, request, &warnings) {
-                let validated = admission.validate(&request.old, &request.new).await;
-                validated.map_err(|status| denial(request, &status))?;
-            }
-        }
-        let warnings: Vec<String> = warnings.into_inner().unwrap_or_else(PoisonError::into_inner);
-        if let Some(first) = requests.first() {
+        self.validate(&rendered, &warnings).await?;
+        if let Some(first) = rendered.requests.first() {
+            let warnings: Vec<String> = warnings.into_inner().unwrap_or_else(PoisonError::into_inner);
             warn(decision, first, warnings);
         }
         Ok(())
     }
 
-    /// Returns the state with a transaction, and the requests that it implies.
-    async fn requests(&self, state: &State, transaction: &Transaction) -> Result<(State, Vec<Request>), ApiError> {
-        let render = || -> Result<(State, Vec<Request>), ApiError> {
-            let effects = Effects::of(state, transaction)?;
-            let mut requests = match self.extent {
-                Extent::Everything => effects.objects(&|resource| self.rules.matches_writes(resource)),
-                Extent::Pods => Vec::new(),
-            };
-            if self.rules.matches_pods() {
-                requests.extend(effects.pods(self.extent == Extent::Everything));
+    /// Calls the mutating webhooks for each request that they have not seen yet.
+    async fn collect_patches(
+        &self,
+        rendered: &Rendered,
+        warnings: &Mutex<Vec<String>>,
+    ) -> Result<Vec<Patch>, ApiError> {
+        let mut patches = Vec::new();
+        for request in &rendered.requests {
+            if !request.is_mutated
+                && let Some(admission) = self.admission(&rendered.after, request, warnings)
+            {
+                let mut patched = request.new.clone();
+                admission
+                    .mutate(&request.old, &mut patched)
+                    .await
+                    .map_err(|status| denial(request, &status))?;
+                if patched != request.new {
+                    let request = request.clone();
+                    patches.push(Patch { request, patched });
+                }
             }
-            Ok((effects.state().clone(), requests))
-        };
-        self.context.isolation.run(Cost::of_caller(), render).await
+        }
+        Ok(patches)
     }
 
+    /// Submits each request to the policies and validating webhooks, until one is denied.
+    async fn validate(&self, rendered: &Rendered, warnings: &Mutex<Vec<String>>) -> Result<(), ApiError> {
+        for request in &rendered.requests {
+            if let Some(admission) = self.admission(&rendered.after, request, warnings) {
+                admission
+                    .validate(&request.old, &request.new)
+                    .await
+                    .map_err(|status| denial(request, &status))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Renders a transaction off the async workers, because the cost grows with what the caller has written.
+    async fn render(&self, state: &State, transaction: &Transaction) -> Result<Rendered, ApiError> {
+        self.context
+            .isolation
+            .run(Cost::of_caller(), || self.render_blocking(state, transaction))
+            .await
+    }
+
+    /// Renders only the types that a rule can match.
+    fn render_blocking(&self, state: &State, transaction: &Transaction) -> Result<Rendered, ApiError> {
+        let effects = Effects::of(state, transaction)?;
+        let mut requests = match self.extent {
+            Extent::Everything => effects.objects(&|resource| self.rules.matches_writes(resource)),
+            Extent::Pods => Vec::new(),
+        };
+        if self.rules.matches_pods() {
+            let is_native = self.extent == Extent::Everything;
+            requests.extend(effects.pods(is_native));
+        }
+        Ok(Rendered {
+            after: effects.state().clone(),
+            requests,
+        })
+    }
+
+    /// Returns the webhooks and policies whose rules match a request; `None` if there are none.
     fn admission<'r>(
         &'r self,
         state: &State,
@@ -123,17 +186,14 @@ impl<'a> TransactionReview<'a> {
         Admission::new(self.context, &self.call, state, submission, warnings)
     }
 
-    fn patch(
-        &self,
-        state: &State,
-        transaction: Transaction,
-        patches: Vec<(Request, Value)>,
-    ) -> Result<Transaction, ApiError> {
+    /// Returns the transaction with the patches carried out.
+    fn patch(&self, state: &State, transaction: Transaction, patches: Vec<Patch>) -> Result<Transaction, ApiError> {
         let ports = self.context.server_ports();
         let mut write = Write::new(state, self.context.env.as_ref(), &self.call.principal, &ports);
-        let added = write.add(transaction);
-        added.map_err(|status| ApiError::conflict("", status.message))?;
-        for (request, patched) in patches {
+        write
+            .add(transaction)
+            .map_err(|status| ApiError::conflict("", status.message))?;
+        for Patch { request, patched } in patches {
             amend(&mut write, &request, patched).map_err(|status| {
                 denial(&request, &status).hint(match request.restored {
                     Some(_) => "use `kubectl rollout undo`",

@@ -3,6 +3,19 @@
 //! **Invariant:** a namespace that became privileged by itself has no editors. For one that a user made privileged, each write that
 //! adds an editor has a warning and an event.
 //! **Invariant:** a namespace whose service account may use host access gets editors only while a user has made it privileged.
+//!
+//! # Example
+//!
+//! alice is an editor of `shop`, which has no Pod Security level. An administrator deploys a service with a host mount there, which
+//! would raise the level to `privileged` and so make alice root on every node.
+//!
+//! - [`check`] denies the deployment, and names alice.
+//! - In a namespace without editors it succeeds. A later binding that makes alice an editor of that namespace is denied instead.
+//! - The administrator sets the level `privileged` on `shop` explicitly. That succeeds with a warning and an event that name alice,
+//!   and so does each later binding that adds an editor.
+//!
+//! The level and the bindings are different objects, so two concurrent writes could each pass on a state without the other. A write of
+//! one sort therefore requires that nothing of the other sort has been written since it was checked.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +25,7 @@ use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::{ApiError, Name, ObjectKind, ObjectRef};
-use gantry_state::{Key, NewEvent, Object, Op, Precondition, State};
+use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 /// The users and groups whom a write makes root on every node.
 struct NewEditors {
@@ -20,6 +33,15 @@ struct NewEditors {
     /// What gives the namespace host access, unless a user has set the level.
     cause: Option<String>,
     editors: Vec<String>,
+}
+
+/// Whether the present editors of a namespace were already root before a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Before {
+    /// They were, so only additional editors count.
+    Root,
+    /// They were not, so all editors count.
+    Confined,
 }
 
 /// What a decision changes about who is root.
@@ -41,33 +63,8 @@ struct Change<'a> {
 /// # Errors
 /// `ErrorCode::Denied`, naming the editors, if a namespace that no user has made privileged would have any.
 pub(super) fn check(state: &State, decision: &mut Decision) -> Result<(), ApiError> {
-    let written = written_resources(&decision.transaction.ops);
-    let is_raised = |resource: &&Resource| {
-        policy::is_privileged(resource) && !state.resource(&resource.key()).is_some_and(policy::is_privileged)
-    };
-    let is_grant = |resource: &&Resource| matches!(resource.kind(), Kind::Role | Kind::RoleBinding);
-    let raised: Vec<&Resource> = written.iter().copied().filter(is_raised).collect();
-    let grants: Vec<&Resource> = written.iter().copied().filter(is_grant).collect();
-    let lowered = lowered_namespaces(state, &decision.transaction.ops);
-    let mut read_kinds = Vec::new();
-    if !raised.is_empty() || !lowered.is_empty() {
-        read_kinds.extend([Kind::Role, Kind::RoleBinding]);
-    }
-    if !grants.is_empty() {
-        read_kinds.push(Kind::Namespace);
-    }
-    if read_kinds.is_empty() {
+    let Some(change) = Change::of(state, &decision.transaction.ops) else {
         return Ok(());
-    }
-    let replaced: BTreeSet<_> = grants.iter().map(|grant| grant.metadata.uid).collect();
-    let kept = state.rbac().filter(|stored| !replaced.contains(&stored.metadata.uid));
-    let change = Change {
-        state,
-        before: Authorizer::new(state.rbac()),
-        after: Authorizer::new(kept.chain(grants.iter().copied())),
-        raised,
-        lowered,
-        has_grants: !grants.is_empty(),
     };
     let additions = change.new_editors();
     let alternative = if change.has_grants {
@@ -76,28 +73,50 @@ pub(super) fn check(state: &State, decision: &mut Decision) -> Result<(), ApiErr
         "deploy it to a namespace without editors"
     };
     check_accepted(&additions, alternative)?;
-    let alternative = "give host access only to the service accounts of namespaces without editors";
-    check_accepted(&change.new_editors_of_accounts(), alternative)?;
-    let has_grants = change.has_grants;
-    let accounts_before = change.before.namespaces_with_host_access();
-    let has_new_accounts = change.after.namespaces_with_host_access() != accounts_before;
+    check_accepted(
+        &change.new_editors_of_accounts(),
+        "give host access only to the service accounts of namespaces without editors",
+    )?;
+    let conflicts = change.conflicts();
+    // What remains are editors of namespaces that a user has made privileged.
     for addition in additions {
         addition.report(decision);
     }
-    // Grants must not all conflict with each other. The rare one that gives an account host access does, by rewriting the cluster.
-    if has_grants {
-        decision.transaction.require.push(unchanged(state, Key::Cluster));
-    }
-    if has_new_accounts {
-        read_kinds.extend([Kind::Role, Kind::RoleBinding]);
-        decision.transaction.ops.extend(state.cluster().cloned().map(Op::put));
-    }
-    let since = state.revision();
-    let preconditions = read_kinds
-        .into_iter()
-        .map(|kind| Precondition::NoneWritten { kind, since });
-    decision.transaction.require.extend(preconditions);
+    conflicts.add_to(&mut decision.transaction, state);
     Ok(())
+}
+
+/// The properties of a write that decide which concurrent writes would invalidate its check.
+struct Conflicts {
+    /// Whether a namespace becomes or ceases to be privileged.
+    changes_levels: bool,
+    /// Whether it writes a role or binding.
+    has_grants: bool,
+    /// Whether it changes which service accounts may use host access.
+    changes_accounts: bool,
+}
+
+impl Conflicts {
+    /// Makes the transaction fail if such a write commits first.
+    fn add_to(&self, transaction: &mut Transaction, state: &State) {
+        let mut read_kinds = Vec::new();
+        if self.changes_levels {
+            read_kinds.extend([Kind::Role, Kind::RoleBinding]);
+        }
+        // Grants must not all conflict with each other. The rare one that gives an account host access does, by rewriting the cluster.
+        if self.has_grants {
+            read_kinds.push(Kind::Namespace);
+            transaction.require.push(unchanged(state, Key::Cluster));
+        }
+        if self.changes_accounts {
+            read_kinds.extend([Kind::Role, Kind::RoleBinding]);
+            transaction.ops.extend(state.cluster().cloned().map(Op::put));
+        }
+        let since = state.revision();
+        for kind in read_kinds {
+            transaction.require.push(Precondition::NoneWritten { kind, since });
+        }
+    }
 }
 
 fn written_resources(ops: &[Op]) -> Vec<&Resource> {
@@ -108,6 +127,10 @@ fn written_resources(ops: &[Op]) -> Vec<&Resource> {
         }
     }
     written
+}
+
+fn is_stored_as_privileged(state: &State, key: &ResourceKey) -> bool {
+    state.resource(key).is_some_and(policy::is_privileged)
 }
 
 /// Returns the privileged namespaces that the operations give another level or delete.
@@ -132,21 +155,55 @@ fn lowered_namespaces<'a>(state: &'a State, ops: &[Op]) -> Vec<&'a Name> {
         .collect()
 }
 
-impl Change<'_> {
+impl<'a> Change<'a> {
+    /// Returns `None` if the operations change neither which namespaces are privileged nor a role or binding. The deletion of a role or
+    /// binding is no such change.
+    fn of(state: &'a State, ops: &'a [Op]) -> Option<Self> {
+        let mut raised = Vec::new();
+        let mut grants = Vec::new();
+        for written in written_resources(ops) {
+            if matches!(written.kind(), Kind::Role | Kind::RoleBinding) {
+                grants.push(written);
+            } else if policy::is_privileged(written) && !is_stored_as_privileged(state, &written.key()) {
+                raised.push(written);
+            }
+        }
+        let lowered = lowered_namespaces(state, ops);
+        if raised.is_empty() && lowered.is_empty() && grants.is_empty() {
+            return None;
+        }
+        let replaced: BTreeSet<_> = grants.iter().map(|grant| grant.metadata.uid).collect();
+        let kept = state.rbac().filter(|stored| !replaced.contains(&stored.metadata.uid));
+        let after = Authorizer::new(kept.chain(grants.iter().copied()));
+        Some(Self {
+            state,
+            before: Authorizer::new(state.rbac()),
+            after,
+            raised,
+            lowered,
+            has_grants: !grants.is_empty(),
+        })
+    }
+
+    fn conflicts(&self) -> Conflicts {
+        Conflicts {
+            changes_levels: !self.raised.is_empty() || !self.lowered.is_empty(),
+            has_grants: self.has_grants,
+            changes_accounts: self.before.namespaces_with_host_access() != self.after.namespaces_with_host_access(),
+        }
+    }
+
     /// Returns the editors of the raised namespaces, and those whom the grants add to the other privileged ones.
     fn new_editors(&self) -> Vec<NewEditors> {
         let mut additions = Vec::new();
-        let mut compare = |namespace: &Resource, was_root: bool| {
-            let cause = policy::raised_for(namespace).map(str::to_string);
-            additions.extend(self.compare(&namespace.metadata.name, cause, was_root));
-        };
         for namespace in &self.raised {
-            compare(namespace, false);
+            additions.extend(self.compare_privileged(namespace, Before::Confined));
         }
         if self.has_grants {
-            let namespaces = self.state.resources(Kind::Namespace);
-            for namespace in namespaces.filter(|stored| policy::is_privileged(stored)) {
-                compare(namespace, true);
+            for namespace in self.state.resources(Kind::Namespace) {
+                if policy::is_privileged(namespace) {
+                    additions.extend(self.compare_privileged(namespace, Before::Root));
+                }
             }
         }
         additions
@@ -157,22 +214,37 @@ impl Change<'_> {
         let known = self.before.namespaces_with_host_access();
         let mut additions = Vec::new();
         for (namespace, account) in self.after.namespaces_with_host_access() {
-            let key = ResourceKey::new(Kind::Namespace, "", namespace.as_str());
-            let was_privileged = self.state.resource(&key).is_some_and(policy::is_privileged);
-            let is_raised = self.raised.iter().any(|raised| raised.metadata.name == namespace);
-            let is_lowered = self.lowered.contains(&&namespace);
-            if is_lowered || !(was_privileged || is_raised) {
-                let was_root = known.contains_key(&namespace) && !is_lowered;
-                additions.extend(self.compare(&namespace, Some(account), was_root));
-            }
+            let before = if self.lowered.contains(&&namespace) {
+                // The level was what accepted its editors as root, so each of them counts again.
+                Before::Confined
+            } else if self.is_or_becomes_privileged(&namespace) {
+                // `new_editors` covers it.
+                continue;
+            } else if known.contains_key(&namespace) {
+                Before::Root
+            } else {
+                Before::Confined
+            };
+            additions.extend(self.compare(&namespace, Some(account), before));
         }
         additions
     }
 
-    /// Returns the editors of a namespace, if it has any; with `was_root`, only the new ones.
-    fn compare(&self, namespace: &Name, cause: Option<String>, was_root: bool) -> Option<NewEditors> {
+    fn is_or_becomes_privileged(&self, namespace: &Name) -> bool {
+        let key = ResourceKey::new(Kind::Namespace, "", namespace.as_str());
+        is_stored_as_privileged(self.state, &key) || self.raised.iter().any(|raised| raised.metadata.name == *namespace)
+    }
+
+    /// Like [`Self::compare`], with the cause that the settings of a privileged namespace record.
+    fn compare_privileged(&self, namespace: &Resource, before: Before) -> Option<NewEditors> {
+        let cause = policy::raised_for(namespace).map(str::to_string);
+        self.compare(&namespace.metadata.name, cause, before)
+    }
+
+    /// Returns the editors of a namespace who become root, if there are any.
+    fn compare(&self, namespace: &Name, cause: Option<String>, before: Before) -> Option<NewEditors> {
         let mut editors = self.after.editors(namespace);
-        if was_root && !editors.is_empty() {
+        if before == Before::Root && !editors.is_empty() {
             editors = &editors - &self.before.editors(namespace);
         }
         (!editors.is_empty()).then(|| NewEditors {
@@ -200,9 +272,11 @@ fn check_accepted(additions: &[NewEditors], alternative: &str) -> Result<(), Api
         [namespace] => (format!("namespace {namespace}"), namespace.as_str()),
         _ => (format!("namespaces {}", policy::list(&namespaces)), "NAME"),
     };
-    let causes = policy::list(&causes);
-    let editors = policy::list(&Vec::from_iter(editors));
-    let reason = format!("the host access of {causes} would make these editors root on every node: {editors}");
+    let reason = format!(
+        "the host access of {} would make these editors root on every node: {}",
+        policy::list(&causes),
+        policy::list(&Vec::from_iter(editors))
+    );
     Err(ApiError::denied(object, reason).hint(format!(
         "{alternative}; only if they may be root, run `gantry namespace update {name} --pod-security privileged`"
     )))
@@ -227,7 +301,7 @@ mod tests {
         ANNOTATION_PRIVILEGED_FOR, NamespaceSpec, PodSecurityLevel, RoleBindingSpec, RoleRef, Spec, Subject,
     };
     use gantry_model::{Timestamp, Uid};
-    use gantry_state::{Outcome, Transaction};
+    use gantry_state::Outcome;
 
     use super::*;
 

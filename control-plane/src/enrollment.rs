@@ -1,4 +1,18 @@
 //! `gantry.api.v1.Enrollment`: issues certificates to callers with a join token or a valid certificate.
+//!
+//! **Invariant:** a certificate is returned only after a transaction has recorded it, so that it can be revoked. The exception is a
+//! server's own; see [`EnrollmentService::certify_locally`].
+//!
+//! # Example
+//!
+//! An agent joins with a single-use token, a certificate signing request and a random retry secret. The server verifies the token on a
+//! linearizable view, generates an id and signs the request. One transaction then verifies the token again, marks it as used by that id,
+//! and stores the identity and the audit record.
+//!
+//! - The response is lost, and the agent asks again with the same retry secret: it gets a certificate for the same id.
+//! - Another client presents the token: the transaction denies that, and the certificate that was signed is discarded.
+//! - The agent returns after its certificate has expired, with a new token and a proof that it has the old key: it keeps its id,
+//!   unless its node has been removed in the meantime.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,7 +27,7 @@ use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
 use gantry_model::system_ports::host_of;
-use gantry_model::{ApiError, ErrorCode, NodeId, ObjectRef};
+use gantry_model::{ApiError, ErrorCode, NodeId, ObjectRef, Timestamp};
 use gantry_pki::{CaDigest, CertificateAuthority, Peer, RetrySecret, Subject, Token, Validity};
 use gantry_proto::Convert;
 use gantry_proto::api::enrollment_server::Enrollment;
@@ -63,29 +77,30 @@ impl Join<'_> {
     ) -> Result<(), ApiError> {
         transaction.require.push(unchanged(state, Key::Token(record.id)));
         let object = format!("token {}", record.id);
-        match &record.used_by {
-            None if record.single_use => {
+        let Some(used_by) = &record.used_by else {
+            if record.single_use {
                 let used = TokenRecord {
                     used_by: Some(id.to_string()),
                     retry_sha256: self.retry_sha256.clone(),
                     ..record.clone()
                 };
                 transaction.ops.push(Op::put(Object::Token(used)));
-                Ok(())
             }
-            Some(other) if other != id && self.earlier_identity(record).is_some() => {
-                let reason = "was just used by an earlier attempt of this join";
-                Err(ApiError::unavailable(object, reason).hint("try again"))
-            }
-            Some(other) if other != id => {
-                let hint = format!(
-                    "create a new token with `{}`; if that identity is not yours, have it revoked",
-                    token_command(record.role)
-                );
-                Err(ApiError::denied(object, format!("was already used by identity {other}")).hint(hint))
-            }
-            None | Some(_) => Ok(()),
+            return Ok(());
+        };
+        if used_by == id {
+            return Ok(());
         }
+        // Two attempts have overlapped, and generated different ids. The next one finds the id of the first.
+        if self.earlier_identity(record).is_some() {
+            let reason = "was just used by an earlier attempt of this join";
+            return Err(ApiError::unavailable(object, reason).hint("try again"));
+        }
+        let hint = format!(
+            "create a new token with `{}`; if that identity is not yours, have it revoked",
+            token_command(record.role)
+        );
+        Err(ApiError::denied(object, format!("was already used by identity {used_by}")).hint(hint))
     }
 }
 
@@ -110,17 +125,36 @@ impl EnrollmentService {
     ///
     /// A proxy on that machine gives every caller its address, so `node` must be found listening there. A joining agent is not yet.
     async fn proven_hosts(&self, role: Role, source: &str, node: Option<NodeId>) -> Vec<String> {
-        let members = self.context.raft.members();
-        let is_server = members.servers.iter().any(|server| host_of(&server.address) == source);
-        let is_shared = source.parse::<IpAddr>().ok().is_none_or(|address| {
-            address.is_loopback() || address == API_ADDRESS || self.hosts.iter().any(|host| host == source)
-        });
-        let is_proven = match node {
-            _ if role != Role::Agent => false,
-            Some(node) if is_server => self.listens_at(node, source).await,
-            Some(_) | None => !is_server && !is_shared,
+        if role != Role::Agent {
+            return Vec::new();
+        }
+        let is_proven = if self.is_server_host(source) {
+            match node {
+                Some(node) => self.listens_at(node, source).await,
+                None => false,
+            }
+        } else {
+            !self.may_denote_api(source)
         };
-        is_proven.then(|| source.to_string()).into_iter().collect()
+        if is_proven {
+            vec![source.to_string()]
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Returns whether a server of the cluster advertises an address on this host.
+    fn is_server_host(&self, host: &str) -> bool {
+        let members = self.context.raft.members();
+        members.servers.iter().any(|server| host_of(&server.address) == host)
+    }
+
+    /// Returns whether clients could expect the API at this address. What is not an address is treated as if they could.
+    fn may_denote_api(&self, source: &str) -> bool {
+        let Ok(address) = source.parse::<IpAddr>() else {
+            return true;
+        };
+        address.is_loopback() || address == API_ADDRESS || self.hosts.iter().any(|host| host == source)
     }
 
     /// Returns whether a node advertises an address on this host, and its agent answers there.
@@ -131,12 +165,16 @@ impl EnrollmentService {
             .shared_state()
             .node(id)
             .map(|node| node.address.clone());
-        match advertised.filter(|address| host_of(address) == host) {
-            Some(address) => self.context.channels.probe(&address, Remote::Agent(id)).await.is_ok(),
-            None => false,
+        match advertised {
+            Some(address) if host_of(&address) == host => {
+                self.context.channels.probe(&address, Remote::Agent(id)).await.is_ok()
+            }
+            Some(_) | None => false,
         }
     }
 
+    /// Issues a certificate for the role of a join token, to a new identity or to an agent that keeps its own.
+    ///
     /// `audit` describes the call, and names the token once that is verified.
     async fn enroll(&self, request: &EnrollRequest, audit: &mut AuditRecord) -> Result<EnrollReply, ApiError> {
         let state = self.context.raft.linearizable().await?;
@@ -154,9 +192,8 @@ impl EnrollmentService {
         };
         if !request.previous_certificate_pem.is_empty() {
             let subject = returning_agent(cluster, record, request)?;
-            let node = subject.id.parse::<NodeId>().ok().and_then(|id| state.node(id));
             // The revocation of a removed node expires with its certificate. A recovered state also lacks the nodes that joined later.
-            if node.is_none() && state.recovery().is_none() {
+            if !is_registered_node(&state, &subject.id) && state.recovery().is_none() {
                 return Err(revoked(subject.role, &subject.id));
             }
             let reply = self.sign(cluster, subject.clone(), &hosts, &request.csr_der)?;
@@ -174,11 +211,14 @@ impl EnrollmentService {
             id: earlier_id.unwrap_or_else(|| self.generate_id(record.role)),
         };
         let mut reply = self.sign(cluster, subject.clone(), &hosts, &request.csr_der)?;
-        let policy = (subject.role == Role::Server).then(|| cluster.key_policy());
-        reply.key_policy = policy.map(|policy| KeyPolicy {
-            generation: policy.generation,
-            unlock_key: policy.unlock_key.map(|key| key.as_str().to_string()),
-        });
+        // Only a server has files to encrypt, and no other role may learn the unlock key.
+        if subject.role == Role::Server {
+            let policy = cluster.key_policy();
+            reply.key_policy = Some(KeyPolicy {
+                generation: policy.generation,
+                unlock_key: policy.unlock_key.map(|key| key.as_str().to_string()),
+            });
+        }
         self.record(&subject, Some(&join), &reply).await?;
         tracing::info!(role = %subject.role, id = subject.id, name = request.name, token = %token.id, "enrolled");
         Ok(reply)
@@ -186,14 +226,13 @@ impl EnrollmentService {
 
     /// Returns the record of a valid token.
     fn verify<'a>(&self, state: &'a State, token: &Token) -> Result<&'a TokenRecord, ApiError> {
-        let hint = || format!("create a new token with `{}`", token_command(token.role));
-        let record = state.token(token.id).ok_or_else(|| {
+        let Some(record) = state.token(token.id) else {
             let reason = "is unknown to this cluster or was revoked";
-            ApiError::denied(format!("token {}", token.id), reason).hint(hint())
-        })?;
+            return Err(ApiError::denied(format!("token {}", token.id), reason).hint(new_token_hint(token.role)));
+        };
         match token.verify(record, self.context.env.now()) {
             Ok(()) => Ok(record),
-            Err(error) if token.role == Role::User => Err(ApiError::from(error).hint(hint())),
+            Err(error) if token.role == Role::User => Err(ApiError::from(error).hint(new_token_hint(token.role))),
             Err(error) => Err(error.into()),
         }
     }
@@ -201,35 +240,52 @@ impl EnrollmentService {
     /// Records a certificate before it is handed out, so that a revocation covers its whole lifetime. A single-use token is
     /// used up, and an enrollment is audited, in the same transaction.
     async fn record(&self, subject: &Subject, join: Option<&Join<'_>>, reply: &EnrollReply) -> Result<(), ApiError> {
+        let expires_at = Validity::from_pem(&reply.certificate_pem)?.not_after;
+        self.context
+            .commit(|state| self.decide_record(state, subject, join, expires_at))
+            .await
+            .map(drop)
+    }
+
+    /// Returns the transaction of [`Self::record`]. The certificate was signed on an earlier state, so this repeats every check that a
+    /// concurrent write could have invalidated: of the identity, the token and the user.
+    fn decide_record(
+        &self,
+        state: &State,
+        subject: &Subject,
+        join: Option<&Join<'_>>,
+        expires_at: Timestamp,
+    ) -> Result<Decision, ApiError> {
         let role = subject.role;
         let id = subject.id.as_str();
-        let expires_at = Validity::from_pem(&reply.certificate_pem)?.not_after;
-        let decide = |state: &State| -> Result<Decision, ApiError> {
-            if state.is_revoked(id) {
-                return Err(revoked(role, id));
-            }
-            let now = self.context.env.now();
-            let name = join.map_or("", |join| join.name);
-            let new = || IdentityRecord::new(role, id, name, now, expires_at);
-            let mut record = state.identity(id).cloned().unwrap_or_else(new);
-            record.expires_at = record.expires_at.max(expires_at);
-            let precondition = unchanged(state, Key::Identity(id.to_string()));
-            let mut transaction = Transaction::new(now, Vec::new()).requiring(precondition);
-            if let Some(join) = join {
-                let token = self.verify(state, join.token)?;
-                join.use_token(state, token, id, &mut transaction)?;
-                record.user.clone_from(&token.user);
-            }
-            if role == Role::User {
-                let user = record.user.as_ref().ok_or_else(|| revoked(role, id))?;
-                transaction.require.push(require_user(state, user)?);
-            }
-            let reports = join.map(|join| report_enrollment(&record, join.audit));
-            transaction.ops.push(Op::put(record));
-            transaction.ops.extend(reports.unwrap_or_default());
-            Ok(Decision::from(transaction))
+        if state.is_revoked(id) {
+            return Err(revoked(role, id));
+        }
+        let now = self.context.env.now();
+        let mut record = match state.identity(id) {
+            Some(stored) => stored.clone(),
+            None => IdentityRecord::new(role, id, join.map_or("", |join| join.name), now, expires_at),
         };
-        self.context.commit(decide).await.map(drop)
+        // An earlier certificate outlives this one if the configured lifetime has been shortened.
+        record.expires_at = record.expires_at.max(expires_at);
+        let precondition = unchanged(state, Key::Identity(id.to_string()));
+        let mut transaction = Transaction::new(now, Vec::new()).requiring(precondition);
+        if let Some(join) = join {
+            let token = self.verify(state, join.token)?;
+            join.use_token(state, token, id, &mut transaction)?;
+            record.user.clone_from(&token.user);
+        }
+        if role == Role::User {
+            let user = record.user.as_ref().ok_or_else(|| revoked(role, id))?;
+            transaction.require.push(require_user(state, user)?);
+        }
+        let reports = match join {
+            Some(join) => report_enrollment(&record, join.audit),
+            None => Vec::new(),
+        };
+        transaction.ops.push(Op::put(record));
+        transaction.ops.extend(reports);
+        Ok(Decision::from(transaction))
     }
 
     /// Signs a member's certificate signing request for the given hosts.
@@ -243,10 +299,11 @@ impl EnrollmentService {
             let error = ApiError::denied(format!("identity {}", subject.id), "cannot be renewed");
             return Err(error.hint("create another CertificateSigningRequest"));
         }
-        if subject.role == Role::Agent {
-            let known = subject.id.parse().ok().and_then(|id| state.node(id));
-            known
-                .ok_or_else(|| ApiError::denied(format!("node {}", subject.id), "is not registered in the cluster"))?;
+        if subject.role == Role::Agent && !is_registered_node(&state, &subject.id) {
+            return Err(ApiError::denied(
+                format!("node {}", subject.id),
+                "is not registered in the cluster",
+            ));
         }
         let reply = self.sign(cluster, subject.clone(), hosts, csr_der)?;
         self.record(&subject, None, &reply).await?;
@@ -267,7 +324,6 @@ impl EnrollmentService {
         let service = self.clone();
         let issued = reply.clone();
         task::spawn(async move {
-            let is_transient = |error: &ApiError| matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout);
             let recording = RetryPolicy::DAEMON.retry(is_transient, || service.record(&subject, None, &issued));
             if let Err(error) = recording.await {
                 tracing::warn!(%error, "failed to record this server's certificate; it is listed as expired until its renewal");
@@ -281,31 +337,37 @@ impl EnrollmentService {
     /// # Errors
     /// Fails without a quorum, or if the identity is revoked.
     pub async fn sync_trust(&self, peer: &Peer, issuer: &str) -> Result<SyncTrustReply, ApiError> {
-        let mut reply = SyncTrustReply::default();
-        let decide = |state: &State| -> Result<Decision, ApiError> {
-            if state.is_revoked(&peer.id) {
-                return Err(revoked(peer.role, &peer.id));
-            }
-            let cluster = self.context.cluster(state)?;
-            let rotation = cluster.keys.rotation_for(peer.role);
-            let signer = rotation.map_or(&cluster.root, |rotation| &rotation.root);
-            reply = SyncTrustReply {
-                ca_pem: cluster.trusted_pem(),
-                signer: CaDigest::from_pem(&signer.certificate_pem)?.to_string(),
-            };
-            let now = self.context.env.now();
-            let new = || IdentityRecord::new(peer.role, &peer.id, "", now, peer.not_after);
-            let mut record = state.identity(&peer.id).cloned().unwrap_or_else(new);
-            let precondition = unchanged(state, Key::Identity(peer.id.clone()));
-            let mut transaction = Transaction::new(now, Vec::new()).requiring(precondition);
-            if rotation.is_some() && issuer == reply.signer && record.renewed_by.as_deref() != Some(issuer) {
-                record.renewed_by = Some(issuer.to_string());
-                transaction.ops.push(Op::put(record));
-            }
-            Ok(Decision::from(transaction))
+        self.context
+            .commit_returning(|state| self.decide_trust(state, peer, issuer))
+            .await
+    }
+
+    /// `issuer` is the digest of the root that has signed the certificate which the member has stored.
+    fn decide_trust(&self, state: &State, peer: &Peer, issuer: &str) -> Result<(SyncTrustReply, Decision), ApiError> {
+        if state.is_revoked(&peer.id) {
+            return Err(revoked(peer.role, &peer.id));
+        }
+        let cluster = self.context.cluster(state)?;
+        let rotation = cluster.keys.rotation_for(peer.role);
+        let signer = rotation.map_or(&cluster.root, |rotation| &rotation.root);
+        let reply = SyncTrustReply {
+            ca_pem: cluster.trusted_pem(),
+            signer: CaDigest::from_pem(&signer.certificate_pem)?.to_string(),
         };
-        self.context.commit(decide).await?;
-        Ok(reply)
+        let now = self.context.env.now();
+        let mut record = match state.identity(&peer.id) {
+            Some(stored) => stored.clone(),
+            None => IdentityRecord::new(peer.role, &peer.id, "", now, peer.not_after),
+        };
+        let precondition = unchanged(state, Key::Identity(peer.id.clone()));
+        let mut transaction = Transaction::new(now, Vec::new()).requiring(precondition);
+        // The rotation waits for these marks before it stops trusting the old root.
+        let has_new_certificate = rotation.is_some() && issuer == reply.signer;
+        if has_new_certificate && record.renewed_by.as_deref() != Some(issuer) {
+            record.renewed_by = Some(issuer.to_string());
+            transaction.ops.push(Op::put(record));
+        }
+        Ok((reply, Decision::from(transaction)))
     }
 
     fn generate_id(&self, role: Role) -> String {
@@ -315,6 +377,7 @@ impl EnrollmentService {
         }
     }
 
+    /// Signs a request for `subject` and `hosts`. Nothing is recorded yet.
     fn sign(
         &self,
         cluster: &ClusterRecord,
@@ -336,6 +399,20 @@ impl EnrollmentService {
             key_policy: None,
         })
     }
+}
+
+/// Returns whether the id of an agent is that of a node in the state.
+fn is_registered_node(state: &State, id: &str) -> bool {
+    id.parse::<NodeId>().is_ok_and(|id| state.node(id).is_some())
+}
+
+/// Returns whether a write can succeed once the cluster has a leader again.
+fn is_transient(error: &ApiError) -> bool {
+    matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout)
+}
+
+fn new_token_hint(role: Role) -> String {
+    format!("create a new token with `{}`", token_command(role))
 }
 
 /// Returns the event and the audit record of an enrollment. A node has an event when it joins.
@@ -363,23 +440,26 @@ fn returning_agent(cluster: &ClusterRecord, token: &TokenRecord, request: &Enrol
     }
     let certificate = &request.previous_certificate_pem;
     let proof = &request.previous_key_proof;
-    let peer = gantry_pki::endorser(&cluster.trusted_pem(), certificate, proof, &request.csr_der);
-    let peer = peer.filter(|peer| peer.role == Role::Agent).ok_or_else(|| {
-        let reason =
-            "is not an agent's certificate from the cluster's current CA, or its key has not signed the request";
-        ApiError::denied("previous certificate", reason)
-    })?;
-    Ok(Subject {
-        role: peer.role,
-        id: peer.id,
-    })
+    match gantry_pki::endorser(&cluster.trusted_pem(), certificate, proof, &request.csr_der) {
+        // Any other role would let an agent's token renew the certificate of an admin or server.
+        Some(peer) if peer.role == Role::Agent => Ok(Subject {
+            role: peer.role,
+            id: peer.id,
+        }),
+        Some(_) | None => {
+            let reason =
+                "is not an agent's certificate from the cluster's current CA, or its key has not signed the request";
+            Err(ApiError::denied("previous certificate", reason))
+        }
+    }
 }
 
 /// Returns the IP address of the caller, or an empty string.
 fn source_of<T>(request: &Request<T>) -> String {
-    let caller = request.extensions().get::<Caller>();
-    let source = caller.map(|caller| caller.remote.ip().to_canonical().to_string());
-    source.unwrap_or_default()
+    match request.extensions().get::<Caller>() {
+        Some(caller) => caller.remote.ip().to_canonical().to_string(),
+        None => String::new(),
+    }
 }
 
 #[tonic::async_trait]
@@ -395,6 +475,7 @@ impl Enrollment for EnrollmentService {
             ..AuditRecord::default()
         };
         let enrolled = Self::enroll(self, request.get_ref(), &mut audit).await;
+        // The access layer does not audit a public method. A success has been audited by its transaction.
         if let Err(error) = &enrolled {
             audit.name.clone_from(&request.get_ref().name);
             audit.outcome = match error.code == ErrorCode::Denied {

@@ -1,4 +1,17 @@
 //! Revocation of admins, nodes and servers. `revocation` applies the result to the listeners.
+//!
+//! # Example
+//!
+//! The cluster has the admins `laptop` and `ci`, and the holder of `laptop` revokes identities by name.
+//!
+//! - `ci` is revoked. The transaction requires that the record of `laptop` is unchanged, so if `ci` revokes `laptop` at the same
+//!   moment, only one of them succeeds. Revoking `ci` again by its id succeeds and changes nothing.
+//! - `laptop` is refused, because it is the caller's own identity, or by now the last admin. `--force` overrides both.
+//! - The agent of a registered node is refused even with `--force`. `gantry node rm` revokes it together with the node's removal.
+//!
+//! A server is revoked in two steps: [`mark_leaving`] before it leaves the Raft membership, and [`revoke_removed_server`] afterwards.
+
+use std::net::IpAddr;
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
@@ -27,60 +40,71 @@ pub async fn revoke(
 ) -> Result<IdentityRecord, ApiError> {
     let call = Call::required()?;
     Call::set_target(&request.identity);
-    let decide = |state: &State| {
-        let now = context.env.now();
-        let record = find(state, &request.identity)?;
-        Call::set_target(&audit_target(record));
-        let mut transaction = Transaction::new(now, Vec::new());
-        if record.revoked_at.is_none() {
-            check_not_member(context, state, record)?;
-            if record.role == Role::Admin && !request.force {
-                // Two admins that revoke each other at the same time must not both succeed.
-                let remaining = remaining_admin(state, &call.credential, record, now)?;
-                transaction
-                    .require
-                    .push(unchanged(state, Key::Identity(remaining.id.clone())));
-            }
-            add_revocation(&mut transaction, state, record.role, &record.id);
-            let message = format!("{} revoked by {actor}", record.name);
-            transaction.ops.push(Op::Record(NewEvent::new(
-                ObjectRef::new(record.role.as_str().into(), &record.id),
-                EventKind::Revoked,
-                message,
-            )));
-        }
-        let revoked = IdentityRecord {
-            revoked_at: record.revoked_at.or(Some(now)),
-            ..record.clone()
-        };
-        Ok((revoked, transaction.into()))
+    context
+        .commit_returning(|state| decide_revocation(context, state, &call.credential, actor, request))
+        .await
+}
+
+/// Returns the record as it will be, and the transaction that revokes it. `credential` is the id of the caller's own identity or token.
+fn decide_revocation(
+    context: &Context,
+    state: &State,
+    credential: &str,
+    actor: &str,
+    request: &RevokeIdentityRequest,
+) -> Result<(IdentityRecord, Decision), ApiError> {
+    let now = context.env.now();
+    let record = find(state, &request.identity)?;
+    Call::set_target(&audit_target(record));
+    let mut transaction = Transaction::new(now, Vec::new());
+    // A client that has lost the response can repeat its request.
+    if record.revoked_at.is_some() {
+        return Ok((record.clone(), transaction.into()));
+    }
+    check_not_member(context, state, record)?;
+    if record.role == Role::Admin && !request.force {
+        // Two admins that revoke each other at the same time must not both succeed.
+        let remaining = remaining_admin(state, credential, record, now)?;
+        transaction
+            .require
+            .push(unchanged(state, Key::Identity(remaining.id.clone())));
+    }
+    add_revocation(&mut transaction, state, record.role, &record.id);
+    let object = ObjectRef::new(record.role.as_str().into(), &record.id);
+    let message = format!("{} revoked by {actor}", record.name);
+    transaction
+        .ops
+        .push(Op::Record(NewEvent::new(object, EventKind::Revoked, message)));
+    let revoked = IdentityRecord {
+        revoked_at: Some(now),
+        ..record.clone()
     };
-    context.commit_returning(decide).await
+    Ok((revoked, transaction.into()))
 }
 
 /// Returns how the audit log names an identity: `ID (admin laptop)`, or `ID (user alice/laptop)`. The ID comes first, because the caller
 /// chooses the name, and a long one is truncated.
 pub fn audit_target(record: &IdentityRecord) -> String {
-    let user = record.user.as_ref().map(|user| format!("{}/", user.name));
-    format!(
-        "{} ({} {}{})",
-        record.id,
-        record.role,
-        user.unwrap_or_default(),
-        record.name
-    )
+    let IdentityRecord { id, role, name, .. } = record;
+    match &record.user {
+        Some(user) => format!("{id} ({role} {}/{name})", user.name),
+        None => format!("{id} ({role} {name})"),
+    }
 }
 
-/// Adds the revocation of an identity to `transaction`.
+/// Adds the revocation of an identity to `transaction`, unless it is already revoked.
 pub fn add_revocation(transaction: &mut Transaction, state: &State, role: Role, id: &str) {
+    if state.is_revoked(id) {
+        return;
+    }
     let at = transaction.at;
-    edit(transaction, state, (role, id), |record| {
-        record.revoked_at = Some(at);
-        // A server signs its own certificates, so its revocation must not expire with the last one on record.
-        if role == Role::Server {
-            record.expires_at = at.after(CA_LIFETIME);
-        }
-    });
+    let mut record = record_of(state, role, id, at);
+    record.revoked_at = Some(at);
+    // A server signs its own certificates, so its revocation must not expire with the last one on record.
+    if role == Role::Server {
+        record.expires_at = at.after(CA_LIFETIME);
+    }
+    store(transaction, state, record);
 }
 
 /// Marks a server for revocation once it has left the Raft membership.
@@ -88,14 +112,22 @@ pub fn add_revocation(transaction: &mut Transaction, state: &State, role: Role, 
 /// # Errors
 /// Fails if the write fails.
 pub async fn mark_leaving(context: &Context, server: ServerId) -> Result<(), ApiError> {
-    let decide = |state: &State| {
-        let mut transaction = Transaction::new(context.env.now(), Vec::new());
-        edit(&mut transaction, state, (Role::Server, &server.to_string()), |record| {
-            record.leaving = true
-        });
-        Ok(Decision::from(transaction))
-    };
-    context.commit(decide).await.map(drop)
+    context
+        .commit(|state| Ok(decide_leaving(state, server, context.env.now())))
+        .await
+        .map(drop)
+}
+
+/// Returns an empty decision for a server that is already revoked.
+fn decide_leaving(state: &State, server: ServerId, now: Timestamp) -> Decision {
+    let id = server.to_string();
+    let mut transaction = Transaction::new(now, Vec::new());
+    if !state.is_revoked(&id) {
+        let mut record = record_of(state, Role::Server, &id, now);
+        record.leaving = true;
+        store(&mut transaction, state, record);
+    }
+    Decision::from(transaction)
 }
 
 /// Revokes a server that has left the Raft membership.
@@ -103,53 +135,62 @@ pub async fn mark_leaving(context: &Context, server: ServerId) -> Result<(), Api
 /// # Errors
 /// Fails if the write fails.
 pub async fn revoke_removed_server(context: &Context, server: ServerId) -> Result<(), ApiError> {
-    let id = server.to_string();
-    let decide = |state: &State| {
-        let mut transaction = Transaction::new(context.env.now(), Vec::new());
-        let members = context.raft.members();
-        if state.is_revoked(&id) || members.get(server).is_some() {
-            return Ok(Decision::from(transaction));
-        }
-        add_revocation(&mut transaction, state, Role::Server, &id);
-        let event = NewEvent::new(
-            ObjectRef::new(ObjectKind::Server, &id),
-            EventKind::Removed,
-            "removed from the cluster and revoked",
-        );
-        transaction.ops.push(Op::Record(event));
-        // The node on its machine loses `node.role == manager`. A host name is compared again when the node's next session opens.
-        let hosts: Vec<String> = members.servers.iter().map(|member| host_of(&member.address)).collect();
-        let are_addresses = hosts.iter().all(|host| host.parse::<std::net::IpAddr>().is_ok());
-        for node in state.nodes().filter(|node| node.facts.runs_server && are_addresses) {
-            if !hosts.contains(&host_of(&node.address)) {
-                let mut worker = node.clone();
-                worker.facts.runs_server = false;
-                transaction.require.push(unchanged(state, Key::Node(node.id)));
-                transaction.ops.push(Op::put(worker));
-            }
-        }
-        Ok(Decision::from(transaction))
-    };
-    context.commit(decide).await.map(drop)
+    context
+        .commit(|state| Ok(decide_removed_server(context, state, server)))
+        .await
+        .map(drop)
 }
 
-/// Edits the record of an identity unless it is revoked. An identity without a record gets one that assumes the longest lifetime.
-fn edit(
-    transaction: &mut Transaction,
-    state: &State,
-    (role, id): (Role, &str),
-    change: impl FnOnce(&mut IdentityRecord),
-) {
-    if state.is_revoked(id) {
+/// Returns an empty decision for a server that is already revoked, or that is still a member and may be needed for the quorum.
+fn decide_removed_server(context: &Context, state: &State, server: ServerId) -> Decision {
+    let id = server.to_string();
+    let mut transaction = Transaction::new(context.env.now(), Vec::new());
+    let members = context.raft.members();
+    if state.is_revoked(&id) || members.get(server).is_some() {
+        return Decision::from(transaction);
+    }
+    add_revocation(&mut transaction, state, Role::Server, &id);
+    let event = NewEvent::new(
+        ObjectRef::new(ObjectKind::Server, &id),
+        EventKind::Removed,
+        "removed from the cluster and revoked",
+    );
+    transaction.ops.push(Op::Record(event));
+    let server_hosts: Vec<String> = members.servers.iter().map(|member| host_of(&member.address)).collect();
+    demote_nodes_without_server(&mut transaction, state, &server_hosts);
+    Decision::from(transaction)
+}
+
+/// Takes `node.role == manager` from the nodes that are on none of the hosts of the remaining servers.
+fn demote_nodes_without_server(transaction: &mut Transaction, state: &State, server_hosts: &[String]) {
+    // A host name could denote any node's address. It is compared again when the node's next session opens.
+    if server_hosts.iter().any(|host| host.parse::<IpAddr>().is_err()) {
         return;
     }
-    let at = transaction.at;
-    let unrecorded = || IdentityRecord::new(role, id, "", at, at.after(CA_LIFETIME));
-    let mut record = state.identity(id).cloned().unwrap_or_else(unrecorded);
-    change(&mut record);
+    for node in state.nodes() {
+        if node.facts.runs_server && !server_hosts.contains(&host_of(&node.address)) {
+            let mut worker = node.clone();
+            worker.facts.runs_server = false;
+            transaction.require.push(unchanged(state, Key::Node(node.id)));
+            transaction.ops.push(Op::put(worker));
+        }
+    }
+}
+
+/// Returns the record of an identity. One without a record gets one that assumes the longest lifetime, because its revocation is
+/// forgotten when the record expires.
+fn record_of(state: &State, role: Role, id: &str, now: Timestamp) -> IdentityRecord {
+    match state.identity(id) {
+        Some(stored) => stored.clone(),
+        None => IdentityRecord::new(role, id, "", now, now.after(CA_LIFETIME)),
+    }
+}
+
+/// Stores a record on the condition that it has not changed. A concurrent renewal would otherwise lose its later expiry.
+fn store(transaction: &mut Transaction, state: &State, record: IdentityRecord) {
     transaction
         .require
-        .push(unchanged(state, Key::Identity(id.to_string())));
+        .push(unchanged(state, Key::Identity(record.id.clone())));
     transaction.ops.push(Op::put(record));
 }
 
@@ -162,11 +203,10 @@ fn find<'a>(state: &'a State, query: &str) -> Result<&'a IdentityRecord, ApiErro
     if let Some(record) = state.identity(query) {
         return Ok(record);
     }
-    let matches = |record: &&IdentityRecord| {
-        let has_prefix = query.len() >= PREFIX_MIN && record.id.starts_with(query);
-        record.revoked_at.is_none() && !query.is_empty() && (record.name == query || has_prefix)
-    };
-    let found: Vec<&IdentityRecord> = state.identities().filter(matches).collect();
+    let found: Vec<&IdentityRecord> = state
+        .identities()
+        .filter(|record| record.revoked_at.is_none() && is_named_by(record, query))
+        .collect();
     let (code, reason) = match found.as_slice() {
         [only] => return Ok(*only),
         [] => (ErrorCode::NotFound, "not found".to_string()),
@@ -175,6 +215,15 @@ fn find<'a>(state: &'a State, query: &str) -> Result<&'a IdentityRecord, ApiErro
     Err(ApiError::new(code, format!("identity {query}"), reason).hint("use an id from `gantry cluster identity ls`"))
 }
 
+/// Returns whether `query` is the name of an identity, or a prefix of its id.
+fn is_named_by(record: &IdentityRecord, query: &str) -> bool {
+    // Many identities have no name.
+    let is_name = !query.is_empty() && record.name == query;
+    let is_prefix = query.len() >= PREFIX_MIN && record.id.starts_with(query);
+    is_name || is_prefix
+}
+
+/// Refuses a node or server of the cluster, which a revocation alone would leave as a member that can never connect.
 fn check_not_member(context: &Context, state: &State, record: &IdentityRecord) -> Result<(), ApiError> {
     let id = &record.id;
     let command = match record.role {
@@ -193,8 +242,10 @@ fn remaining_admin<'a>(
     record: &IdentityRecord,
     now: Timestamp,
 ) -> Result<&'a IdentityRecord, ApiError> {
-    let is_other = |other: &&IdentityRecord| other.role == Role::Admin && other.id != record.id && other.is_active(now);
-    let reason = match state.identities().find(is_other) {
+    let other_admin = state
+        .identities()
+        .find(|other| other.role == Role::Admin && other.id != record.id && other.is_active(now));
+    let reason = match other_admin {
         None => "is the last admin identity",
         Some(_) if credential == record.id => "is the caller's own identity",
         Some(other) => return Ok(other),

@@ -1,4 +1,13 @@
 //! Authorization of one call, at its start and for as long as it stays open.
+//!
+//! # Example
+//!
+//! bob follows the logs of `shop/web`, which the role `view` in `shop` allows. [`authorize`] admits the call, and
+//! [`OpenCall::until_denied`] repeats that decision whenever a user, token, role, binding or identity changes.
+//!
+//! - His binding is deleted, or his token expires: the stream ends with that denial.
+//! - He gets another role as well: the stream continues, with the [`Grant`] that it started with.
+//! - He started with host access and loses only that: the stream ends, because its handler may rely on the grant.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,12 +44,25 @@ const ACCOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The privileges of an authorized call that its handler depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
+    /// Whether the acting user has `use hostaccess`.
     pub has_host_access: bool,
+    /// Whether a [`Scope::Shared`] permission is held only through a binding in a namespace, so that the handler must withhold what
+    /// belongs to other namespaces.
     pub is_shared_only: bool,
+}
+
+impl Grant {
+    /// Returns whether this grant lacks a privilege of an earlier one.
+    const fn is_less_than(self, earlier: Self) -> bool {
+        let has_lost_host_access = earlier.has_host_access && !self.has_host_access;
+        let has_lost_cluster_scope = !earlier.is_shared_only && self.is_shared_only;
+        has_lost_host_access || has_lost_cluster_scope
+    }
 }
 
 /// Checks that the principal has every permission of the requirement.
 pub fn authorize(state: &State, principal: &Principal, requirement: &Requirement) -> Result<Grant, Status> {
+    // An admin who impersonates a user must get that user's answer.
     if principal.is_in(GROUP_MASTERS) && requirement.impersonation.is_none() {
         return Ok(Grant {
             has_host_access: true,
@@ -50,8 +72,9 @@ pub fn authorize(state: &State, principal: &Principal, requirement: &Requirement
     let authorizer = Authorizer::new(state.rbac());
     let mut is_shared_only = false;
     for (principal, permission) in requirement.checks(principal) {
-        let authorized = authorizer.authorize(principal, permission);
-        authorized.map_err(|error| from_error(&error))?;
+        authorizer
+            .authorize(principal, permission)
+            .map_err(|error| from_error(&error))?;
         if permission.scope == Scope::Shared {
             let mut cluster_wide = permission.clone();
             cluster_wide.scope = Scope::Cluster;
@@ -78,9 +101,7 @@ impl Admission {
     fn confirm(&self, state: &State, now: Timestamp) -> Result<Identity, Status> {
         let identity = self.credential.authenticate(state, now)?;
         let current = authorize(state, &identity.principal, &self.requirement)?;
-        if (self.grant.has_host_access && !current.has_host_access)
-            || (!self.grant.is_shared_only && current.is_shared_only)
-        {
+        if current.is_less_than(self.grant) {
             return Err(denied(&identity, "the user's roles have changed"));
         }
         Ok(identity)
@@ -116,14 +137,19 @@ impl OpenCall {
     pub async fn until_denied(self) -> Status {
         let mut follower = Follower::new(&self.context, ACCESS_TOPICS);
         loop {
-            let valid_for = match self.check(&follower.state().await) {
-                Ok(valid_for) if matches!(self.admission.credential, Credential::Account(_)) => {
-                    valid_for.min(ACCOUNT_CHECK_INTERVAL)
-                }
+            let mut recheck_after = match self.check(&follower.state().await) {
                 Ok(valid_for) => valid_for,
                 Err(status) => return status,
             };
-            if matches!(tokio::time::timeout(valid_for, follower.changed()).await, Ok(Err(_))) {
+            if matches!(self.admission.credential, Credential::Account(_)) {
+                recheck_after = recheck_after.min(ACCOUNT_CHECK_INTERVAL);
+            }
+            // A change and a timeout both lead to the next check. Without a feed, a revocation would go unnoticed.
+            let has_feed_ended = matches!(
+                tokio::time::timeout(recheck_after, follower.changed()).await,
+                Ok(Err(_))
+            );
+            if has_feed_ended {
                 return from_error(&ApiError::unavailable("server", "is shutting down"));
             }
         }

@@ -1,6 +1,17 @@
 //! Authentication: from a certificate or bearer token to a principal.
 //!
 //! **Invariant:** a credential holds no permissions. The user and its groups are looked up in the given state every time.
+//!
+//! There are two steps. [`Credential::of`] only parses what a request presents. [`Credential::authenticate`] checks that against a state,
+//! and is repeated for as long as the call stays open.
+//!
+//! # Example
+//!
+//! A request has no client certificate, and a header `Authorization: Bearer` with one of alice's access tokens.
+//!
+//! - The token is stored, its secret matches and it has not expired: the caller is alice, with the groups that she has now.
+//! - The token has expired, or alice has been deleted: the error is the same as for a token that never existed.
+//! - The connection also has a client certificate: the header is ignored, even if the certificate has been revoked.
 
 use std::borrow::Cow;
 
@@ -53,16 +64,22 @@ impl Credential {
             return Ok(Self::Certificate(peer.clone()));
         }
         let header = authorization(headers).ok_or_else(status::no_certificate)?;
-        let header: &str = &header;
-        let signed = || {
-            let (_, token) = header
-                .split_once(' ')
-                .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
-            let session = SessionToken::parse(token.trim()).map(Self::Session);
-            session.or_else(|| AccountToken::parse(token.trim()).map(Self::Account))
-        };
-        let secret = AccessSecret::from_authorization(header);
-        secret.map(Self::Bearer).or_else(signed).ok_or_else(invalid_token)
+        Self::from_authorization(&header).ok_or_else(invalid_token)
+    }
+
+    /// Parses the header `Authorization`; `None` if it has no token in a known format.
+    fn from_authorization(header: &str) -> Option<Self> {
+        if let Some(secret) = AccessSecret::from_authorization(header) {
+            return Some(Self::Bearer(secret));
+        }
+        let (scheme, token) = header.split_once(' ')?;
+        if !scheme.eq_ignore_ascii_case("bearer") {
+            return None;
+        }
+        match SessionToken::parse(token.trim()) {
+            Some(session) => Some(Self::Session(session)),
+            None => AccountToken::parse(token.trim()).map(Self::Account),
+        }
     }
 
     /// Returns the id of the identity or token.
@@ -99,50 +116,70 @@ impl Credential {
     /// Returns the caller, if the credential is valid in `state`.
     pub fn authenticate(&self, state: &State, now: Timestamp) -> Result<Identity, Status> {
         match self {
-            Self::Certificate(peer) => Ok(Identity {
-                principal: certified(state, peer.role, &peer.id).ok_or_else(|| invalid_certificate(state, peer))?,
-                role: Some(peer.role),
-                expires_at: peer.not_after,
-            }),
-            Self::Bearer(secret) => {
-                let token = state.access_token(secret.id());
-                let token = token.filter(|token| secret.matches_digest(&token.secret_sha256) && now < token.expires_at);
-                let token = token.ok_or_else(invalid_token)?;
-                Ok(Identity {
-                    principal: user(state, &token.user).ok_or_else(invalid_token)?,
-                    role: None,
-                    expires_at: token.expires_at,
-                })
-            }
-            Self::Session(token) => {
-                let open = token.verify(state, now).ok_or_else(invalid_token)?;
-                Ok(Identity {
-                    principal: user(state, &open.token.user).ok_or_else(invalid_token)?,
-                    role: None,
-                    expires_at: open.session.expires_at.min(open.token.expires_at),
-                })
-            }
-            Self::Account(token) => {
-                let holder = accounts::authenticate(state, token, now).filter(Holder::is_for_api);
-                let holder = holder.ok_or_else(invalid_account_token)?;
-                Ok(Identity {
-                    principal: holder.principal,
-                    role: None,
-                    expires_at: holder.expires_at,
-                })
-            }
+            Self::Certificate(peer) => authenticate_certificate(state, peer),
+            Self::Bearer(secret) => authenticate_bearer(state, secret, now).ok_or_else(invalid_token),
+            Self::Session(token) => authenticate_session(state, token, now).ok_or_else(invalid_token),
+            Self::Account(token) => authenticate_account(state, token, now).ok_or_else(invalid_account_token),
         }
     }
 }
 
-/// Returns the header `Authorization`, or its equivalent from a WebSocket subprotocol.
+/// The TLS handshake has verified the signature and the lifetime, so only the subject's record in the state remains to be checked.
+fn authenticate_certificate(state: &State, peer: &Peer) -> Result<Identity, Status> {
+    let Some(principal) = certified(state, peer.role, &peer.id) else {
+        return Err(invalid_certificate(state, peer));
+    };
+    Ok(Identity {
+        principal,
+        role: Some(peer.role),
+        expires_at: peer.not_after,
+    })
+}
+
+/// Returns `None` if the access token is unknown, wrong or expired, or if its user has been deleted.
+fn authenticate_bearer(state: &State, secret: &AccessSecret, now: Timestamp) -> Option<Identity> {
+    let token = state.access_token(secret.id())?;
+    if !secret.matches_digest(&token.secret_sha256) || now >= token.expires_at {
+        return None;
+    }
+    Some(Identity {
+        principal: user(state, &token.user)?,
+        role: None,
+        expires_at: token.expires_at,
+    })
+}
+
+/// A console session acts as the access token with which it was opened, and ends with that token at the latest.
+fn authenticate_session(state: &State, token: &SessionToken, now: Timestamp) -> Option<Identity> {
+    let open = token.verify(state, now)?;
+    Some(Identity {
+        principal: user(state, &open.token.user)?,
+        role: None,
+        expires_at: open.session.expires_at.min(open.token.expires_at),
+    })
+}
+
+/// Returns `None` also for a valid token with another audience. The service to which a pod presents one must not be able to act as the pod.
+fn authenticate_account(state: &State, token: &AccountToken, now: Timestamp) -> Option<Identity> {
+    let holder = accounts::authenticate(state, token, now).filter(Holder::is_for_api)?;
+    Some(Identity {
+        principal: holder.principal,
+        role: None,
+        expires_at: holder.expires_at,
+    })
+}
+
+/// Returns the header `Authorization`, or its equivalent from a WebSocket subprotocol. An undecodable value counts as empty,
+/// so that the caller learns of an invalid token and not of a missing one.
 fn authorization(headers: &HeaderMap) -> Option<Cow<'_, str>> {
     if let Some(header) = headers.get(AUTHORIZATION) {
         return Some(header.to_str().unwrap_or_default().into());
     }
-    let lists = headers.get_all(SEC_WEBSOCKET_PROTOCOL).into_iter();
-    let mut offers = lists.flat_map(|list| list.to_str().unwrap_or_default().split(','));
-    let encoded = offers.find_map(|offer| offer.trim().strip_prefix(BEARER_PROTOCOL))?;
+    let encoded = headers
+        .get_all(SEC_WEBSOCKET_PROTOCOL)
+        .into_iter()
+        .flat_map(|list| list.to_str().unwrap_or_default().split(','))
+        .find_map(|offer| offer.trim().strip_prefix(BEARER_PROTOCOL))?;
     let token = BASE64_URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
     Some(format!("Bearer {}", String::from_utf8_lossy(&token)).into())
 }
@@ -156,7 +193,7 @@ pub fn certified(state: &State, role: Role, id: &str) -> Option<Principal> {
         Role::Server => Some(Principal::server(id)),
         Role::Agent => Some(Principal::node(id)),
         Role::Admin => Some(Principal::admin(admin_name(state, id))),
-        Role::User => user(state, state.identity(id)?.user.as_ref()?),
+        Role::User => user(state, owner_of(state, id)?),
     }
 }
 
@@ -166,18 +203,27 @@ pub fn audit_name(state: &State, peer: &Peer) -> String {
         Role::Server => Principal::server(&peer.id).name,
         Role::Agent => Principal::node(&peer.id).name,
         Role::Admin => Principal::admin(admin_name(state, &peer.id)).name,
-        Role::User => {
-            let owner = state.identity(&peer.id).and_then(|record| record.user.as_ref());
-            owner.map_or_else(|| Principal::anonymous().name, |owner| owner.name.to_string())
-        }
+        Role::User => match owner_of(state, &peer.id) {
+            Some(owner) => owner.name.to_string(),
+            None => Principal::anonymous().name,
+        },
     }
 }
 
-fn admin_name<'a>(state: &'a State, id: &'a str) -> &'a str {
-    let name = state.identity(id).map(|record| record.name.as_str());
-    name.filter(|name| !name.is_empty()).unwrap_or(id)
+/// Returns the user to whom the certificate with this id was issued. The certificate itself names none.
+fn owner_of<'a>(state: &'a State, id: &str) -> Option<&'a UserRef> {
+    state.identity(id)?.user.as_ref()
 }
 
+/// Returns the name under which an admin has enrolled, or else the id.
+fn admin_name<'a>(state: &'a State, id: &'a str) -> &'a str {
+    match state.identity(id) {
+        Some(record) if !record.name.is_empty() => record.name.as_str(),
+        Some(_) | None => id,
+    }
+}
+
+/// Returns `None` if the user has been deleted, even if another one has the name by now.
 fn user(state: &State, owner: &UserRef) -> Option<Principal> {
     state.user(owner).map(|spec| Principal::user(&owner.name, spec))
 }
@@ -191,8 +237,7 @@ fn invalid_certificate(state: &State, peer: &Peer) -> Status {
 
 /// Returns the status for a revoked certificate, which names its user if it has one.
 pub fn revoked(state: &State, peer: &Peer) -> Status {
-    let owner = state.identity(&peer.id).and_then(|record| record.user.as_ref());
-    let name = owner.map_or(peer.id.as_str(), |owner| owner.name.as_str());
+    let name = owner_of(state, &peer.id).map_or(peer.id.as_str(), |owner| owner.name.as_str());
     Rejection::Revoked.status(&status::revoked(peer.role, name))
 }
 

@@ -4,6 +4,19 @@
 //! **Invariant:** a gRPC call reaches its handler only through an entry of `table`, and no body is read for an unauthenticated caller.
 //! Out of scope: sizes, deadlines and concurrency (`gantry_rpc::limiter`), keeping results inside the authorized namespace (`grpc`),
 //! and Pod Security (`Context::commit`).
+//!
+//! # Example
+//!
+//! alice scales the service `shop/web` with a bearer token. [`Layer::serve`] takes these steps, and the first that fails ends the call:
+//!
+//! 1. It authenticates her token. If the local state rejects it, a linearizable view decides, because the token may be new.
+//! 2. It checks that the method accepts that kind of credential.
+//! 3. It reads the first message, and derives from it the permission `update services/scale` in `shop`.
+//! 4. It authorizes her on a linearizable view, because this is a write. A plain read could be allowed by the local state.
+//! 5. It runs the handler inside a [`Call`], through which the commit authorizes her once more and stores the audit record.
+//!
+//! Had she opened a stream, it would end as soon as she lost the permission. A denial at any step is audited, even that of a read. The calls
+//! between members, such as Raft's, skip all of this and need only a certificate of the right role that is not revoked.
 
 mod body;
 mod grant;
@@ -77,6 +90,12 @@ pub struct Layer {
     unknown_credential_reads: Semaphore,
 }
 
+/// A request, and the handler that it has yet to reach.
+struct Pending {
+    request: Request,
+    next: Next,
+}
+
 /// A call that has been authorized.
 struct Admitted {
     credential: Credential,
@@ -92,8 +111,8 @@ async fn intercept(LayerState(layer): LayerState<Arc<Layer>>, request: Request, 
         return Status::internal("the request has no caller").into_http();
     };
     // Raft and sessions are the hot paths, and need only the certificate.
-    if let (Some(Rule::Member(role)), Some(peer)) = (method.as_ref().map(|method| &method.rule), &caller.peer)
-        && peer.role == *role
+    if let Some(peer) = &caller.peer
+        && is_member_call(method.as_ref(), peer)
         && !layer.context.channels.revocations().contains(&peer.id)
     {
         // A server is exempt, because a follower that does not know its leader yet could never catch up.
@@ -111,12 +130,10 @@ async fn intercept(LayerState(layer): LayerState<Arc<Layer>>, request: Request, 
     let label = Instruments::method(request.uri().path());
     let started_us = env.monotonic_us();
     let span = call_span(label, &request);
-    let serving = Box::pin(layer.serve(method, &caller, (request, next), &mut auditor));
+    let serving = Box::pin(layer.serve(method, &caller, Pending { request, next }, &mut auditor));
     let mut response = serving.instrument(span.clone()).await.unwrap_or_else(Status::into_http);
     auditor.mark_repeatable(&mut response);
-    // A call that fails before its first message has its status in the headers.
-    let code = response.headers().get("grpc-status");
-    let code = code.map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
+    let code = early_status(&response);
     auditor.finish(code);
     span.record("rpc.grpc.status_code", code as i32);
     if code != Code::Ok {
@@ -125,6 +142,19 @@ async fn intercept(LayerState(layer): LayerState<Arc<Layer>>, request: Request, 
     let elapsed_us = env.monotonic_us().saturating_sub(started_us);
     layer.context.instruments.record_call(label, code, elapsed_us);
     response
+}
+
+/// Returns whether the method is one between members, and the certificate has the role that it is for.
+fn is_member_call(method: Option<&Method>, peer: &Peer) -> bool {
+    method.is_some_and(|method| matches!(&method.rule, Rule::Member(role) if *role == peer.role))
+}
+
+/// Returns the status of a call that has failed before its first message, which is in the headers. Any other call counts as successful.
+fn early_status(response: &Response) -> Code {
+    match response.headers().get("grpc-status") {
+        Some(code) => Code::from_bytes(code.as_bytes()),
+        None => Code::Ok,
+    }
 }
 
 /// Returns the span of a call, with the attributes of OpenTelemetry's conventions for gRPC.
@@ -151,11 +181,12 @@ impl Layer {
         }
     }
 
+    /// Takes a call through the steps in the module's example. `method` is `None` if the table has no entry for it.
     async fn serve(
         &self,
         method: Option<Method>,
         caller: &Caller,
-        (request, next): (Request, Next),
+        Pending { request, next }: Pending,
         auditor: &mut Auditor,
     ) -> Result<Response, Status> {
         if let Some(peer) = &caller.peer
@@ -173,9 +204,11 @@ impl Layer {
         if matches!(credential, Credential::Account(_)) && identity.principal.docker_socket_namespace().is_none() {
             return Err(denied(&identity, "service accounts can only use the Kubernetes API"));
         }
+        // Only now, so that an anonymous caller cannot probe which methods exist.
         let method = method.ok_or_else(|| unknown_method(&identity))?;
         check_role(&method.rule, caller, &identity)?;
 
+        // What members do for the cluster is audited like a read, or it would fill the log.
         let is_member = matches!(identity.role, Some(Role::Server | Role::Agent));
         auditor.audit = if is_member { Audit::Read } else { method.audit };
         let (requirement, request) = requirement(&method.rule, &identity, auditor.audit, request).await?;
@@ -193,7 +226,7 @@ impl Layer {
             grant,
             share: caller.share.clone(),
         };
-        self.run(&method, admitted, (request, next), auditor).await
+        self.run(&method, admitted, Pending { request, next }, auditor).await
     }
 
     /// Authenticates the caller, and names it in the audit record.
@@ -233,21 +266,18 @@ impl Layer {
         credential.authenticate(&state, self.context.env.now())
     }
 
-    /// Only a read without secrets may be allowed by the local state, which can lag behind a revocation.
+    /// Authorizes a call on the cheapest state that is recent enough for it. A cheaper state can only allow: a denial is always confirmed on
+    /// a linearizable view, so that a permission works as soon as it has been granted.
     async fn authorize(
         &self,
         credential: &Credential,
         requirement: &Requirement,
         audit: Audit,
     ) -> Result<(Identity, Grant), Status> {
-        let decide = |state: &State| -> Result<(Identity, Grant), Status> {
-            let identity = credential.authenticate(state, self.context.env.now())?;
-            let grant = grant::authorize(state, &identity.principal, requirement)?;
-            Ok((identity, grant))
-        };
+        // Only a read without secrets may be allowed by the local state, which can lag behind a revocation.
         if matches!(audit, Audit::Read | Audit::Secret)
             && !requirement.reveals_secrets
-            && let Ok(allowed) = decide(&self.context.raft.shared_state())
+            && let Ok(allowed) = self.authorize_on(&self.context.raft.shared_state(), credential, requirement)
         {
             return Ok(allowed);
         }
@@ -256,12 +286,24 @@ impl Layer {
             && audit == Audit::Write
             && !requirement.reveals_secrets
             && let Some((state, _)) = self.context.raft.as_leader().await
-            && let Ok(allowed) = decide(&state)
+            && let Ok(allowed) = self.authorize_on(&state, credential, requirement)
         {
             return Ok(allowed);
         }
         let state = self.linearizable().await?;
-        decide(&state)
+        self.authorize_on(&state, credential, requirement)
+    }
+
+    /// Authenticates again, so that the caller's groups and the roles come from the same state.
+    fn authorize_on(
+        &self,
+        state: &State,
+        credential: &Credential,
+        requirement: &Requirement,
+    ) -> Result<(Identity, Grant), Status> {
+        let identity = credential.authenticate(state, self.context.env.now())?;
+        let grant = grant::authorize(state, &identity.principal, requirement)?;
+        Ok((identity, grant))
     }
 
     /// Replaces a short name or an id in the record by the namespace and name that it denotes. A lookup can scan all replicas,
@@ -345,10 +387,11 @@ impl Layer {
         &self,
         method: &Method,
         admitted: Admitted,
-        (request, next): (Request, Next),
+        Pending { request, next }: Pending,
         auditor: &mut Auditor,
     ) -> Result<Response, Status> {
         let (call, open) = self.begin(admitted, auditor).await?;
+        // The permissions of members and admins never change, and the listener closes the connections of a revoked certificate.
         if !method.is_stream || !open.admission.credential.is_user() {
             return Ok(call.scope(next.run(request)).await);
         }
@@ -381,6 +424,7 @@ fn check_role(rule: &Rule, caller: &Caller, identity: &Identity) -> Result<(), S
     match (rule, identity.role) {
         (Rule::Member(_) | Rule::Certificate, None) => Err(denied(identity, "requires a certificate")),
         (Rule::Member(role), Some(_)) => caller.require(&[*role]).map(drop),
+        // This always fails, with the error that names the roles: the certificate of a node opens none of the users' methods.
         (Rule::Fixed(..) | Rule::ByRequest(_), Some(Role::Agent)) => {
             caller.require(&[Role::Admin, Role::Server]).map(drop)
         }
@@ -407,6 +451,7 @@ async fn requirement(
         Ok(requirement) if !requirement.permissions.is_empty() => requirement,
         // The handler reports an invalid message more precisely.
         _ if is_master => Requirement::default(),
+        // An empty list would otherwise allow the call to every user.
         Ok(_) => return Err(denied(identity, "no permission covers this request")),
         Err(error) => return Err(from_error(&error)),
     };
@@ -447,6 +492,7 @@ impl Auditor {
         }
     }
 
+    /// Describes the call by its first permission, and adjusts how it is audited to what the request turns out to do.
     fn describe(&mut self, requirement: &Requirement) {
         if let Some(permission) = requirement.permissions.first() {
             self.record.verb.clone_from(&permission.verb);
@@ -490,6 +536,22 @@ impl Auditor {
         }
     }
 
+    /// Returns whether a call with this outcome still needs a record.
+    fn is_due(&self, outcome: AuditOutcome) -> bool {
+        match (outcome, self.audit) {
+            (AuditOutcome::Denied, _) => true,
+            (_, Audit::Read | Audit::Secret) => false,
+            // The record that was written before the call stands, unless a response contradicts it.
+            (AuditOutcome::Allowed, Audit::Before) => false,
+            (AuditOutcome::Failed, Audit::Before) => self.outcome.is_some(),
+            // A committed write has stored its record in the same transaction.
+            (_, Audit::Write) => !self
+                .call
+                .as_ref()
+                .is_some_and(|call| call.is_recorded.load(Ordering::Relaxed)),
+        }
+    }
+
     /// Takes the outcome from the status of the response.
     fn finish(&mut self, code: Code) {
         self.outcome = Some(match code {
@@ -502,16 +564,10 @@ impl Auditor {
 
 impl Drop for Auditor {
     fn drop(&mut self) {
-        let call = self.call.as_ref();
-        let is_recorded = call.is_some_and(|call| call.is_recorded.load(Ordering::Relaxed));
+        // A cancelled call has no response.
         let outcome = self.outcome.unwrap_or(AuditOutcome::Failed);
-        let is_due = match (outcome, self.audit) {
-            (AuditOutcome::Denied, _) => true,
-            (_, Audit::Read | Audit::Secret) | (AuditOutcome::Allowed, Audit::Before) => false,
-            (AuditOutcome::Failed, Audit::Before) => self.outcome.is_some(),
-            (_, Audit::Write) => !is_recorded,
-        };
-        if let Some(call) = call {
+        let is_due = self.is_due(outcome);
+        if let Some(call) = &self.call {
             call.complete_record(&mut self.record);
         }
         // The record of a connection is written before its admission, so annotations need another.

@@ -1,6 +1,17 @@
 //! Authorizes scrapes, of this server and on behalf of agents.
 //!
 //! **Invariant:** the decision uses only the local state, because metrics matter most when there is no quorum.
+//!
+//! # Example
+//!
+//! Prometheus scrapes `/metrics` with the token of a user.
+//!
+//! - The user has `get metrics` cluster-wide, or may get the path `/metrics`: the response has all series.
+//! - The user has the role `view` only in `shop`: the response has the series of that namespace.
+//! - The user has neither, or the token is invalid: the scrape is refused and audited. An allowed scrape is not audited.
+//!
+//! An agent has no roles to consult, so it passes the token to a server. For the paths of a kubelet it also names the Kubernetes resources
+//! that grant them, such as `nodes/metrics`. One of those is then needed, and `get metrics` does not count.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,10 +30,17 @@ use hyper::HeaderMap;
 use super::identity::Credential;
 use crate::context::Context;
 
+/// An allowed scrape.
+struct Allowed {
+    visibility: Visibility,
+    /// When the credential expires.
+    expires_at: Timestamp,
+}
+
 /// Returns what the caller of a plain HTTP path may read.
 pub fn authorize_scrape(context: &Context, caller: &Caller, headers: &HeaderMap) -> Result<Visibility, Refusal> {
     let credential = Credential::of(caller.peer.as_ref(), headers).ok();
-    decide(context, credential, &[], caller.remote).map(|(visibility, _)| visibility)
+    decide(context, credential, &[], caller.remote).map(|allowed| allowed.visibility)
 }
 
 /// Returns what the holder of a token may read from the agent of `node`, which is at `agent`.
@@ -34,16 +52,21 @@ pub fn authorize_agent_scrape(
 ) -> AuthorizeScrapeReply {
     let state = context.raft.state();
     let name = state.node(node).map_or("", |node| node.name.as_str());
-    let permission = |resource: &String| Attributes {
-        api_group: String::new(),
-        ..Attributes::new(verb::GET, resource, Scope::Cluster).named(name)
+    let mut alternatives = Vec::new();
+    for resource in &request.resources {
+        alternatives.push(Attributes {
+            // Kubernetes' core group.
+            api_group: String::new(),
+            ..Attributes::new(verb::GET, resource, Scope::Cluster).named(name)
+        });
+    }
+    let credential = match AccessSecret::parse(&request.token) {
+        Some(secret) => Some(Credential::Bearer(secret)),
+        None => AccountToken::parse(&request.token).map(Credential::Account),
     };
-    let alternatives: Vec<Attributes> = request.resources.iter().map(permission).collect();
-    let credential = AccessSecret::parse(&request.token).map(Credential::Bearer);
-    let credential = credential.or_else(|| AccountToken::parse(&request.token).map(Credential::Account));
     let mut reply = AuthorizeScrapeReply::default();
     match decide(context, credential, &alternatives, agent) {
-        Ok((visibility, expires_at)) => {
+        Ok(Allowed { visibility, expires_at }) => {
             reply.expires_at_ms = expires_at.millis();
             match visibility {
                 Visibility::Cluster => reply.cluster_wide = true,
@@ -51,6 +74,7 @@ pub fn authorize_agent_scrape(
             }
         }
         Err(Refusal::Forbidden(reason)) => reply.denial = reason,
+        // The empty reply grants nothing, and does not reveal why the token is invalid.
         Err(Refusal::Unauthenticated(_) | Refusal::Unavailable(_)) => {}
     }
     reply
@@ -63,23 +87,19 @@ fn decide(
     credential: Option<Credential>,
     alternatives: &[Attributes],
     source: SocketAddr,
-) -> Result<(Visibility, Timestamp), Refusal> {
+) -> Result<Allowed, Refusal> {
     let state = context.raft.state();
     let now = context.env.now();
     let identity = credential.as_ref().and_then(|own| own.authenticate(&state, now).ok());
     let (principal, refusal) = match identity {
-        Some(identity) => match visibility(&state, &identity.principal, alternatives) {
-            Some(visibility) => return Ok((visibility, identity.expires_at)),
-            None => {
-                let name = &identity.principal.name;
-                let needed = match alternatives.first() {
-                    Some(permission) => format!("`get {}`", permission.resource),
-                    None => "`get metrics`, which the role view has".to_string(),
-                };
-                let reason = format!("user {name}: permission denied: requires {needed}");
-                (identity.principal, Refusal::Forbidden(reason))
+        Some(identity) => {
+            if let Some(visibility) = visibility(&state, &identity.principal, alternatives) {
+                let expires_at = identity.expires_at;
+                return Ok(Allowed { visibility, expires_at });
             }
-        },
+            let refusal = forbidden(&identity.principal, alternatives);
+            (identity.principal, refusal)
+        }
         None => (Principal::anonymous(), Refusal::unauthenticated()),
     };
     let record = AuditRecord {
@@ -100,17 +120,37 @@ fn decide(
     Err(refusal)
 }
 
+/// Returns the refusal that names the missing permission.
+fn forbidden(principal: &Principal, alternatives: &[Attributes]) -> Refusal {
+    let needed = match alternatives.first() {
+        Some(permission) => format!("`get {}`", permission.resource),
+        None => "`get metrics`, which the role view has".to_string(),
+    };
+    Refusal::Forbidden(format!("user {}: permission denied: requires {needed}", principal.name))
+}
+
+/// Returns whose series the principal may read; `None` if there are none.
 fn visibility(state: &State, principal: &Principal, alternatives: &[Attributes]) -> Option<Visibility> {
     let authorizer = Authorizer::new(state.rbac());
     if !alternatives.is_empty() {
         let is_allowed = alternatives.iter().any(|needed| authorizer.allows(principal, needed));
         return is_allowed.then_some(Visibility::Cluster);
     }
-    let allows = |scope: Scope| authorizer.allows(principal, &Attributes::new(verb::GET, resource::METRICS, scope));
-    if allows(Scope::Cluster) || authorizer.allows_path(principal, verb::GET, "/metrics") {
+    // The roles in the manifests of Prometheus grant the path.
+    if authorizer.allows(principal, &get_metrics(Scope::Cluster))
+        || authorizer.allows_path(principal, verb::GET, "/metrics")
+    {
         return Some(Visibility::Cluster);
     }
-    let bound = authorizer.namespaces(principal).into_iter();
-    let allowed: BTreeSet<Name> = bound.filter(|name| allows(Scope::of(name.as_str()))).cloned().collect();
+    let mut allowed: BTreeSet<Name> = BTreeSet::new();
+    for namespace in authorizer.namespaces(principal) {
+        if authorizer.allows(principal, &get_metrics(Scope::of(namespace.as_str()))) {
+            allowed.insert(namespace.clone());
+        }
+    }
     (!allowed.is_empty()).then_some(Visibility::Namespaces(allowed))
+}
+
+fn get_metrics(scope: Scope) -> Attributes {
+    Attributes::new(verb::GET, resource::METRICS, scope)
 }

@@ -1,4 +1,11 @@
 //! The permissions that a request needs, in Kubernetes' own groups, resources and verbs.
+//!
+//! # Example
+//!
+//! - `GET /api/v1/namespaces/shop/pods/web/log` needs `get pods/log` for `web` in `shop`, and is audited only if it is denied.
+//! - `GET /api/v1/namespaces/shop/pods/web/exec` needs `create pods/exec`, whatever its method is, and is audited before it starts.
+//! - `kubectl --as bob --as-group ops get pods` needs `impersonate` on the user `bob` and on the group `ops` from the caller, and
+//!   `list pods` from bob, as a member of `ops` and `system:authenticated` only.
 
 use gantry_auth::{Attributes, GROUP_AUTHENTICATED, Principal, Scope, verb};
 use gantry_kube_objects::{Json, ResourceType, Status};
@@ -52,6 +59,7 @@ fn of_target(target: &Target, query: &Query) -> (Requirement, Audit) {
         &target.name,
     ));
     requirement.is_self_service = review.is_some_and(|review| review.kind.starts_with("Self"));
+    // Another subresource ignores the parameter, which must not let its request escape the audit log.
     let has_dry_run = matches!(
         target.subresource.as_str(),
         "" | "status" | "scale" | "binding" | "eviction" | "finalize" | "approval" | "resize" | "ephemeralcontainers"
@@ -73,13 +81,10 @@ pub fn with_subresource(plural: &str, subresource: &str) -> String {
 /// Returns one permission. A binding in a namespace grants nothing on cluster-scoped objects, except reading that namespace.
 pub fn permission(verb: &str, group: &str, resource: &str, namespace: &str, name: &str) -> Attributes {
     let plural = resource.split_once('/').map_or(resource, |(plural, _)| plural);
-    let mut types = ResourceType::built_in().iter();
-    let is_cluster_scoped = types.any(|resource_type| {
-        !resource_type.is_namespaced && resource_type.plural == plural && resource_type.group == group
-    });
     let namespace = match (group, plural, verb) {
         ("", "namespaces", verb::GET) => name,
-        _ if is_cluster_scoped => "",
+        // The path of a request can name a namespace for any type.
+        _ if is_cluster_scoped(group, plural) => "",
         _ => namespace,
     };
     Attributes {
@@ -88,9 +93,21 @@ pub fn permission(verb: &str, group: &str, resource: &str, namespace: &str, name
     }
 }
 
+/// Returns whether a built-in type has no namespace.
+fn is_cluster_scoped(group: &str, plural: &str) -> bool {
+    ResourceType::built_in()
+        .iter()
+        .any(|resource| !resource.is_namespaced && resource.plural == plural && resource.group == group)
+}
+
+/// Parses the headers `Impersonate-*`; `None` if there are none. An unknown one is an error, so that no request runs as another user
+/// than the client meant.
 fn impersonation(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
-    let names = headers.keys().map(|name| name.as_str());
-    let mut names = names.filter(|name| name.starts_with("impersonate-")).peekable();
+    let mut names = headers
+        .keys()
+        .map(|name| name.as_str())
+        .filter(|name| name.starts_with("impersonate-"))
+        .peekable();
     if names.peek().is_none() {
         return Ok(None);
     }
@@ -99,49 +116,73 @@ fn impersonation(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
         return Err(Status::bad_request("impersonation requires exactly one user"));
     };
     let mut other = impersonate(user, &values_of(headers, IMPERSONATE_GROUP)?);
-    for name in names.filter(|name| ![IMPERSONATE_USER, IMPERSONATE_GROUP].contains(name)) {
-        let values = values_of(headers, name)?;
-        let resource = match (name.strip_prefix(IMPERSONATE_EXTRA), values.as_slice()) {
-            (Some(key), _) if !key.is_empty() => {
-                let key = percent_decode_str(key).decode_utf8_lossy();
-                other.details["extra"][&*key] = values.clone().into();
-                format!("userextras/{key}")
-            }
-            (None, [uid]) if name == IMPERSONATE_UID => {
-                other.details.set("uid", *uid);
-                "uids".to_string()
-            }
-            _ => return Err(Status::bad_request(format!("the header {name} is unknown or repeated"))),
-        };
-        let needs = |value: &str| permission(verb::IMPERSONATE, "authentication.k8s.io", &resource, "", value);
-        other.permissions.extend(values.into_iter().map(needs));
+    for name in names {
+        if name != IMPERSONATE_USER && name != IMPERSONATE_GROUP {
+            add_detail(&mut other, name, &values_of(headers, name)?)?;
+        }
     }
     Ok(Some(other))
 }
 
-fn values_of<'a>(headers: &'a HeaderMap, name: &str) -> Result<Vec<&'a str>, Status> {
-    let values = headers.get_all(name).into_iter();
-    let texts: Option<Vec<&str>> = values
-        .map(|value| value.to_str().ok().filter(|text| !text.is_empty()))
-        .collect();
-    texts.ok_or_else(|| Status::bad_request(format!("the header {name} is invalid")))
+/// Adds the header with the `uid` or with one key of `extra`. Webhooks may trust these, so each value needs a permission of its own.
+fn add_detail(other: &mut Impersonation, header: &str, values: &[&str]) -> Result<(), Status> {
+    let resource = match (header.strip_prefix(IMPERSONATE_EXTRA), values) {
+        (Some(encoded), _) if !encoded.is_empty() => {
+            let key = percent_decode_str(encoded).decode_utf8_lossy();
+            other.details["extra"][&*key] = values.to_vec().into();
+            format!("userextras/{key}")
+        }
+        (None, [uid]) if header == IMPERSONATE_UID => {
+            other.details.set("uid", *uid);
+            "uids".to_string()
+        }
+        _ => {
+            return Err(Status::bad_request(format!(
+                "the header {header} is unknown or repeated"
+            )));
+        }
+    };
+    for value in values {
+        other.permissions.push(permission(
+            verb::IMPERSONATE,
+            "authentication.k8s.io",
+            &resource,
+            "",
+            value,
+        ));
+    }
+    Ok(())
 }
 
-fn impersonate(user: &str, groups: &[&str]) -> Impersonation {
-    let needs =
-        |resource: &str, namespace: &str, name: &str| permission(verb::IMPERSONATE, "", resource, namespace, name);
+/// Returns all values of a header. An empty one is an error, because a permission without a name is one for all names.
+fn values_of<'a>(headers: &'a HeaderMap, name: &str) -> Result<Vec<&'a str>, Status> {
+    let mut texts = Vec::new();
+    for value in headers.get_all(name) {
+        match value.to_str() {
+            Ok(text) if !text.is_empty() => texts.push(text),
+            Ok(_) | Err(_) => return Err(Status::bad_request(format!("the header {name} is invalid"))),
+        }
+    }
+    Ok(texts)
+}
+
+/// Returns the principal that the caller asks to be, and the permissions that the caller needs for it.
+fn impersonate(user: &str, requested_groups: &[&str]) -> Impersonation {
     let account = user
         .strip_prefix(SERVICE_ACCOUNT_PREFIX)
         .and_then(|rest| rest.split_once(':'));
     let mut permissions = vec![match account {
-        Some((namespace, name)) => needs("serviceaccounts", namespace, name),
-        None => needs("users", "", user),
+        Some((namespace, name)) => permission(verb::IMPERSONATE, "", "serviceaccounts", namespace, name),
+        None => permission(verb::IMPERSONATE, "", "users", "", user),
     }];
-    permissions.extend(groups.iter().map(|group| needs("groups", "", group)));
-    let mut groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
-    if let Some((namespace, name)) = account.filter(|_| groups.is_empty()) {
-        groups = accounts::principal(namespace, name).groups;
+    for group in requested_groups {
+        permissions.push(permission(verb::IMPERSONATE, "", "groups", "", group));
     }
+    // As in kube-apiserver, a service account has its usual groups unless the request names some. A user has only the named ones.
+    let mut groups: Vec<String> = match account {
+        Some((namespace, name)) if requested_groups.is_empty() => accounts::principal(namespace, name).groups,
+        Some(_) | None => requested_groups.iter().map(ToString::to_string).collect(),
+    };
     if user != Principal::anonymous().name && !groups.iter().any(|group| group == GROUP_AUTHENTICATED) {
         groups.push(GROUP_AUTHENTICATED.to_string());
     }

@@ -2,6 +2,17 @@
 //!
 //! Bearer tokens are signed with a key derived from the CA key, so any server can verify them. A bearer token becomes
 //! invalid with the registry token that it was issued for.
+//!
+//! # Example
+//!
+//! A CI job runs `docker login` with a registry token that may push to `shop/*`.
+//!
+//! 1. The client sends the token as its password. [`login`] checks the secret and the expiry, and returns the token's [`Access`].
+//! 2. [`issue`] signs that access into a bearer token, which no server stores.
+//! 3. Each later request presents the bearer token. [`login`] verifies it, and [`narrow`] looks up the registry token again, so
+//!    revoking that ends the access at once and not five minutes later.
+//!
+//! For a user's certificate, each request consults the user's current roles in the same way. Only cluster-wide bindings count.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +72,9 @@ impl<'a> Holder<'a> {
 /// agent has none, because it fetches from other nodes, with a grant.
 pub(super) fn certified(state: &State, extensions: &Extensions) -> Option<Access> {
     let peer = extensions.get::<Caller>()?.peer.as_ref()?;
-    access::certified(state, peer.role, &peer.id)?;
+    if !is_certified(state, peer.role, &peer.id) {
+        return None;
+    }
     match peer.role {
         Role::Admin | Role::Server => Some(Access::full(peer.object())),
         Role::Agent => Some(Access::of(peer.object(), [])),
@@ -69,27 +82,42 @@ pub(super) fn certified(state: &State, extensions: &Extensions) -> Option<Access
     }
 }
 
+/// Returns whether the certificate with this role and id is still accepted.
+fn is_certified(state: &State, role: Role, id: &str) -> bool {
+    access::certified(state, role, id).is_some()
+}
+
 /// Narrows access to what the user of an identity may do now. Returns `None` if the identity has no user.
 fn narrow_to_user(state: &State, mut granted: Access, identity: &str) -> Option<Access> {
     let principal = access::certified(state, Role::User, identity)?;
     let authorizer = Authorizer::new(state.rbac());
-    let may =
-        |verb: &str, resource: &str| authorizer.allows(&principal, &Attributes::new(verb, resource, Scope::Cluster));
-    let may_push = may(verb::UPDATE, resource::IMAGES);
-    let may_delete = may(verb::DELETE, resource::IMAGES);
+    let may_push = authorizer.allows(&principal, &cluster_wide(verb::UPDATE, resource::IMAGES));
+    let may_delete = authorizer.allows(&principal, &cluster_wide(verb::DELETE, resource::IMAGES));
     for allowed in &mut granted.allowed {
         allowed.actions.retain(|action| match action {
-            RegistryAction::Pull => may(verb::GET, resource::IMAGES_CONTENT),
+            RegistryAction::Pull => authorizer.allows(&principal, &cluster_wide(verb::GET, resource::IMAGES_CONTENT)),
             RegistryAction::Push => may_push,
             RegistryAction::Delete => may_delete,
         });
     }
-    if (may_push || may_delete) && !may(verb::USE, resource::HOST_ACCESS) {
-        let tags = privileged_tags(state).into_keys();
-        let references = tags.filter_map(|tag| tag.parse::<ImageReference>().ok());
-        granted.read_only = references.map(|reference| reference.familiar_repository()).collect();
+    // A user who replaces the image of a service with host access gets that access.
+    if (may_push || may_delete) && !authorizer.allows(&principal, &cluster_wide(verb::USE, resource::HOST_ACCESS)) {
+        granted.read_only = privileged_repositories(state);
     }
     Some(granted)
+}
+
+fn cluster_wide(verb: &str, resource: &str) -> Attributes {
+    Attributes::new(verb, resource, Scope::Cluster)
+}
+
+/// Returns the repositories of the [`privileged_tags`].
+fn privileged_repositories(state: &State) -> BTreeSet<String> {
+    privileged_tags(state)
+        .into_keys()
+        .filter_map(|tag| tag.parse::<ImageReference>().ok())
+        .map(|reference| reference.familiar_repository())
+        .collect()
 }
 
 /// Narrows the access of a bearer token to what its holder may do now. Returns `None` if the holder's credential has been revoked.
@@ -97,33 +125,47 @@ fn narrow(state: &State, granted: Access, now: Timestamp) -> Option<Access> {
     let principal = granted.principal.clone();
     match Holder::parse(&principal)? {
         Holder::Token(id) => state.registry_token(id)?.is_valid(now).then_some(granted),
-        Holder::Identity(role, id) if access::certified(state, role, id).is_none() => None,
+        Holder::Identity(role, id) if !is_certified(state, role, id) => None,
         Holder::Identity(Role::User, id) => narrow_to_user(state, granted, id),
         Holder::Identity(Role::Admin | Role::Server | Role::Agent, _) => Some(granted),
     }
 }
 
-/// Returns the access granted by a login.
+/// Returns the access granted by a login; `None` if it is invalid, for whatever reason.
 pub(super) fn login(context: &Context, login: &Login) -> Result<Option<Access>, RegistryError> {
     let state = context.raft.state();
     let now = context.env.now();
     match login {
-        Login::Basic { password, .. } => {
-            let Ok(secret) = password.parse::<RegistrySecret>() else {
-                return Ok(None);
-            };
-            let token = state.registry_token(secret.id);
-            let token = token.filter(|token| secret.matches_digest(&token.secret_sha256) && token.is_valid(now));
-            Ok(token.map(access))
-        }
+        // The password is the whole token, so the user name is irrelevant.
+        Login::Basic { password, .. } => Ok(registry_token_access(&state, password, now)),
         Login::Bearer(text) => {
+            // A server that has no state yet lacks the key. It must report that, and not call a valid token invalid.
             context.cluster(&state)?;
-            let text = Some(text).filter(|text| text.len() <= BEARER_BYTES_MAX);
-            let claims = text.and_then(|text| verify::<Claims>(&state, text));
-            let claims = claims.filter(|claims| now < claims.expires_at);
-            Ok(claims.and_then(|claims| narrow(&state, claims.access, now)))
+            Ok(bearer_access(&state, text, now))
         }
     }
+}
+
+/// Returns the access of a registry token, if it is stored, has this secret and has not expired.
+fn registry_token_access(state: &State, password: &str, now: Timestamp) -> Option<Access> {
+    let secret = password.parse::<RegistrySecret>().ok()?;
+    let token = state.registry_token(secret.id)?;
+    if !secret.matches_digest(&token.secret_sha256) || !token.is_valid(now) {
+        return None;
+    }
+    Some(access(token))
+}
+
+/// Returns what remains of the access in a bearer token, if a server has signed it and it has not expired.
+fn bearer_access(state: &State, text: &str, now: Timestamp) -> Option<Access> {
+    if text.len() > BEARER_BYTES_MAX {
+        return None;
+    }
+    let claims = verify::<Claims>(state, text)?;
+    if now >= claims.expires_at {
+        return None;
+    }
+    narrow(state, claims.access, now)
 }
 
 /// Prefix of the subject of a caller that uses a registry token.
@@ -166,6 +208,7 @@ pub(super) fn verify<T: DeserializeOwned>(state: &State, text: &str) -> Option<T
     state.cluster()?.roots().find_map(|root| decode_token(&key(root), text))
 }
 
+/// Derives the signing key from a CA key. The label keeps it apart from other keys that are derived from the same one.
 fn key(root: &RootCertificate) -> [u8; 32] {
     Sha256::new()
         .chain_update(b"gantry registry bearer\0")
@@ -174,13 +217,15 @@ fn key(root: &RootCertificate) -> [u8; 32] {
         .into()
 }
 
+/// Returns `BODY.SIGNATURE`, both in Base64. The claims are signed, not encrypted.
 fn encode_token(key: &[u8; 32], claims: &impl Serialize) -> String {
-    let body = serde_json::to_vec(claims).expect("claims have string keys");
-    let body = BASE64_URL_SAFE_NO_PAD.encode(body);
+    let json = serde_json::to_vec(claims).expect("claims have string keys");
+    let body = BASE64_URL_SAFE_NO_PAD.encode(json);
     let signature = BASE64_URL_SAFE_NO_PAD.encode(hmac(key, body.as_bytes()));
     format!("{body}.{signature}")
 }
 
+/// Compares the signature in constant time, and parses nothing of the body before that.
 fn decode_token<T: DeserializeOwned>(key: &[u8; 32], text: &str) -> Option<T> {
     let (body, signature) = text.split_once('.')?;
     let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
@@ -193,23 +238,24 @@ fn decode_token<T: DeserializeOwned>(key: &[u8; 32], text: &str) -> Option<T> {
 
 /// HMAC-SHA256 (RFC 2104) with a key shorter than a block.
 fn hmac(key: &[u8; 32], message: &[u8]) -> [u8; 32] {
-    const BLOCK_BYTES: usize = 64;
-    let padded = |pad: u8| {
-        let mut block = [pad; BLOCK_BYTES];
-        for (byte, key) in block.iter_mut().zip(key) {
-            *byte ^= key;
-        }
-        block
-    };
     let inner = Sha256::new()
-        .chain_update(padded(0x36))
+        .chain_update(padded_key(key, 0x36))
         .chain_update(message)
         .finalize();
     Sha256::new()
-        .chain_update(padded(0x5c))
+        .chain_update(padded_key(key, 0x5c))
         .chain_update(inner)
         .finalize()
         .into()
+}
+
+/// Extends a key to one block of SHA-256, and combines it with the inner or outer pad.
+fn padded_key(key: &[u8; 32], pad: u8) -> [u8; 64] {
+    let mut block = [pad; 64];
+    for (byte, key_byte) in block.iter_mut().zip(key) {
+        *byte ^= key_byte;
+    }
+    block
 }
 
 #[cfg(test)]

@@ -1,6 +1,21 @@
 //! Decides which namespace has a hostname, for services, Ingresses, routes and listeners alike. See `docs/design/ingress.md`.
 //!
 //! **Invariant:** the stored rules and listeners record who has a hostname. Age does not count, because an old route can be given a new one.
+//!
+//! The *default listeners* are the ingress ports of the nodes, which serve the rules that are attached to no gateway. A gateway that
+//! publishes one of those ports gets the same requests, so both form one [`HostScope`].
+//!
+//! # Example
+//!
+//! A service of `shop` has a rule for `www.example.com` on the default listeners.
+//!
+//! - An editor of `blog` adds a rule for that host there. [`is_routed_elsewhere`] finds the [`Holding`] of `shop`, so only an
+//!   administrator may add the rule.
+//! - A route of `blog` names the host on a gateway that shares port 443 with the nodes. [`HostScope::rivals`] returns the holding of
+//!   `shop`. For `shop` it does not return that route, because the default listeners come first.
+//! - The gateway shares no port with the nodes. It is a scope of its own, in which `shop` has nothing, so the route has no rival.
+//!
+//! A rule for all hosts is a fallback. It holds no hostname.
 
 use std::cmp::max_by_key;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +42,7 @@ impl Assignments {
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut assigned = BTreeMap::<HostPattern, Vec<String>>::new();
         for entry in text.split_whitespace() {
-            let is_valid = |(host, names): &(&str, &str)| !host.is_empty() && !names.split(',').any(str::is_empty);
-            let Some((host, names)) = entry.split_once('=').filter(is_valid) else {
+            let Some((host, names)) = split_entry(entry) else {
                 return Err(format!(
                     "invalid entry {entry:?}: expected HOSTNAME=NAMESPACE,NAMESPACE"
                 ));
@@ -42,20 +56,36 @@ impl Assignments {
     /// Returns the most specific entry that covers all of `host`, and whether it lists the namespace.
     #[must_use]
     pub fn decide(&self, host: &HostPattern, namespace: &str) -> Option<(&HostPattern, bool)> {
-        let covering = self.0.iter().filter(|(entry, _)| entry.covers(host));
-        let (entry, names) = covering.max_by_key(|(entry, _)| entry.specificity())?;
+        let (entry, names) = self
+            .0
+            .iter()
+            .filter(|(entry, _)| entry.covers(host))
+            .max_by_key(|(entry, _)| entry.specificity())?;
         Some((entry, lists(names, namespace)))
     }
 
     /// Returns an entry that assigns a part of `host` to other namespaces.
     #[must_use]
     pub fn foreign_part(&self, host: &HostPattern, namespace: &str) -> Option<&HostPattern> {
-        let mut entries = self.0.iter();
-        let foreign = entries.find(|(entry, names)| intersects(entry, host) && !lists(names, namespace));
-        foreign.map(|(entry, _)| entry)
+        for (entry, names) in &self.0 {
+            if intersects(entry, host) && !lists(names, namespace) {
+                return Some(entry);
+            }
+        }
+        None
     }
 }
 
+/// Splits an entry into its hostname and its list of namespaces; `None` if any of them is empty.
+fn split_entry(entry: &str) -> Option<(&str, &str)> {
+    let (host, names) = entry.split_once('=')?;
+    if host.is_empty() || names.split(',').any(str::is_empty) {
+        return None;
+    }
+    Some((host, names))
+}
+
+/// Returns whether the namespaces of an entry include this one.
 fn lists(names: &[String], namespace: &str) -> bool {
     names.iter().any(|name| name == "*" || name == namespace)
 }
@@ -72,13 +102,46 @@ pub struct Holding<'a> {
     host: &'a HostPattern,
 }
 
+impl<'a> Holding<'a> {
+    /// Returns the holding of a service or route.
+    fn of_claimant(claimant: Claimant<'a>, gateway: Option<ServiceId>, host: &'a HostPattern) -> Self {
+        Self {
+            namespace: claimant.namespace.as_str(),
+            holder: claimant.id,
+            gateway,
+            host,
+        }
+    }
+
+    const fn is_on_default_listeners(&self) -> bool {
+        self.gateway.is_none()
+    }
+}
+
 /// The listeners among which a hostname belongs to one namespace: those of a gateway, or the default listeners together with all
 /// gateways that share a port with them.
 pub struct HostScope<'a> {
     state: &'a State,
-    /// Each with the hosts of its listeners by name.
-    gateways: Vec<(Claimant<'a>, BTreeMap<&'a str, &'a HostPattern>)>,
+    gateways: Vec<ScopedGateway<'a>>,
+    /// Whether the default listeners are in the scope.
     has_defaults: bool,
+}
+
+/// A gateway in a [`HostScope`].
+struct ScopedGateway<'a> {
+    claimant: Claimant<'a>,
+    /// The host of each listener, by the listener's name.
+    hosts: BTreeMap<&'a str, &'a HostPattern>,
+}
+
+impl<'a> ScopedGateway<'a> {
+    fn new(claimant: Claimant<'a>) -> Self {
+        let hosts = listeners(claimant)
+            .iter()
+            .map(|listener| (listener.name.as_str(), &listener.host))
+            .collect();
+        Self { claimant, hosts }
+    }
 }
 
 impl<'a> HostScope<'a> {
@@ -101,14 +164,9 @@ impl<'a> HostScope<'a> {
     }
 
     fn new(state: &'a State, gateways: impl Iterator<Item = Claimant<'a>>, has_defaults: bool) -> Self {
-        let gateways = gateways.map(|gateway| {
-            let all = listeners(gateway).iter();
-            let hosts = all.map(|listener| (listener.name.as_str(), &listener.host));
-            (gateway, BTreeMap::from_iter(hosts))
-        });
         Self {
             state,
-            gateways: gateways.collect(),
+            gateways: gateways.map(ScopedGateway::new).collect(),
             has_defaults,
         }
     }
@@ -117,79 +175,97 @@ impl<'a> HostScope<'a> {
     /// only to more specific hosts, and to the routes and listeners of those with which an administrator has made it share the host.
     #[must_use]
     pub fn rivals(&self, host: &HostPattern, namespace: &str) -> Vec<Holding<'a>> {
-        let mut all = self.holdings(host);
-        let defaults = all
+        let mut rivals = self.holdings(host);
+        // The owners are the namespaces whose rules on the default listeners get the requests for the host: the most specific that cover it.
+        let covering = rivals
             .iter()
-            .filter(|held| held.gateway.is_none() && held.host.covers(host));
-        let rank = defaults.clone().map(|held| held.host.specificity()).max();
-        let first = defaults.filter(|held| Some(held.host.specificity()) == rank);
-        let owners = BTreeSet::from_iter(first.map(|held| held.namespace));
-        let is_owner = owners.contains(namespace);
-        all.retain(|held| {
-            let is_shared = held.gateway.is_some() && owners.contains(held.namespace);
-            held.namespace != namespace && (!is_owner || is_shared || Some(held.host.specificity()) > rank)
-        });
-        all
+            .filter(|held| held.is_on_default_listeners() && held.host.covers(host));
+        let owners_specificity = covering.clone().map(|held| held.host.specificity()).max();
+        let owners: BTreeSet<&str> = covering
+            .filter(|held| Some(held.host.specificity()) == owners_specificity)
+            .map(|held| held.namespace)
+            .collect();
+        rivals.retain(|held| held.namespace != namespace);
+        if owners.contains(namespace) {
+            rivals.retain(|held| {
+                let is_fellow_owner_on_gateway = !held.is_on_default_listeners() && owners.contains(held.namespace);
+                let is_more_specific = Some(held.host.specificity()) > owners_specificity;
+                is_fellow_owner_on_gateway || is_more_specific
+            });
+        }
+        rivals
     }
 
-    /// Returns all that overlap with `host`.
+    /// Returns all holdings that overlap with `host`: first those of services and routes, then those of ListenerSets.
     fn holdings(&self, host: &HostPattern) -> Vec<Holding<'a>> {
         let mut all = Vec::new();
         for claimant in self.candidates(host) {
-            let mut add = |held: &'a HostPattern, gateway: Option<ServiceId>| {
-                if *held != HostPattern::Any && intersects(held, host) {
-                    all.push(Holding {
-                        namespace: claimant.namespace.as_str(),
-                        holder: claimant.id,
-                        gateway,
-                        host: held,
-                    });
-                }
-            };
             if self.has_defaults && claimant.attachments().is_empty() {
                 for rule in claimant.live_rules() {
-                    add(&rule.host, None);
+                    if holds_part_of(&rule.host, host) {
+                        all.push(Holding::of_claimant(claimant, None, &rule.host));
+                    }
                 }
             }
-            for (gateway, hosts) in &self.gateways {
-                for held in route_hosts(claimant, *gateway, hosts) {
-                    add(held, Some(gateway.id));
+            for gateway in &self.gateways {
+                for held in route_hosts(claimant, gateway) {
+                    if holds_part_of(held, host) {
+                        all.push(Holding::of_claimant(claimant, Some(gateway.claimant.id), held));
+                    }
                 }
             }
         }
-        for (gateway, hosts) in &self.gateways {
-            for (&name, &held) in hosts {
-                let is_held = *held != HostPattern::Any && intersects(held, host);
-                all.extend(set_namespace(name).filter(|_| is_held).map(|namespace| Holding {
-                    namespace,
-                    holder: gateway.id,
-                    gateway: Some(gateway.id),
-                    host: held,
-                }));
+        // A gateway's own listeners hold nothing: they offer their hosts to the routes that they admit.
+        for gateway in &self.gateways {
+            for (&listener, &held) in &gateway.hosts {
+                if holds_part_of(held, host)
+                    && let Some(namespace) = set_namespace(listener)
+                {
+                    all.push(Holding {
+                        namespace,
+                        holder: gateway.claimant.id,
+                        gateway: Some(gateway.claimant.id),
+                        host: held,
+                    });
+                }
             }
         }
         all
     }
 
-    /// Returns the services and routes that may have a part of `host`.
+    /// Returns the services and routes that may have a part of `host`. Only an exact host can be looked up in the index.
     fn candidates(&self, host: &HostPattern) -> Vec<Claimant<'a>> {
         let state = self.state;
-        let gateways = self.gateways.iter();
-        match host {
-            HostPattern::Exact(name) => {
-                let is_listened = gateways
-                    .flat_map(|(_, hosts)| hosts.values())
-                    .any(|listened| *listened == host);
-                let mut patterns = HostPattern::all_matching(name);
-                patterns.retain(|pattern| is_listened || *pattern != HostPattern::Any);
-                Vec::from_iter(patterns.iter().flat_map(|pattern| state.claimants_of_host(pattern)))
+        let HostPattern::Exact(name) = host else {
+            if self.has_defaults {
+                return state.claimants_with_routes().collect();
             }
-            _ if self.has_defaults => state.claimants_with_routes().collect(),
-            _ => gateways
-                .flat_map(|(gateway, _)| state.routes_attached_to(gateway.namespace, gateway.name))
-                .collect(),
+            return self
+                .gateways
+                .iter()
+                .flat_map(|gateway| state.routes_attached_to(gateway.claimant.namespace, gateway.claimant.name))
+                .collect();
+        };
+        let mut patterns = HostPattern::all_matching(name);
+        // A route without hostnames has the host only through a listener for exactly that.
+        if !self.has_listener_for(host) {
+            patterns.retain(|pattern| *pattern != HostPattern::Any);
         }
+        Vec::from_iter(patterns.iter().flat_map(|pattern| state.claimants_of_host(pattern)))
     }
+
+    /// Returns whether a gateway has a listener with exactly this pattern.
+    fn has_listener_for(&self, host: &HostPattern) -> bool {
+        self.gateways
+            .iter()
+            .flat_map(|gateway| gateway.hosts.values())
+            .any(|listened| *listened == host)
+    }
+}
+
+/// Returns whether a rule or listener for `held` has a part of `host`. One for all hosts is only a fallback.
+fn holds_part_of(held: &HostPattern, host: &HostPattern) -> bool {
+    *held != HostPattern::Any && intersects(held, host)
 }
 
 /// Returns whether the host `name` is another namespace's on the default listeners, if only for the outgoing revisions of a rollout.
@@ -197,15 +273,19 @@ impl<'a> HostScope<'a> {
 pub(super) fn is_routed_elsewhere(state: &State, namespace: &Name, name: &str) -> bool {
     let host = HostPattern::Exact(name.to_string());
     let scope = HostScope::of_nodes(state);
-    let all = scope.holdings(&host);
-    let is_own = |held: &Holding<'_>| held.namespace == namespace.as_str();
-    let has_host = all
+    let holdings = scope.holdings(&host);
+    let mut foreign = holdings.iter().filter(|held| held.namespace != namespace.as_str());
+    let has_host = holdings
         .iter()
-        .any(|held| is_own(held) && held.gateway.is_none() && *held.host == host);
-    let mut gateways = scope.gateways.iter();
-    all.iter()
-        .any(|held| !is_own(held) && (held.gateway.is_none() || !has_host))
-        || (!has_host && gateways.any(|(gateway, _)| is_withheld(state, *gateway, namespace, name)))
+        .any(|held| held.namespace == namespace.as_str() && held.is_on_default_listeners() && *held.host == host);
+    if has_host {
+        return foreign.any(Holding::is_on_default_listeners);
+    }
+    foreign.next().is_some()
+        || scope
+            .gateways
+            .iter()
+            .any(|gateway| is_withheld(state, gateway.claimant, namespace, name))
 }
 
 /// Returns whether a gateway keeps the host `name` from a namespace. A default rule would bypass the gateway's choice of namespaces and
@@ -215,73 +295,101 @@ fn is_withheld(state: &State, gateway: Claimant<'_>, namespace: &Name, name: &st
         return false;
     }
     let host = HostPattern::Exact(name.to_string());
-    let key = ResourceKey::new(Kind::Gateway, gateway.namespace.as_str(), gateway.name.as_str());
-    let annotation = state
-        .resource(&key)
-        .and_then(|stored| stored.metadata.annotations.get(ANNOTATION));
-    let assigned = annotation
-        .and_then(|text| Assignments::parse(text).ok())
-        .unwrap_or_default();
-    if let Some((_, false)) = assigned.decide(&host, namespace.as_str()) {
+    if let Some((_, is_listed)) = assignments_of(state, gateway).decide(&host, namespace.as_str())
+        && !is_listed
+    {
         return true;
     }
-    let is_named = |listener: &Listener| listener.host != HostPattern::Any && listener.host.matches(name);
-    let is_attached = |route: Claimant<'_>| route.attachments().iter().any(|attachment| is_of(attachment, gateway));
-    let mut same = state.claimants_of_host(&host);
-    if !listeners(gateway).iter().any(is_named) && !same.any(|route| route.namespace != namespace && is_attached(route))
-    {
+    let is_named = listeners(gateway).iter().any(|listener| names_host(listener, name))
+        || state
+            .claimants_of_host(&host)
+            .any(|route| route.namespace != namespace && is_attached(route, gateway));
+    if !is_named {
         return false;
     }
-    let patterns = HostPattern::all_matching(name);
-    let routes = patterns.iter().flat_map(|pattern| state.claimants_of_host(pattern));
-    let own = routes.filter(|route| route.namespace == namespace);
-    let attachments = own
-        .flat_map(Claimant::attachments)
-        .filter(|attachment| is_of(attachment, gateway));
-    let joined = BTreeSet::from_iter(attachments.map(|attachment| attachment.listener.as_str()));
-    let admits = |listener: &Listener| {
-        joined.contains(listener.name.as_str()) || set_namespace(&listener.name) == Some(namespace.as_str())
-    };
-    let selected = shared_ports(state, gateway).filter_map(|port| Listener::select(listeners(gateway), port, name));
-    let (open, closed): (Vec<&Listener>, Vec<&Listener>) = selected.partition(|listener| admits(listener));
-    open.is_empty()
-        || closed
-            .into_iter()
-            .any(|listener| listener.protocol.is_tls() && is_named(listener))
+    let joined = joined_listeners(state, gateway, namespace, name);
+    let mut is_admitted = false;
+    for port in shared_ports(state, gateway) {
+        let Some(listener) = Listener::select(listeners(gateway), port, name) else {
+            continue;
+        };
+        if joined.contains(listener.name.as_str()) || set_namespace(&listener.name) == Some(namespace.as_str()) {
+            is_admitted = true;
+        } else if listener.protocol.is_tls() && names_host(listener, name) {
+            // The rule would be served with this listener's certificate, whichever other listener admits the namespace.
+            return true;
+        }
+    }
+    !is_admitted
+}
+
+/// Returns the assignments in a gateway's annotation; none if that is missing or malformed.
+fn assignments_of(state: &State, gateway: Claimant<'_>) -> Assignments {
+    let key = ResourceKey::new(Kind::Gateway, gateway.namespace.as_str(), gateway.name.as_str());
+    state
+        .resource(&key)
+        .and_then(|stored| stored.metadata.annotations.get(ANNOTATION))
+        .and_then(|text| Assignments::parse(text).ok())
+        .unwrap_or_default()
+}
+
+/// Returns whether a listener is for the host `name`, and not merely for all hosts.
+fn names_host(listener: &Listener, name: &str) -> bool {
+    listener.host != HostPattern::Any && listener.host.matches(name)
+}
+
+fn is_attached(route: Claimant<'_>, gateway: Claimant<'_>) -> bool {
+    route.attachments().iter().any(|attachment| is_of(attachment, gateway))
+}
+
+/// Returns the names of the gateway's listeners that have admitted a route of the namespace which matches the host `name`.
+fn joined_listeners<'a>(state: &'a State, gateway: Claimant<'_>, namespace: &Name, name: &str) -> BTreeSet<&'a str> {
+    let mut joined = BTreeSet::new();
+    for pattern in &HostPattern::all_matching(name) {
+        for route in state.claimants_of_host(pattern) {
+            if route.namespace != namespace {
+                continue;
+            }
+            for attachment in route.attachments() {
+                if is_of(attachment, gateway) {
+                    joined.insert(attachment.listener.as_str());
+                }
+            }
+        }
+    }
+    joined
 }
 
 /// Iterates over the ports that a gateway shares with the default listeners.
 fn shared_ports<'a>(state: &'a State, gateway: Claimant<'a>) -> impl Iterator<Item = u16> + use<'a> {
-    let published = gateway.frontend().into_iter().flat_map(|frontend| frontend.published);
-    let on_nodes = published.filter(|port| port.host_ip.is_none());
-    let numbers = on_nodes.filter_map(|port| port.published);
-    numbers.filter(move |port| state.nodes().any(|node| node.facts.ingress.contains(port)))
+    gateway
+        .frontend()
+        .into_iter()
+        .flat_map(|frontend| frontend.published)
+        .filter(|port| port.host_ip.is_none())
+        .filter_map(|port| port.published)
+        .filter(move |number| state.nodes().any(|node| node.facts.ingress.contains(number)))
 }
 
-/// Returns the hosts that a route has on a gateway with these listeners. Fallbacks have none: a route without hostnames unless its
-/// listener has an exact one, and the wildcards, redirects and ACME solvers that the gateway's namespace provides for all.
-fn route_hosts<'a>(
-    route: Claimant<'a>,
-    gateway: Claimant<'a>,
-    hosts: &BTreeMap<&'a str, &'a HostPattern>,
-) -> BTreeSet<&'a HostPattern> {
-    let is_resident = route.namespace == gateway.namespace;
-    let is_site = |rule: &IngressRule| {
-        !rule.backends.is_empty() && !rule.path.directory().starts_with("/.well-known/acme-challenge")
-    };
+/// Returns the hosts that a route has on a gateway. Fallbacks have none: a route without hostnames unless its listener has an exact
+/// one, and the wildcards, redirects and ACME solvers that the gateway's namespace provides for all.
+fn route_hosts<'a>(route: Claimant<'a>, gateway: &ScopedGateway<'a>) -> BTreeSet<&'a HostPattern> {
+    let is_resident = route.namespace == gateway.claimant.namespace;
     let mut all = BTreeSet::new();
-    for attachment in route
-        .attachments()
-        .iter()
-        .filter(|attachment| is_of(attachment, gateway))
-    {
-        // If the gateway's listener has just been renamed, the route has yet to follow it. That of a set may have been refused.
-        let listened = hosts.get(attachment.listener.as_str()).copied();
-        if listened.is_none() && set_namespace(&attachment.listener).is_some() {
+    for attachment in route.attachments() {
+        if !is_of(attachment, gateway.claimant) {
             continue;
         }
-        for rule in route.rules().filter(|rule| !is_resident || is_site(rule)) {
-            let listened = listened.unwrap_or(&rule.host);
+        // If the gateway's listener has just been renamed, the route has yet to follow it. That of a set may have been refused.
+        let listener_host = gateway.hosts.get(attachment.listener.as_str()).copied();
+        if listener_host.is_none() && set_namespace(&attachment.listener).is_some() {
+            continue;
+        }
+        for rule in route.rules() {
+            if is_resident && !serves_site(rule) {
+                continue;
+            }
+            let listened = listener_host.unwrap_or(&rule.host);
             let held = narrower(&rule.host, listened);
             let is_named = matches!(held, HostPattern::Exact(_)) || (rule.host != HostPattern::Any && !is_resident);
             if is_named && intersects(&rule.host, listened) {
@@ -290,6 +398,11 @@ fn route_hosts<'a>(
         }
     }
     all
+}
+
+/// Returns whether a rule is neither a redirect, which has no backends, nor an ACME solver.
+fn serves_site(rule: &IngressRule) -> bool {
+    !rule.backends.is_empty() && !rule.path.directory().starts_with("/.well-known/acme-challenge")
 }
 
 /// Returns whether an attachment names a listener of the gateway.
@@ -320,12 +433,16 @@ pub fn host_pattern(hostname: &str) -> Result<HostPattern, String> {
 /// Returns whether some host matches both patterns.
 #[must_use]
 pub fn intersects(left: &HostPattern, right: &HostPattern) -> bool {
-    let reaches = |outer: &HostPattern, inner: &HostPattern| match inner {
+    matches_sample_of(left, right) || matches_sample_of(right, left)
+}
+
+/// Returns whether `outer` matches a host that stands for `inner`. For a wildcard, that is the host with the label `*`.
+fn matches_sample_of(outer: &HostPattern, inner: &HostPattern) -> bool {
+    match inner {
         HostPattern::Exact(host) => outer.matches(host),
         HostPattern::Wildcard(domain) | HostPattern::Suffix(domain) => outer.matches(&format!("*.{domain}")),
         HostPattern::Any => true,
-    };
-    reaches(left, right) || reaches(right, left)
+    }
 }
 
 /// Returns the intersection of two patterns that have one.

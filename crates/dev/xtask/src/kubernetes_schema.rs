@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-const TABLE: &str = "crates/kubernetes/objects/src/schema/table.txt";
+pub(crate) const TABLE: &str = "crates/kubernetes/objects/src/schema/table.txt";
 
 /// Runs the generator on a kube-apiserver executable and replaces the table with its output.
 pub(crate) fn generate(root: &Path, executable: Option<String>) -> Result<(), String> {

@@ -8,6 +8,7 @@ mod commands;
 mod cycles;
 mod given_input;
 mod headers;
+mod kubernetes_paths;
 mod kubernetes_schema;
 mod layers;
 mod messages;
@@ -42,7 +43,7 @@ commands:
             Compile RocksDB into DIR/librocksdb.a
   tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, searches in
             messages, the daemons' file writes, programs, connections and lossy conversions, the tests that SECURITY.md
-            names, the dependencies between crates and import cycles";
+            names, the paths of Kubernetes fields, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -79,6 +80,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(promises::check(&sources));
     findings.extend(writers::check(&sources));
     findings.extend(given_input::check(&sources));
+    findings.extend(kubernetes_paths::check(&sources));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));
     if findings.is_empty() {

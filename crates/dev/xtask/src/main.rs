@@ -11,6 +11,7 @@ mod headers;
 mod kubernetes_paths;
 mod kubernetes_schema;
 mod layers;
+mod lines;
 mod messages;
 mod package;
 mod printing;
@@ -32,6 +33,7 @@ commands:
   kubernetes-schema FILE
             Generate the table of Kubernetes types from the kube-apiserver executable FILE, which must be running as the
             current context of kubectl
+  lines     Print the production and test lines of Rust per feature
   package   Build and sign a Debian package, a tarball and their checksums
               --architecture NAME  amd64 or arm64; default: that of this machine
               --profile NAME       Cargo profile; default: release
@@ -49,6 +51,7 @@ fn main() -> ExitCode {
     let command = std::env::args().nth(1);
     let outcome = match command.as_deref() {
         Some("kubernetes-schema") => kubernetes_schema::generate(&workspace_root(), std::env::args().nth(2)),
+        Some("lines") => lines::report(&workspace_root()),
         Some("package") => package::build(&workspace_root(), std::env::args().skip(2)),
         Some("rocksdb") => rocksdb::build_into(std::env::args().nth(2)),
         Some("tidy") => tidy(),

@@ -51,6 +51,7 @@ pub mod releases;
 pub mod replicas;
 pub mod resources;
 mod rollout;
+mod server_fields;
 pub(crate) mod services;
 mod single;
 pub mod suspend;

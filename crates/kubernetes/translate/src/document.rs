@@ -212,18 +212,48 @@ pub fn value_of(resource: &ResourceType, stored: &Resource) -> Value {
 /// # Errors
 /// Fails if it exceeds a limit.
 pub fn put(write: &mut Write<'_>, resource: &ResourceType, new: &Value) -> Result<(), Status> {
-    let generic = GenericObject {
+    put_as(write, resource, new.clone(), generic_spec(resource))
+}
+
+/// Like [`put`], and replaces the object's [`record`].
+pub(crate) fn put_with_record(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    new: &Value,
+    record: &Value,
+) -> Result<(), Status> {
+    let mut requested = to_resource(write, resource, new.clone(), generic_spec(resource))?;
+    requested.metadata.document = Bytes64(record.to_string().into_bytes());
+    admit(write, resource, &requested)
+}
+
+/// Returns what the server has recorded about a generic resource, or null. It is outside the body, so no API reads or writes it.
+pub(crate) fn record(stored: &Resource) -> Value {
+    serde_json::from_slice(&stored.metadata.document.0).unwrap_or_default()
+}
+
+fn generic_spec(resource: &ResourceType) -> Spec {
+    Spec::Generic(GenericObject {
         generic_type: generic_type(resource),
         body: Bytes64::default(),
-    };
-    put_as(write, resource, new.clone(), Spec::Generic(generic))
+    })
 }
 
 /// Stores a resource with this spec. `document` is the object without what the spec holds.
 ///
 /// # Errors
 /// Fails if the native admission rejects the resource.
-pub fn put_as(write: &mut Write<'_>, resource: &ResourceType, mut document: Value, spec: Spec) -> Result<(), Status> {
+pub fn put_as(write: &mut Write<'_>, resource: &ResourceType, document: Value, spec: Spec) -> Result<(), Status> {
+    let requested = to_resource(write, resource, document, spec)?;
+    admit(write, resource, &requested)
+}
+
+fn to_resource(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    mut document: Value,
+    spec: Spec,
+) -> Result<Resource, Status> {
     let key = ObjectKey::of(&document);
     let existing = stored(write.state(), resource, &key).cloned();
     let metadata = metadata::extract(write, resource, &mut document, existing.as_ref())?;
@@ -233,11 +263,16 @@ pub fn put_as(write: &mut Write<'_>, resource: &ResourceType, mut document: Valu
         Spec::Generic(generic) => generic.body = text,
         _ => requested.metadata.document = text,
     }
-    let admitted = match existing {
-        Some(_) => resources::update(write.state(), write.env, &requested, 0),
-        None => resources::create_with_uid(write.state(), write.env, &requested),
+    Ok(requested)
+}
+
+fn admit(write: &mut Write<'_>, resource: &ResourceType, requested: &Resource) -> Result<(), Status> {
+    let admitted = match write.state().resource(&requested.key()) {
+        Some(_) => resources::update(write.state(), write.env, requested, 0),
+        None => resources::create_with_uid(write.state(), write.env, requested),
     };
-    let admitted = admitted.map_err(|error| status_of(resource, &key.name, &error))?;
+    let name = shown_name(resource, requested.metadata.name.as_str());
+    let admitted = admitted.map_err(|error| status_of(resource, &name, &error))?;
     write.add(admitted.transaction)
 }
 

@@ -40,7 +40,8 @@ pub struct ObjectMeta {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_at: Option<Timestamp>,
     /// For a resource that was written through the Kubernetes API, the JSON of the fields that have no native equivalent. The native
-    /// API neither shows nor changes it, because it can contain the values of a secret.
+    /// API neither shows nor changes it, because it can contain the values of a secret. A generic resource has those fields in its body,
+    /// and here what the server has recorded about it.
     #[serde(default, skip_serializing_if = "Bytes64::is_empty")]
     pub document: Bytes64,
 }

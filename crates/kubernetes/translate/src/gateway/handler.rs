@@ -7,13 +7,13 @@ use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::hosts::{ANNOTATION, Assignments, host_pattern};
 use gantry_leader::admission::policy::{check_gateway_count, is_privileged};
 use gantry_model::Name;
-use gantry_model::resource::{FIELD_SETTINGS, GATEWAY_API_GROUP, Kind, ResourceKey};
+use gantry_model::resource::{GATEWAY_API_GROUP, Kind, ResourceKey};
 use gantry_state::State;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::approval::{WITH_HOSTNAMES, lists, reserved_port};
+use super::approval::{WITH_HOSTNAMES, approvals, reserved_port};
 use super::subject::Type;
-use crate::{Entry, Handler, Object, ObjectKey, Put, Write, document};
+use crate::{Handler, ObjectKey, Put, Write, document};
 
 /// The handler of the types for which [`needs_approval`] holds.
 pub(crate) struct WithApproval;
@@ -27,12 +27,6 @@ fn is_among(resource: &ResourceType, kinds: &[Type]) -> bool {
 }
 
 impl Handler for WithApproval {
-    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let mut object = document::render(state, resource, entry)?;
-        object.value.remove_at(FIELD_SETTINGS);
-        Some(object)
-    }
-
     /// A write approves only what it adds, so that an administrator's label does not approve what another user has written.
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let key = ObjectKey::of(put.new);
@@ -44,6 +38,7 @@ impl Handler for WithApproval {
             return Err(Status::invalid(put.resource, &key.name, &[error]));
         }
         let stored = document::stored(write.state(), put.resource, &key);
+        let kept = stored.map(approvals).unwrap_or_default();
         let stored = stored.map_or(Value::Null, |stored| document::value_of(put.resource, stored));
         let host_access = Attributes::new(verb::USE, resource::HOST_ACCESS, Scope::Cluster);
         let namespace = write
@@ -61,10 +56,8 @@ impl Handler for WithApproval {
         };
         let earlier = reserved(&stored);
         let mut approved = reserved(put.new);
-        approved.retain(|item| lists(&stored, item) || (may_approve && !earlier.contains(item)));
-        let mut object = put.new.clone();
-        object.set_or_omit(FIELD_SETTINGS, Vec::from_iter(approved));
-        document::put(write, put.resource, &object)
+        approved.retain(|item| kept.contains(item) || (may_approve && !earlier.contains(item)));
+        document::put_with_record(write, put.resource, put.new, &json!(approved))
     }
 }
 

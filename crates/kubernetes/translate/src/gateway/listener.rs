@@ -75,7 +75,7 @@ impl Candidate {
                 terminates_tls: false,
             },
             native: None,
-            is_approved: approval::is_approved(&document.body, listener),
+            is_approved: approval::is_approved(document.stored, listener),
             unresolved: None,
             rejected: None,
             is_conflicted: false,

@@ -207,7 +207,7 @@ impl Translation<'_, '_> {
         let subject = self.reader.subject;
         let mut listeners = Candidate::all(self.reader, self.gateway);
         // Another user's listener must not take an administrator's Gateway off the nodes.
-        let is_approved = approval::has_approval(&self.gateway.body);
+        let is_approved = approval::has_approval(self.gateway.stored);
         if is_approved {
             listeners.iter_mut().for_each(|listener| self.check_port(listener));
         }
@@ -295,7 +295,7 @@ impl Translation<'_, '_> {
         let Some(native) = &listener.native else { return };
         let port = native.port;
         let is_web = matches!(port, 80 | 443) && native.protocol.transport() == Protocol::Tcp;
-        let is_shared = self.merged.has_port(native) || (is_web && approval::has_approval(&self.gateway.body));
+        let is_shared = self.merged.has_port(native) || (is_web && approval::has_approval(self.gateway.stored));
         if self.allows_node_ports && self.is_reserved(listener) && !is_shared {
             let message = format!("port {port} of the nodes needs an administrator, or is the servers'");
             listener.reject(Failure::new("PortUnavailable", message));

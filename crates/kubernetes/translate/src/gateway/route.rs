@@ -279,7 +279,7 @@ fn claim_hosts(
                     parent: &binding.parent,
                     section,
                     written,
-                    is_approved: is_host_approved(&route.body, written),
+                    is_approved: is_host_approved(route.stored, written),
                 };
                 if let Some(Err(failure)) = owners.as_ref().map(|owners| owners.check_route(reader, &request)) {
                     binding.conflict.get_or_insert(failure);

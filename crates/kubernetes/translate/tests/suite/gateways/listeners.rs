@@ -169,7 +169,7 @@ fn only_an_administrator_opens_a_low_port_on_the_nodes() {
         &mut cluster,
         &format!("listeners: [{HTTP}, {{name: high, port: 8080, protocol: HTTP}}]"),
     );
-    assert!(edge(&cluster).allows_node_ports && !cluster.get_custom("Gateway/edge").has("settings"));
+    assert!(edge(&cluster).allows_node_ports);
     let ssh = "{name: ssh, port: 22, protocol: TCP}";
     set_gateway(&mut cluster, &format!("listeners: [{HTTP}, {ssh}]"));
     assert!(edge(&cluster).allows_node_ports && served(&cluster) == ["http"]);
@@ -192,6 +192,20 @@ fn only_an_administrator_opens_a_low_port_on_the_nodes() {
     assert!(listener(&cluster, "ListenerSet/a", 0).starts_with("Accepted=False/PortUnavailable"));
     assert_eq!(served(&cluster), ["http", "default/a/https"]);
     assert!(edge(&cluster).allows_node_ports);
+}
+
+#[test]
+fn nothing_in_the_body_of_a_gateway_is_an_approval() {
+    let mut cluster = start(HTTP);
+    become_tenant(&mut cluster);
+    set_gateway(&mut cluster, "listeners: [{name: smtp, port: 25, protocol: TCP}]");
+    // The removed port loses its approval.
+    set_gateway(&mut cluster, &format!("listeners: [{HTTP}]"));
+    assert!(!edge(&cluster).allows_node_ports);
+    cluster.set_custom("Gateway/edge", "settings", "[80/tcp]");
+    cluster.set_custom("Gateway/edge", "status", "{settings: [80/tcp]}");
+    assert_eq!(cluster.get_custom("Gateway/edge").strings("settings"), ["80/tcp"]);
+    assert!(!edge(&cluster).allows_node_ports);
 }
 
 #[test]

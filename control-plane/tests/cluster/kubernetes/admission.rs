@@ -4,14 +4,16 @@ use std::fmt::Debug;
 
 use gantry_kube_objects::Json;
 use gantry_model::ErrorCode;
-use gantry_model::spec::Autoscale;
+use gantry_model::resource::RouteSpec;
+use gantry_model::spec::{Application, Autoscale, HostPattern, IngressRule, PathPattern, Ulimit};
+use gantry_proto::Convert;
 use gantry_proto::api::{self, Kind, exec_input, port_forward_input};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::{MAPS, MERGE, map, owned};
 use crate::agent::IMAGE;
-use crate::client::Client;
+use crate::client::{Client, resource};
 use crate::servers::Cluster;
 use crate::services::{application, with_agents};
 
@@ -276,6 +278,65 @@ async fn policies_see_the_variables_and_the_autoscaling_of_a_compose_service() {
         let error = cluster.apply(&application).await.expect_err("a policy denies it");
         assert!(error.reason.contains(&format!("Policy '{policy}'")), "{error}");
     }
+}
+
+fn rule_for(host: &str) -> IngressRule {
+    IngressRule::new(HostPattern::Exact(host.into()), PathPattern::all(), Some(80))
+}
+
+/// Returns the service `web` with a constraint, a limit of open files and an ingress rule.
+fn placed(constraint: &str, files_max: i64, host: &str) -> Application {
+    let mut placed = application(1, IMAGE);
+    for spec in placed.services.values_mut() {
+        spec.placement.constraints = vec![constraint.parse().expect("a constraint")];
+        let limit = Ulimit {
+            soft: 1024,
+            hard: files_max,
+        };
+        spec.template.first_mut().spec.ulimits.insert("nofile".into(), limit);
+        spec.ingress = vec![rule_for(host)];
+    }
+    placed
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policies_see_the_nodes_limits_and_ingress_rules_of_native_writes() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    let nodes = "object.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms.all(term,
+        term.matchExpressions.exists(match, match.key == 'pool' && match.operator == 'NotIn' && 'gpu' in match.values))";
+    let files = "object.metadata.annotations.all(key,
+        !key.endsWith('.ulimits.nofile.hard') || int(object.metadata.annotations[key]) <= 4096)";
+    let hosts = "object.spec.rules.all(rule, rule.host.endsWith('.shop.test'))";
+    require(&admin, "nodes", "CREATE", "pods", nodes).await;
+    require(&admin, "files", "CREATE", "pods", files).await;
+    require(&admin, "hosts", "*", "ingresses", hosts).await;
+    let allowed = placed("node.labels.pool!=gpu", 4096, "www.shop.test");
+    // The first three create the service. Of the others, only a new limit would replace its replica.
+    for _ in 0..2 {
+        for (denied, policy) in [
+            (placed("node.labels.pool==gpu", 4096, "www.shop.test"), "nodes"),
+            (placed("node.labels.pool!=gpu", 4097, "www.shop.test"), "files"),
+            (placed("node.labels.pool!=gpu", 4096, "bank.test"), "hosts"),
+        ] {
+            let error = cluster.apply(&denied).await.expect_err("a policy denies it");
+            assert!(error.reason.contains(&format!("Policy '{policy}'")), "{error}");
+        }
+        cluster.apply(&allowed).await.expect("it is allowed");
+    }
+
+    let route = |host: &str| {
+        let mut rule = rule_for(host);
+        let target = rule.backends[0].target.as_mut().expect("the rule has a port");
+        target.frontend = allowed.services.keys().next().cloned();
+        let spec = RouteSpec {
+            rules: vec![rule],
+            ..RouteSpec::default()
+        };
+        resource("shop", "extra", api::resource::Spec::Route(spec.to_proto()))
+    };
+    assert_denied(admin.create(route("bank.test")).await, "hosts");
+    admin.create(route("api.shop.test")).await.expect("it is allowed");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{ApiError, Name};
 
@@ -109,6 +109,15 @@ impl LabelSelector {
         requirements.collect::<Result<_, _>>().map(Self::of)
     }
 
+    /// Returns the object form, which is null if nothing is selected. Comparisons have the operators of node selectors.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        if self.selects_nothing {
+            return Value::Null;
+        }
+        json!({"matchExpressions": Vec::from_iter(self.requirements.iter().map(Requirement::to_json))})
+    }
+
     /// Selects the objects that have all of `labels`; an empty map selects everything.
     #[must_use]
     pub fn from_map(labels: &BTreeMap<String, String>) -> Self {
@@ -209,6 +218,18 @@ fn text_of(value: &Value) -> &str {
 }
 
 impl Requirement {
+    fn to_json(&self) -> Value {
+        let operator = match self.operator {
+            Operator::Equals | Operator::In => "In",
+            Operator::NotEquals | Operator::NotIn => "NotIn",
+            Operator::Exists => "Exists",
+            Operator::DoesNotExist => "DoesNotExist",
+            Operator::GreaterThan => "Gt",
+            Operator::LessThan => "Lt",
+        };
+        json!({"key": self.key, "operator": operator, "values": self.values})
+    }
+
     fn new<'a>(key: &str, operator: Operator, values: impl IntoIterator<Item = &'a str>) -> Self {
         Self {
             key: key.trim().to_string(),

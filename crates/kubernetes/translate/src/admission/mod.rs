@@ -1,6 +1,8 @@
 //! What webhooks and admission policies need from the state. The server calls them; see `docs/design/kubernetes.md`.
 
+mod annotations;
 mod authorizer;
+mod native_ingress;
 mod native_template;
 mod parameters;
 mod requests;

@@ -8,12 +8,13 @@ use gantry_auth::Principal;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, strategy, validate};
 use gantry_model::object::{Service, Suspension};
-use gantry_model::spec::PodNaming;
+use gantry_model::resource::Kind;
+use gantry_model::spec::{PodNaming, ServiceSpec};
 use gantry_model::{ApiError, Name, Uid};
 use gantry_state::{Change, Key, Object as Record, Outcome, State, Transaction};
 use serde_json::{Value, json};
 
-use super::native_template;
+use super::{native_ingress, native_template};
 use crate::appearance::{identity, service_of};
 use crate::workloads::{injection, is_mutated, is_orphan, pods};
 use crate::{ObjectKey, Source, Write, accounts, document, operations};
@@ -126,6 +127,9 @@ impl<'a> Effects<'a> {
                 }
             }
         }
+        if is_wanted(ResourceType::named(KubeKind::Ingress)) {
+            self.add_ingresses(&mut requests);
+        }
         // Every change of a service is an update, also one that its object does not show, such as a restart.
         for (old, new) in self.services() {
             if old == self.after.service(new.id) {
@@ -152,6 +156,29 @@ impl<'a> Effects<'a> {
             }
         }
         requests
+    }
+
+    /// Adds a request for each native service and route whose Ingress changes.
+    fn add_ingresses(&self, requests: &mut Vec<Request>) {
+        let states = [self.before, &self.after];
+        let routes = self.changes.iter().filter_map(|change| match &change.key {
+            Key::Resource(key) if key.kind == Kind::Route => Some(key),
+            _ => None,
+        });
+        for key in BTreeSet::from_iter(routes) {
+            let versions = states.map(|state| state.resource(key).map_or(Value::Null, native_ingress::of_route));
+            // The route of a stored Ingress may only be following it.
+            let request = ingress_request(versions).filter(|request| !is_listed(requests, request));
+            requests.extend(request);
+        }
+        for (_, service) in self.services() {
+            let versions = states.map(|state| {
+                state
+                    .service(service.id)
+                    .map_or(Value::Null, native_ingress::of_service)
+            });
+            requests.extend(ingress_request(versions));
+        }
     }
 
     /// Returns the deletions of the pods of a service that has no object to delete.
@@ -303,6 +330,32 @@ impl<'a> Effects<'a> {
     }
 }
 
+/// Returns the request that leads from one version of a native Ingress to another, if they differ.
+fn ingress_request([old, new]: [Value; 2]) -> Option<Request> {
+    if old == new {
+        return None;
+    }
+    let is_deleted = new.has("metadata.deletionTimestamp") && !old.has("metadata.deletionTimestamp");
+    let (operation, key, new) = if old.is_null() {
+        (Operation::Create, ObjectKey::of(&new), new)
+    } else if new.is_null() || is_deleted {
+        (Operation::Delete, ObjectKey::of(&old), Value::Null)
+    } else {
+        (Operation::Update, ObjectKey::of(&new), new)
+    };
+    Some(Request::new(
+        operation,
+        ResourceType::named(KubeKind::Ingress),
+        key,
+        [old, new],
+    ))
+}
+
+fn is_listed(requests: &[Request], request: &Request) -> bool {
+    let is_same = |listed: &Request| listed.resource.kind == request.resource.kind && listed.key == request.key;
+    requests.iter().any(is_same)
+}
+
 /// Restores the confidential labels and data of an object, which would otherwise escape policies.
 fn reveal(state: &State, resource: &ResourceType, key: &ObjectKey, object: &mut Value) {
     let stored = document::stored(state, resource, key);
@@ -359,7 +412,7 @@ fn autoscaled(request: &Request, old: Option<&Service>, new: &Service) -> Vec<Re
     vec![scaled(fewest), scaled(most)]
 }
 
-/// Whether a change of a service creates replicas. A submitted or released pod is an object of its own.
+/// Whether a change of a service creates replicas, or changes what the existing ones are allowed. A submitted or released pod is an object of its own.
 fn starts_pods(old: Option<&Service>, new: &Service) -> bool {
     let is_held = |service: &Service| {
         service.suspension == Some(Suspension::Stopped) || service.spec.cron.as_ref().is_some_and(|cron| cron.suspend)
@@ -368,8 +421,22 @@ fn starts_pods(old: Option<&Service>, new: &Service) -> bool {
         old.spec.replaces_replicas(&new.spec)
             || new.spec.mode.slots() > old.spec.mode.slots()
             || (is_held(old) && !is_held(new))
+            || changes_native_pods(&old.spec, new)
     };
     !new.deleting && new.metadata.single_replica.is_none() && old.is_none_or(has_more)
+}
+
+/// Whether the pods of a native service would look different. Its constraints or ports, for example, change without new replicas.
+fn changes_native_pods(old: &ServiceSpec, new: &Service) -> bool {
+    if !new.spec.source.is_empty() || *old == *new.spec {
+        return false;
+    }
+    let [before, after] = [old, &*new.spec].map(|spec| {
+        let mut pod = pods::prototype_of(new, spec);
+        native_template::complete(&mut pod, spec);
+        (pod.remove_at("spec"), pod.remove_at("metadata.annotations"))
+    });
+    before != after
 }
 
 /// Returns a pod like those that a service is about to create, for validating webhooks and policies.
@@ -456,8 +523,11 @@ pub fn amend(write: &mut Write<'_>, request: &Request, mut patched: Value) -> Re
     let mut unlabeled = patched.clone();
     unlabeled.set("metadata", new.at("metadata").clone());
     // A service has already been given its pod template, and the versions of its configs and secrets.
-    let is_applicable =
-        request.controller.is_none() && request.subresource.is_empty() && (unlabeled == *new || !write.has_services());
+    // The Ingress of native rules is not stored.
+    let is_applicable = resource.built_in_kind() != KubeKind::Ingress
+        && request.controller.is_none()
+        && request.subresource.is_empty()
+        && (unlabeled == *new || !write.has_services());
     if !is_applicable {
         let why = "a mutating admission webhook changes it, which is possible only for objects of Kubernetes manifests";
         return Err(Status::forbidden(resource, &key.name, why));

@@ -8,7 +8,7 @@ use crate::built_in::WithBuiltIns;
 use crate::{Object, document, uid};
 
 /// The name of the built-in class.
-pub(super) const BUILT_IN: &str = "gantry";
+pub(crate) const BUILT_IN: &str = "gantry";
 /// The usual class of ingress-nginx, which is served unless an IngressClass gives it to another controller.
 pub(super) const NGINX: &str = "nginx";
 /// The controller of the classes that the built-in ingress serves.

@@ -34,7 +34,7 @@ pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
 pub use external::external_endpoint;
 pub(crate) use ingress::{Ingresses, follow_class, secrets as annotated_secrets};
-pub(crate) use ingress_class::INGRESS_CLASSES;
+pub(crate) use ingress_class::{BUILT_IN as BUILT_IN_CLASS, INGRESS_CLASSES};
 pub(crate) use policy::NetworkPolicies;
 pub(crate) use service::Services;
 pub(crate) use service_cidrs::{CIDR_FINALIZER, ServiceCidrs, remove_pools};

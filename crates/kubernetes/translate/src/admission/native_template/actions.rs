@@ -13,7 +13,7 @@ pub(super) fn add_health_check(shown: &mut Value, check: &HealthCheck) {
         interval,
         timeout,
         retries,
-        // A probe has no field for these.
+        // These only decide when the command runs.
         start_period: _,
         start_interval: _,
     } = check;

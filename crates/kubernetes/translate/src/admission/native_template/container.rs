@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::volumes::{self, show_reference};
 use super::{actions, numeric_id, push, seconds, set_given};
+use crate::admission::annotations::{self, Settings, settings};
 
 /// Completes `shown`, the view of a container, and adds its volumes and other settings to `pod`.
 pub(super) fn add(pod: &mut Value, shown: &mut Value, native: &Container) {
@@ -21,21 +22,26 @@ pub(super) fn add(pod: &mut Value, shown: &mut Value, native: &Container) {
         hooks,
         termination_message,
         shared_mounts,
+        name,
+        runs_once,
+        pulls_at_start,
+        keeps_unhealthy,
+        start_after,
+        starts_before_ready,
+        restart_condition,
+        joins,
         // In the view.
-        name: _,
         sidecar: _,
-        // A pod has no field for these. They decide when the container starts and restarts.
-        runs_once: _,
-        pulls_at_start: _,
-        keeps_unhealthy: _,
-        start_after: _,
-        starts_before_ready: _,
-        restart_condition: _,
-        // A pod has no field for it. Pod Security restricts it.
-        joins: _,
     } = native;
-    add_spec(pod, shown, spec);
-    add_resources(shown, resources);
+    let path = ["containers", name.as_str()];
+    let others = add_spec(pod, shown, spec);
+    annotations::add(pod, &path, &others);
+    let others = add_resources(shown, resources);
+    annotations::add(pod, &["containers", name.as_str(), "resources"], &others);
+    let others = settings! {
+        hooks runs_once pulls_at_start keeps_unhealthy start_after starts_before_ready restart_condition joins
+    };
+    annotations::add(pod, &path, &others);
     actions::add_probes(shown, probes);
     actions::add_hooks(shown, hooks);
     for mount in shared_mounts.iter() {
@@ -61,7 +67,8 @@ pub(super) fn add(pod: &mut Value, shown: &mut Value, native: &Container) {
     }
 }
 
-fn add_spec(pod: &mut Value, shown: &mut Value, spec: &ContainerSpec) {
+/// Returns the settings for the annotations.
+fn add_spec(pod: &mut Value, shown: &mut Value, spec: &ContainerSpec) -> Settings {
     let ContainerSpec {
         entrypoint,
         command,
@@ -75,8 +82,31 @@ fn add_spec(pod: &mut Value, shown: &mut Value, spec: &ContainerSpec) {
         stop_grace_period,
         sysctls,
         writable_layer_limit,
+        cdi_devices,
+        // A pod expresses these only in part.
+        mounts,
+        user,
+        userns,
+        pid,
+        ipc,
+        // A pod cannot express these.
+        ulimits,
+        oom_score_adj,
+        device_cgroup_rules,
+        uts,
+        cgroup,
+        log,
+        image_digest,
+        service_links,
+        expansion,
+        init,
+        labels,
+        create_subpaths,
+        non_recursive_read_only,
+        shm_size,
+        writable_layer,
+        domainname,
         // `volumes::add` shows these.
-        mounts: _,
         project_mounts: _,
         image_mounts: _,
         configs: _,
@@ -91,11 +121,8 @@ fn add_spec(pod: &mut Value, shown: &mut Value, spec: &ContainerSpec) {
         // `add_profiles` shows these.
         seccomp_profile: _,
         apparmor_profile: _,
-        // `hostUsers` of the pod.
-        userns: _,
         // In the view.
         image: _,
-        user: _,
         run_as_non_root: _,
         working_dir: _,
         read_only: _,
@@ -107,27 +134,6 @@ fn add_spec(pod: &mut Value, shown: &mut Value, spec: &ContainerSpec) {
         system_paths_unconfined: _,
         cap_add: _,
         cap_drop: _,
-        pid: _,
-        ipc: _,
-        // A pod has no field for these. Pod Security restricts them.
-        ulimits: _,
-        oom_score_adj: _,
-        cdi_devices: _,
-        device_cgroup_rules: _,
-        uts: _,
-        cgroup: _,
-        log: _,
-        // These affect only the container itself.
-        image_digest: _,
-        service_links: _,
-        expansion: _,
-        init: _,
-        labels: _,
-        create_subpaths: _,
-        non_recursive_read_only: _,
-        shm_size: _,
-        writable_layer: _,
-        domainname: _,
     } = spec;
     shown.set_or_omit("command", entrypoint.clone());
     shown.set_or_omit("args", command.clone());
@@ -155,7 +161,26 @@ fn add_spec(pod: &mut Value, shown: &mut Value, spec: &ContainerSpec) {
     }
     add_profiles(shown, spec);
     add_name_resolution(pod, spec);
+    add_device_claims(pod, shown, cdi_devices);
     volumes::add(pod, shown, spec);
+    settings! {
+        mounts user group_add userns pid ipc cdi_devices ulimits oom_score_adj device_cgroup_rules uts cgroup log
+        image_digest service_links expansion init labels create_subpaths non_recursive_read_only shm_size writable_layer
+        domainname
+    }
+}
+
+/// A pod gets a named device through a resource claim. A limit would need a count, which `all` does not have.
+fn add_device_claims(pod: &mut Value, shown: &mut Value, devices: &[String]) {
+    for device in devices {
+        let name = format!("device-{}", pod.items("spec.resourceClaims").len());
+        push(shown, "resources.claims", json!({"name": name}));
+        push(
+            pod,
+            "spec.resourceClaims",
+            json!({"name": name, "resourceClaimName": device}),
+        );
+    }
 }
 
 fn show_variable(EnvVar { name, value }: &EnvVar) -> Option<Value> {
@@ -222,8 +247,8 @@ fn add_name_resolution(pod: &mut Value, spec: &ContainerSpec) {
     }
 }
 
-/// Sets the `resources` of a container or of a pod's spec.
-pub(super) fn add_resources(shown: &mut Value, resources: &Resources) {
+/// Sets the `resources` of a container or of a pod's spec, and returns the settings for the annotations.
+pub(super) fn add_resources(shown: &mut Value, resources: &Resources) -> Settings {
     let Resources {
         cpu_limit,
         memory_limit,
@@ -231,18 +256,17 @@ pub(super) fn add_resources(shown: &mut Value, resources: &Resources) {
         memory_reservation,
         generic_reservations,
         hugetlb_limits,
-        // A pod has no field for these. Pod Security and the reserved settings restrict them.
-        pids_limit: _,
-        cpu_shares: _,
-        cpuset_cpus: _,
-        cpuset_mems: _,
-        cpu_period_us: _,
-        cpu_rt_runtime_us: _,
-        cpu_rt_period_us: _,
-        memory_swap_limit: _,
-        memory_swappiness: _,
-        oom_kill_disable: _,
-        block_io: _,
+        pids_limit,
+        cpu_shares,
+        cpuset_cpus,
+        cpuset_mems,
+        cpu_period_us,
+        cpu_rt_runtime_us,
+        cpu_rt_period_us,
+        memory_swap_limit,
+        memory_swappiness,
+        oom_kill_disable,
+        block_io,
     } = resources;
     let cpu = |amount: u64| (amount > 0).then(|| Quantity::from_milli(amount).to_string());
     let memory = |amount: u64| (amount > 0).then(|| Quantity::from_bytes(amount).to_string());
@@ -252,9 +276,16 @@ pub(super) fn add_resources(shown: &mut Value, resources: &Resources) {
     set_given(shown, "resources.requests.cpu", cpu(cpu_reservation.0));
     set_given(shown, "resources.requests.memory", memory(memory_reservation.0));
     for GenericResource { kind, value } in generic_reservations {
-        shown.at_mut("resources.requests")[kind] = value.to_string().into();
+        // Kubernetes requires both of an extended resource.
+        for list in ["resources.requests", "resources.limits"] {
+            shown.at_mut(list)[kind] = value.to_string().into();
+        }
     }
     for (size, limit) in hugetlb_limits.iter() {
         shown.at_mut("resources.limits")[format!("hugepages-{size}")] = limit.0.to_string().into();
+    }
+    settings! {
+        pids_limit cpu_shares cpuset_cpus cpuset_mems cpu_period_us cpu_rt_runtime_us cpu_rt_period_us memory_swap_limit
+        memory_swappiness oom_kill_disable block_io
     }
 }

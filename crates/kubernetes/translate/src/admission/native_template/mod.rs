@@ -1,10 +1,12 @@
 //! Completes the pod template of a native service for webhooks and policies. Views omit this, because variables may be confidential.
 //!
 //! **Invariant:** the types that describe a replica are destructured without `..`, so a new field or variant does not compile until it
-//! is shown, or omitted for a stated reason. "In the view" means that `workloads::views` has shown it already.
+//! is shown, or omitted for a stated reason. "In the view" means that `workloads::views` has shown it already. What a pod cannot express,
+//! or only in part, is in [`annotations`].
 
 mod actions;
 mod container;
+mod placement;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -12,10 +14,11 @@ use std::collections::BTreeMap;
 use gantry_kube_objects::Json;
 use gantry_model::DurationMs;
 use gantry_model::spec::{
-    Identity, ImagePullSpec, Placement, PullOptions, PullPolicy, ReplicaTemplate, RuntimeClass, ServiceSpec,
-    TaintEffect, Toleration, UserNamespace,
+    Identity, ImagePullSpec, PullOptions, PullPolicy, ReplicaTemplate, RuntimeClass, ServiceSpec, UserNamespace,
 };
 use serde_json::{Value, json};
+
+use super::annotations::{self, settings};
 
 /// Adds what views omit to a pod or template that has the containers of `spec` in order.
 pub(super) fn complete(template: &mut Value, spec: &ServiceSpec) {
@@ -24,31 +27,33 @@ pub(super) fn complete(template: &mut Value, spec: &ServiceSpec) {
         image_pull,
         placement,
         behavior,
+        ports,
+        restart,
+        external_volumes,
+        volume_policies,
+        networks,
+        policy,
+        depends_on,
         // In the view.
         host_network: _,
-        ports: _,
-        restart: _,
-        // These belong to the workload and its Service.
+        // In the views of the workload and its Service.
         mode: _,
-        update: _,
-        rollback: _,
         labels: _,
-        restart_generation: _,
-        revisions_kept: _,
         job: _,
         cron: _,
-        autoscale: _,
-        stateful: _,
         endpoint_mode: _,
         balance: _,
-        expose: _,
-        // A pod has no field for these. Pod Security and the reserved settings restrict them.
-        external_volumes: _,
-        volume_policies: _,
-        networks: _,
-        policy: _,
-        depends_on: _,
+        // Submitted as an Ingress, and as dry runs with the bounds.
         ingress: _,
+        autoscale: _,
+        // These decide only when replicas start and are replaced. Each revision passes admission.
+        update: _,
+        rollback: _,
+        restart_generation: _,
+        revisions_kept: _,
+        stateful: _,
+        // It only describes ports, and opens none.
+        expose: _,
         // These only repeat other fields.
         source: _,
         confidential: _,
@@ -56,8 +61,10 @@ pub(super) fn complete(template: &mut Value, spec: &ServiceSpec) {
     add_replica(template, replica);
     add_confidential_labels(template, spec, &replica.labels);
     add_pulls(template, image_pull);
-    add_placement(template, placement);
+    placement::add(template, placement);
     template.set_or_omit("spec.shareProcessNamespace", behavior.containers_share_processes);
+    let settings = settings! { ports restart external_volumes volume_policies networks policy depends_on behavior };
+    annotations::add(template, &[], &settings);
 }
 
 /// Adds those of some labels of `spec` that views omit.
@@ -77,10 +84,9 @@ fn add_replica(template: &mut Value, replica: &ReplicaTemplate) {
         identity,
         runtime,
         resources,
+        drain_timeout,
         // In the view, apart from the confidential ones.
         labels: _,
-        // A pod has no field for it.
-        drain_timeout: _,
     } = replica;
     for (list, natives) in [
         ("spec.containers", containers),
@@ -105,7 +111,8 @@ fn add_replica(template: &mut Value, replica: &ReplicaTemplate) {
         template.set("spec.runtimeClassName", name.as_str());
     }
     if let Some(resources) = resources {
-        container::add_resources(template.at_mut("spec"), resources);
+        let others = container::add_resources(template.at_mut("spec"), resources);
+        annotations::add(template, &["resources"], &others);
     }
     if replica
         .all()
@@ -114,6 +121,7 @@ fn add_replica(template: &mut Value, replica: &ReplicaTemplate) {
         template.set("spec.hostUsers", false);
     }
     add_identity(template, identity);
+    annotations::add(template, &[], &settings! { drain_timeout });
 }
 
 fn add_identity(template: &mut Value, identity: &Identity) {
@@ -144,6 +152,7 @@ fn add_pulls(template: &mut Value, pulls: &ImagePullSpec) {
     for list in ["spec.containers", "spec.initContainers"] {
         for shown in template.items_mut(list) {
             let options = images.get(shown.text("image"));
+            // The platform only selects a variant of the same image.
             let policy = options.map_or(PullPolicy::Missing, |PullOptions { policy, platform: _ }| *policy);
             let policy = match policy {
                 PullPolicy::Always => "Always",
@@ -153,67 +162,6 @@ fn add_pulls(template: &mut Value, pulls: &ImagePullSpec) {
             shown.set("imagePullPolicy", policy);
         }
     }
-}
-
-fn add_placement(template: &mut Value, placement: &Placement) {
-    let Placement {
-        tolerations,
-        scheduler,
-        scheduling_gates,
-        // In the view of the pod.
-        priority: _,
-        priority_class: _,
-        never_preempts: _,
-        // These only choose among the nodes whose taints the pod tolerates. Selectors cannot express most of them.
-        constraints: _,
-        alternatives: _,
-        preferences: _,
-        affinities: _,
-        service_affinity: _,
-        label_affinity: _,
-        label_spread: _,
-        names_other_namespaces: _,
-        max_replicas_per_node: _,
-        strategy: _,
-        volumes: _,
-        image_volumes: _,
-        file_shares: _,
-        // These belong to the workload and its budget.
-        rebalance: _,
-        slot_offset: _,
-        ignores_cordon: _,
-        max_unavailable: _,
-        shared_budgets: _,
-    } = placement;
-    for toleration in tolerations {
-        push(template, "spec.tolerations", show_toleration(toleration));
-    }
-    if !scheduler.is_empty() {
-        template.set("spec.schedulerName", scheduler.as_str());
-    }
-    for gate in scheduling_gates {
-        push(template, "spec.schedulingGates", json!({"name": gate}));
-    }
-}
-
-fn show_toleration(toleration: &Toleration) -> Value {
-    let Toleration {
-        key,
-        value,
-        effect,
-        duration,
-    } = toleration;
-    let mut shown = json!({"operator": if value.is_some() { "Equal" } else { "Exists" }});
-    let effect = effect.map(|effect| match effect {
-        TaintEffect::PreferNoSchedule => "PreferNoSchedule",
-        TaintEffect::NoSchedule => "NoSchedule",
-        TaintEffect::NoExecute => "NoExecute",
-    });
-    set_given(&mut shown, "key", key.as_deref());
-    set_given(&mut shown, "value", value.as_deref());
-    set_given(&mut shown, "effect", effect);
-    set_given(&mut shown, "tolerationSeconds", duration.map(seconds));
-    shown
 }
 
 /// Only the image knows the ids of other names.
@@ -244,13 +192,17 @@ fn push(object: &mut Value, path: &str, item: Value) {
 mod tests {
     use super::*;
 
-    /// Returns the spec of the pod for a service with one container and these further fields.
-    fn pod_of(container: &Value, mut spec: Value) -> Value {
+    /// Returns the pod for a service with one container and these further fields.
+    fn complete_pod(container: &Value, mut spec: Value) -> Value {
         spec.set("mode.replicated.replicas", 1);
         spec.set("template.containers", vec![container.clone()]);
         let mut pod = json!({"spec": {"containers": [{"name": "main"}]}});
         complete(&mut pod, &serde_json::from_value(spec).expect("a spec"));
-        pod["spec"].take()
+        pod
+    }
+
+    fn pod_of(container: &Value, spec: Value) -> Value {
+        complete_pod(container, spec)["spec"].take()
     }
 
     #[test]
@@ -275,6 +227,79 @@ mod tests {
             spec["containers"][0]["lifecycle"],
             json!({"postStart": {"exec": {"command": ["/tools/run"]}}})
         );
+    }
+
+    #[test]
+    fn policies_see_the_choice_of_nodes() {
+        let container = json!({"name": "main", "spec": {"image": "app:1"}});
+        let placement = json!({
+            "constraints": ["node.labels.pool==GPU", "node.role!=manager"],
+            "alternatives": [
+                {"constraints": ["node.hostname in (a, b)", "node.kernel version >= 5.10"]},
+                {"constraints": ["node.labels.kubernetes.io/hostname!=a", "node.labels.gantry.io/node.role missing"]},
+            ],
+            "service_affinity": [{"service": "db", "rule": {"weight": -5}}],
+            "label_affinity": [{"selector": "app=db", "namespaces": ["other"], "rule": "affinity"}],
+            "preferences": [{"spread": "node.labels.zone"}],
+        });
+        let spec = pod_of(&container, json!({"placement": placement}));
+        let pool = json!({"key": "pool", "operator": "In", "values": ["gpu"]});
+        let role = json!({"key": "gantry.io/node.role", "operator": "NotIn", "values": ["manager"]});
+        let terms = json!([
+            {"matchExpressions": [
+                pool, role,
+                {"key": "kubernetes.io/hostname", "operator": "In", "values": ["a", "b"]},
+                {"key": "gantry.io/node.kernel", "operator": "Exists"},
+            ]},
+            // Labels cannot pose as the attributes above.
+            {"matchExpressions": [
+                pool, role,
+                {"key": "gantry.io/node.labels.kubernetes.io/hostname", "operator": "NotIn", "values": ["a"]},
+                {"key": "gantry.io/node.labels.gantry.io/node.role", "operator": "DoesNotExist"},
+            ]},
+        ]);
+        let node = "kubernetes.io/hostname";
+        let app = json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["db"]}]});
+        let service = json!({"labelSelector": {"matchLabels": {"gantry.service": "db"}}, "topologyKey": node});
+        let affinity = json!({
+            "nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}},
+            "podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
+                {"labelSelector": app, "namespaces": ["other"], "topologyKey": node},
+            ]},
+            "podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 5, "podAffinityTerm": service}]},
+        });
+        assert_eq!(spec["affinity"], affinity);
+        assert_eq!(spec["topologySpreadConstraints"][0]["topologyKey"], "zone");
+    }
+
+    #[test]
+    fn what_a_pod_cannot_express_is_annotated_unless_it_is_the_default() {
+        let container = json!({
+            "name": "main",
+            "spec": {
+                "image": "app:1",
+                "ulimits": {"nofile": {"soft": 1, "hard": 2}},
+                "uts": "host",
+                "cdi_devices": ["example.com/gpu=all"],
+                "labels": {"a.b": "c"},
+            },
+            "resources": {"pids_limit": 9},
+        });
+        let pod = complete_pod(&container, json!({"policy": []}));
+        let expected = json!({
+            "native.gantry.io/containers.main.ulimits.nofile.soft": "1",
+            "native.gantry.io/containers.main.ulimits.nofile.hard": "2",
+            "native.gantry.io/containers.main.uts": "host",
+            "native.gantry.io/containers.main.cdi_devices.0": "example.com/gpu=all",
+            "native.gantry.io/containers.main.labels.a%2Eb": "c",
+            "native.gantry.io/containers.main.resources.pids_limit": "9",
+            "native.gantry.io/policy": "[]",
+        });
+        assert_eq!(pod["metadata"]["annotations"], expected);
+        let claim = json!({"name": "device-0", "resourceClaimName": "example.com/gpu=all"});
+        assert_eq!(pod["spec"]["resourceClaims"], json!([claim]));
+        let claims = pod["spec"]["containers"][0].at("resources.claims");
+        assert_eq!(*claims, json!([{"name": "device-0"}]));
     }
 
     #[test]

@@ -43,7 +43,7 @@ fn show_mount(target: &str, is_read_only: bool, subpath: Option<&str>) -> Value 
     mount
 }
 
-/// Returns `None` for a host path, which the view has, and completes its mount in `shown`.
+/// Returns `None` for a host path, which the view has, and completes its mount in `shown`. The annotations have the omitted fields.
 fn of_mount(shown: &mut Value, mount: &Mount) -> Option<Mounted> {
     let Mount {
         target,
@@ -68,7 +68,6 @@ fn of_mount(shown: &mut Value, mount: &Mount) -> Option<Mounted> {
             name,
             subpath,
             device,
-            // Pod Security keeps it within the namespace.
             node_name: _,
             no_copy: _,
         } => {

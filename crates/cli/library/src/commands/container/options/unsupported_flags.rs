@@ -20,11 +20,7 @@ impl UnsupportedSet for RunFlags {
             "only the writable layers of a service's replicas can be limited",
             "use --tmpfs /path:size=64m, or mount a filesystem of the required size",
         ),
-        (
-            "runtime",
-            "gantry uses its built-in runtime",
-            "remove the option",
-        ),
+        ("runtime", "gantry uses its built-in runtime", "remove the option"),
         ("isolation", "only applies to Windows", "remove the option"),
         (
             "disable-content-trust",

@@ -1,6 +1,7 @@
 //! Automatic ACME certificates, issued by Pebble, the Let's Encrypt test server.
 
 mod dns;
+mod gateways;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -181,7 +181,7 @@ impl<'a> TransactionReview<'a> {
             namespace: &request.key.namespace,
             name: &request.key.name,
             controller: request.controller.as_ref(),
-            is_dry_run: self.is_dry_run || request.is_possibility,
+            is_dry_run: self.is_dry_run || request.is_hypothetical,
         };
         Admission::new(self.context, &self.call, state, submission, warnings)
     }

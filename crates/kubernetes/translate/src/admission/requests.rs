@@ -1,6 +1,19 @@
 //! Renders what a transaction changes as the requests that would change the same through the Kubernetes API.
 //!
 //! Out of scope: objects that only follow from others, such as EndpointSlices, events and the ReplicaSets of a Deployment.
+//!
+//! # Example
+//!
+//! A transaction gives the Compose service `shop/web` a new image, and autoscaling between 1 and 10 replicas. It has 2 before and after.
+//! [`Effects::objects`] and [`Effects::pods`] return:
+//!
+//! 1. an update of the Deployment `web`, as which the service appears;
+//! 2. the same update with 1 replica and with 10, each followed by the update of its `scale`. These are
+//!    [hypothetical](Request::is_hypothetical): the autoscaler's own writes are never submitted, so a policy that allows at most 5
+//!    replicas must get its turn now;
+//! 3. the creation of one pod with the new image, in the name of Kubernetes' ReplicaSet controller. It stands for all of them.
+//!
+//! A transaction that only restarts the service yields 1 and 3. One that deletes it yields a deletion of the Deployment, and no pod.
 
 use std::collections::BTreeSet;
 
@@ -57,8 +70,10 @@ pub struct Request {
     pub is_mutated: bool,
     /// Set for the pod of a revision that a native rollback returns to.
     pub restored: Option<Restored>,
-    /// Whether it is only something that the cluster may do later because of the transaction. It is submitted as a dry run.
-    pub is_possibility: bool,
+    /// Whether the transaction does not make this change, but allows the cluster to make it later without admission: the autoscaler
+    /// may scale to a bound, or the garbage collector may delete an object with new owners. It is submitted as a dry run, so that a
+    /// webhook can deny it but takes no action.
+    pub is_hypothetical: bool,
 }
 
 /// What mutating webhooks did to the template of an earlier revision.
@@ -71,7 +86,26 @@ pub enum Restored {
 }
 
 impl Request {
-    fn new(operation: Operation, resource: &'static ResourceType, key: ObjectKey, [old, new]: [Value; 2]) -> Self {
+    fn create(resource: &'static ResourceType, key: ObjectKey, new: Value) -> Self {
+        Self::new(Operation::Create, resource, key, Value::Null, new)
+    }
+
+    fn update(resource: &'static ResourceType, key: ObjectKey, old: Value, new: Value) -> Self {
+        Self::new(Operation::Update, resource, key, old, new)
+    }
+
+    fn delete(resource: &'static ResourceType, key: ObjectKey, old: Value) -> Self {
+        Self::new(Operation::Delete, resource, key, old, Value::Null)
+    }
+
+    /// Marks the request as hypothetical. Mutating webhooks skip it, because there is no object to take their patch.
+    fn hypothetical(mut self) -> Self {
+        self.is_mutated = true;
+        self.is_hypothetical = true;
+        self
+    }
+
+    fn new(operation: Operation, resource: &'static ResourceType, key: ObjectKey, old: Value, new: Value) -> Self {
         Self {
             operation,
             resource,
@@ -82,9 +116,18 @@ impl Request {
             controller: None,
             is_mutated: false,
             restored: None,
-            is_possibility: false,
+            is_hypothetical: false,
         }
     }
+}
+
+/// A service that a transaction writes.
+#[derive(Clone, Copy)]
+struct WrittenService<'a> {
+    /// `None` if the transaction creates it.
+    old: Option<&'a Service>,
+    /// The last version, which is `old` if the transaction removes it from the state.
+    new: &'a Service,
 }
 
 /// The changes of a transaction that has not been committed.
@@ -120,64 +163,95 @@ impl<'a> Effects<'a> {
         let mut requests = Vec::new();
         for resource in KINDS.map(ResourceType::named) {
             if is_wanted(resource) {
-                for key in self.keys(resource) {
-                    let request = self.request(resource, key);
-                    requests.extend(request.as_ref().and_then(|request| self.collection(request)));
-                    requests.extend(request.filter(|request| self.is_direct(request)));
-                }
+                self.add_objects_of(resource, &mut requests);
             }
         }
         if is_wanted(ResourceType::named(KubeKind::Ingress)) {
             self.add_ingresses(&mut requests);
         }
-        // Every change of a service is an update, also one that its object does not show, such as a restart.
-        for (old, new) in self.services() {
-            if old == self.after.service(new.id) {
-                continue;
-            }
-            let (kind, name, _) = identity(new);
-            let resource = ResourceType::named(kind);
-            if is_orphan(new) {
-                let is_removed = new.deleting && old.is_some_and(|old| !old.deleting);
-                if is_removed && is_wanted(ResourceType::named(KubeKind::Pod)) {
-                    requests.extend(self.pod_deletions(new));
-                }
-            } else if is_wanted(resource)
-                && let Some(mut request) = self.request(resource, ObjectKey::new(new.namespace.as_str(), name.as_str()))
-            {
-                complete_template(&mut request.old, old);
-                complete_template(&mut request.new, Some(new));
-                requests.extend(self.collection(&request));
-                let bounds = autoscaled(&request, old, new);
-                for request in [request].into_iter().chain(bounds) {
-                    let scale = scale_request(&request);
-                    requests.extend([request].into_iter().chain(scale));
-                }
+        for service in self.services() {
+            // Every change of a service is an update, also one that its object does not show, such as a restart.
+            if service.old != self.after.service(service.new.id) {
+                self.add_workload(service, is_wanted, &mut requests);
             }
         }
         requests
     }
 
+    /// Adds the requests for the changed objects of one of [`KINDS`].
+    fn add_objects_of(&self, resource: &'static ResourceType, requests: &mut Vec<Request>) {
+        for key in self.keys(resource) {
+            let Some(request) = self.request(resource, key) else {
+                continue;
+            };
+            requests.extend(self.garbage_collection(&request));
+            if self.is_direct(&request) {
+                requests.push(request);
+            }
+        }
+    }
+
+    /// Adds the requests for the object that a changed service appears as, such as a Deployment.
+    fn add_workload(
+        &self,
+        service: WrittenService<'_>,
+        is_wanted: &dyn Fn(&ResourceType) -> bool,
+        requests: &mut Vec<Request>,
+    ) {
+        let WrittenService { old, new } = service;
+        // Its object has been deleted with `--cascade=orphan`, so only its pods are visible.
+        if is_orphan(new) {
+            let is_removed = new.deleting && old.is_some_and(|old| !old.deleting);
+            if is_removed && is_wanted(ResourceType::named(KubeKind::Pod)) {
+                requests.extend(self.pod_deletions(new));
+            }
+            return;
+        }
+        let (kind, name, _) = identity(new);
+        let resource = ResourceType::named(kind);
+        if !is_wanted(resource) {
+            return;
+        }
+        let Some(mut request) = self.request(resource, ObjectKey::new(new.namespace.as_str(), name.as_str())) else {
+            return;
+        };
+        complete_template(&mut request.old, old);
+        complete_template(&mut request.new, Some(new));
+        requests.extend(self.garbage_collection(&request));
+        let bounds = autoscaled(&request, old, new);
+        push_with_scale(requests, request);
+        for bound in bounds {
+            push_with_scale(requests, bound);
+        }
+    }
+
     /// Adds a request for each native service and route whose Ingress changes.
     fn add_ingresses(&self, requests: &mut Vec<Request>) {
-        let states = [self.before, &self.after];
-        let routes = self.changes.iter().filter_map(|change| match &change.key {
-            Key::Resource(key) if key.kind == Kind::Route => Some(key),
-            _ => None,
-        });
-        for key in BTreeSet::from_iter(routes) {
-            let versions = states.map(|state| state.resource(key).map_or(Value::Null, native_ingress::of_route));
-            // The route of a stored Ingress may only be following it.
-            let request = ingress_request(versions).filter(|request| !is_listed(requests, request));
-            requests.extend(request);
+        let mut routes = BTreeSet::new();
+        for change in &self.changes {
+            if let Key::Resource(key) = &change.key
+                && key.kind == Kind::Route
+            {
+                routes.insert(key);
+            }
         }
-        for (_, service) in self.services() {
-            let versions = states.map(|state| {
-                state
-                    .service(service.id)
-                    .map_or(Value::Null, native_ingress::of_service)
-            });
-            requests.extend(ingress_request(versions));
+        for key in routes {
+            let old = self.before.resource(key).map_or(Value::Null, native_ingress::of_route);
+            let new = self.after.resource(key).map_or(Value::Null, native_ingress::of_route);
+            // The route of a stored Ingress may only be following it.
+            if let Some(request) = ingress_request(old, new)
+                && !is_listed(requests, &request)
+            {
+                requests.push(request);
+            }
+        }
+        for service in self.services() {
+            let old = service.old.map_or(Value::Null, native_ingress::of_service);
+            let new = self
+                .after
+                .service(service.new.id)
+                .map_or(Value::Null, native_ingress::of_service);
+            requests.extend(ingress_request(old, new));
         }
     }
 
@@ -190,68 +264,65 @@ impl<'a> Effects<'a> {
             if pods::is_visible(self.before, replica)
                 && let Some(pod) = operations::get(self.before, resource, &key)
             {
-                requests.push(Request::new(Operation::Delete, resource, key, [pod.value, Value::Null]));
+                requests.push(Request::delete(resource, key, pod.value));
             }
         }
         requests
     }
 
     /// Returns the deletion by the garbage collector that an update makes possible by giving an object other owners.
-    fn collection(&self, update: &Request) -> Option<Request> {
+    fn garbage_collection(&self, update: &Request) -> Option<Request> {
         if update.operation != Operation::Update {
             return None;
         }
         let Request { resource, key, .. } = update;
-        let [before, after] = [self.before, &self.after].map(|state| {
-            let stored = document::stored(state, resource, key).map(|stored| &stored.metadata.owners);
-            let service = service_of(state, resource, key).map(|service| &service.metadata.owners);
-            let replica = (resource.built_in_kind() == KubeKind::Pod)
-                .then(|| pods::replica_named(state, &key.namespace, &key.name));
-            let replica = replica.flatten().map(|replica| &replica.metadata().owners);
-            let owners = [stored, service, replica].into_iter().flatten().flatten();
-            owners.map(|owner| owner.uid).collect::<BTreeSet<Uid>>()
-        });
-        let objects = [update.old.clone(), Value::Null];
-        (!after.is_empty() && after != before).then(|| Request {
-            is_mutated: true,
-            is_possibility: true,
-            ..Request::new(Operation::Delete, resource, key.clone(), objects)
-        })
+        let before = owners(self.before, resource, key);
+        let after = owners(&self.after, resource, key);
+        // An object without owners is never collected.
+        if after.is_empty() || after == before {
+            return None;
+        }
+        Some(Request::delete(resource, key.clone(), update.old.clone()).hypothetical())
     }
 
     /// Returns the creation of one pod for each service that gets new pods. A native transaction has translated no template, so the
     /// mutating webhooks have yet to see one that it returns to.
     #[must_use]
     pub fn pods(&self, is_native: bool) -> Vec<Request> {
-        let starting = self.services().filter(|(old, new)| starts_pods(*old, new));
-        let request = |(old, service): (Option<&Service>, &Service)| {
-            let restored = old.filter(|_| is_native).and_then(|old| self.restored(old, service));
-            let pod = next_pod(&self.after, service);
-            let key = ObjectKey::of(&pod);
-            Request {
-                controller: Some(controller_of(&pod)),
-                // The translation of a pod template has included that.
-                is_mutated: !service.spec.source.is_empty() && restored.is_none(),
-                restored,
-                ..Request::new(
-                    Operation::Create,
-                    ResourceType::named(KubeKind::Pod),
-                    key,
-                    [Value::Null, pod],
-                )
+        let mut requests = Vec::new();
+        for WrittenService { old, new } in self.services() {
+            if !starts_pods(old, new) {
+                continue;
             }
-        };
-        starting.map(request).collect()
+            let restored = match old {
+                Some(old) if is_native => self.restored(old, new),
+                Some(_) | None => None,
+            };
+            let pod = next_pod(&self.after, new);
+            let controller = controller_of(&pod);
+            let has_pod_template = !new.spec.source.is_empty();
+            requests.push(Request {
+                controller: Some(controller),
+                // Mutating webhooks see a pod template when it is translated.
+                is_mutated: has_pod_template && restored.is_none(),
+                restored,
+                ..Request::create(ResourceType::named(KubeKind::Pod), ObjectKey::of(&pod), pod)
+            });
+        }
+        requests
     }
 
     /// Returns `None` unless a workload returns to an earlier revision that has no pods. Aborting a rollout thus needs no webhook.
     fn restored(&self, old: &Service, new: &Service) -> Option<Restored> {
         let is_earlier = old.revision != new.revision && self.before.revision_of(new.id, new.revision).is_some();
-        let mut replicas = self.before.replicas_of(new.id);
-        if new.spec.source.is_empty()
-            || !is_earlier
-            || replicas.any(|replica| replica.revision == new.revision && replica.is_active())
-        {
+        if new.spec.source.is_empty() || !is_earlier {
+            return None;
+        }
+        let has_pods = self
+            .before
+            .replicas_of(new.id)
+            .any(|replica| replica.revision == new.revision && replica.is_active());
+        if has_pods {
             return None;
         }
         Some(if is_mutated(&new.spec) {
@@ -261,99 +332,152 @@ impl<'a> Effects<'a> {
         })
     }
 
-    /// Iterates over the written services, each with its previous version.
-    fn services(&self) -> impl Iterator<Item = (Option<&Service>, &Service)> {
-        let ids = self.changes.iter().filter_map(|change| match change.key {
-            Key::Service(id) => Some(id),
-            _ => None,
-        });
-        BTreeSet::from_iter(ids).into_iter().filter_map(|id| {
+    /// Iterates over the written services in the order of their ids, each once.
+    fn services(&self) -> impl Iterator<Item = WrittenService<'_>> {
+        let mut ids = BTreeSet::new();
+        for change in &self.changes {
+            if let Key::Service(id) = change.key {
+                ids.insert(id);
+            }
+        }
+        ids.into_iter().filter_map(|id| {
             let old = self.before.service(id);
-            Some((old, self.after.service(id).or(old)?))
+            let new = self.after.service(id).or(old)?;
+            Some(WrittenService { old, new })
         })
     }
 
-    /// Returns the objects of a type that may have changed. Of a pod, only the metadata can be written directly.
+    /// Returns the objects of a type that may have changed.
     fn keys(&self, resource: &ResourceType) -> BTreeSet<ObjectKey> {
         let handler = operations::handler_of(resource);
-        let is_source = |change: &&Change| match (change.before.as_deref(), change.after.as_deref(), &change.key) {
-            (_, _, Key::Resource(key)) => handler.sources().contains(&Source::Resources(key.kind)),
-            (Some(Record::Replica(old)), Some(Record::Replica(new)), _)
-                if resource.built_in_kind() == KubeKind::Pod =>
-            {
-                old.metadata() != new.metadata()
+        let mut keys = BTreeSet::new();
+        for change in &self.changes {
+            if may_write(change, resource, handler.sources()) {
+                for entry in handler.affected(self.before, &self.after, resource, change) {
+                    keys.insert(entry.key);
+                }
             }
-            (_, _, key) => {
-                resource.built_in_kind() != KubeKind::Pod && handler.sources().contains(&Source::Table(key.table()))
-            }
-        };
-        let changes = self.changes.iter().filter(is_source);
-        let entries = changes.flat_map(|change| handler.affected(self.before, &self.after, resource, change));
-        entries.map(|entry| entry.key).collect()
+        }
+        keys
     }
 
+    /// Compares an object before and after the transaction; `None` if it exists in neither state.
     fn request(&self, resource: &'static ResourceType, key: ObjectKey) -> Option<Request> {
-        let [old, new] = [self.before, &self.after].map(|state| {
-            let mut object = operations::get(state, resource, &key)?;
-            reveal(state, resource, &key, &mut object.value);
-            Some(object)
-        });
-        let is_deleted = |state: &State, object: &Value| {
-            object.has("metadata.deletionTimestamp")
-                || service_of(state, resource, &key).is_some_and(|service| service.deleting)
-        };
-        let (operation, old, new) = match (old.map(|old| old.value), new.map(|new| new.value)) {
-            (None, None) => return None,
-            (None, Some(new)) => (Operation::Create, Value::Null, new),
-            (Some(old), Some(new)) if is_deleted(self.before, &old) || !is_deleted(&self.after, &new) => {
-                (Operation::Update, old, new)
+        let before = revealed(self.before, resource, &key);
+        let after = revealed(&self.after, resource, &key);
+        match (before, after) {
+            (None, None) => None,
+            (None, Some(new)) => Some(Request::create(resource, key, new)),
+            (Some(old), None) => Some(Request::delete(resource, key, old)),
+            (Some(old), Some(new)) => {
+                // An object with finalizers or replicas outlives its deletion. Only the write that marks it is the deletion.
+                if !is_deleting(self.before, resource, &key, &old) && is_deleting(&self.after, resource, &key, &new) {
+                    Some(Request::delete(resource, key, old))
+                } else {
+                    Some(Request::update(resource, key, old, new))
+                }
             }
-            (Some(old), _) => (Operation::Delete, old, Value::Null),
-        };
-        Some(Request::new(operation, resource, key, [old, new]))
+        }
     }
 
-    /// Whether a request changes more than a status, and more than what exists implicitly. The first use of a namespace creates it.
+    /// Whether a request changes more than a status, and more than what exists implicitly.
     fn is_direct(&self, request: &Request) -> bool {
-        let is_stored = |state: &State| document::stored(state, request.resource, &request.key).is_some();
-        let is_implicit = match (request.resource.built_in_kind(), request.operation) {
-            (KubeKind::Namespace, Operation::Create) => false,
-            (KubeKind::Namespace | KubeKind::ConfigMap, _) => !is_stored(self.before) && !is_stored(&self.after),
-            _ => false,
-        };
-        let [old, new] = [&request.old, &request.new].map(|object| {
-            let mut writable = object.clone();
-            writable.remove_at("status");
-            writable
-        });
-        !is_implicit && old != new
+        !self.is_implicit(request) && without_status(&request.old) != without_status(&request.new)
     }
+
+    /// Whether the object is only derived from others, as the ConfigMap `kube-root-ca.crt` is from its namespace.
+    fn is_implicit(&self, request: &Request) -> bool {
+        let Request { resource, key, .. } = request;
+        match (resource.built_in_kind(), request.operation) {
+            // The first use of a namespace creates it, which must not bypass the policies for namespaces.
+            (KubeKind::Namespace, Operation::Create) => false,
+            (KubeKind::Namespace | KubeKind::ConfigMap, _) => {
+                document::stored(self.before, resource, key).is_none()
+                    && document::stored(&self.after, resource, key).is_none()
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Returns whether a change can be a write to objects of a type, which are rendered from `sources`. Of a pod, only the metadata can be
+/// written directly: the rest follows its workload and its node.
+fn may_write(change: &Change, resource: &ResourceType, sources: &[Source]) -> bool {
+    if let Key::Resource(key) = &change.key {
+        return sources.contains(&Source::Resources(key.kind));
+    }
+    if resource.built_in_kind() != KubeKind::Pod {
+        return sources.contains(&Source::Table(change.key.table()));
+    }
+    match (change.before.as_deref(), change.after.as_deref()) {
+        (Some(Record::Replica(old)), Some(Record::Replica(new))) => old.metadata() != new.metadata(),
+        _ => false,
+    }
+}
+
+/// Returns the owners of an object, whether it is stored as a resource, a service or a replica.
+fn owners(state: &State, resource: &ResourceType, key: &ObjectKey) -> BTreeSet<Uid> {
+    let mut uids = BTreeSet::new();
+    if let Some(stored) = document::stored(state, resource, key) {
+        uids.extend(stored.metadata.owners.iter().map(|owner| owner.uid));
+    }
+    if let Some(service) = service_of(state, resource, key) {
+        uids.extend(service.metadata.owners.iter().map(|owner| owner.uid));
+    }
+    if resource.built_in_kind() == KubeKind::Pod
+        && let Some(replica) = pods::replica_named(state, &key.namespace, &key.name)
+    {
+        uids.extend(replica.metadata().owners.iter().map(|owner| owner.uid));
+    }
+    uids
+}
+
+/// Returns whether an object has been marked for deletion, or the service behind it has.
+fn is_deleting(state: &State, resource: &ResourceType, key: &ObjectKey, object: &Value) -> bool {
+    object.has("metadata.deletionTimestamp") || service_of(state, resource, key).is_some_and(|service| service.deleting)
+}
+
+fn without_status(object: &Value) -> Value {
+    let mut writable = object.clone();
+    writable.remove_at("status");
+    writable
+}
+
+/// Adds a request, followed by that for its subresource `scale` if it changes the number of replicas. A policy may match either.
+fn push_with_scale(requests: &mut Vec<Request>, request: Request) {
+    let scale = scale_request(&request);
+    requests.push(request);
+    requests.extend(scale);
 }
 
 /// Returns the request that leads from one version of a native Ingress to another, if they differ.
-fn ingress_request([old, new]: [Value; 2]) -> Option<Request> {
+fn ingress_request(old: Value, new: Value) -> Option<Request> {
     if old == new {
         return None;
     }
+    let resource = ResourceType::named(KubeKind::Ingress);
     let is_deleted = new.has("metadata.deletionTimestamp") && !old.has("metadata.deletionTimestamp");
-    let (operation, key, new) = if old.is_null() {
-        (Operation::Create, ObjectKey::of(&new), new)
+    Some(if old.is_null() {
+        Request::create(resource, ObjectKey::of(&new), new)
     } else if new.is_null() || is_deleted {
-        (Operation::Delete, ObjectKey::of(&old), Value::Null)
+        Request::delete(resource, ObjectKey::of(&old), old)
     } else {
-        (Operation::Update, ObjectKey::of(&new), new)
-    };
-    Some(Request::new(
-        operation,
-        ResourceType::named(KubeKind::Ingress),
-        key,
-        [old, new],
-    ))
+        Request::update(resource, ObjectKey::of(&new), old, new)
+    })
 }
 
+/// Returns whether there already is a request for the same object.
 fn is_listed(requests: &[Request], request: &Request) -> bool {
-    let is_same = |listed: &Request| listed.resource.kind == request.resource.kind && listed.key == request.key;
-    requests.iter().any(is_same)
+    requests
+        .iter()
+        .any(|listed| listed.resource.kind == request.resource.kind && listed.key == request.key)
+}
+
+/// Returns an object as policies see it.
+fn revealed(state: &State, resource: &'static ResourceType, key: &ObjectKey) -> Option<Value> {
+    let mut object = operations::get(state, resource, key)?.value;
+    reveal(state, resource, key, &mut object);
+    Some(object)
 }
 
 /// Restores the confidential labels and data of an object, which would otherwise escape policies.
@@ -361,15 +485,19 @@ fn reveal(state: &State, resource: &ResourceType, key: &ObjectKey, object: &mut 
     let stored = document::stored(state, resource, key);
     let service = match (resource.built_in_kind(), stored) {
         (KubeKind::ConfigMap, Some(stored)) => return crate::data::reveal(stored, object),
-        (KubeKind::Service, None) => {
-            let names = Name::new(&key.namespace).ok().zip(Name::new(&key.name).ok());
-            names.and_then(|(namespace, name)| state.service_named(&namespace, &name))
-        }
+        // A Service that is not stored is derived from the native service of its name.
+        (KubeKind::Service, None) => native_service(state, key),
         _ => service_of(state, resource, key),
     };
     if let Some(service) = service.filter(|service| !service.spec.confidential.is_empty()) {
         native_template::add_confidential_labels(object, &service.spec, &service.object_meta().labels);
     }
+}
+
+fn native_service<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a Service> {
+    let namespace = Name::new(&key.namespace).ok()?;
+    let name = Name::new(&key.name).ok()?;
+    state.service_named(&namespace, &name)
 }
 
 /// Completes the pod template of the object that a native service appears as.
@@ -386,44 +514,47 @@ fn complete_template(object: &mut Value, service: Option<&Service>) {
 
 /// Returns a request with the fewest and the most replicas that new autoscaling settings of a native service allow.
 fn autoscaled(request: &Request, old: Option<&Service>, new: &Service) -> Vec<Request> {
-    let is_new = request.new.has("spec.replicas") && old.is_none_or(|old| old.spec.autoscale != new.spec.autoscale);
-    let Some(autoscale) = new.spec.autoscale.as_ref().filter(|_| is_new) else {
+    let Some(autoscale) = &new.spec.autoscale else {
         return Vec::new();
     };
-    let fewest = autoscale
-        .schedule
-        .iter()
-        .map(|bounds| bounds.min)
-        .fold(autoscale.min, u32::min);
-    let most = autoscale
-        .schedule
-        .iter()
-        .map(|bounds| bounds.max)
-        .fold(autoscale.max, u32::max);
-    let scaled = |replicas: u32| {
-        let mut scaled = Request {
-            is_mutated: true,
-            is_possibility: true,
-            ..request.clone()
-        };
-        scaled.new.set("spec.replicas", replicas);
-        scaled
-    };
-    vec![scaled(fewest), scaled(most)]
+    let is_unchanged = old.is_some_and(|old| old.spec.autoscale == new.spec.autoscale);
+    if is_unchanged || !request.new.has("spec.replicas") {
+        return Vec::new();
+    }
+    let mut fewest = autoscale.min;
+    let mut most = autoscale.max;
+    for bounds in &autoscale.schedule {
+        fewest = fewest.min(bounds.min);
+        most = most.max(bounds.max);
+    }
+    vec![with_replicas(request, fewest), with_replicas(request, most)]
 }
 
-/// Whether a change of a service creates replicas, or changes what the existing ones are allowed. A submitted or released pod is an object of its own.
+/// Returns the hypothetical variant of a request in which the workload has this many replicas.
+fn with_replicas(request: &Request, replicas: u32) -> Request {
+    let mut scaled = request.clone().hypothetical();
+    scaled.new.set("spec.replicas", replicas);
+    scaled
+}
+
+/// Whether a change of a service creates replicas, or changes what the existing ones are allowed.
 fn starts_pods(old: Option<&Service>, new: &Service) -> bool {
-    let is_held = |service: &Service| {
-        service.suspension == Some(Suspension::Stopped) || service.spec.cron.as_ref().is_some_and(|cron| cron.suspend)
+    // A submitted or released pod is an object of its own.
+    if new.deleting || new.metadata.single_replica.is_some() {
+        return false;
+    }
+    let Some(old) = old else {
+        return true;
     };
-    let has_more = |old: &Service| {
-        old.spec.replaces_replicas(&new.spec)
-            || new.spec.mode.slots() > old.spec.mode.slots()
-            || (is_held(old) && !is_held(new))
-            || changes_native_pods(&old.spec, new)
-    };
-    !new.deleting && new.metadata.single_replica.is_none() && old.is_none_or(has_more)
+    old.spec.replaces_replicas(&new.spec)
+        || new.spec.mode.slots() > old.spec.mode.slots()
+        || (is_suspended(old) && !is_suspended(new))
+        || changes_native_pods(&old.spec, new)
+}
+
+/// Whether a service is stopped, or is a suspended cron job.
+fn is_suspended(service: &Service) -> bool {
+    service.suspension == Some(Suspension::Stopped) || service.spec.cron.as_ref().is_some_and(|cron| cron.suspend)
 }
 
 /// Whether the pods of a native service would look different. Its constraints or ports, for example, change without new replicas.
@@ -450,6 +581,7 @@ fn next_pod(state: &State, service: &Service) -> Value {
         None => format!("{}-xxxxx", service.name),
     };
     pod.set("metadata.name", name);
+    // In Kubernetes, the pods of a CronJob belong to its Jobs.
     for owner in pod.items_mut("metadata.ownerReferences") {
         if owner.kind() == KubeKind::CronJob {
             owner.set("kind", KubeKind::Job.as_str());
@@ -479,22 +611,27 @@ pub fn controller_of(pod: &Value) -> Principal {
 
 /// Returns the request for the subresource `scale`, if an update changes the number of replicas.
 fn scale_request(update: &Request) -> Option<Request> {
-    let [before, after] = [&update.old, &update.new].map(|object| object.integer("spec.replicas"));
-    let scale = |replicas: i64| {
-        json!({
-            "kind": "Scale",
-            "apiVersion": "autoscaling/v1",
-            "metadata": {"name": update.key.name, "namespace": update.key.namespace, "uid": update.old.at("metadata.uid")},
-            "spec": {"replicas": replicas},
-            "status": {"replicas": update.old.integer("status.replicas").unwrap_or(0)},
-        })
-    };
-    let (before, after) = before.zip(after).filter(|(before, after)| before != after)?;
+    let before = update.old.integer("spec.replicas")?;
+    let after = update.new.integer("spec.replicas")?;
+    if before == after {
+        return None;
+    }
     Some(Request {
         subresource: "scale",
-        old: scale(before),
-        new: scale(after),
+        old: scale_object(update, before),
+        new: scale_object(update, after),
         ..update.clone()
+    })
+}
+
+/// Returns the Scale of the workload that a request updates.
+fn scale_object(update: &Request, replicas: i64) -> Value {
+    json!({
+        "kind": "Scale",
+        "apiVersion": "autoscaling/v1",
+        "metadata": {"name": update.key.name, "namespace": update.key.namespace, "uid": update.old.at("metadata.uid")},
+        "spec": {"replicas": replicas},
+        "status": {"replicas": update.old.integer("status.replicas").unwrap_or(0)},
     })
 }
 
@@ -504,31 +641,16 @@ fn scale_request(update: &Request) -> Option<Request> {
 /// Fails if the patched object is invalid, or if the native object cannot take the patch.
 pub fn amend(write: &mut Write<'_>, request: &Request, mut patched: Value) -> Result<(), Status> {
     let Request { resource, key, new, .. } = request;
-    let containers = |pod: &Value| {
-        let all = pod
-            .items("spec.containers")
-            .iter()
-            .chain(pod.items("spec.initContainers"));
-        BTreeSet::from_iter(all.map(|container| container.text("name").to_string()))
-    };
     match request.restored {
         // An injector may repeat what it has done.
-        Some(Restored::Injected) if containers(&patched) == containers(new) => return Ok(()),
+        Some(Restored::Injected) if container_names(&patched) == container_names(new) => return Ok(()),
         Some(_) => {
             let why = "a mutating admission webhook changes the pods of that revision, which a native rollback cannot carry out";
             return Err(Status::forbidden(resource, &key.name, why));
         }
         None => {}
     }
-    let mut unlabeled = patched.clone();
-    unlabeled.set("metadata", new.at("metadata").clone());
-    // A service has already been given its pod template, and the versions of its configs and secrets.
-    // The Ingress of native rules is not stored.
-    let is_applicable = resource.built_in_kind() != KubeKind::Ingress
-        && request.controller.is_none()
-        && request.subresource.is_empty()
-        && (unlabeled == *new || !write.has_services());
-    if !is_applicable {
+    if !can_take_patch(write, request, &patched) {
         let why = "a mutating admission webhook changes it, which is possible only for objects of Kubernetes manifests";
         return Err(Status::forbidden(resource, &key.name, why));
     }
@@ -542,4 +664,30 @@ pub fn amend(write: &mut Write<'_>, request: &Request, mut patched: Value) -> Re
         return Err(Status::forbidden(resource, &key.name, why));
     }
     operations::put(write, resource, "", Some(new), &patched).map(drop)
+}
+
+/// Returns whether the patched object of a request can be stored in the same transaction.
+fn can_take_patch(write: &Write<'_>, request: &Request, patched: &Value) -> bool {
+    // Neither the Ingress of native rules, nor a controller's pod, nor a Scale is stored.
+    let is_ingress = request.resource.built_in_kind() == KubeKind::Ingress;
+    if is_ingress || request.controller.is_some() || !request.subresource.is_empty() {
+        return false;
+    }
+    // A service has already been given its pod template, and the versions of its configs and secrets.
+    !write.has_services() || differs_only_in_metadata(patched, &request.new)
+}
+
+fn differs_only_in_metadata(patched: &Value, original: &Value) -> bool {
+    let mut reverted = patched.clone();
+    reverted.set("metadata", original.at("metadata").clone());
+    reverted == *original
+}
+
+/// Returns the names of a pod's containers and init containers.
+fn container_names(pod: &Value) -> BTreeSet<&str> {
+    pod.items("spec.containers")
+        .iter()
+        .chain(pod.items("spec.initContainers"))
+        .map(|container| container.text("name"))
+        .collect()
 }

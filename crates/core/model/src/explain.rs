@@ -105,6 +105,7 @@ pub enum Filter {
     PidPressure,
     NetworkUnavailable,
     DiskUnwritable,
+    Isolation,
     Constraint,
     Taint,
     Platform,

@@ -9,11 +9,11 @@ use gantry_model::{ApiError, Cause, Warning};
 
 /// Renders why a pod has no node.
 pub(crate) fn explanation(why: &Explanation) -> String {
-    // A node selector is to blame only if nothing else fails on the nodes that it allows.
+    // A node selector or the choice of given nodes is to blame only if nothing else fails on the nodes that it allows.
     let mut others = why
         .rejections
         .iter()
-        .filter(|rejection| rejection.filter != Filter::Constraint);
+        .filter(|rejection| !matches!(rejection.filter, Filter::Constraint | Filter::Isolation));
     let filter = others
         .next()
         .or(why.rejections.first())
@@ -28,6 +28,9 @@ pub(crate) fn explanation(why: &Explanation) -> String {
         Some(WaitReason::Pinned { node, data }) => {
             let hint = match filter {
                 Some(Filter::Availability) => format!("run 'kubectl uncordon {node}'"),
+                Some(Filter::Isolation) => {
+                    format!("ask a cluster admin to give {node} to the namespace, or to move the volume")
+                }
                 Some(Filter::Ready) => format!("start node {node} again"),
                 Some(Filter::DiskUnwritable | Filter::NetworkUnavailable) => {
                     format!("run 'kubectl describe node {node}' for the cause")
@@ -49,6 +52,7 @@ fn rejection(rejection: &NodeRejection) -> String {
     let NodeRejection { count, reason, .. } = rejection;
     let text = match rejection.filter {
         Filter::Availability => "node(s) were unschedulable",
+        Filter::Isolation => "node(s) were not given to the isolated namespace",
         Filter::Constraint => "node(s) didn't match Pod's node affinity/selector",
         Filter::ServiceAffinity => "node(s) didn't match pod affinity/anti-affinity rules",
         Filter::Spread => "node(s) didn't match pod topology spread constraints",

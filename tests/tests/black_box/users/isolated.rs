@@ -128,6 +128,31 @@ fn deploy_pods(cluster: &Kubernetes, namespace: &str) -> [(String, String); 2] {
     })
 }
 
+fn assert_kubectl_explains_missing_nodes(cluster: &Kubernetes, namespace: &str) {
+    let run = [
+        "run",
+        "-n",
+        namespace,
+        "early",
+        "--image",
+        "busybox:1",
+        "--restart",
+        "Never",
+        "--",
+        "true",
+    ];
+    let _ = cluster.kubectl(&run).ok();
+    let _ = cluster.until_get(
+        "the pod says what it lacks",
+        &["pod", "-n", namespace, "early"],
+        |pod| {
+            let conditions = pod["status"]["conditions"].to_string();
+            conditions.contains("2 node(s) were not given to the isolated namespace")
+                && conditions.contains("--add-node")
+        },
+    );
+}
+
 /// Checks that the service `team/web` reaches a program of its node from none of its IPv6 addresses.
 fn assert_no_ipv6_to_node(cluster: &Cluster) {
     const CLIENT: &str = r#"
@@ -169,7 +194,9 @@ for source in sources:
 fn an_isolated_namespace_reaches_only_itself_the_internet_and_what_an_admin_allows() {
     let Some(cluster) = &start() else { return };
     let _ = admin(cluster, "namespace update team --isolated --add-node *").ok();
-    let _ = admin(cluster, "namespace update rival --isolated --add-node *").ok();
+    let _ = admin(cluster, "namespace update rival --isolated").ok();
+    assert_kubectl_explains_missing_nodes(cluster, "rival");
+    let _ = admin(cluster, "namespace update rival --add-node *").ok();
     let _ = admin(cluster, "namespace update open").ok();
     let [team, rival, open] = ["team", "rival", "open"].map(|namespace| deploy_pods(cluster, namespace));
     let in_pod = |namespace: &str, pod: &str, script: &str| {

@@ -24,6 +24,7 @@ fn of(state: &State, namespace: &Name, isolation: &Isolation) -> IsolationDiagno
     let mut diagnosis = IsolationDiagnosis {
         namespace: namespace.to_string(),
         has_quota: quota.cpu.is_some() && quota.memory.is_some(),
+        revoked_nodes: revoked_nodes(state, namespace, isolation),
         ..IsolationDiagnosis::default()
     };
     let mut neighbors = BTreeSet::new();
@@ -43,4 +44,16 @@ fn of(state: &State, namespace: &Name, isolation: &Isolation) -> IsolationDiagno
     neighbors.remove(namespace);
     diagnosis.neighbors = neighbors.into_iter().map(Name::to_string).collect();
     diagnosis
+}
+
+/// Returns the names of the nodes that run replicas of the namespace without being given to it.
+fn revoked_nodes(state: &State, namespace: &Name, isolation: &Isolation) -> Vec<String> {
+    let replicas = state
+        .services_in(namespace)
+        .flat_map(|service| state.replicas_of(service.id));
+    let running = replicas.filter(|replica| replica.holds_resources());
+    let used = BTreeSet::from_iter(running.filter_map(|replica| replica.node));
+    let nodes = used.into_iter().filter_map(|id| state.node(id));
+    let revoked = nodes.filter(|node| !gantry_scheduler::is_given(node, Some(isolation)));
+    revoked.map(|node| node.name.clone()).collect()
 }

@@ -34,6 +34,12 @@ fn add_findings(check: &mut Check, isolated: &IsolationDiagnosis) {
             remedy,
         );
     }
+    if !isolated.revoked_nodes.is_empty() {
+        let nodes = list(&isolated.revoked_nodes);
+        let reason = format!("still has replicas on nodes that were taken from it: {nodes}");
+        let remedy = "move their volumes to one of its nodes with `gantry volume move VOLUME NODE`; other replicas leave by themselves";
+        check.add(Status::Warning, &object, reason, remedy);
+    }
     if !isolated.server_nodes.is_empty() {
         let nodes = list(&isolated.server_nodes);
         let reason = format!("shares a kernel with a server, which has every secret, on {nodes}");

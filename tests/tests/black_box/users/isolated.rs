@@ -397,7 +397,14 @@ fn an_isolated_namespace_uses_only_the_nodes_hosts_and_ports_that_it_was_given()
     let on_disk = "stat -c %u:%g $(find /var/lib/gantry/agent/volumes -name after)";
     assert_eq!(cluster.lab.exec("h3", &["sh", "-c", on_disk]).ok(), "72:73\n");
     let report = admin(cluster, "doctor").out;
-    assert!(report.contains("namespace team: has no quota"), "{report}");
+    assert!(
+        report.contains("namespace team: has no quota") && !report.contains("taken from it"),
+        "{report}"
+    );
+    // The volume keeps the replica on its node.
+    let _ = admin(cluster, "namespace update team --unset nodes --add-node h2").ok();
+    let report = admin(cluster, "doctor").out;
+    assert!(report.contains("nodes that were taken from it: h3"), "{report}");
 }
 
 /// Builds without the cache, and returns the output with that of the steps.

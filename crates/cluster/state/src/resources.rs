@@ -5,6 +5,7 @@ use gantry_model::object::Service;
 use gantry_model::resource::{
     AccessTokenSpec, ClusterNetwork, Isolation, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec,
 };
+use gantry_model::spec::Protocol;
 use gantry_model::{DataId, Name, ObjectKind, ObjectRef, ServiceId, Timestamp, TokenId};
 
 use crate::{Claimant, NewEvent, State, Stored};
@@ -132,6 +133,22 @@ impl State {
     pub fn isolated_namespaces(&self) -> impl Iterator<Item = (&Name, &Isolation)> {
         let namespaces = self.resources(Kind::Namespace);
         namespaces.filter_map(|namespace| Some((&namespace.metadata.name, namespace.isolation()?)))
+    }
+
+    /// Returns an isolated namespace that has been given a port, unless `namespace` has been given it too.
+    #[must_use]
+    pub fn port_reserved_for(&self, namespace: &str, protocol: Protocol, port: u16) -> Option<&Name> {
+        let mut owner = None;
+        for (name, isolation) in self.isolated_namespaces() {
+            if !isolation.has_port(protocol, port) {
+                continue;
+            }
+            if name.as_str() == namespace {
+                return None;
+            }
+            owner = owner.or(Some(name));
+        }
+        owner
     }
 
     /// Records the end of a namespace that was deleted with its contents. A successor may have no resource that shows its age.

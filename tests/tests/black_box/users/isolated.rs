@@ -382,6 +382,20 @@ fn an_isolated_namespace_uses_only_the_nodes_hosts_and_ports_that_it_was_given()
         let file = compose_file(cluster, "open", &format!("services:\n  rival: {{ {SERVE}, {keys} }}"));
         assert_fails(bob.run(&format!("apply -f {file}")), taken);
     }
+    let _ = admin(cluster, "namespace update team --add-port 30000-30004 --add-port 30011").ok();
+    let publish = |ports: &str| {
+        let text = format!("services:\n  rival: {{ {SERVE}, scale: 0, ports: [{ports}] }}");
+        bob.run(&format!("apply -f {}", compose_file(cluster, "open", &text)))
+    };
+    assert_fails(
+        publish("'30010:80', '30010-30011:81'"),
+        "apart from those of isolated namespaces",
+    );
+    let _ = publish("'80', '30010:81', '30010-30012:82'").ok();
+    let service = bob.json("service inspect open/rival").to_string();
+    for port in [30_005, 30_012] {
+        assert!(service.contains(&format!("\"published\":{port}")), "{service}");
+    }
 
     // The other node gives the namespace other host IDs, because its first range is taken.
     let _ = admin(cluster, "run --node h3 -d --userns auto busybox:1 sleep 1000").ok();

@@ -99,7 +99,11 @@ fn mappings(state: &State, gateway: Claimant<'_>, spec: &GatewaySpec) -> Result<
     let mut candidates = (start..=*TARGET_PORTS.end()).chain(*TARGET_PORTS.start()..start);
     let mapping = |(protocol, port): &(Protocol, u16)| {
         let is_free = |target: &u16| {
-            !ports.contains(&(*protocol, *target)) && state.publishers(*protocol, *target).next().is_none()
+            !ports.contains(&(*protocol, *target))
+                && state.publishers(*protocol, *target).next().is_none()
+                && state
+                    .port_reserved_for(gateway.namespace.as_str(), *protocol, *target)
+                    .is_none()
         };
         let target = kept
             .get(&(*protocol, *port))

@@ -310,6 +310,22 @@ fn only_an_admin_adds_an_external_address() {
 }
 
 #[test]
+fn only_an_admin_takes_a_port_of_an_isolated_namespace_for_health_checks() {
+    let mut cluster = Cluster::with_db();
+    let settings = from_value(json!({"isolation": {"ports": ["30100"]}})).expect("valid settings");
+    let namespace = Resource::new(None, name("bank"), Spec::Namespace(settings));
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(namespace)]));
+    let spec = json!({"selector": {"app": "db"}, "traffic": {"health_check_port": 30_100}});
+    let exposed = frontend("shop/db", spec);
+    let error = cluster.store(&exposed, false).expect_err("it is reserved");
+    assert!(
+        error.to_string().contains("port 30100 of an isolated namespace"),
+        "{error}"
+    );
+    cluster.store(&exposed, true).expect("an admin may");
+}
+
+#[test]
 fn a_policy_follows_the_labels_of_each_replica() {
     let mut cluster = Cluster::with_db();
     let rule = json!({"from": [{"podSelector": {"matchLabels": {"app": "web"}}}], "ports": [{"port": "main"}]});

@@ -10,7 +10,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Node, Service, ServiceNetwork};
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus};
 use gantry_model::spec::{
-    EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PortSpec, Protocol, ServiceSpec,
+    EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PolicyPorts, PortSpec, Protocol, ServiceSpec,
 };
 use gantry_model::{ApiError, Cause, Name, ServiceId, SmallMap, pools};
 use gantry_state::{Claimant, Frontend, State};
@@ -27,6 +27,14 @@ enum VipScope {
     Service,
     /// Each network of a frontend, whose selector may match other replicas on each.
     Network,
+}
+
+/// The first and last number of each range from which a port is chosen.
+struct Candidates {
+    /// At least one. A service keeps a number that it has in these.
+    all: Vec<(u16, u16)>,
+    /// The parts that are not reserved for an isolated namespace, from which a new number is taken.
+    unreserved: Vec<(u16, u16)>,
 }
 
 /// Tracks the addresses and ports of stored services and of services being admitted.
@@ -51,6 +59,8 @@ pub struct AddressAllocator<'a> {
     /// Services already processed, whose stored ports no longer count.
     decided: BTreeSet<ServiceId>,
     reserved: ReservedPorts<'a>,
+    /// The ports of all isolated namespaces. Collected on first use, because there may be thousands of namespaces.
+    given_ports: OnceCell<Vec<PolicyPorts>>,
 }
 
 impl<'a> AddressAllocator<'a> {
@@ -71,6 +81,7 @@ impl<'a> AddressAllocator<'a> {
             steps: Cell::new(0),
             decided: BTreeSet::new(),
             reserved: ReservedPorts::of(state),
+            given_ports: OnceCell::new(),
         }
     }
 
@@ -80,7 +91,7 @@ impl<'a> AddressAllocator<'a> {
     }
 
     /// Assigns a service's published ports. An automatic port keeps its number or gets a free one, in an isolated namespace
-    /// among those that it has been given.
+    /// among those that it has been given, and in another namespace none of those.
     ///
     /// # Errors
     /// Fails if another service or Gantry itself uses a port, or if the automatic range is exhausted.
@@ -91,10 +102,6 @@ impl<'a> AddressAllocator<'a> {
         namespace: &Name,
         ports: &[PortSpec],
     ) -> Result<Vec<PortSpec>, ApiError> {
-        let given = self
-            .state
-            .isolation(namespace)
-            .map_or(&[][..], |isolation| &isolation.ports);
         let mut own = self.release_ports(id);
         let stored = self.state.frontend(id).map_or(&[][..], |frontend| frontend.requested);
         for port in ports {
@@ -115,8 +122,8 @@ impl<'a> AddressAllocator<'a> {
         for port in by_priority {
             let is_exclusive = port.is_exclusive();
             if port.published.is_none() || port.published_last.is_some() {
-                let ranges = candidates(port, given);
-                port.published = Some(self.number(object, (port, &ranges), former(port), &mut own)?);
+                let candidates = self.candidates(port, namespace);
+                port.published = Some(self.number(object, (port, &candidates), former(port), &mut own)?);
                 port.published_last = None;
             }
             if let Some(key) = key(port).filter(|_| is_exclusive) {
@@ -126,6 +133,27 @@ impl<'a> AddressAllocator<'a> {
             self.check_steps(object)?;
         }
         Ok(numbered)
+    }
+
+    fn candidates(&self, port: &PortSpec, namespace: &Name) -> Candidates {
+        // Admission refuses every number that an isolated namespace has not been given, so none needs to be left out.
+        if let Some(isolation) = self.state.isolation(namespace) {
+            let all = ranges(port, &isolation.ports);
+            return Candidates {
+                unreserved: all.clone(),
+                all,
+            };
+        }
+        let given_ports = self.given_ports.get_or_init(|| {
+            let isolated = self.state.isolated_namespaces();
+            isolated.flat_map(|(_, isolation)| isolation.ports.clone()).collect()
+        });
+        let all = ranges(port, &[]);
+        let mut unreserved = all.clone();
+        for given in given_ports.iter().filter(|given| given.protocol == port.protocol) {
+            unreserved = subtract(&unreserved, *given);
+        }
+        Candidates { all, unreserved }
     }
 
     /// Releases the service's ports and returns them.
@@ -151,10 +179,11 @@ impl<'a> AddressAllocator<'a> {
     fn number(
         &mut self,
         object: &str,
-        (port, ranges): (&PortSpec, &[(u16, u16)]),
+        (port, candidates): (&PortSpec, &Candidates),
         former: Option<PortKey>,
         own: &mut BTreeSet<PortKey>,
     ) -> Result<u16, ApiError> {
+        let ranges = &candidates.all;
         let in_range = |key: &PortKey| {
             key.0 == port.protocol && ranges.iter().any(|(first, last)| (*first..=*last).contains(&key.1))
         };
@@ -170,12 +199,16 @@ impl<'a> AddressAllocator<'a> {
             own.remove(&key);
             return Ok(key.1);
         }
-        let free = ranges
+        let free = candidates
+            .unreserved
             .iter()
             .find_map(|(first, last)| self.first_free(port, *first, *last));
         free.ok_or_else(|| {
             let (first, last) = ranges[0];
-            let reason = format!("no free port from {first} to {last} for container port {}", port.target);
+            let mut reason = format!("no free port from {first} to {last} for container port {}", port.target);
+            if candidates.unreserved != *ranges {
+                reason.push_str(", apart from those of isolated namespaces");
+            }
             ApiError::exhausted(object, reason).hint("specify the published port explicitly")
         })
     }
@@ -497,7 +530,7 @@ fn key(port: &PortSpec) -> Option<PortKey> {
 
 /// Returns the first and last number of each range from which a port is chosen; at least one. `given` are the ports of an isolated
 /// namespace. If it has none, admission refuses the number from the usual range.
-fn candidates(port: &PortSpec, given: &[gantry_model::spec::PolicyPorts]) -> Vec<(u16, u16)> {
+fn ranges(port: &PortSpec, given: &[PolicyPorts]) -> Vec<(u16, u16)> {
     if let (Some(first), Some(last)) = (port.published, port.published_last) {
         return vec![(first, last)];
     }
@@ -507,6 +540,20 @@ fn candidates(port: &PortSpec, given: &[gantry_model::spec::PolicyPorts]) -> Vec
         ranges.push((PORT_AUTO_MIN, PORT_AUTO_MAX));
     }
     ranges
+}
+
+/// Returns what remains of the ranges without the numbers of `removed`.
+fn subtract(ranges: &[(u16, u16)], removed: PolicyPorts) -> Vec<(u16, u16)> {
+    let mut remaining = Vec::new();
+    for &(first, last) in ranges {
+        if first < removed.first {
+            remaining.push((first, last.min(removed.first - 1)));
+        }
+        if last > removed.last {
+            remaining.push((first.max(removed.last + 1), last));
+        }
+    }
+    remaining
 }
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 //!
 //! **Invariant:** a message names no other namespace.
 
-use gantry_leader::admission::hosts::{ANNOTATION, Assignments, Holding, HostScope, is_of, narrower, set_namespace};
+use gantry_leader::admission::hosts::{
+    ANNOTATION, Assignments, Holding, HostScope, intersects, is_of, narrower, set_namespace,
+};
 use gantry_leader::admission::policy::names_machine;
 use gantry_leader::dispatch::listeners;
 use gantry_model::resource::Attachment;
@@ -55,6 +57,10 @@ impl<'a> Hosts<'a> {
         let namespace = route.namespace.as_str();
         let section = request.section;
         let host = narrower(request.written, &section.host);
+        let is_kept = self.is_attached(request, namespace);
+        if !is_kept && !request.is_approved {
+            check_not_given(reader, namespace, host)?;
+        }
         if let Some((entry, is_listed)) = self.assigned.decide(host, namespace) {
             return unless_assigned((!is_listed).then_some(entry));
         }
@@ -65,11 +71,7 @@ impl<'a> Hosts<'a> {
         if !request.is_approved {
             self.check_reserved(request, namespace)?;
         }
-        let is_here = |attachment: &Attachment| {
-            self.native.is_some_and(|native| is_of(attachment, native)) && attachment.listener == section.native_name
-        };
-        let mut same = self.state.claimants_of_host(request.written);
-        if same.any(|other| other.namespace.as_str() == namespace && other.attachments().iter().any(is_here)) {
+        if is_kept {
             return Ok(());
         }
         let mut rivals = self.scope.rivals(host, namespace);
@@ -90,6 +92,16 @@ impl<'a> Hosts<'a> {
         self.conflict(reader, namespace, host, &rivals)
     }
 
+    /// Returns whether a stored route of the namespace already has the hostname on that listener.
+    fn is_attached(&self, request: &Request<'_>, namespace: &str) -> bool {
+        let is_here = |attachment: &Attachment| {
+            self.native.is_some_and(|native| is_of(attachment, native))
+                && attachment.listener == request.section.native_name
+        };
+        let mut same = self.state.claimants_of_host(request.written);
+        same.any(|other| other.namespace.as_str() == namespace && other.attachments().iter().any(is_here))
+    }
+
     /// Checks the hostname of a ListenerSet's listener, which would get the requests of all less specific listeners.
     pub(super) fn check_listener(
         &self,
@@ -101,12 +113,16 @@ impl<'a> Hosts<'a> {
         if set.namespace == self.gateway.namespace || *host == HostPattern::Any {
             return Ok(());
         }
+        let mut stored = self.native.into_iter().flat_map(listeners);
+        let is_kept = stored.any(|stored| stored.host == *host && set_namespace(&stored.name) == Some(namespace));
+        if !is_kept {
+            check_not_given(reader, namespace, host)?;
+        }
         if let Some((entry, is_listed)) = self.assigned.decide(host, namespace) {
             return unless_assigned((!is_listed).then_some(entry));
         }
         unless_assigned(self.assigned.foreign_part(host, namespace))?;
-        let mut stored = self.native.into_iter().flat_map(listeners);
-        if stored.any(|stored| stored.host == *host && set_namespace(&stored.name) == Some(namespace)) {
+        if is_kept {
             return Ok(());
         }
         let mut rivals = self.scope.rivals(host, namespace);
@@ -166,6 +182,32 @@ impl<'a> Hosts<'a> {
         );
         Err(Failure::new("HostnameConflict", message))
     }
+}
+
+/// Fails if a part of `host` has been given to an isolated namespace, unless `namespace` has been given the host too. The pattern for
+/// all hosts reserves none, or no other namespace could have one, and as a fallback it takes none.
+fn check_not_given(reader: &mut Reader<'_>, namespace: &str, host: &HostPattern) -> Result<(), Failure> {
+    if *host == HostPattern::Any {
+        return Ok(());
+    }
+    let is_reserving = |given: &HostPattern| *given != HostPattern::Any && intersects(given, host);
+    let state = reader.state;
+    let mut others = state
+        .isolated_namespaces()
+        .filter(|(name, _)| name.as_str() != namespace);
+    let Some((owner, _)) = others.find(|(_, isolation)| isolation.hosts.iter().any(is_reserving)) else {
+        return Ok(());
+    };
+    if reader.isolation(namespace).is_some_and(|own| own.has_host(host)) {
+        return Ok(());
+    }
+    // The object is evaluated again if the host is taken from the owner.
+    reader.isolation(owner.as_str());
+    let message = format!(
+        "{} is reserved for an isolated namespace: choose another hostname",
+        as_written(host)
+    );
+    Err(Failure::new(NOT_ALLOWED, message))
 }
 
 /// Fails if there is an entry of the annotation, which lists only other namespaces.

@@ -25,6 +25,9 @@ use super::{approval, class};
 const LISTENERS_NOT_VALID: &str = "ListenersNotValid";
 const INSECURE_MODE: &str = "AllowInsecureFallback";
 
+/// Why a listener cannot have its port on the nodes.
+const RESERVED: &str = "needs an administrator, or belongs to the servers or to an isolated namespace";
+
 /// The routes that are attached to each listener, which is named by its Gateway or ListenerSet and its own name.
 pub(super) type Attached = Index<(Subject, String), Subject>;
 
@@ -209,16 +212,16 @@ impl Translation<'_, '_> {
         // Another user's listener must not take an administrator's Gateway off the nodes.
         let is_approved = approval::has_approval(self.gateway.stored);
         if is_approved {
-            listeners.iter_mut().for_each(|listener| self.check_port(listener));
+            for listener in &mut listeners {
+                self.check_port(&subject.namespace, listener);
+            }
         }
         self.add(&mut listeners);
         let mut served = listeners.iter().filter(|listener| listener.native.is_some());
-        let reserved = served.find(|listener| self.is_reserved(listener) && !is_approved);
+        let reserved = served.find(|listener| !is_approved && self.is_reserved(&subject.namespace, listener));
         let note = reserved.map(|listener| {
             let port = listener.section.port;
-            format!(
-                "it has no ports on the nodes' addresses, because port {port} needs an administrator or is the servers'"
-            )
+            format!("it has no ports on the nodes' addresses, because port {port} {RESERVED}")
         });
         let note = note.filter(|_| self.allows_node_ports);
         self.allows_node_ports &= note.is_none();
@@ -233,8 +236,32 @@ impl Translation<'_, '_> {
         parent
     }
 
-    fn is_reserved(&self, listener: &Candidate) -> bool {
-        !listener.is_approved || self.server_ports.contains(&listener.section.port)
+    /// Returns whether a listener of `namespace` may not take its port on the nodes.
+    fn is_reserved(&mut self, namespace: &str, listener: &Candidate) -> bool {
+        !listener.is_approved
+            || self.server_ports.contains(&listener.section.port)
+            || self.is_given_to_another(namespace, listener)
+    }
+
+    /// Returns whether the port of a listener is reserved for an isolated namespace. The gateway keeps a port that it already has.
+    fn is_given_to_another(&mut self, namespace: &str, listener: &Candidate) -> bool {
+        let Some(native) = &listener.native else { return false };
+        let state = self.reader.state;
+        let protocol = native.protocol.transport();
+        let Some(owner) = state.port_reserved_for(namespace, protocol, native.port) else {
+            return false;
+        };
+        // The Gateway is evaluated again if the port is taken from the owner.
+        self.reader.isolation(owner.as_str());
+        let stored = state
+            .resource(&self.reader.subject.derived_key())
+            .and_then(Claimant::of_resource);
+        let held = stored
+            .and_then(Claimant::frontend)
+            .map_or(&[][..], |frontend| frontend.requested);
+        !held
+            .iter()
+            .any(|port| port.protocol == protocol && port.published == Some(native.port))
     }
 
     /// Adds the ListenerSets in order of precedence.
@@ -258,7 +285,7 @@ impl Translation<'_, '_> {
             } else if is_accepted {
                 for listener in listeners.iter_mut().filter(|listener| listener.native.is_some()) {
                     match hosts.check_listener(self.reader, name, &listener.section.host) {
-                        Ok(()) => self.check_port(listener),
+                        Ok(()) => self.check_port(&name.namespace, listener),
                         Err(failure) => listener.lose(failure),
                     }
                     self.check_given(&name.namespace, listener);
@@ -291,13 +318,13 @@ impl Translation<'_, '_> {
     }
 
     /// Keeps a listener from taking a reserved port on the nodes. An administrator's Gateway shares the ports of HTTP and HTTPS.
-    fn check_port(&self, listener: &mut Candidate) {
+    fn check_port(&mut self, namespace: &str, listener: &mut Candidate) {
         let Some(native) = &listener.native else { return };
         let port = native.port;
         let is_web = matches!(port, 80 | 443) && native.protocol.transport() == Protocol::Tcp;
         let is_shared = self.merged.has_port(native) || (is_web && approval::has_approval(self.gateway.stored));
-        if self.allows_node_ports && self.is_reserved(listener) && !is_shared {
-            let message = format!("port {port} of the nodes needs an administrator, or is the servers'");
+        if self.allows_node_ports && !is_shared && self.is_reserved(namespace, listener) {
+            let message = format!("port {port} of the nodes {RESERVED}");
             listener.reject(Failure::new("PortUnavailable", message));
         }
     }

@@ -15,7 +15,7 @@ use gantry_model::object::Node;
 use gantry_model::resource::{FrontendSpec, Isolation, ListedEndpoint, TrafficPolicy};
 use gantry_model::spec::{
     ForwardAuth, HostPattern, IngressRule, LabelAffinity, Mount, MountKind, NetworkAttachment, PortMapping, PortMode,
-    PortSpec, Protections, ServiceAffinityRule, ServiceSpec, UserNamespace, VolumeDevice,
+    PortSpec, Protections, Protocol, ServiceAffinityRule, ServiceSpec, UserNamespace, VolumeDevice,
 };
 use gantry_state::{Claimant, Source, State};
 
@@ -278,11 +278,11 @@ impl<'a> Finder<'a> {
     fn traffic(&mut self, traffic: &TrafficPolicy, mappings: &[PortMapping]) {
         let TrafficPolicy {
             external_addresses,
+            health_check_port,
             // These affect only connections to the frontend.
             affinity_timeout: _,
             is_internal_local: _,
             is_external_local: _,
-            health_check_port: _,
             restricted_ports: _,
             allowed_clients: _,
             has_other_proxy: _,
@@ -290,6 +290,15 @@ impl<'a> Finder<'a> {
             wants_floating_address: _,
             requested_floating_address: _,
         } = traffic;
+        if let Some(port) = *health_check_port
+            && self
+                .state
+                .port_reserved_for(self.namespace.as_str(), Protocol::Tcp, port)
+                .is_some()
+        {
+            self.found
+                .push(format!("health check port {port} of an isolated namespace"));
+        }
         for address in external_addresses {
             for mapping in mappings {
                 let port = mapping.port;

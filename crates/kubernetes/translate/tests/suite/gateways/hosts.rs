@@ -272,10 +272,15 @@ fn a_listener_set_has_the_certificate_of_its_own_namespace() {
 
 /// Isolates the namespace `team`, and gives it these hosts.
 fn isolate(cluster: &mut Cluster, hosts: &[&str]) {
+    isolate_with_ports(cluster, hosts, &[]);
+}
+
+fn isolate_with_ports(cluster: &mut Cluster, hosts: &[&str], ports: &[&str]) {
     let key = ResourceKey::new(Kind::Namespace, "", "team");
     let mut namespace = cluster.state().resource(&key).expect("the namespace is stored").clone();
     let isolation = Isolation {
         hosts: hosts.iter().map(|host| host.parse().expect("a host")).collect(),
+        ports: ports.iter().map(|port| port.parse().expect("a port")).collect(),
         ..Isolation::default()
     };
     namespace.spec = Spec::Namespace(NamespaceSpec {
@@ -309,4 +314,48 @@ fn an_isolated_namespace_attaches_only_the_hosts_and_ports_that_it_was_given() {
         let found = conditions(&status(&cluster, "ListenerSet/team/a")["listeners"][0]);
         assert!(found.starts_with(verdict), "{listener}: {found}");
     }
+}
+
+#[test]
+fn a_host_of_an_isolated_namespace_is_reserved_for_it() {
+    let mut cluster = public();
+    become_tenant(&mut cluster);
+    assert_eq!(attach(&mut cluster, "shop/kept", "old.team.test"), SERVED);
+    isolate(&mut cluster, &["*.team.test", "team.other.test"]);
+    cluster.restart_gateway_controller();
+    assert_eq!(verdict(&cluster, "HTTPRoute/shop/kept"), SERVED);
+    for hostnames in ["'*.other.test'", "new.team.test"] {
+        assert_eq!(attach(&mut cluster, "shop/a", hostnames), NOT_ALLOWED, "{hostnames}");
+    }
+    set_listeners(
+        &mut cluster,
+        "shop/a",
+        "{name: a, port: 80, protocol: HTTP, hostname: set.team.test}",
+    );
+    let found = conditions(&status(&cluster, "ListenerSet/shop/a")["listeners"][0]);
+    assert!(found.contains("HostnameNotAllowed"), "{found}");
+    assert_eq!(attach(&mut cluster, "team/own", "team.other.test"), SERVED);
+
+    isolate(&mut cluster, &["team.other.test"]);
+    assert_eq!(verdict(&cluster, "HTTPRoute/shop/a"), SERVED);
+}
+
+#[test]
+fn a_port_of_an_isolated_namespace_is_reserved_for_it() {
+    let mut cluster = public();
+    become_tenant(&mut cluster);
+    let is_accepted = |cluster: &Cluster, set: &str| {
+        conditions(&status(cluster, &format!("ListenerSet/{set}"))["listeners"][0]).starts_with("Accepted,")
+    };
+    set_listeners(&mut cluster, "shop/kept", "{name: a, port: 9000, protocol: TCP}");
+    isolate_with_ports(&mut cluster, &[], &["9000-9002"]);
+    set_listeners(&mut cluster, "shop/late", "{name: a, port: 9001, protocol: TCP}");
+    set_listeners(&mut cluster, "team/own", "{name: a, port: 9002, protocol: TCP}");
+    let accepted = ["shop/kept", "shop/late", "team/own"].map(|set| is_accepted(&cluster, set));
+    assert_eq!(accepted, [true, false, true]);
+    isolate_with_ports(&mut cluster, &[], &["9002-9003"]);
+    assert!(is_accepted(&cluster, "shop/late"));
+
+    set_gateway(&mut cluster, "listeners: [{name: own, port: 9003, protocol: TCP}]");
+    assert!(!edge(&cluster).allows_node_ports);
 }

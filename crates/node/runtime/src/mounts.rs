@@ -69,6 +69,11 @@ pub(crate) fn plan(mount: &ResolvedMount) -> Result<MountPlan, LaunchError> {
     Ok(plan)
 }
 
+/// Returns whether a mount binds a path below the node's `/dev`, whose devices the user means to share.
+pub(crate) fn is_from_dev(mount: &ResolvedMount) -> bool {
+    matches!(&mount.kind, ResolvedMountKind::Bind { source, .. } if source.starts_with("/dev"))
+}
+
 /// Plans a tmpfs with Docker's defaults: noexec, nodev and nosuid unless overridden. The mode defaults to that of the
 /// covered directory.
 fn tmpfs<'a>(target: &Path, options: impl Iterator<Item = &'a str>) -> MountPlan {

@@ -20,7 +20,7 @@ use gantry_shim::plan::{
     RootPlan, RootSource, SupervisorConfig,
 };
 use gantry_shim::{EXIT_FILE, STATE_FILE};
-use gantry_sys::mount::attribute::READ_ONLY;
+use gantry_sys::mount::attribute::{NO_DEV, READ_ONLY};
 use serde::{Deserialize, Serialize};
 
 use crate::handle::{CONTAINER_FILE, ContainerRecord, current_boot, has_live_shim};
@@ -241,6 +241,11 @@ fn user_mounts(input: &LaunchInput<'_>) -> Result<Vec<MountPlan>, LaunchError> {
         if mount.read_only && exceptions.any(|target| Path::new(target) == mount.target) {
             plan.recursive_attributes.set &= !READ_ONLY;
             plan.attributes.set |= READ_ONLY;
+        }
+        if input.options.user_ids.is_some() && !mounts::is_from_dev(mount) {
+            // The container cannot create device nodes, but the agent does so for it when it unpacks an archive or a backup. Set-user-ID
+            // bits stay in effect, since they give only the IDs of the container's own user namespace.
+            plan.attributes.set |= NO_DEV;
         }
         // A user mount overrides a host file with the same target.
         all.retain(|other| other.target != plan.target);

@@ -410,6 +410,11 @@ fn an_isolated_namespace_uses_only_the_nodes_hosts_and_ports_that_it_was_given()
     // Backups read the same files.
     let on_disk = "stat -c %u:%g $(find /var/lib/gantry/agent/volumes -name after)";
     assert_eq!(cluster.lab.exec("h3", &["sh", "-c", on_disk]).ok(), "72:73\n");
+    let _ = exec("grep ' /data .*nodev' /proc/mounts").ok();
+    // The container's set-user-ID programs belong to the node's root, so no user of the node may reach them.
+    let as_user =
+        "setpriv --reuid 1000 --regid 1000 --clear-groups stat $(find /var/lib/gantry/agent/volumes -name after)";
+    assert_fails(cluster.lab.exec("h3", &["sh", "-c", as_user]), "Permission denied");
     let report = admin(cluster, "doctor").out;
     assert!(
         report.contains("namespace team: has no quota") && !report.contains("taken from it"),

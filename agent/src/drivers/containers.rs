@@ -76,7 +76,8 @@ impl Containers {
         (inner.shim.clone(), inner.layout.clone(), inner.cgroup_parent.clone())
     }
 
-    /// Installs the shim, creates the driver for the containers of replicas, and thaws what the previous agent has left frozen.
+    /// Installs the shim, creates the driver for the containers of replicas, thaws what the previous agent has left frozen, and ends its
+    /// builds.
     pub(crate) async fn open(config: &AgentConfig) -> Result<Self, ApiError> {
         let dir = config.data_dir.join("shim");
         let internal_error = |error: &dyn std::fmt::Display| ApiError::internal("agent", error.to_string());
@@ -84,7 +85,10 @@ impl Containers {
             .await
             .map_err(|error| internal_error(&error))?;
         let layout = blocking(Layout::detect).await.map_err(|error| internal_error(&error))?;
-        let containers = Self::new(config, shim, layout);
+        let containers = Self::new(config, shim, layout.clone());
+        let run_dir = config.run_dir.clone();
+        let cgroup_parent = config.cgroup_parent.clone();
+        blocking(move || gantry_build::remove_orphans(&run_dir, &layout, &cgroup_parent)).await;
         let freezer = containers.freezer().clone();
         blocking(move || freezer.recover()).await;
         Ok(containers)

@@ -63,7 +63,7 @@ impl Drop for QuotaGuard<'_> {
             return;
         }
         users.remove(&self.name);
-        // Whatever still runs in it was started by an agent that has crashed since.
+        // A step that has failed may have left processes.
         if let Err(error) = self.group.kill_all().and_then(|()| self.group.remove()) {
             tracing::warn!(%error, "failed to remove the cgroup of a namespace's builds");
         }

@@ -444,32 +444,53 @@ fn step_reaching(expected: &[&str]) -> String {
     format!("RUN set -x; test \"$({reached})\" = '{}'", sorted(expected))
 }
 
+fn runs_slow_step(cluster: &Cluster, node: &str) -> bool {
+    cluster.lab.exec(node, &["pgrep", "-f", "^sleep 777"]).code == 0
+}
+
+/// Starts a build, and returns its client once its step runs.
+fn start_slow_build(user: &User<'_>, node: &str) -> Child {
+    let cluster = user.cluster;
+    let path = cluster
+        .lab
+        .write("h1", "slow/Dockerfile", "FROM busybox:1\nRUN sleep 777\n");
+    let dir = path.trim_end_matches("/Dockerfile");
+    let arguments = [
+        "--context",
+        &user.context,
+        "build",
+        "--node",
+        node,
+        "-t",
+        "gantry.local/team/slow",
+        dir,
+    ];
+    let client = cluster.command("h1", &arguments).stderr(Stdio::piped()).spawn();
+    until("the step runs", || {
+        runs_slow_step(cluster, node).then_some(()).ok_or_else(String::new)
+    });
+    client.expect("the build starts")
+}
+
+fn assert_step_ends_after_a_crash(user: &User<'_>, node: &str) {
+    let cluster = user.cluster;
+    let client = start_slow_build(user, node);
+    cluster.process("agent", node).kill();
+    assert!(!client.wait_with_output().expect("the build ends").status.success());
+    cluster.start_agent(node);
+    until("the step has ended", || {
+        (!runs_slow_step(cluster, node)).then_some(()).ok_or_else(String::new)
+    });
+}
+
 #[test]
 fn the_builds_of_an_isolated_namespace_are_confined_like_its_replicas() {
     let Some(cluster) = &start() else { return };
     let alice = &User::add(cluster, "alice", "--role edit -n team");
     // A step that has started cannot be confined any more.
-    let path = cluster
-        .lab
-        .write("h1", "slow/Dockerfile", "FROM busybox:1\nRUN sleep 77\n");
-    let dir = path.trim_end_matches("/Dockerfile");
-    let arguments = [
-        "--context",
-        &alice.context,
-        "build",
-        "--node",
-        "h2",
-        "-t",
-        "gantry.local/team/slow",
-        dir,
-    ];
-    let running = cluster.command("h1", &arguments).stderr(Stdio::piped()).spawn();
-    until("the step runs", || {
-        let output = cluster.lab.exec("h2", &["pgrep", "-f", "^sleep 77"]);
-        (output.code == 0).then_some(()).ok_or(output.err)
-    });
+    let running = start_slow_build(alice, "h2");
     let _ = admin(cluster, "namespace update team --isolated --max-memory 128m").ok();
-    let ended = running.and_then(Child::wait_with_output).expect("the build runs");
+    let ended = running.wait_with_output().expect("the build runs");
     assert_fails(CommandOutput::of(&ended), "has not been given node");
     assert_fails(build(alice, "", "RUN true"), "has no ready node to build on");
     let _ = admin(cluster, "namespace update team --add-node h3").ok();
@@ -514,6 +535,9 @@ fn the_builds_of_an_isolated_namespace_are_confined_like_its_replicas() {
     assert_fails(build(alice, "", allocate), "137");
     let _ = limited("128m").ok();
     assert_fails(build(alice, "", "RUN true"), "leave nothing of its memory quota");
+
+    let _ = admin(cluster, "namespace update team --max-memory 256m").ok();
+    assert_step_ends_after_a_crash(alice, "h3");
 }
 
 #[test]
@@ -538,4 +562,7 @@ fn a_network_policy_binds_compose_services_and_builds() {
     let _ = build(alice, "", &steps).ok();
     let refused = build(alice, "", &format!("ADD http://{INTERNET}/hosts /added"));
     assert_fails(refused, "the network policies of namespace team");
+
+    // Without a quota, a step has no shared cgroup.
+    assert_step_ends_after_a_crash(alice, "h2");
 }

@@ -21,6 +21,7 @@ use gantry_runtime::{
 };
 
 use crate::error::{BuildError, Result};
+use crate::orphans::RunningRecord;
 use crate::run::Follower;
 use crate::work::BuildJob;
 
@@ -175,6 +176,7 @@ pub(super) fn run(work: &BuildJob<'_>, program: Program<'_>) -> Result<Output> {
         },
     };
     work.cancel.check()?;
+    let _running = RunningRecord::create(&config.run_dir, &input)?;
     let (code, stderr) = run_container(work, &prepare(&input, &config.layout)?, &log)?;
     let mut printed = Vec::new();
     let read = File::open(&stdout).and_then(|file| file.take(OUTPUT_MAX.0 + 1).read_to_end(&mut printed));

@@ -22,6 +22,7 @@ use gantry_runtime::{
 
 use crate::client::NetworkAttachment;
 use crate::error::{BuildError, Result};
+use crate::orphans::RunningRecord;
 use crate::work::BuildJob;
 
 use mounts::PreparedMounts;
@@ -85,6 +86,7 @@ pub(crate) fn run(
         },
     };
     work.cancel.check()?;
+    let _running = RunningRecord::create(&work.builder.config.run_dir, &input)?;
     let plan = prepare(&input, &work.builder.config.layout)?;
     let targets: Vec<PathBuf> = plan
         .mounts

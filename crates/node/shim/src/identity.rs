@@ -164,6 +164,15 @@ pub(crate) fn chown_streams(identity: &Identity, userns: Option<&UserNamespace>)
     Ok(())
 }
 
+/// Fails for a supplementary group that the user namespace lacks, which `setgroups` would only call an invalid argument.
+pub(crate) fn check_groups(identity: &Identity, userns: Option<&UserNamespace>) -> Result<(), Failure> {
+    let Some(userns) = userns else { return Ok(()) };
+    for group in &identity.groups {
+        userns.gid(*group)?;
+    }
+    Ok(())
+}
+
 fn is_terminal(stream: impl AsFd) -> bool {
     nix::unistd::isatty(stream).unwrap_or(false)
 }

@@ -20,7 +20,7 @@ use nix::unistd::{Gid, Pid, Uid, pause, setfsgid, setfsuid};
 
 use crate::Failure;
 use crate::failure::FailureContext;
-use crate::plan::{IdRanges, NamespacePlan, NamespacesPlan, UserNamespacePlan};
+use crate::plan::{IdRange, IdRanges, NamespacePlan, NamespacesPlan, UserNamespacePlan};
 
 /// A user namespace other than the host's.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl UserNamespace {
         if fs::read_link(&path).context("stat", &path)? == own {
             return Ok(None);
         }
-        let ranges = |name: &str| -> Result<Vec<crate::plan::IdRange>, Failure> {
+        let ranges = |name: &str| -> Result<Vec<IdRange>, Failure> {
             let path = format!("/proc/{pid}/{name}");
             let text = fs::read_to_string(&path).context("read", &path)?;
             Ok(text.lines().filter_map(parse_range).collect())
@@ -68,25 +68,13 @@ impl UserNamespace {
     }
 
     pub(crate) fn uid(&self, inside: u32) -> Result<u32, Failure> {
-        let missing = || {
-            Failure::with_reason(
-                "map",
-                format!("user {inside}"),
-                "not mapped in the container's user namespace",
-            )
-        };
-        self.ranges.uid_outside(inside).ok_or_else(missing)
+        let outside = self.ranges.uid_outside(inside);
+        outside.ok_or_else(|| unmapped("use user ID", inside, &self.ranges.uids))
     }
 
     pub(crate) fn gid(&self, inside: u32) -> Result<u32, Failure> {
-        let missing = || {
-            Failure::with_reason(
-                "map",
-                format!("group {inside}"),
-                "not mapped in the container's user namespace",
-            )
-        };
-        self.ranges.gid_outside(inside).ok_or_else(missing)
+        let outside = self.ranges.gid_outside(inside);
+        outside.ok_or_else(|| unmapped("use group ID", inside, &self.ranges.gids))
     }
 
     /// Enters the namespace, gaining all capabilities inside and losing those outside. With `mounts`, also creates a
@@ -101,9 +89,22 @@ impl UserNamespace {
     }
 }
 
-fn parse_range(line: &str) -> Option<crate::plan::IdRange> {
+fn unmapped(action: &str, id: u32, ranges: &[IdRange]) -> Failure {
+    let mut mapped = Vec::new();
+    for range in ranges {
+        let last = range.inside.saturating_add(range.count.saturating_sub(1));
+        mapped.push(format!("{} to {last}", range.inside));
+    }
+    let reason = format!(
+        "the container's user namespace has only the IDs {}; use one of those in the manifest or the image",
+        mapped.join(", ")
+    );
+    Failure::with_reason(action, id, reason)
+}
+
+fn parse_range(line: &str) -> Option<IdRange> {
     let mut numbers = line.split_whitespace().map(str::parse::<u32>);
-    Some(crate::plan::IdRange {
+    Some(IdRange {
         inside: numbers.next()?.ok()?,
         outside: numbers.next()?.ok()?,
         count: numbers.next()?.ok()?,

@@ -108,6 +108,7 @@ fn prepare(
     install_streams(streams, plan, channel, role != Role::Exec)?;
     let identity = identity::resolve_user(plan)?;
     identity::chown_streams(&identity, userns)?;
+    identity::check_groups(&identity, userns)?;
     identity::set_limits(plan)?;
     identity::set_apparmor_profile(plan)?;
     enter_working_dir(&plan.cwd, role)?;

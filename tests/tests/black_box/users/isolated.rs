@@ -338,6 +338,17 @@ fn an_isolated_namespace_uses_only_the_nodes_hosts_and_ports_that_it_was_given()
     until_on("h2");
     assert!(first_host_id(&exec("cat /proc/self/uid_map").ok()) >= MAPPED_IDS);
 
+    for (keys, refusal) in [
+        ("user: '70000'", "user ID 70000"),
+        ("group_add: ['70001']", "group ID 70001"),
+    ] {
+        let file = compose_file(cluster, "team", &format!("services:\n  high: {{ {SERVE}, {keys} }}"));
+        assert_fails(
+            alice.run(&format!("compose -f {file} run --rm -T high true")),
+            &format!("{refusal}: the container's user namespace has only the IDs 0 to 65535"),
+        );
+    }
+
     let ingress = |host: &str| format!("x-gantry: {{ ingress: {{ host: '{host}', port: 80 }} }}");
     assert_fails(apply(&ingress("www.example.test")), "--add-host 'www.example.test'");
     assert_fails(apply("userns_mode: 'auto:size=65537'"), "more than 65536 user IDs");

@@ -8,7 +8,6 @@ use gantry_archive::compression::decompress_any;
 use gantry_archive::limits::Limits;
 use gantry_archive::{ExtractError, ExtractOptions, Extractor, Kind, Overwrite, TarError, TarReader};
 use gantry_shim::users;
-use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, open_in_root};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
@@ -65,7 +64,12 @@ pub(super) fn unpack(
     let mut tar = TarReader::new(stream, Limits::UNLIMITED);
     while let Some(mut member) = tar.next_member()? {
         let (uid, gid) = copy_options.owner.unwrap_or((member.uid, member.gid));
-        let unmapped = || CopyError::from_errno("set the owner of", &dir.join(member.name()), Errno::EOVERFLOW);
+        let unmapped = || {
+            let reason = format!(
+                "the container's user namespace lacks the IDs {uid}:{gid}; give the file a lower owner and group"
+            );
+            CopyError::io("set the owner of", &dir.join(member.name()))(std::io::Error::other(reason))
+        };
         let owner = view.to_host_ids(uid, gid).ok_or_else(unmapped)?;
         (member.uid, member.gid) = owner;
         // Only files and directories can have user attributes. Capabilities that the node's root sets also hold outside a user namespace.

@@ -349,6 +349,20 @@ fn an_isolated_namespace_uses_only_the_nodes_hosts_and_ports_that_it_was_given()
         );
     }
 
+    let known = admin(
+        cluster,
+        "namespace update team --isolated --add-node h2 --allow-namespace team",
+    );
+    assert_eq!((known.code, known.err.as_str()), (0, ""));
+    let unknown = admin(
+        cluster,
+        "namespace update other --isolated --add-node h9 --allow-namespace absent",
+    )
+    .err;
+    for warning in ["other did not exist", "no node is named h9", "absent does not exist"] {
+        assert!(unknown.contains(warning), "{unknown}");
+    }
+
     let ingress = |host: &str| format!("x-gantry: {{ ingress: {{ host: '{host}', port: 80 }} }}");
     assert_fails(apply(&ingress("www.example.test")), "--add-host 'www.example.test'");
     assert_fails(apply("userns_mode: 'auto:size=65537'"), "more than 65536 user IDs");

@@ -7,7 +7,7 @@ use gantry_model::net::AddressRange;
 use gantry_model::resource::{
     ANNOTATION_PRIVILEGED_FOR, Isolation, Kind, NamespaceSpec, PodSecurityLevel, Resource, Spec,
 };
-use gantry_model::spec::{Constraint, HostPattern, PolicyPorts};
+use gantry_model::spec::{Constraint, ConstraintKey, ConstraintOp, HostPattern, PolicyPorts};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name};
 use gantry_proto::api::NamespaceSummary;
 
@@ -182,6 +182,30 @@ impl UpdateArgs {
         let reason = "is not isolated, so it is not limited to given nodes, hosts, ports, addresses or namespaces";
         Err(ApiError::invalid(format!("namespace {}", self.name), reason).hint("add --isolated"))
     }
+
+    /// Returns a warning for each name that nothing has. It is no error, because a node may join and a namespace be used later.
+    async fn unknown_names(&self, client: &Client) -> Result<Vec<String>, ApiError> {
+        let mut warnings = Vec::new();
+        let nodes = match self.add_node.is_empty() {
+            true => Vec::new(),
+            false => client.nodes().await?,
+        };
+        for constraint in &self.add_node {
+            let name = &constraint.value;
+            let is_name = constraint.key == ConstraintKey::Hostname && constraint.op == ConstraintOp::Equal;
+            if is_name && !nodes.iter().any(|node| node.name.eq_ignore_ascii_case(name)) {
+                warnings.push(format!("no node is named {name}; see `gantry node ls`"));
+            }
+        }
+        for name in &self.allow_namespace {
+            if !exists(client, name).await? {
+                warnings.push(format!(
+                    "namespace {name} does not exist; it will be allowed once any user creates it"
+                ));
+            }
+        }
+        Ok(warnings)
+    }
 }
 
 /// Runs a `gantry namespace` subcommand.
@@ -205,9 +229,19 @@ fn defaults(name: &Name) -> Resource {
     Resource::new(None, name.clone(), Spec::Namespace(NamespaceSpec::default()))
 }
 
+/// Returns whether a namespace has settings or contents.
+async fn exists(client: &Client, name: &Name) -> Result<bool, ApiError> {
+    if client.get_resource(Kind::Namespace, "", name.as_str()).await?.is_some() {
+        return Ok(true);
+    }
+    let summaries = client.namespaces(name.as_str()).await?;
+    Ok(summaries.iter().any(|summary| summary.name == name.as_str()))
+}
+
 async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let client = Client::open(global).await?;
     args.check_isolated(&client).await?;
+    let is_new = args.isolated && !exists(&client, &args.name).await?;
     let change = |resource: &mut Resource| {
         if let Spec::Namespace(spec) = &mut resource.spec {
             args.apply(spec);
@@ -219,6 +253,13 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let resource = client.upsert_resource(&defaults(&args.name), change).await?;
     if args.pod_security == Some(PodSecurityLevel::Privileged) {
         warn_of_host_access(&args.name);
+    }
+    // A misspelled name would otherwise leave the intended namespace open.
+    if is_new {
+        crate::output::note(&format!("namespace {} did not exist, and has been created", args.name));
+    }
+    for warning in args.unknown_names(&client).await? {
+        crate::output::warn(&warning);
     }
     if resource.isolation().is_some_and(|isolation| isolation.nodes.is_empty()) {
         crate::output::note(&format!(

@@ -4,7 +4,7 @@
 
 use std::process::{Child, Stdio};
 
-use gantry_tests::{Cluster, CommandOutput, Kubernetes, until};
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Kubernetes, until};
 
 use super::{User, admin, assert_denied, assert_fails};
 
@@ -18,6 +18,8 @@ const NEIGHBOR: &str = "10.77.0.1:8099";
 const MAPPED_IDS: u64 = 1 << 30;
 
 const SERVE: &str = "image: 'busybox:1', command: [httpd, -f, -p, '80', -h, /etc], stop_grace_period: 0s";
+
+const DUAL_STACK: &str = "networks: { default: { enable_ipv6: true } }";
 
 const PODS: &str = "
 apiVersion: apps/v1
@@ -153,22 +155,50 @@ fn assert_kubectl_explains_missing_nodes(cluster: &Kubernetes, namespace: &str) 
     );
 }
 
-/// Checks that the service `team/web` reaches a program of its node from none of its IPv6 addresses.
-fn assert_no_ipv6_to_node(cluster: &Cluster) {
+/// Runs a script in an ephemeral container of a pod of `team`, and returns its output.
+fn debug(cluster: &Kubernetes, pod: &str, script: &str) -> String {
+    let options = [
+        "debug",
+        "-q",
+        "-n",
+        "team",
+        pod,
+        "--image",
+        "busybox:1",
+        "--profile",
+        "baseline",
+        "-c",
+        "look",
+    ];
+    let _ = cluster
+        .kubectl(&[&options[..], &["--", "sh", "-c", script]].concat())
+        .ok();
+    until("the ephemeral container has printed a line", || {
+        let output = cluster.kubectl(&["logs", "-n", "team", pod, "-c", "look"]);
+        match output.out.ends_with('\n') {
+            true => Ok(output.out),
+            false => Err(output.err),
+        }
+    })
+}
+
+/// Waits until a program of the node has `accepted` or `refused` the service `web` of a namespace from its unique local IPv6 address.
+/// The replica must have a link-local address too, from which no replica may connect.
+fn until_ipv6_to_node_is(cluster: &Cluster, namespace: &str, expected: &str) {
     const CLIENT: &str = r#"
 import ipaddress, socket, subprocess, sys
 words = subprocess.check_output("ip -6 -o address show eth0", shell=True, text=True).split()
 sources = [words[index + 1].split("/")[0] for index, word in enumerate(words) if word == "inet6"]
 gateway = subprocess.check_output("ip -4 route show default", shell=True, text=True).split()[2]
 gateway = ipaddress.ip_address("fd67:616e:7472:7900::") + int(ipaddress.ip_address(gateway))
-for source in sources:
+for source in sorted(sources):
     client = socket.socket(socket.AF_INET6)
     client.settimeout(1)
     client.bind((source, 0, 0, socket.if_nametoindex("eth0") if source.startswith("fe80") else 0))
-    print(source[:4], client.connect_ex((str(gateway), 8098)) == 0)
+    print(source[:4], "refused" if client.connect_ex((str(gateway), 8098)) else "accepted")
 "#;
     let replicas = cluster.replicas("web").expect("replicas can be listed");
-    let replicas = Vec::from_iter(replicas.into_iter().filter(|replica| replica["namespace"] == "team"));
+    let replicas = Vec::from_iter(replicas.into_iter().filter(|replica| replica["namespace"] == namespace));
     let host = cluster.host_of(&replicas[0]);
     let id = replicas[0]["id"].as_str().expect("an id");
     let _server = cluster.lab.spawn(
@@ -183,11 +213,11 @@ for source in sources:
         (output.code == 0).then_some(()).ok_or(output.err)
     });
     let network = format!("--net=/proc/{}/ns/net", cluster.containers(&host)[id]);
-    let output = cluster
-        .lab
-        .exec(&host, &["nsenter", &network, "python3", "-c", CLIENT])
-        .ok();
-    assert!(output.contains("fd67 False") && !output.contains("True"), "{output}");
+    until(&format!("the connections from {namespace} are {expected}"), || {
+        let output = cluster.lab.exec(&host, &["nsenter", &network, "python3", "-c", CLIENT]);
+        let is_expected = output.out == format!("fd67 {expected}\nfe80 refused\n");
+        is_expected.then_some(()).ok_or(format!("{output:?}"))
+    });
 }
 
 #[test]
@@ -204,14 +234,14 @@ fn an_isolated_namespace_reaches_only_itself_the_internet_and_what_an_admin_allo
     };
     let in_team = |script: &str| in_pod("team", &team[0].0, script);
     let in_open = |script: &str| in_pod("open", &open[0].0, script);
-    let published = format!("services:\n  web: {{ {SERVE}, ports: ['8080:80'] }}");
+    let published = format!("services:\n  web: {{ {SERVE}, ports: ['8080:80'] }}\n{DUAL_STACK}");
     let _ = admin(
         cluster,
-        &format!("apply -f {}", compose_file(cluster, "open", &published)),
+        &format!("apply --wait -f {}", compose_file(cluster, "open", &published)),
     )
     .ok();
     let alice = User::add(cluster, "alice", "--role edit -n team");
-    let dual_stack = format!("services:\n  web: {{ {SERVE} }}\nnetworks: {{ default: {{ enable_ipv6: true }} }}");
+    let dual_stack = format!("services:\n  web: {{ {SERVE} }}\n{DUAL_STACK}");
     let _ = alice
         .run(&format!(
             "apply --wait -f {}",
@@ -236,7 +266,12 @@ fn an_isolated_namespace_reaches_only_itself_the_internet_and_what_an_admin_allo
     until_reaches(&in_team, &everything, &[&[INTERNET][..], &own].concat());
     until_reaches(&in_compose, &[&outside[..], &["web"]].concat(), &[INTERNET, "web"]);
 
-    assert_no_ipv6_to_node(cluster);
+    until_ipv6_to_node_is(cluster, "open", "accepted");
+    until_ipv6_to_node_is(cluster, "team", "refused");
+    assert_eq!(
+        first_host_id(&debug(cluster, &team[0].0, "cat /proc/self/uid_map")),
+        ids(in_team(uid_map))
+    );
 
     // Neither a policy that allows everything nor the namespace's settings are a way out for an editor.
     let _ = cluster.apply(&POLICY.replace("RULES", "[{}]")).ok();
@@ -275,15 +310,129 @@ fn an_isolated_namespace_reaches_only_itself_the_internet_and_what_an_admin_allo
     until_reaches(&in_team, &everything, &allowed);
     until_reaches(&in_open, &own, &own);
 
-    // The rules and the IDs outlive the agent.
+    // The rules and the IDs outlive the agent, and a restore of the cluster.
     let before = ids(in_team(uid_map));
     cluster.process("agent", "h2").kill();
     cluster.start_agent("h2");
     until_reaches(&in_team, &[NEIGHBOR, INTERNET], &[INTERNET]);
+    cluster.restore(&cluster.back_up());
+    cluster.until_nodes_ready(2);
+    let _ = cluster.gantry(&["cluster", "resume"]);
     let _ = cluster.kubectl(&["delete", "daemonset", "-n", "team", "pods"]).ok();
     let _ = cluster.kubectl(&["wait", "--for=delete", "pods", "-n", "team", "-l", "app=pods"]);
     let [(successor, _), _] = deploy_pods(cluster, "team");
     assert_eq!(ids(in_pod("team", &successor, uid_map)), before);
+    until_reaches(
+        &|script| in_pod("team", &successor, script),
+        &[NEIGHBOR, INTERNET],
+        &[INTERNET],
+    );
+    let _ = admin(cluster, "namespace update late --isolated --add-node *").ok();
+    let [(late, _), _] = deploy_pods(cluster, "late");
+    let late = ids(in_pod("late", &late, uid_map));
+    for taken in [before, ids(in_pod("rival", &rival[0].0, uid_map))] {
+        assert!(late >= MAPPED_IDS && late.abs_diff(taken) >= 65_536, "{late} {taken}");
+    }
+}
+
+#[test]
+fn isolation_and_user_ids_survive_a_failover() {
+    let cluster = &Cluster::start(ClusterSpec {
+        servers: 3,
+        agents: 1,
+        lease_s: 60,
+    });
+    cluster.import_busybox(&["busybox:1"]);
+    let isolate = |namespace: &str| {
+        let _ = admin(
+            cluster,
+            &format!("namespace update {namespace} --isolated --add-node h4"),
+        )
+        .ok();
+    };
+    let apply = |namespace: &str, service: &str, keys: &str| {
+        let file = compose_file(
+            cluster,
+            namespace,
+            &format!("services:\n  {service}: {{ {SERVE}, {keys} }}"),
+        );
+        admin(cluster, &format!("apply --wait -f {file}"))
+    };
+    let deploy = |namespace: &str, service: &str| {
+        let _ = apply(namespace, service, "").ok();
+        first_host_id(
+            &admin(
+                cluster,
+                &format!("exec -n {namespace} {service} -- cat /proc/self/uid_map"),
+            )
+            .ok(),
+        )
+    };
+    isolate("team");
+    let before = deploy("team", "first");
+    assert!(before >= MAPPED_IDS);
+
+    let leader = cluster.leader();
+    cluster.process("server", &leader).kill();
+    until("another server leads", || {
+        let successor = cluster.leader();
+        (successor != leader).then_some(()).ok_or(successor)
+    });
+    cluster.start_server(&leader);
+    cluster.until_servers(3);
+    isolate("rival");
+    assert!(deploy("rival", "first") >= before + 65_536);
+    assert_eq!(deploy("team", "second"), before);
+    assert_fails(apply("team", "third", "ports: ['8080:80']"), "--add-port '8080/tcp'");
+}
+
+fn assert_high_ids_are_explained(alice: &User<'_>) {
+    let cluster = alice.cluster;
+    for (keys, refusal) in [
+        ("user: '70000'", "user ID 70000"),
+        ("group_add: ['70001']", "group ID 70001"),
+    ] {
+        let file = compose_file(cluster, "team", &format!("services:\n  high: {{ {SERVE}, {keys} }}"));
+        assert_fails(
+            alice.run(&format!("compose -f {file} run --rm -T high true")),
+            &format!("{refusal}: the container's user namespace has only the IDs 0 to 65535"),
+        );
+    }
+}
+
+fn assert_unknown_names_are_reported(cluster: &Cluster) {
+    let known = admin(
+        cluster,
+        "namespace update team --isolated --add-node h2 --allow-namespace team",
+    );
+    assert_eq!((known.code, known.err.as_str()), (0, ""));
+    let unknown = admin(
+        cluster,
+        "namespace update other --isolated --add-node h9 --allow-namespace absent",
+    )
+    .err;
+    for warning in ["other did not exist", "no node is named h9", "absent does not exist"] {
+        assert!(unknown.contains(warning), "{unknown}");
+    }
+}
+
+/// Checks the numbers that an editor of `open` gets automatically and from a range.
+fn assert_given_ports_are_skipped(bob: &User<'_>) {
+    let cluster = bob.cluster;
+    let _ = admin(cluster, "namespace update team --add-port 30000-30004 --add-port 30011").ok();
+    let publish = |ports: &str| {
+        let text = format!("services:\n  rival: {{ {SERVE}, scale: 0, ports: [{ports}] }}");
+        bob.run(&format!("apply -f {}", compose_file(cluster, "open", &text)))
+    };
+    assert_fails(
+        publish("'30010:80', '30010-30011:81'"),
+        "apart from those of isolated namespaces",
+    );
+    let _ = publish("'80', '30010:81', '30010-30012:82'").ok();
+    let service = bob.json("service inspect open/rival").to_string();
+    for port in [30_005, 30_012] {
+        assert!(service.contains(&format!("\"published\":{port}")), "{service}");
+    }
 }
 
 #[test]
@@ -338,30 +487,8 @@ fn an_isolated_namespace_uses_only_the_nodes_hosts_and_ports_that_it_was_given()
     until_on("h2");
     assert!(first_host_id(&exec("cat /proc/self/uid_map").ok()) >= MAPPED_IDS);
 
-    for (keys, refusal) in [
-        ("user: '70000'", "user ID 70000"),
-        ("group_add: ['70001']", "group ID 70001"),
-    ] {
-        let file = compose_file(cluster, "team", &format!("services:\n  high: {{ {SERVE}, {keys} }}"));
-        assert_fails(
-            alice.run(&format!("compose -f {file} run --rm -T high true")),
-            &format!("{refusal}: the container's user namespace has only the IDs 0 to 65535"),
-        );
-    }
-
-    let known = admin(
-        cluster,
-        "namespace update team --isolated --add-node h2 --allow-namespace team",
-    );
-    assert_eq!((known.code, known.err.as_str()), (0, ""));
-    let unknown = admin(
-        cluster,
-        "namespace update other --isolated --add-node h9 --allow-namespace absent",
-    )
-    .err;
-    for warning in ["other did not exist", "no node is named h9", "absent does not exist"] {
-        assert!(unknown.contains(warning), "{unknown}");
-    }
+    assert_high_ids_are_explained(&alice);
+    assert_unknown_names_are_reported(cluster);
 
     let ingress = |host: &str| format!("x-gantry: {{ ingress: {{ host: '{host}', port: 80 }} }}");
     assert_fails(apply(&ingress("www.example.test")), "--add-host 'www.example.test'");
@@ -407,20 +534,7 @@ fn an_isolated_namespace_uses_only_the_nodes_hosts_and_ports_that_it_was_given()
         let file = compose_file(cluster, "open", &format!("services:\n  rival: {{ {SERVE}, {keys} }}"));
         assert_fails(bob.run(&format!("apply -f {file}")), taken);
     }
-    let _ = admin(cluster, "namespace update team --add-port 30000-30004 --add-port 30011").ok();
-    let publish = |ports: &str| {
-        let text = format!("services:\n  rival: {{ {SERVE}, scale: 0, ports: [{ports}] }}");
-        bob.run(&format!("apply -f {}", compose_file(cluster, "open", &text)))
-    };
-    assert_fails(
-        publish("'30010:80', '30010-30011:81'"),
-        "apart from those of isolated namespaces",
-    );
-    let _ = publish("'80', '30010:81', '30010-30012:82'").ok();
-    let service = bob.json("service inspect open/rival").to_string();
-    for port in [30_005, 30_012] {
-        assert!(service.contains(&format!("\"published\":{port}")), "{service}");
-    }
+    assert_given_ports_are_skipped(&bob);
 
     // The other node gives the namespace other host IDs, because its first range is taken.
     let _ = admin(cluster, "run --node h3 -d --userns auto busybox:1 sleep 1000").ok();
@@ -469,6 +583,18 @@ fn step_reaching(expected: &[&str]) -> String {
     format!("RUN set -x; test \"$({reached})\" = '{}'", sorted(expected))
 }
 
+/// Starts a web server in a standalone container, on the network that build steps use too, and returns its address.
+fn start_standalone(cluster: &Cluster, node: &str) -> String {
+    let _ = admin(
+        cluster,
+        &format!("run --node {node} -d busybox:1 httpd -f -p 8097 -h /etc"),
+    )
+    .ok();
+    let script = "nsenter -n -t $(pgrep -f '^httpd -f -p 8097') hostname -I";
+    let addresses = cluster.lab.exec(node, &["sh", "-c", script]).ok();
+    format!("{}:8097", addresses.split_whitespace().next().expect("an address"))
+}
+
 fn runs_slow_step(cluster: &Cluster, node: &str) -> bool {
     cluster.lab.exec(node, &["pgrep", "-f", "^sleep 777"]).code == 0
 }
@@ -512,6 +638,9 @@ fn assert_step_ends_after_a_crash(user: &User<'_>, node: &str) {
 fn the_builds_of_an_isolated_namespace_are_confined_like_its_replicas() {
     let Some(cluster) = &start() else { return };
     let alice = &User::add(cluster, "alice", "--role edit -n team");
+    let standalone = start_standalone(cluster, "h3");
+    let reaches_standalone = format!("RUN test -n \"$({})\"", probe(&[&standalone], 20));
+    let _ = build(alice, "--node h3", &reaches_standalone).ok();
     // A step that has started cannot be confined any more.
     let running = start_slow_build(alice, "h2");
     let _ = admin(cluster, "namespace update team --isolated --max-memory 128m").ok();
@@ -523,6 +652,7 @@ fn the_builds_of_an_isolated_namespace_are_confined_like_its_replicas() {
 
     let steps = [
         &step_reaching(&[INTERNET]),
+        &reaches_standalone.replace("test -n", "test -z"),
         &format!(
             "RUN test $(awk '{{print $2}}' /proc/self/uid_map) -ge {MAPPED_IDS} && touch /owned && chown 70:71 /owned"
         ),

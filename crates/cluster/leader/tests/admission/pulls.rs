@@ -8,6 +8,7 @@ use gantry_leader::tasks::pulls::{Pull, keep_tags};
 use gantry_model::build::RegistryAuth;
 use gantry_model::container::PullPolicy;
 use gantry_model::object::{ConditionReason, ImageRecord, LABEL_TRUSTED_FOR_IMAGES, Node};
+use gantry_model::resource::{Isolation, NamespaceSpec, Resource, Spec};
 use gantry_model::spec::{Application, DataSpec, Delivery, ProjectMount, PullOptions};
 use gantry_model::{ApiError, Bytes64, ErrorCode, NodeId, Timestamp};
 use gantry_reconcile::{NoAcks, View, assess, reconcile};
@@ -232,6 +233,33 @@ fn credentials_are_sent_only_to_nodes_that_the_constraints_allow() {
     pull.auth = None;
     pull.node(&cluster.state, &service)
         .expect("any node may pull a public image");
+}
+
+#[test]
+fn an_isolated_namespace_pulls_only_on_its_nodes() {
+    let mut cluster = Cluster::new();
+    cluster.add_node(Default::default());
+    cluster.apply(&web(REMOTE, PullPolicy::Missing));
+    let service = cluster.service("web");
+    let pull = cluster.pull().expect("it is missing");
+    let node = cluster.state.nodes().next().expect("a node").id;
+    for (constraint, expected) in [
+        (format!("node.id!={node}"), None),
+        (format!("node.id=={node}"), Some(node)),
+    ] {
+        let isolation = Isolation {
+            nodes: vec![constraint.parse().expect("a valid constraint")],
+            ..Isolation::default()
+        };
+        let settings = NamespaceSpec {
+            isolation: Some(isolation),
+            ..NamespaceSpec::default()
+        };
+        let namespace = Resource::new(None, service.namespace.clone(), Spec::Namespace(settings));
+        cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(namespace)]));
+        let chosen = pull.node(&cluster.state, &service).ok().map(|chosen| chosen.id);
+        assert_eq!(chosen, expected, "{constraint}");
+    }
 }
 
 #[test]

@@ -24,7 +24,7 @@ const CAP_NET_BIND_SERVICE: u64 = 1 << 10;
 const CAP_SYS_ADMIN: u64 = 1 << 21;
 
 /// What a process keeps.
-struct Confinement {
+pub(super) struct Confinement {
     /// The user and group. systemd's "Users, Groups, UIDs and GIDs on systemd Systems" leaves 65520 to 65533 unassigned.
     user_id: u32,
     capabilities: u64,
@@ -45,6 +45,12 @@ const DNS: Confinement = Confinement {
 const DNS_BROKER: Confinement = Confinement {
     user_id: 65_533,
     capabilities: CAP_SYS_ADMIN | CAP_DAC_READ_SEARCH,
+};
+
+/// A [worker](super::worker) loses the capability when it enters its user namespace.
+pub(super) const WORKER: Confinement = Confinement {
+    user_id: 65_523,
+    capabilities: CAP_SYS_ADMIN,
 };
 
 /// The share of the node's memory at which the kernel kills a process, which the agent then restarts, instead of a replica.
@@ -115,8 +121,8 @@ fn hide_files(readable: Vec<PathBuf>) -> Result<RulesetStatus, RulesetError> {
     Ok(ruleset.create()?.add_rules(rules)?.restrict_self()?.ruleset)
 }
 
-fn change_user(confinement: &Confinement) -> nix::Result<()> {
-    let capabilities = confinement.capabilities;
+/// Removes all but `capabilities` from the bounding set.
+pub(super) fn drop_bounding_set(capabilities: u64) -> nix::Result<()> {
     for number in (0..u64::BITS).filter(|number| capabilities & (1 << number) == 0) {
         match capability::drop_bounding(number) {
             // The kernel has fewer capabilities.
@@ -124,6 +130,12 @@ fn change_user(confinement: &Confinement) -> nix::Result<()> {
             dropped => dropped?,
         }
     }
+    Ok(())
+}
+
+pub(super) fn change_user(confinement: &Confinement) -> nix::Result<()> {
+    let capabilities = confinement.capabilities;
+    drop_bounding_set(capabilities)?;
     let user = Uid::from_raw(confinement.user_id);
     let group = Gid::from_raw(confinement.user_id);
     nix::sys::prctl::set_keepcaps(true)?;

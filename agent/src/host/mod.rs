@@ -10,6 +10,7 @@ pub(crate) mod interfaces;
 pub(crate) mod resolv_conf;
 pub(crate) mod socket_file;
 mod threads;
+pub(crate) mod worker;
 
 pub(crate) use chunk_reader::ChunkReader;
 pub(crate) use threads::{blocking, on_own_thread};

@@ -6,8 +6,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gantry_dialer::InsecureVerifier;
 use gantry_model::spec::HttpGet;
-use gantry_registry_client::InsecureVerifier;
 use gantry_rpc::task;
 use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::client::conn::{http1, http2};

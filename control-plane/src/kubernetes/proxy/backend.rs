@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use gantry_dialer::{Scheme, Target};
+use gantry_dialer::{InsecureVerifier, Scheme, Target};
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_kube_translate::{ObjectKey, operations};
 use gantry_model::object::Node;
 use gantry_model::system_ports::{KUBELET_PORT, host_of};
 use gantry_model::{ErrorCode, NodeId};
-use gantry_registry_client::InsecureVerifier;
 use gantry_rpc::Remote;
 use gantry_rpc::http::KUBELET_PREFIX;
 use gantry_state::State;

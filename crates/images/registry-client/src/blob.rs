@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use gantry_dialer::FetchBody;
 use gantry_image_spec::Descriptor;
 use gantry_model::ImageReference;
 use hyper::StatusCode;
-use hyper::body::Incoming;
 use hyper::header::RANGE;
 
 use crate::backoff::Backoff;
@@ -41,7 +41,7 @@ pub struct BlobReader<'a> {
     path: String,
     size: u64,
     position: u64,
-    body: Option<Incoming>,
+    body: Option<FetchBody>,
     /// Bytes to discard from the response body, because the registry does not support range requests.
     skip: u64,
     backoff: Backoff,
@@ -182,7 +182,7 @@ impl BlobReader<'_> {
     }
 
     /// Requests the rest of the blob.
-    async fn open(&mut self) -> Result<Incoming, Cause> {
+    async fn open(&mut self) -> Result<FetchBody, Cause> {
         self.wait_for_slot().await;
         let endpoint = &self.endpoints[self.endpoint_index];
         let transport = &self.client.transport;

@@ -8,50 +8,32 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use gantry_dialer::{ConnectError, Connector, Dialer, with_sources};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use gantry_dialer::{ConnectError, Dialer, FetchBody, FetchError, Fetcher, TlsSettings};
 use hyper::header::{ACCEPT, AUTHORIZATION, USER_AGENT};
 use hyper::{Method, Request, Response};
 use percent_encoding::percent_decode_str;
 use url::{Position, Url};
 
-use crate::endpoint::TlsPolicy;
 use crate::limits::{REDIRECTS_MAX, STALL_TIMEOUT};
 use crate::options::Options;
 use crate::payload::Payload;
-use crate::tls;
-use crate::transport::{HttpClient, redirect_target};
+use crate::transport::redirect_target;
 
 /// An HTTP client that trusts only the system's CAs and sends no stored credentials.
 #[derive(Debug)]
 pub struct Downloader {
-    client: HttpClient,
-    dialer: Dialer,
+    client: Fetcher,
     user_agent: String,
 }
 
 impl Downloader {
     /// Creates a client. The dialer opens every connection, including those for redirects.
-    ///
-    /// # Errors
-    /// Fails if TLS cannot be configured.
-    pub fn new(dialer: Dialer) -> io::Result<Self> {
-        let options = Options {
-            certs_dirs: Vec::new(),
-            ..Options::default()
-        };
-        let config = tls::client_config("", TlsPolicy::Verified, &options);
-        let connector = Connector {
-            tls: Arc::new(config.map_err(|cause| io::Error::other(cause.to_string()))?),
-            dialer: dialer.clone(),
-            timeout: STALL_TIMEOUT,
-        };
-        Ok(Self {
-            client: connector.into_client(),
-            dialer,
-            user_agent: options.user_agent,
-        })
+    #[must_use]
+    pub fn new(dialer: Dialer) -> Self {
+        Self {
+            client: Fetcher::new(dialer, TlsSettings::default(), STALL_TIMEOUT),
+            user_agent: Options::default().user_agent,
+        }
     }
 
     /// Sends a request and follows redirects, unless `is_cancelled`. Returns the last response, whatever its status.
@@ -63,7 +45,7 @@ impl Downloader {
         url: &str,
         headers: &[(&str, &str)],
         is_cancelled: impl Fn() -> bool,
-    ) -> io::Result<Response<Incoming>> {
+    ) -> io::Result<Response<FetchBody>> {
         let mut url = Url::parse(url).map_err(io::Error::other)?;
         let mut authorization = None;
         for _ in 0..=REDIRECTS_MAX {
@@ -88,16 +70,9 @@ impl Downloader {
     ///
     /// # Errors
     /// Fails if the connection is lost or stalls.
-    pub async fn next_chunk(response: &mut Response<Incoming>) -> io::Result<Option<Bytes>> {
-        loop {
-            let frame = tokio::time::timeout(STALL_TIMEOUT, response.body_mut().frame()).await;
-            let frame = frame.map_err(|_| io::Error::other("timed out reading the response"))?;
-            let Some(frame) = frame else { return Ok(None) };
-            // Non-data frames are trailers, which are ignored.
-            if let Ok(data) = frame.map_err(io::Error::other)?.into_data() {
-                return Ok(Some(data));
-            }
-        }
+    pub async fn next_chunk(response: &mut Response<FetchBody>) -> io::Result<Option<Bytes>> {
+        let chunk = tokio::time::timeout(STALL_TIMEOUT, response.body_mut().chunk()).await;
+        chunk.map_err(|_| io::Error::other("timed out reading the response"))?
     }
 
     async fn send(
@@ -105,7 +80,7 @@ impl Downloader {
         url: &Url,
         headers: &[(&str, &str)],
         authorization: Option<&str>,
-    ) -> io::Result<Response<Incoming>> {
+    ) -> io::Result<Response<FetchBody>> {
         if !matches!(url.scheme(), "http" | "https") {
             return Err(io::Error::other(format!("unsupported URL scheme {}", url.scheme())));
         }
@@ -118,18 +93,16 @@ impl Downloader {
         if let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let mut request = request
+        let request = request
             .body(Payload::EMPTY.open(Arc::default()))
             .map_err(io::Error::other)?;
-        self.dialer.proxies().authorize(&mut request);
-        let response = tokio::time::timeout(STALL_TIMEOUT, self.client.request(request)).await;
+        let response = tokio::time::timeout(STALL_TIMEOUT, self.client.send(request)).await;
         let response = response.map_err(|_| io::Error::other("request timed out"))?;
-        response.map_err(|error| match ConnectError::of(&error) {
-            Some(ConnectError::Refused(refusal)) => {
+        response.map_err(|error| match error {
+            FetchError::Connect(ConnectError::Refused(refusal)) => {
                 io::Error::new(io::ErrorKind::PermissionDenied, refusal.to_string())
             }
-            Some(connect) => io::Error::other(connect.to_string()),
-            None => io::Error::other(with_sources(&error)),
+            other => io::Error::other(other.to_string()),
         })
     }
 }

@@ -49,4 +49,3 @@ pub use pull::{Platforms, PullRequest, Pulled, Reuse};
 #[cfg(target_os = "linux")]
 pub use push::{PushRequest, Pushed};
 pub use search::Repository;
-pub use tls::InsecureVerifier;

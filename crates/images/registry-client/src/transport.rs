@@ -10,14 +10,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use gantry_dialer::{ConnectError, Connector, Dialer, with_sources};
+use gantry_dialer::{ConnectError, Dialer, FetchBody, FetchError, Fetcher};
 use gantry_env::Env;
 use gantry_model::DurationMs;
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderValue, LOCATION, USER_AGENT, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
-use hyper_util::client::legacy;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
@@ -38,8 +35,6 @@ use crate::tls;
 const MIRROR_COOLDOWN: DurationMs = DurationMs(60_000);
 /// Maximum characters of a registry's error message that are shown.
 const MESSAGE_CHARS_MAX: usize = 300;
-
-pub(crate) type HttpClient = gantry_dialer::HttpClient<RequestBody>;
 
 /// A request.
 #[derive(Debug, Clone)]
@@ -69,7 +64,7 @@ impl Call<'_> {
 
 /// A response, and whether it came from the endpoint itself rather than from a redirect target.
 struct FinalResponse {
-    response: Response<Incoming>,
+    response: Response<FetchBody>,
     from_endpoint: bool,
 }
 
@@ -82,7 +77,7 @@ pub(crate) struct Transport {
     /// Mirrors that are being skipped, each with the monotonic time at which it is tried again.
     failed_mirrors: Mutex<HashMap<String, DurationMs>>,
     /// By host, TLS policy, and whether the host is the endpoint itself.
-    clients: Mutex<HashMap<(String, TlsPolicy, bool), HttpClient>>,
+    clients: Mutex<HashMap<(String, TlsPolicy, bool), Fetcher>>,
     /// Whether a host with [`TlsPolicy::Insecure`] supports TLS.
     has_tls: Mutex<HashMap<String, bool>>,
     downloads: Mutex<HashMap<String, Arc<Semaphore>>>,
@@ -165,7 +160,7 @@ impl Transport {
     }
 
     /// Sends a request, retrying until it returns one of these statuses or fails permanently.
-    pub(crate) async fn send(&self, call: &Call<'_>, expected: &[StatusCode]) -> Result<Response<Incoming>> {
+    pub(crate) async fn send(&self, call: &Call<'_>, expected: &[StatusCode]) -> Result<Response<FetchBody>> {
         let mut backoff = Backoff::new(self.timing_for(call.endpoint));
         loop {
             let cause = match self.attempt(call, expected).await {
@@ -192,7 +187,7 @@ impl Transport {
     }
 
     /// Makes one attempt, including authentication.
-    pub(crate) async fn attempt(&self, call: &Call<'_>, expected: &[StatusCode]) -> Result<Response<Incoming>, Cause> {
+    pub(crate) async fn attempt(&self, call: &Call<'_>, expected: &[StatusCode]) -> Result<Response<FetchBody>, Cause> {
         let has_tls = self.has_tls(call.endpoint).await?;
         let sent = self.auth.preemptive_header(self, call).await?;
         let mut reply = self.send_with_redirects(call, has_tls, sent.as_ref()).await?;
@@ -329,19 +324,18 @@ impl Transport {
     /// Sends one request and waits for the response headers. Fails if no data is sent for the duration of `timeout`.
     pub(crate) async fn exchange(
         &self,
-        client: &HttpClient,
-        mut request: Request<RequestBody>,
+        client: &Fetcher,
+        request: Request<RequestBody>,
         timeout: Duration,
         bytes_sent: &Arc<AtomicU64>,
         url: &Url,
-    ) -> Result<Response<Incoming>, Cause> {
-        self.dialer.proxies().authorize(&mut request);
-        let reply = client.request(request);
+    ) -> Result<Response<FetchBody>, Cause> {
+        let reply = client.send(request);
         tokio::pin!(reply);
         let mut before = bytes_sent.load(Ordering::Relaxed);
         loop {
             match tokio::time::timeout(timeout, &mut reply).await {
-                Ok(reply) => return reply.map_err(|error| request_error(&error, url)),
+                Ok(reply) => return reply.map_err(|error| request_error(error, url)),
                 Err(_) => {
                     let now = bytes_sent.load(Ordering::Relaxed);
                     if now == before {
@@ -357,7 +351,7 @@ impl Transport {
 
     /// Returns the HTTP client for requesting a URL on behalf of the endpoint. The exceptions for the endpoint do not extend to the
     /// hosts that it refers to.
-    pub(crate) fn client(&self, url: &Url, endpoint: &Endpoint) -> Result<HttpClient, Cause> {
+    pub(crate) fn client(&self, url: &Url, endpoint: &Endpoint) -> Result<Fetcher, Cause> {
         let name = host_of(url);
         let is_endpoint = url.host() == endpoint.base.host() && url.port() == endpoint.base.port();
         let tls_policy = match is_endpoint {
@@ -368,25 +362,21 @@ impl Transport {
         if let Some(client) = lock(&self.clients).get(&key) {
             return Ok(client.clone());
         }
-        let config = tls::client_config(&key.0, tls_policy, &self.options)?;
-        let connector = Connector {
-            tls: Arc::new(config),
-            dialer: match is_endpoint {
-                true => self
-                    .dialer
-                    .clone()
-                    .with_registries(self.options.configured.iter().cloned()),
-                false => self.dialer.clone(),
-            },
-            timeout: self.options.timing.connect,
+        let settings = tls::settings(&key.0, tls_policy, &self.options)?;
+        let dialer = match is_endpoint {
+            true => self
+                .dialer
+                .clone()
+                .with_registries(self.options.configured.iter().cloned()),
+            false => self.dialer.clone(),
         };
-        let client: HttpClient = connector.into_client();
+        let client = Fetcher::new(dialer, settings, self.options.timing.connect);
         lock(&self.clients).insert(key, client.clone());
         Ok(client)
     }
 
     /// Reads a whole body, up to a size limit.
-    pub(crate) async fn read(&self, response: Response<Incoming>, limit: u64) -> Result<Bytes, Cause> {
+    pub(crate) async fn read(&self, response: Response<FetchBody>, limit: u64) -> Result<Bytes, Cause> {
         let content_length = headers::content_length(response.headers());
         if content_length.is_some_and(|content_length| content_length > limit) {
             return Err(Cause::TooLarge { limit });
@@ -403,27 +393,17 @@ impl Transport {
     }
 
     /// Returns the next chunk of a body, or `None` at its end.
-    pub(crate) async fn next_chunk(&self, body: &mut Incoming) -> Result<Option<Bytes>, Cause> {
+    pub(crate) async fn next_chunk(&self, body: &mut FetchBody) -> Result<Option<Bytes>, Cause> {
         let stall = self.options.timing.stall;
-        loop {
-            let frame = tokio::time::timeout(stall, body.frame()).await;
-            let frame = frame.map_err(|_| Cause::Stalled {
-                seconds: stall.as_secs(),
-            })?;
-            match frame {
-                None => return Ok(None),
-                Some(Err(error)) => return Err(Cause::ConnectionLost(with_sources(&error))),
-                Some(Ok(frame)) => {
-                    if let Ok(data) = frame.into_data() {
-                        return Ok(Some(data));
-                    }
-                }
-            }
-        }
+        let chunk = tokio::time::timeout(stall, body.chunk()).await;
+        let chunk = chunk.map_err(|_| Cause::Stalled {
+            seconds: stall.as_secs(),
+        })?;
+        chunk.map_err(|error| Cause::ConnectionLost(error.to_string()))
     }
 
     /// Parses a JSON response. A non-JSON body means that the server is not a registry.
-    pub(crate) async fn json<T: DeserializeOwned>(&self, response: Response<Incoming>) -> Result<T, Cause> {
+    pub(crate) async fn json<T: DeserializeOwned>(&self, response: Response<FetchBody>) -> Result<T, Cause> {
         let status = response.status();
         let media_type = headers::media_type(response.headers());
         let bytes = self.read(response, RESPONSE_BYTES_MAX).await?;
@@ -434,7 +414,7 @@ impl Transport {
     }
 
     /// Converts a response with an unexpected status to an error.
-    async fn error_from_response(&self, response: Response<Incoming>, logged_in: bool) -> Cause {
+    async fn error_from_response(&self, response: Response<FetchBody>, logged_in: bool) -> Cause {
         let status = response.status();
         let media_type = headers::media_type(response.headers());
         let wait_seconds = headers::retry_after(response.headers(), self.env.now());
@@ -479,7 +459,7 @@ pub(crate) fn not_a_registry(status: StatusCode, media_type: String, bytes: &[u8
     }
 }
 
-pub(crate) fn redirect_target<'a>(method: &Method, response: &'a Response<Incoming>) -> Option<&'a str> {
+pub(crate) fn redirect_target<'a>(method: &Method, response: &'a Response<FetchBody>) -> Option<&'a str> {
     let follows = match response.status() {
         StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT => true,
         StatusCode::MOVED_PERMANENTLY | StatusCode::FOUND | StatusCode::SEE_OTHER => {
@@ -492,17 +472,14 @@ pub(crate) fn redirect_target<'a>(method: &Method, response: &'a Response<Incomi
         .flatten()
 }
 
-fn request_error(error: &legacy::Error, url: &Url) -> Cause {
+fn request_error(error: FetchError, url: &Url) -> Cause {
     let host = host_of(url);
-    match ConnectError::of(error) {
-        None => Cause::ConnectionLost(with_sources(error)),
-        Some(ConnectError::Refused(refusal)) => Cause::Refused(refusal.clone()),
-        Some(ConnectError::PlainHttp) => Cause::PlainHttp { host },
-        Some(ConnectError::Tls(reason)) => Cause::Tls {
-            host,
-            reason: reason.clone(),
-        },
-        Some(other) => Cause::Connect {
+    match error {
+        FetchError::Lost(error) => Cause::ConnectionLost(error.to_string()),
+        FetchError::Connect(ConnectError::Refused(refusal)) => Cause::Refused(refusal),
+        FetchError::Connect(ConnectError::PlainHttp) => Cause::PlainHttp { host },
+        FetchError::Connect(ConnectError::Tls(reason)) => Cause::Tls { host, reason },
+        FetchError::Connect(other) => Cause::Connect {
             host,
             reason: other.to_string(),
         },

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use gantry_dialer::FetchBody;
 use gantry_model::{Digest, ImageReference};
-use hyper::body::Incoming;
 use hyper::header::{CONTENT_RANGE, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Response, StatusCode};
 use url::Url;
@@ -268,7 +268,7 @@ impl<'a> Upload<'a> {
         call: &Call<'_>,
         base: u64,
         statuses: &[StatusCode],
-    ) -> Result<Response<Incoming>, Cause> {
+    ) -> Result<Response<FetchBody>, Cause> {
         let sending = self.client.transport.attempt(call, statuses);
         tokio::pin!(sending);
         loop {
@@ -293,7 +293,7 @@ impl<'a> Upload<'a> {
         call
     }
 
-    fn session(&self, from: &Url, response: &Response<Incoming>, expected: u64) -> Result<Session, Cause> {
+    fn session(&self, from: &Url, response: &Response<FetchBody>, expected: u64) -> Result<Session, Cause> {
         let location = response
             .headers()
             .get(LOCATION)

@@ -1,4 +1,5 @@
-//! HTTP clients whose connections the dialer opens, with TLS for https URLs.
+//! HTTP clients whose connections the dialer opens, with TLS for https URLs. They run in the caller's process, so an agent uses a
+//! [`Fetcher`](crate::Fetcher) instead.
 
 use std::io;
 use std::pin::Pin;
@@ -73,7 +74,7 @@ impl Connector {
     }
 }
 
-fn handshake_error(error: io::Error) -> ConnectError {
+pub(crate) fn handshake_error(error: io::Error) -> ConnectError {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls {
         // A plain HTTP server's reply to a ClientHello is not a valid TLS record.

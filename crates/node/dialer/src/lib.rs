@@ -10,6 +10,7 @@
 
 mod dialer;
 mod error;
+mod fetch;
 mod http;
 mod namespace;
 mod policy;
@@ -19,6 +20,8 @@ mod verifier;
 
 pub use dialer::Dialer;
 pub use error::{ConnectError, with_sources};
+pub use fetch::worker::{JOB as FETCH_JOB, run as run_fetch_worker};
+pub use fetch::{FetchBody, FetchError, Fetcher, InsecureVerifier, TlsSettings};
 pub use http::{Connector, HttpClient, Stream};
 pub use policy::{AddressClass, AddressPolicy, Refusal};
 pub use proxy::Proxies;

@@ -13,9 +13,6 @@ use crate::{Scheme, Target};
 #[derive(Clone)]
 pub struct Proxies {
     matcher: Arc<Matcher>,
-    /// The URLs of the proxies, which may include passwords.
-    http: Arc<str>,
-    https: Arc<str>,
 }
 
 impl Default for Proxies {
@@ -45,23 +42,10 @@ impl Proxies {
         let rules: Vec<&str> = no_proxy.unwrap_or_default().split(',').map(no_proxy_rule).collect();
         let http = http.and_then(proxy_url).unwrap_or_default();
         let https = https.and_then(proxy_url).unwrap_or_default();
-        let matcher = Matcher::builder()
-            .http(http.clone())
-            .https(https.clone())
-            .no(rules.join(","));
+        let matcher = Matcher::builder().http(http).https(https).no(rules.join(","));
         Self {
             matcher: Arc::new(matcher.build()),
-            http: http.into(),
-            https: https.into(),
         }
-    }
-
-    /// Returns the URL of the proxy for a target, including its credentials.
-    #[must_use]
-    pub fn url_for(&self, target: &Target) -> Option<&str> {
-        let is_tls = target.scheme == Scheme::Https;
-        let url = if is_tls { &self.https } else { &self.http };
-        self.proxy_for_target(target).map(|_| &**url)
     }
 
     /// Adds the proxy's credentials to a plain HTTP request that goes through it. A TLS tunnel sends them in `CONNECT`.

@@ -53,8 +53,8 @@ impl<'a> Reader<'a> {
             .open(sealed)
             .ok_or_else(|| damaged("the checksum does not match"))?;
         if let Some(length) = blob.uncompressed_length {
-            plaintext = zstd::bulk::decompress(&plaintext, length as usize)
-                .map_err(|_| damaged("it cannot be decompressed"))?;
+            let undecodable = |_| damaged("it cannot be decompressed");
+            plaintext = self.store.decompress(&plaintext, length.into(), undecodable)?;
         }
         (Id::of(&plaintext) == id)
             .then_some(plaintext)

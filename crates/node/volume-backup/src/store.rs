@@ -1,7 +1,6 @@
 //! Opens and creates repositories, and reads and writes their encrypted JSON files.
 
-use std::io::Read;
-
+use gantry_archive::compression::{ZstdDecompressor, is_worker_failure};
 use gantry_dialer::Dialer;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -28,6 +27,7 @@ pub struct Store {
     pub id: String,
     /// False for version 1 of the format.
     pub compresses: bool,
+    decompressor: ZstdDecompressor,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -93,6 +93,7 @@ impl Store {
             key,
             id: config.id,
             compresses: config.version == 2,
+            decompressor: ZstdDecompressor::default(),
         })
     }
 
@@ -111,11 +112,21 @@ impl Store {
         let Some(compressed) = plaintext.strip_prefix(&[COMPRESSED]) else {
             return from_json(&plaintext, name).map(Some);
         };
-        let mut json = Vec::new();
-        zstd::Decoder::with_buffer(compressed)
-            .and_then(|decoder| decoder.take(JSON_BYTES_MAX).read_to_end(&mut json))
-            .map_err(|error| Error::damaged(name, error))?;
+        let json = self.decompress(compressed, JSON_BYTES_MAX, |reason| Error::damaged(name, reason))?;
         from_json(&json, name).map(Some)
+    }
+
+    /// `damaged` makes the error if the data is at fault.
+    pub fn decompress(
+        &self,
+        compressed: &[u8],
+        bytes_max: u64,
+        damaged: impl FnOnce(String) -> Error,
+    ) -> Result<Vec<u8>> {
+        match self.decompressor.decompress(compressed, bytes_max) {
+            Err(error) if !is_worker_failure(&error) => Err(damaged(error.to_string())),
+            result => result.context("decompress", "a repository file"),
+        }
     }
 
     pub fn save(&self, section: Section, value: &impl Serialize) -> Result<Id> {
@@ -209,6 +220,7 @@ pub mod tests {
                 key: Key::generate(),
                 id: String::new(),
                 compresses: true,
+                decompressor: ZstdDecompressor::default(),
             },
         )
     }

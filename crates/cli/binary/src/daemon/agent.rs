@@ -240,6 +240,7 @@ pub async fn run(args: AgentArgs) -> Outcome {
         ..args.node.into_config()
     };
     let shutdown = daemon::shutdown_on_signal()?;
+    gantry_agent::enable_workers()?;
     gantry_agent::run(config, shutdown.clone()).await?;
     Ok(daemon::restart_if_upgrading(&shutdown)?)
 }

@@ -1,4 +1,4 @@
-//! The processes that an agent starts, and that outlive it. They are not commands for users.
+//! The processes that an agent starts. All but the workers outlive it. They are not commands for users.
 
 use std::sync::Arc;
 
@@ -24,6 +24,7 @@ pub fn run_if_invoked() -> Option<Outcome> {
         ("network", "dns-broker") => {
             Some(gantry_agent::run_dns_broker(gantry_agent::confine_dns_broker).map_err(Failure::from))
         }
+        ("worker", job) => Some(gantry_agent::run_worker(job).map_err(Failure::from)),
         _ => None,
     }
 }

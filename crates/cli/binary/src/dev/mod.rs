@@ -157,6 +157,8 @@ async fn run_agent(args: &DevArgs, group: Option<&Group>, shutdown: &Cancellatio
         ..node
     })?;
     let docker_socket = config.docker_socket_path();
+    gantry_agent::enable_workers()
+        .map_err(|error| ApiError::internal("agent", format!("failed to start a thread: {error}")))?;
     tokio::select! {
         outcome = gantry_agent::run(config, shutdown.clone()) => outcome,
         never = announce(&client, dirs, group, docker_socket) => match never {},

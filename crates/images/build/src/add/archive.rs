@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 
-use gantry_archive::compression::decompress_any;
+use gantry_archive::compression::{decompress_any, is_worker_failure};
 use gantry_archive::limits::Limits;
 use gantry_archive::{ExtractError, ExtractOptions, Extractor, TarReader, is_tar_header};
 
@@ -23,7 +23,10 @@ pub(crate) fn is_archive(file: &mut File) -> io::Result<bool> {
     // A file that cannot be decompressed is not an archive and is copied unchanged.
     let read = decompress_any(&*file).and_then(|reader| reader.take(BLOCK as u64).read_to_end(&mut block));
     file.rewind()?;
-    Ok(read.is_ok() && is_tar_header(&block))
+    match read {
+        Err(error) if is_worker_failure(&error) => Err(error),
+        read => Ok(read.is_ok() && is_tar_header(&block)),
+    }
 }
 
 /// Extracts an archive into `destination`, creating it if needed. `owner` overrides the owners in the archive.

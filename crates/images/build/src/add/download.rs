@@ -6,12 +6,12 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
-use gantry_dialer::Dialer;
+use gantry_dialer::{Dialer, FetchBody};
 use gantry_dockerfile::redact_credentials;
 use gantry_model::Digest;
 use gantry_model::build::BuildRequest;
 use gantry_registry_client::Downloader;
-use hyper::body::{Bytes, Incoming};
+use hyper::body::Bytes;
 use hyper::{Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
@@ -57,7 +57,7 @@ impl Download {
 }
 
 impl CachedDownload {
-    fn of(response: &Response<Incoming>, digest: Digest, size: u64) -> Self {
+    fn of(response: &Response<FetchBody>, digest: Digest, size: u64) -> Self {
         let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_string());
         Self {
             etag: header("etag"),
@@ -122,13 +122,13 @@ async fn get(
     cached: Option<&CachedDownload>,
     dialer: Dialer,
     cancel: &Cancel,
-) -> Result<Response<Incoming>> {
+) -> Result<Response<FetchBody>> {
     let mut headers = Vec::new();
     if let Some(cached) = cached {
         headers.extend(cached.etag.as_deref().map(|etag| ("if-none-match", etag)));
         headers.extend(cached.last_modified.as_deref().map(|time| ("if-modified-since", time)));
     }
-    let downloader = Downloader::new(dialer).map_err(|error| failed(url, error))?;
+    let downloader = Downloader::new(dialer);
     let response = downloader.get(url, &headers, || cancel.is_set()).await;
     cancel.check()?;
     let response = response.map_err(|error| match error.kind() {
@@ -143,7 +143,7 @@ async fn get(
 }
 
 /// Returns the next chunk of the body, or `None` at the end.
-async fn next(url: &str, response: &mut Response<Incoming>) -> Result<Option<Bytes>> {
+async fn next(url: &str, response: &mut Response<FetchBody>) -> Result<Option<Bytes>> {
     Downloader::next_chunk(response)
         .await
         .map_err(|error| failed(url, error))
@@ -152,7 +152,7 @@ async fn next(url: &str, response: &mut Response<Incoming>) -> Result<Option<Byt
 /// Stores the response body. The file is renamed at the end, once its digest is known.
 async fn receive(
     url: &str,
-    response: &mut Response<Incoming>,
+    response: &mut Response<FetchBody>,
     contents: &Contents,
     builder: &Builder,
     cancel: &Cancel,

@@ -1,20 +1,19 @@
 //! A repository in an S3 bucket. Every request is idempotent, has a timeout, and is retried after a transient failure.
 
-use std::io::Read;
+use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
-use gantry_dialer::{ConnectError, Dialer, Target};
+use gantry_dialer::{ConnectError, Dialer, FetchError, Fetcher, Target, TlsSettings};
 use gantry_env::{Backoff, System};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Bytes;
+use hyper::http;
 use instant_xml::FromXml;
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{S3Action, UrlStyle};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
-use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
-use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
-use ureq::{Agent, Proxy, http};
+use tokio::runtime::Runtime;
 
 use super::{Backend, FILE_BYTES_MAX, Name, Section};
 use crate::id::Id;
@@ -24,9 +23,6 @@ const DEFAULT_REGION: &str = "us-east-1";
 
 /// How long a signed URL is valid. It is the clock skew that S3 allows, and each attempt gets a new one.
 const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
-
-/// The capacity of [`ResolvedSocketAddrs`].
-const ADDRESSES_MAX: usize = 16;
 
 const ATTEMPTS_MAX: u32 = 6;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +35,9 @@ const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 const PAGES_MAX: usize = 10_000;
 
 pub struct Bucket {
-    agent: Agent,
+    client: Fetcher,
+    /// Runs the requests on the threads that send them. `None` once the bucket is dropped.
+    runtime: Option<Runtime>,
     api: rusty_s3::Bucket,
     credentials: rusty_s3::Credentials,
     location: String,
@@ -65,39 +63,12 @@ struct Rejection {
     message: Option<String>,
 }
 
-/// Makes `ureq` connect only to the addresses that the dialer has checked.
-#[derive(Debug)]
-struct CheckedResolver {
-    dialer: Dialer,
-    target: Target,
-}
-
-impl CheckedResolver {
-    fn proxy_url(&self) -> Option<&str> {
-        self.dialer.proxies().url_for(&self.target)
-    }
-}
-
-impl Resolver for CheckedResolver {
-    /// `uri` is that of the proxy, if there is one, and otherwise that of the target, because redirects are not followed.
-    fn resolve(
-        &self,
-        uri: &http::Uri,
-        config: &ureq::config::Config,
-        timeout: NextTimeout,
-    ) -> std::result::Result<ResolvedSocketAddrs, ureq::Error> {
-        let checked = self.dialer.resolve(&self.target).map_err(|error| match error {
-            ConnectError::Tcp(error) => ureq::Error::Io(error),
-            other => ureq::Error::Other(other.into()),
-        })?;
-        if self.proxy_url().is_some() {
-            return DefaultResolver::default().resolve(uri, config, timeout);
+impl Drop for Bucket {
+    fn drop(&mut self) {
+        // An ordinary drop blocks, and therefore panics in asynchronous code.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
         }
-        let mut addresses = self.empty();
-        for address in checked.into_iter().take(ADDRESSES_MAX) {
-            addresses.push(address);
-        }
-        Ok(addresses)
     }
 }
 
@@ -124,16 +95,16 @@ impl Bucket {
             expected: "a host name or address, and an optional port",
         };
         let uri = endpoint.parse::<http::Uri>().map_err(|_| invalid())?;
-        let resolver = CheckedResolver {
-            dialer: dialer.clone(),
-            target: Target::of(&uri).map_err(|_| invalid())?,
-        };
+        Target::of(&uri).map_err(|_| invalid())?;
+        let api = api.ok_or_else(invalid)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         Ok(Self {
-            agent: Self::agent(endpoint, resolver).map_err(|error| Error::Unreachable {
+            client: Fetcher::new(dialer.clone(), TlsSettings::default(), CONNECT_TIMEOUT),
+            runtime: Some(runtime.map_err(|error| Error::Unreachable {
                 location: location.to_string(),
                 reason: error.to_string(),
-            })?,
-            api: api.ok_or_else(invalid)?,
+            })?),
+            api,
             credentials: rusty_s3::Credentials::new(key, secret),
             location: location.to_string(),
             prefix: if prefix.is_empty() {
@@ -142,25 +113,6 @@ impl Bucket {
                 format!("{prefix}/")
             },
         })
-    }
-
-    fn agent(endpoint: &str, resolver: CheckedResolver) -> std::result::Result<Agent, ureq::Error> {
-        let roots = if endpoint.starts_with("https:") {
-            rustls_native_certs::load_native_certs().certs
-        } else {
-            Vec::new()
-        };
-        let roots = roots.iter().map(|root| Certificate::from_der(root).to_owned());
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-            .root_certs(RootCerts::Specific(Arc::new(roots.collect())));
-        let config = Agent::config_builder()
-            .tls_config(tls.build())
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .proxy(resolver.proxy_url().map(Proxy::new).transpose()?)
-            .timeout_connect(Some(CONNECT_TIMEOUT));
-        Ok(Agent::with_parts(config.build(), DefaultConnector::default(), resolver))
     }
 
     fn key(&self, name: Name) -> String {
@@ -185,9 +137,7 @@ impl Bucket {
                 Ok((status, body)) if last || !matches!(status, 408 | 409 | 429 | 500..) => {
                     return Err(self.rejection(request.file, status, &body));
                 }
-                Err(ureq::Error::Other(error))
-                    if matches!(error.downcast_ref::<ConnectError>(), Some(ConnectError::Refused(_))) =>
-                {
+                Err(FetchError::Connect(error @ ConnectError::Refused(_))) => {
                     return Err(Error::Refused {
                         location: self.location.clone(),
                         reason: error.to_string(),
@@ -208,7 +158,7 @@ impl Bucket {
         &self,
         mut builder: http::request::Builder,
         request: &Request<'_>,
-    ) -> std::result::Result<(u16, Vec<u8>), ureq::Error> {
+    ) -> std::result::Result<(u16, Vec<u8>), FetchError> {
         let body = request.body;
         if let Some(range) = &request.range {
             builder = builder.header(
@@ -218,31 +168,35 @@ impl Bucket {
         }
         let range_bytes = request.range.as_ref().map_or(0, |range| range.end - range.start);
         let timeout = REQUEST_TIMEOUT + Duration::from_secs((range_bytes + body.len() as u64) / BYTES_PER_SECOND_MIN);
-        let response = match builder.method_ref() == Some(&http::Method::PUT) {
-            true => self.run(builder.body(body)?, timeout),
-            false => self.run(builder.body(())?, timeout),
-        }?;
-        let status = response.status().as_u16();
-        let mut content = Vec::new();
-        response
-            .into_body()
-            .into_reader()
-            .take(FILE_BYTES_MAX.max(range_bytes))
-            .read_to_end(&mut content)?;
-        Ok((status, content))
+        // S3 requires the header also for an empty body.
+        if builder.method_ref() == Some(&http::Method::PUT) {
+            builder = builder.header("content-length", body.len());
+        }
+        let builder = builder.header("user-agent", "gantry");
+        let request = builder.body(Bytes::copy_from_slice(body)).map_err(io::Error::other)?;
+        let exchange = self.exchange(request, FILE_BYTES_MAX.max(range_bytes));
+        let runtime = self.runtime.as_ref().expect("only `drop` takes the runtime");
+        let finished = runtime.block_on(async { tokio::time::timeout(timeout, exchange).await });
+        finished.map_err(|_| io::Error::other(format!("timed out after {} s", timeout.as_secs())))?
     }
 
-    fn run(
+    /// Returns the status, and at most `bytes_max` of the body.
+    async fn exchange(
         &self,
-        request: http::Request<impl ureq::AsSendBody>,
-        timeout: Duration,
-    ) -> std::result::Result<http::Response<ureq::Body>, ureq::Error> {
-        self.agent.run(
-            self.agent
-                .configure_request(request)
-                .timeout_global(Some(timeout))
-                .build(),
-        )
+        request: http::Request<Bytes>,
+        bytes_max: u64,
+    ) -> std::result::Result<(u16, Vec<u8>), FetchError> {
+        let request = request.map(|body| Full::new(body).map_err(io::Error::other));
+        let mut response = self.client.send(request).await?;
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        let mut content = Vec::new();
+        while content.len() < bytes_max
+            && let Some(chunk) = response.body_mut().chunk().await?
+        {
+            content.extend_from_slice(&chunk);
+        }
+        content.truncate(bytes_max);
+        Ok((response.status().as_u16(), content))
     }
 
     fn rejection(&self, file: Option<Name>, status: u16, body: &[u8]) -> Error {

@@ -294,7 +294,7 @@ fn download_url(value: &str) -> Result<Option<Vec<u8>>, ApiError> {
 }
 
 async fn download(url: &str) -> io::Result<Vec<u8>> {
-    let mut response = Downloader::new(Dialer::unrestricted())?.get(url, &[], || false).await?;
+    let mut response = Downloader::new(Dialer::unrestricted()).get(url, &[], || false).await?;
     if response.status() != 200 {
         return Err(io::Error::other(format!("server returned {}", response.status())));
     }

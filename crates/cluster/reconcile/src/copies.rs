@@ -3,6 +3,22 @@
 //! **Invariant:** a pinned replica is placed only if the bound copy includes every copy that has changed in the lost history, apart from
 //! those that a user has deleted. Otherwise the newest copy is adopted, or the replica waits for an operator.
 //! Out of scope: the steps of an adoption (`leader`).
+//!
+//! # Example
+//!
+//! After a recovery, the record of `shop_data` names node alpha and has lineage A. A copy is *bound* if the record refers to it, and
+//! *unverified* if the lost history may have changed it. [`verdict`] compares only such copies:
+//!
+//! | Alpha reports | Beta reports | Verdict |
+//! |---|---|---|
+//! | A, as before | nothing | `Unchanged` |
+//! | an old copy A | unverified B, which a move has made from A | `Newest`: beta's |
+//! | nothing yet | the same | `Newest`: beta's, since it includes the record's lineage |
+//! | an unverified fork of A | the same | `Disputed`: each has writes that the other lacks |
+//! | a deleted copy A | nothing | `Disputed`: it was deleted after the backup |
+//!
+//! If beta's copy appears only after the cluster has resumed on alpha's, the volume is disputed although B includes A: a replica may
+//! just have written to alpha's.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,8 +49,10 @@ pub struct Located<'a> {
 impl<'a> Located<'a> {
     /// Iterates over the copies on a node.
     pub fn on(node: &'a Node) -> impl Iterator<Item = Self> {
-        let copies = node.facts.copies.iter();
-        copies.map(move |(name, copy)| Self { node, name, copy })
+        node.facts
+            .copies
+            .iter()
+            .map(move |(name, copy)| Self { node, name, copy })
     }
 
     /// Whether it has changed in a lost history, and is not yet reconciled.
@@ -59,13 +77,14 @@ impl<'a> Located<'a> {
     /// Whether a standby policy or a move still uses it.
     #[must_use]
     pub fn is_in_move(&self, state: &State) -> bool {
-        let retired = RetiredName::parse(self.name).filter(|name| name.kind == CopyKind::Standby);
-        retired.is_some_and(|name| {
-            state
-                .volume_move(name.id)
-                .is_some_and(|volume_move| !volume_move.phase.has_ended())
-                || self.node.move_report(name.id).is_some()
-        })
+        let Some(name) = RetiredName::parse(self.name).filter(|name| name.kind == CopyKind::Standby) else {
+            return false;
+        };
+        let has_not_ended = state
+            .volume_move(name.id)
+            .is_some_and(|volume_move| !volume_move.phase.has_ended());
+        // The node may still hold it for a move that has ended, or that a recovery has lost.
+        has_not_ended || self.node.move_report(name.id).is_some()
     }
 
     /// When a replica last started on a current copy, or when another kind received its last write.
@@ -158,22 +177,36 @@ pub fn of<'a>(state: &'a State, record: &VolumeRecord) -> Vec<Located<'a>> {
     copies
 }
 
+/// Returns whether a copy is one of the record's data, and not of other data with the same name.
 fn belongs_to(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bool {
-    let volume = located.copy.volume.as_str();
-    if record.kind != LocalKind::Anonymous {
-        // A global service, or one that ignores volumes, has a volume of the same name on each node.
-        let is_own = |other: &VolumeRecord| other.key != record.key && located.is_owned_by(other);
-        return match record.covers(volume) {
-            true => located.is_bound(record) || !state.volumes(volume).any(is_own),
-            false => is_renamed_unnoticed(state, located.copy, record),
-        };
+    let is_covered = record.covers(&located.copy.volume);
+    if record.kind == LocalKind::Anonymous {
+        is_covered || is_of_predecessor(located.copy, record)
+    } else if is_covered {
+        located.is_bound(record) || !has_other_owner(state, located, record)
+    } else {
+        is_renamed_unnoticed(state, located.copy, record)
     }
-    let is_of_predecessor = || {
-        is_anonymous_volume(volume)
-            && volume.split('.').nth(2) == record.key.split('.').nth(2)
-            && located.copy.user == record.user.to_string()
-    };
-    record.covers(volume) || is_of_predecessor()
+}
+
+/// Returns whether another record owns the copy. A global service, or one that ignores volumes, has a volume of the same name on each
+/// node.
+fn has_other_owner(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bool {
+    state
+        .volumes(&located.copy.volume)
+        .any(|other| other.key != record.key && located.is_owned_by(other))
+}
+
+/// Returns whether the copy is an anonymous volume of the record's slot, from an earlier service with the same name.
+fn is_of_predecessor(copy: &VolumeCopy, record: &VolumeRecord) -> bool {
+    is_anonymous_volume(&copy.volume)
+        && slot_of(&copy.volume) == slot_of(&record.key)
+        && copy.user == record.user.to_string()
+}
+
+/// Returns the slot in the name or the prefix of an anonymous volume. It follows the ID of the service.
+fn slot_of(anonymous_volume: &str) -> Option<&str> {
+    anonymous_volume.split('.').nth(2)
 }
 
 /// Returns whether a lost history has released and renamed the record's volume.
@@ -195,33 +228,17 @@ pub enum Verdict<'a> {
     Disputed(&'static str),
 }
 
+/// The copies of each of a record's volumes. Only the record of anonymous volumes has several.
+type CopiesByVolume<'a> = BTreeMap<String, Vec<Located<'a>>>;
+
 /// Compares the copies of a record.
 #[must_use]
 pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
     if !is_in_doubt(state, record) {
         return Verdict::Unchanged;
     }
-    let mut by_volume: BTreeMap<String, Vec<Located<'_>>> = BTreeMap::new();
-    let bound = record.lineages.keys().filter(|_| record.lost.is_none());
-    by_volume.extend(bound.map(|volume| (volume.clone(), Vec::new())));
-    for located in of(state, record) {
-        by_volume.entry(located.volume_in(record)).or_default().push(located);
-    }
-    // A new volume does not inherit the rival of one that a user has deleted.
-    let is_deleted_since = |located: &Located<'_>| {
-        let is_recent = state.recovery().is_some_and(|recovery| located.copy.at > recovery.at);
-        located.copy.kind == CopyKind::Deleted
-            && is_recent
-            && !located.is_unverified()
-            && record.covers(&located.copy.volume)
-    };
-    let is_rival = |located: &Located<'_>| located.copy.kind == CopyKind::Current && located.is_unverified();
-    let all = || by_volume.values().flatten();
-    if record.lineages.is_empty()
-        && claim_of(&record.name).is_some()
-        && all().any(is_deleted_since)
-        && all().any(is_rival)
-    {
+    let by_volume = copies_by_volume(state, record);
+    if has_rival_of_deleted_claim(state, record, &by_volume) {
         return Verdict::Disputed("its claim was deleted while another copy existed");
     }
     let mut winners = Vec::new();
@@ -234,31 +251,83 @@ pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
     if winners.iter().any(|winner| winner.node.id != winners[0].node.id) {
         return Verdict::Disputed("its newest copies are on different nodes");
     }
-    // The bound copy may have been written a moment ago, before its node has forked it.
-    let is_reconciled = state.recovery().is_some_and(|recovery| recovery.is_reconciled);
-    let is_in_use = |located: &Located<'_>| {
-        let is_winner = winners
-            .iter()
-            .any(|winner| (winner.node.id, winner.name) == (located.node.id, located.name));
-        located.is_bound(record) && !located.node.facts.is_outdated && !is_winner
-    };
-    // A replica may also have started on a new copy that its node has yet to report.
-    let has_unreported_copy = record.used
+    // Until the recovery is reconciled no pinned replica is placed, so the lineages show all writes.
+    let has_resumed = state.recovery().is_some_and(|recovery| recovery.is_reconciled);
+    if has_resumed
+        && (may_have_unreported_copy(state, record, &winners) || may_use_losing_copy(record, &by_volume, &winners))
+    {
+        return Verdict::Disputed("a newer copy has appeared since the cluster resumed on an older one");
+    }
+    Verdict::Newest(winners)
+}
+
+fn copies_by_volume<'a>(state: &'a State, record: &VolumeRecord) -> CopiesByVolume<'a> {
+    let mut by_volume = CopiesByVolume::new();
+    // A recorded volume gets an entry even without a copy, so that its absence is noticed.
+    if record.lost.is_none() {
+        for volume in record.lineages.keys() {
+            by_volume.insert(volume.clone(), Vec::new());
+        }
+    }
+    for located in of(state, record) {
+        by_volume.entry(located.volume_in(record)).or_default().push(located);
+    }
+    by_volume
+}
+
+/// Returns whether the record is of a new Kubernetes claim, whose predecessor was deleted while an unverified copy existed. A new volume
+/// does not inherit the rival of one that a user has deleted.
+fn has_rival_of_deleted_claim(state: &State, record: &VolumeRecord, by_volume: &CopiesByVolume<'_>) -> bool {
+    if !record.lineages.is_empty() || claim_of(&record.name).is_none() {
+        return false;
+    }
+    let mut has_deleted_copy = false;
+    let mut has_rival = false;
+    for located in by_volume.values().flatten() {
+        has_deleted_copy |= is_deleted_since_recovery(state, record, located);
+        has_rival |= located.copy.kind == CopyKind::Current && located.is_unverified();
+    }
+    has_deleted_copy && has_rival
+}
+
+/// Returns whether a user has deleted the copy in the current history, as opposed to the lost one.
+fn is_deleted_since_recovery(state: &State, record: &VolumeRecord, located: &Located<'_>) -> bool {
+    located.copy.kind == CopyKind::Deleted
+        && state.recovery().is_some_and(|recovery| located.copy.at > recovery.at)
+        && !located.is_unverified()
+        && record.covers(&located.copy.volume)
+}
+
+/// Returns whether the winners are on another node, while a replica may have started on a new copy that its node has yet to report.
+fn may_have_unreported_copy(state: &State, record: &VolumeRecord, winners: &[Located<'_>]) -> bool {
+    record.used
         && record.lost.is_none()
         && record.lineages.is_empty()
         && winners.iter().any(|winner| winner.node.id != record.node)
         && state.node(record.node).is_some_and(|node| !node.facts.is_outdated)
-        && state.is_mounted(record);
-    match is_reconciled && (has_unreported_copy || by_volume.values().flatten().any(is_in_use)) {
-        true => Verdict::Disputed("a newer copy has appeared since the cluster resumed on an older one"),
-        false => Verdict::Newest(winners),
-    }
+        && state.is_mounted(record)
 }
 
+/// Returns whether a bound copy that is no winner may be in use. It may have been written a moment ago, before its node has forked it.
+/// A node that has not reported since the recovery has been given no replica.
+fn may_use_losing_copy(record: &VolumeRecord, by_volume: &CopiesByVolume<'_>, winners: &[Located<'_>]) -> bool {
+    by_volume
+        .values()
+        .flatten()
+        .any(|located| located.is_bound(record) && !located.node.facts.is_outdated && !is_among(located, winners))
+}
+
+fn is_among(located: &Located<'_>, copies: &[Located<'_>]) -> bool {
+    copies
+        .iter()
+        .any(|other| other.node.id == located.node.id && other.name == located.name)
+}
+
+/// Returns whether the copies of a record need to be compared. Caches, host paths and volumes that exist once per node never do.
 fn is_in_doubt(state: &State, record: &VolumeRecord) -> bool {
-    let is_single =
+    let exists_once =
         record.kind == LocalKind::Anonymous || (record.kind == LocalKind::Named && record.key == record.name);
-    let is_checked = state.recovery().is_some() && is_single && record.pinned && record.deleted_at.is_none();
+    let is_checked = state.recovery().is_some() && exists_once && record.pinned && record.deleted_at.is_none();
     is_checked && (record.is_missing || unverified(state).any(|located| belongs_to(state, &located, record)))
 }
 
@@ -272,40 +341,53 @@ pub fn unverified(state: &State) -> impl Iterator<Item = Located<'_>> {
     })
 }
 
-/// Returns the current copy of one volume that includes the others; `None` if nothing of the volume needs to be kept.
+/// Returns the current copy of one volume that includes the others; `None` if nothing of the volume needs to be kept. The error is the
+/// reason of a dispute.
 fn newest<'a>(
     record: &VolumeRecord,
     volume: &str,
     copies: &[Located<'a>],
 ) -> Result<Option<Located<'a>>, &'static str> {
-    let deleted = || copies.iter().filter(|located| located.copy.kind == CopyKind::Deleted);
-    let is_deleted = |lineage: &Lineage| deleted().any(|located| located.copy.lineage.includes(lineage));
-    let is_relevant = |located: &&Located<'_>| {
-        (located.is_unverified() || located.is_bound(record)) && !is_deleted(&located.copy.lineage)
-    };
-    let relevant: Vec<&Located<'_>> = copies.iter().filter(is_relevant).collect();
+    // The winner must have the writes of these. Any other copy is unchanged since the backup, or a user has given up its writes.
+    let relevant: Vec<&Located<'a>> = copies
+        .iter()
+        .filter(|located| located.is_unverified() || located.is_bound(record))
+        .filter(|located| !is_deleted(copies, &located.copy.lineage))
+        .collect();
     let recorded = record.lineages.get(volume).filter(|_| record.lost.is_none());
-    let includes_all = |candidate: &&Located<'_>| {
+    // It must also have the writes that the record knows of, since their node may not have reported yet.
+    let required = recorded.filter(|recorded| !is_deleted(copies, recorded));
+    if relevant.is_empty() && required.is_none() {
+        return match recorded {
+            None => Ok(None),
+            Some(_) => Err("it was deleted after the cluster's backup"),
+        };
+    }
+
+    let mut current_count = 0_usize;
+    let mut winners = Vec::new();
+    for candidate in relevant.iter().filter(|located| located.copy.kind == CopyKind::Current) {
+        current_count += 1;
         let lineage = &candidate.copy.lineage;
-        relevant.iter().all(|other| other.is_covered_by(lineage))
-            && recorded.is_none_or(|recorded| lineage.includes(recorded) || is_deleted(recorded))
-    };
-    let current = || {
-        relevant
-            .iter()
-            .copied()
-            .filter(|located| located.copy.kind == CopyKind::Current)
-    };
-    let winners: Vec<&Located<'_>> = current().filter(includes_all).collect();
-    match (&winners[..], current().count()) {
-        ([winner], _) => Ok(Some(**winner)),
-        (_, 0) if relevant.is_empty() && recorded.is_none() => Ok(None),
-        (_, 0) if relevant.is_empty() && recorded.is_some_and(is_deleted) => {
-            Err("it was deleted after the cluster's backup")
+        if relevant.iter().all(|other| other.is_covered_by(lineage))
+            && required.is_none_or(|required| lineage.includes(required))
+        {
+            winners.push(**candidate);
         }
-        (_, 0 | 1) => Err("no node has reported its newest copy"),
+    }
+    match winners.as_slice() {
+        [winner] => Ok(Some(*winner)),
+        _ if current_count <= 1 => Err("no node has reported its newest copy"),
+        // Two copies at the same step include each other, but a replica may have written to either.
         _ => Err("several copies have writes that the others lack"),
     }
+}
+
+/// Returns whether a user has deleted one of `copies` that has all writes of `lineage`.
+fn is_deleted(copies: &[Located<'_>], lineage: &Lineage) -> bool {
+    copies
+        .iter()
+        .any(|located| located.copy.kind == CopyKind::Deleted && located.copy.lineage.includes(lineage))
 }
 
 /// Returns the records that a pending replica depends on. Data that has none yet gets one on `NodeId(0)`, which no node is.
@@ -335,25 +417,33 @@ pub fn dispute(state: &State, record: &VolumeRecord) -> Option<String> {
 /// Like [`dispute`], with the clause that lists the copies apart from the reason.
 #[must_use]
 pub fn dispute_and_copies(state: &State, record: &VolumeRecord) -> Option<(String, String)> {
-    let without_copies = || Some((record.fault?.describe(&state.node_name(record.node)), String::new()));
-    let reason = match verdict(state, record) {
-        Verdict::Unchanged => return without_copies(),
-        Verdict::Newest(winners) if winners.iter().all(|located| located.is_bound(record)) => return without_copies(),
-        Verdict::Newest(winners) => {
-            return Some((format!("adopting the newest copy: {}", list(&winners)), String::new()));
+    match verdict(state, record) {
+        Verdict::Newest(winners) if !winners.iter().all(|winner| winner.is_bound(record)) => {
+            Some((format!("adopting the newest copy: {}", list(&winners)), String::new()))
         }
-        Verdict::Disputed(reason) => reason,
-    };
+        // The record refers to the right copy, so only a fault of its node's disk is left.
+        Verdict::Unchanged | Verdict::Newest(_) => {
+            let fault = record.fault?;
+            Some((fault.describe(&state.node_name(record.node)), String::new()))
+        }
+        Verdict::Disputed(reason) => Some(describe_dispute(state, record, reason)),
+    }
+}
+
+/// Returns the full reason of a dispute, and the clause that lists the copies.
+fn describe_dispute(state: &State, record: &VolumeRecord, reason: &str) -> (String, String) {
     let copies = of(state, record);
-    let listed = (!copies.is_empty()).then(|| format!("; the copies are {}", list(&copies)));
-    let reason = match later_claim(state, record) {
+    let full_reason = match later_claim(state, record) {
         Some(claim) => format!(
             "it was bound to {claim} after the cluster's backup (that claim gets the data if you create it without a volumeName)"
         ),
         None if copies.is_empty() => format!("{reason}, and no other copy is known"),
         None => reason.to_string(),
     };
-    Some((reason, listed.unwrap_or_default()))
+    if copies.is_empty() {
+        return (full_reason, String::new());
+    }
+    (full_reason, format!("; the copies are {}", list(&copies)))
 }
 
 /// Describes the other claim under whose name a node has the record's volume. It names nothing of another namespace.
@@ -376,16 +466,21 @@ fn later_claim(state: &State, record: &VolumeRecord) -> Option<String> {
 /// Returns the record's fault, or else the one that its standby node has found. That node may know a later checkpoint than the record.
 #[must_use]
 pub fn fault_of(state: &State, record: &VolumeRecord) -> Option<VolumeFault> {
-    record.fault.or_else(|| {
-        let standby = state.standby_of(&record.key).filter(|_| record.lost.is_none())?;
-        let report = state.move_report(standby.transfer.target, standby.id())?;
-        let is_explained = |key: &String| {
-            state
-                .volume(key)
-                .is_some_and(|other| other.lost.is_some() || other.fault.is_some())
-        };
-        (report.is_original_lost && !standby.keys.iter().any(is_explained)).then_some(VolumeFault::Outdated)
-    })
+    if record.fault.is_some() || record.lost.is_some() {
+        return record.fault;
+    }
+    let standby = state.standby_of(&record.key)?;
+    let report = state.move_report(standby.transfer.target, standby.id())?;
+    if !report.is_original_lost {
+        return None;
+    }
+    // The report does not specify which volume of the copy it means. If one is known to be damaged, the others are not suspected.
+    let is_explained = standby
+        .keys
+        .iter()
+        .filter_map(|key| state.volume(key))
+        .any(|volume| volume.lost.is_some() || volume.fault.is_some());
+    (!is_explained).then_some(VolumeFault::Outdated)
 }
 
 /// Describes the record's fault, with its remedies in the order of the data that they give up.
@@ -425,48 +520,69 @@ pub fn explain_fault(state: &State, record: &VolumeRecord) -> Option<Explanation
 
 /// Returns the remedy that uses the newest other copy of a volume, if a node has reported one.
 fn adopt_other_copy(state: &State, record: &VolumeRecord) -> Option<String> {
-    let mut found = Vec::new();
-    for node in state.nodes() {
-        for (name, copy) in &node.facts.copies {
-            let is_bound = node.id == record.node && copy.kind == CopyKind::Current;
-            let known = record.lineages.get(&copy.volume);
-            if !is_bound && known.is_some_and(|known| known.uid == copy.lineage.uid) {
-                found.push((
-                    copy.lineage.generation,
-                    copy.lineage.checkpoint,
-                    copy.kind == CopyKind::Current,
-                    &node.name,
-                    name,
-                ));
-            }
-        }
-    }
-    let (_, _, is_current, node, name) = found.into_iter().max()?;
-    let selection = if is_current {
+    let best = state
+        .nodes()
+        .flat_map(Located::on)
+        .filter(|located| is_other_copy(located, record))
+        .max_by_key(Preference::of)?;
+    let selection = if best.copy.kind == CopyKind::Current {
         String::new()
     } else {
-        format!(" --copy {name}")
+        format!(" --copy {}", best.name)
     };
     let volume = argument(record);
+    let node = &best.node.name;
     Some(format!(
         "`gantry volume adopt {volume} --node {node}{selection}` to use the copy on node {node}"
     ))
 }
 
+/// Returns whether a copy descends from the record's volume, and is not a current one on the record's node.
+fn is_other_copy(located: &Located<'_>, record: &VolumeRecord) -> bool {
+    let is_bound = located.node.id == record.node && located.copy.kind == CopyKind::Current;
+    let known = record.lineages.get(&located.copy.volume);
+    !is_bound && known.is_some_and(|known| known.uid == located.copy.lineage.uid)
+}
+
+/// Orders the copies of one volume by these fields in turn; the greatest is recommended. The names only break ties.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Preference<'a> {
+    generation: u32,
+    checkpoint: u64,
+    is_current: bool,
+    node: &'a str,
+    name: &'a str,
+}
+
+impl<'a> Preference<'a> {
+    fn of(located: &Located<'a>) -> Self {
+        Self {
+            generation: located.copy.lineage.generation,
+            checkpoint: located.copy.lineage.checkpoint,
+            is_current: located.copy.kind == CopyKind::Current,
+            node: &located.node.name,
+            name: located.name,
+        }
+    }
+}
+
 /// Explains why a replica must not start, if the data of one of its volumes is missing or outdated.
 pub(crate) fn await_data(state: &State, replica: &Replica) -> Option<Explanation> {
-    state.claims_of(replica).iter().find_map(|claim| {
-        let record = state.volume(&claim.key)?;
-        let fault = explain_fault(state, record).filter(|_| claim.pinned || replica.node == Some(record.node))?;
-        Some(Explanation {
-            summary: format!(
-                "no replica starts on {}: {}",
-                record.kind.describe(&record.name),
-                fault.summary
-            ),
-            ..fault
-        })
-    })
+    for claim in state.claims_of(replica) {
+        let Some(record) = state.volume(&claim.key) else {
+            continue;
+        };
+        // A replica that uses the data as a cache may start on another node.
+        let needs_this_copy = claim.pinned || replica.node == Some(record.node);
+        if needs_this_copy && let Some(fault) = explain_fault(state, record) {
+            let data = record.kind.describe(&record.name);
+            return Some(Explanation {
+                summary: format!("no replica starts on {data}: {}", fault.summary),
+                ..fault
+            });
+        }
+    }
+    None
 }
 
 /// Returns the command that lists the copies of a record, and changes nothing.
@@ -485,13 +601,16 @@ pub(crate) fn preconditions(state: &State, replica: &Replica) -> Vec<Preconditio
     if records_of(state, replica).is_empty() {
         return Vec::new();
     }
-    let outdated = state.nodes().filter(|node| node.facts.is_outdated);
-    let keys = outdated.map(|node| Key::Node(node.id)).chain([Key::Cluster]);
-    let unchanged = |key| Precondition::Unchanged {
-        modified: state.modified(&key),
-        key,
-    };
-    keys.map(unchanged).collect()
+    state
+        .nodes()
+        .filter(|node| node.facts.is_outdated)
+        .map(|node| Key::Node(node.id))
+        .chain([Key::Cluster])
+        .map(|key| Precondition::Unchanged {
+            modified: state.modified(&key),
+            key,
+        })
+        .collect()
 }
 
 /// Explains why a replica must not start, if one of its volumes is disputed or not yet reconciled.
@@ -500,28 +619,39 @@ pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
 }
 
 fn await_reconciliation(state: &State, replica: &Replica) -> Option<Explanation> {
-    records_of(state, replica).iter().find_map(|record| {
-        let Some(reason) = dispute(state, record) else {
-            // Until then its node would not fork the copy, so a successor from the lost history would seem to have the coming writes.
-            let is_early = state
-                .recovery()
-                .is_some_and(|recovery| recovery.hold.is_none() && !recovery.is_reconciled);
-            return is_early.then(|| Explanation {
+    for record in records_of(state, replica) {
+        if let Some(reason) = dispute(state, &record) {
+            return Some(explain_dispute(state, &record, &reason));
+        }
+        // Until then its node would not fork the copy, so a successor from the lost history would seem to have the coming writes.
+        let is_reconciling = state
+            .recovery()
+            .is_some_and(|recovery| recovery.hold.is_none() && !recovery.is_reconciled);
+        if is_reconciling {
+            return Some(Explanation {
                 summary: "waiting until the recovered cluster has reconciled its volumes".to_string(),
                 ..Explanation::default()
             });
-        };
-        let is_adopting = state
-            .move_of(&record.key)
-            .is_some_and(|volume_move| volume_move.phase.is_running() && volume_move.phase != MovePhase::Retiring);
-        let hint = format!(
+        }
+    }
+    None
+}
+
+fn explain_dispute(state: &State, record: &VolumeRecord, reason: &str) -> Explanation {
+    let is_adopting = state
+        .move_of(&record.key)
+        .is_some_and(|volume_move| volume_move.phase.is_running() && volume_move.phase != MovePhase::Retiring);
+    let hint = if is_adopting {
+        String::new()
+    } else {
+        format!(
             "start any node that is missing, or choose a copy: '{}' lists them",
             list_command(record)
-        );
-        Some(Explanation {
-            summary: format!("no replica starts on {}: {reason}", record.kind.describe(&record.name)),
-            hint: if is_adopting { String::new() } else { hint },
-            ..Explanation::default()
-        })
-    })
+        )
+    };
+    Explanation {
+        summary: format!("no replica starts on {}: {reason}", record.kind.describe(&record.name)),
+        hint,
+        ..Explanation::default()
+    }
 }

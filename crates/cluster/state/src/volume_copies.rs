@@ -2,6 +2,20 @@
 //!
 //! **Invariant:** a record never takes the lineage of an unverified copy, and takes that of an unrelated one only with a `warning`.
 //! Out of scope: choosing among copies after a recovery (`reconcile`).
+//!
+//! # Example
+//!
+//! The record of `shop_data` names node alpha, and has the lineage at checkpoint 3. Alpha's next report, without a reboot, has:
+//!
+//! | Under that name | The record |
+//! |---|---|
+//! | the same copy at checkpoint 4 | takes that lineage |
+//! | an unverified copy | is unchanged |
+//! | a new volume, beside the former one as a deleted copy | takes the new lineage without a warning |
+//! | a new volume, and no trace of the former one | takes the new lineage with a warning, and loses its backup status |
+//! | nothing, in the first report since a recovery | becomes *missing*, so that replicas wait instead of starting empty |
+//!
+//! A record with a fault (`volume_faults`) keeps its lineage, which is how the right data is recognized when it returns.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +31,12 @@ impl State {
     /// The record of the volume with this name on a node, if the volume exists once in the cluster.
     #[must_use]
     pub fn record_of(&self, volume: &str) -> Option<&VolumeRecord> {
-        match is_anonymous_volume(volume) {
-            true => self.volume(volume.get(..=volume.rfind('.')?)?),
-            false => self.volume(volume),
+        if !is_anonymous_volume(volume) {
+            return self.volume(volume);
         }
+        // The anonymous volumes of a slot share one record, whose key is their name up to the last dot.
+        let last_dot = volume.rfind('.')?;
+        self.volume(&volume[..=last_dot])
     }
 
     /// The nodes that have copies which a recovery has yet to reconcile.
@@ -33,77 +49,70 @@ impl State {
         let Some(node) = self.node(record.node) else {
             return BTreeMap::new();
         };
-        let copies = node.facts.copies.range(record.key.clone()..);
-        let own = copies.take_while(|(name, _)| name.starts_with(&record.key) && record.covers(name));
-        own.map(|(name, copy)| (name.clone(), copy.lineage.clone())).collect()
+        node.facts
+            .copies
+            .range(record.key.clone()..)
+            .take_while(|(name, _)| name.starts_with(&record.key) && record.covers(name))
+            .map(|(name, copy)| (name.clone(), copy.lineage.clone()))
+            .collect()
     }
 
     /// Updates the records from a node's report. To be called before `node` is stored.
     pub(crate) fn track_copies(&mut self, node: &Node, at: Timestamp, changes: &mut Vec<Change>) {
-        let Some(before) = self.node(node.id).map(|known| &known.facts) else {
+        let Some(stored) = self.node(node.id) else {
             return;
         };
-        let after = &node.facts;
-        let is_first = before.is_outdated && !node.facts.is_outdated;
-        let is_changed = |(name, copy): &(&String, &VolumeCopy)| {
-            copy.kind == CopyKind::Current
-                && before.copies.get(*name) != Some(*copy)
-                && !after.unverified_copies.contains(*name)
-        };
-        let changed: Vec<_> = after.copies.iter().filter(is_changed).collect();
-        let gone: Vec<String> = before
-            .copies
-            .keys()
-            .filter(|name| lacks(after, name))
-            .cloned()
-            .collect();
-        let reclaimed = after.reclaimed_copies.iter();
-        let reclaimed: Vec<&String> = reclaimed
-            .filter(|name| !before.reclaimed_copies.contains(name))
-            .collect();
-        for name in reclaimed {
+        let difference = Difference::between(&stored.facts, &node.facts);
+        for name in difference.reclaimed {
             let message = format!("removed {name} before the end of its retention period, because of disk pressure");
             self.record(
                 NewEvent::new(ObjectRef::node(&node.name), EventKind::Warning, message),
                 at,
             );
         }
-        for (_, copy) in changed {
+        for copy in difference.changed {
             self.follow_copy(node, copy, at, changes);
         }
-        for name in gone {
-            let is_bound = |record: &&VolumeRecord| {
-                record.node == node.id && record.renamed_from.is_none() && record.lineages.contains_key(&name)
-            };
-            let Some(mut record) = self.record_of(&name).filter(is_bound).cloned() else {
+        for name in difference.gone {
+            let Some(mut record) = self.bound_record(node, &name).cloned() else {
                 continue;
             };
-            if is_first {
+            if !record.lineages.contains_key(&name) {
+                continue;
+            }
+            if difference.is_first_since_recovery {
+                // The lost history may have moved it to a node that has yet to report.
                 record.is_missing |= record.pinned && record.lost.is_none();
             } else if record.kind == LocalKind::Anonymous && record.fault.is_none() {
+                // The slot's other volumes remain. `release_deleted_volumes` deals with a named one.
                 record.lineages.remove(&name);
             }
             self.store_volume(record, changes);
         }
     }
 
+    /// Returns the record of a volume if it is bound to this node. During a rename, the name may not refer to the record's data.
+    fn bound_record(&self, node: &Node, volume: &str) -> Option<&VolumeRecord> {
+        self.record_of(volume)
+            .filter(|record| record.node == node.id && record.renamed_from.is_none())
+    }
+
+    /// Gives the lineage of a changed, verified copy to the record that is bound to it.
     fn follow_copy(&mut self, node: &Node, copy: &VolumeCopy, at: Timestamp, changes: &mut Vec<Change>) {
-        let here = self
-            .record_of(&copy.volume)
-            .filter(|record| record.node == node.id && record.renamed_from.is_none() && record.fault.is_none());
-        let Some(mut record) = here.cloned() else { return };
-        let former = record.lineages.insert(copy.volume.clone(), copy.lineage.clone());
-        // The record may have been created before the node has reported the deletion of the volume's predecessor.
-        let is_deleted = |lineage: &Lineage| {
-            let mut copies = node.facts.copies.values();
-            copies.any(|other| other.kind == CopyKind::Deleted && other.lineage.includes(lineage))
+        let bound = self.bound_record(node, &copy.volume);
+        let Some(mut record) = bound.filter(|record| record.fault.is_none()).cloned() else {
+            return;
         };
-        let former = former.filter(|former| record.lost.is_some() || record.is_missing || !is_deleted(former));
-        match former.map(|former| copy.lineage.includes(&former)) {
-            Some(true) => record.lost = None,
-            // The record keeps describing the copy that it lacks.
-            Some(false) if record.lost.is_some() || record.is_missing => return,
-            Some(false) => {
+        let lacks_data = record.lost.is_some() || record.is_missing;
+        match record.lineages.insert(copy.volume.clone(), copy.lineage.clone()) {
+            // The node reports the volume for the first time.
+            None => {}
+            // The record may have been created before the node has reported the deletion of the volume's predecessor.
+            Some(former) if !lacks_data && has_deleted_copy(&node.facts, &former) => {}
+            Some(former) if copy.lineage.includes(&former) => record.lost = None,
+            // The record keeps describing the copy that it lacks, so the change is not stored.
+            Some(_) if lacks_data => return,
+            Some(_) => {
                 // Its backups were those of the former volume.
                 record.backup = None;
                 let message = format!(
@@ -114,13 +123,56 @@ impl State {
                 let object = ObjectRef::service(&record.user.namespace, &record.user.name);
                 self.record(NewEvent::new(object, EventKind::Warning, message), at);
             }
-            None => {}
         }
         self.store_volume(record, changes);
     }
 }
 
-/// A node with very many volumes does not report the copies of all.
+/// How a node's report differs from its stored facts. It borrows only from the report, so that the state can be changed meanwhile.
+struct Difference<'a> {
+    is_first_since_recovery: bool,
+    /// The current copies that are new or have changed, without the unverified ones.
+    changed: Vec<&'a VolumeCopy>,
+    /// The names of the copies that the node no longer has.
+    gone: Vec<String>,
+    /// The names of the copies that it has removed early since its last report.
+    reclaimed: Vec<&'a String>,
+}
+
+impl<'a> Difference<'a> {
+    fn between(before: &NodeFacts, after: &'a NodeFacts) -> Self {
+        let mut changed = Vec::new();
+        for (name, copy) in &after.copies {
+            if copy.kind == CopyKind::Current
+                && before.copies.get(name) != Some(copy)
+                && !after.unverified_copies.contains(name)
+            {
+                changed.push(copy);
+            }
+        }
+        let gone = before.copies.keys().filter(|name| lacks(after, name));
+        let reclaimed = after
+            .reclaimed_copies
+            .iter()
+            .filter(|name| !before.reclaimed_copies.contains(name));
+        Self {
+            is_first_since_recovery: before.is_outdated && !after.is_outdated,
+            changed,
+            gone: gone.cloned().collect(),
+            reclaimed: reclaimed.collect(),
+        }
+    }
+}
+
+/// Returns whether the node has no copy of this name. A node with very many volumes does not report the copies of all.
 fn lacks(facts: &NodeFacts, name: &str) -> bool {
     !facts.copies.contains_key(name) && !facts.volumes.contains_key(name)
+}
+
+/// Returns whether a user has deleted a copy on the node that has all writes of `lineage`.
+fn has_deleted_copy(facts: &NodeFacts, lineage: &Lineage) -> bool {
+    facts
+        .copies
+        .values()
+        .any(|copy| copy.kind == CopyKind::Deleted && copy.lineage.includes(lineage))
 }

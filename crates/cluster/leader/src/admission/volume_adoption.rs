@@ -1,4 +1,19 @@
-//! An operator's choice among the copies of a volume.
+//! An operator's choice among the copies of a volume. This module checks the choice and starts the move that carries it out.
+//!
+//! **Invariant:** no choice removes data. The copies that it replaces become old copies.
+//!
+//! # Example
+//!
+//! `shop_data` is bound to node alpha. Beta has a diverged copy under the same name, and the old copy `moved.ID.shop_data`.
+//!
+//! | `gantry volume adopt` with | Result |
+//! |---|---|
+//! | `--node beta` | beta's current copy becomes the volume |
+//! | `--copy ID` | the old copy does |
+//! | `--node beta`, while alpha is down and its replica has no lease | refused without `--force`: the replica may still be writing |
+//! | `--empty` | refused while any node has a current copy |
+//!
+//! A request that matches copies on both nodes is refused, and so is one while the volume is moving or the cluster is paused.
 
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::volume_copy::{CopyKind, RetiredName};
@@ -24,6 +39,19 @@ pub struct AdoptRequest {
     pub is_forced: bool,
 }
 
+impl AdoptRequest {
+    fn selects(&self, candidate: &Located<'_>) -> bool {
+        if self.node.is_some_and(|node| node != candidate.node.id) {
+            return false;
+        }
+        let retired = RetiredName::parse(candidate.name);
+        match &self.copy {
+            None => retired.is_none(),
+            Some(copy) => copy == candidate.name || retired.is_some_and(|name| name.id.to_string() == *copy),
+        }
+    }
+}
+
 /// Starts an adoption with this id. The copies that it replaces become old copies.
 ///
 /// # Errors
@@ -31,27 +59,27 @@ pub struct AdoptRequest {
 /// user may still be running, or the users could run neither there nor after a move.
 pub fn adopt(state: &State, now: Timestamp, id: MoveId, request: &AdoptRequest) -> Result<Decision, ApiError> {
     let record = find_volume(state, &request.key)?;
-    let is_selected = |candidate: &Located<'_>| {
-        let is_named = match (&request.copy, RetiredName::parse(candidate.name)) {
-            (None, retired) => retired.is_none(),
-            (Some(copy), retired) => copy == candidate.name || retired.is_some_and(|name| name.id.to_string() == *copy),
-        };
-        is_named && request.node.is_none_or(|node| node == candidate.node.id)
-    };
     let mut chosen = copies::of(state, record);
-    chosen.retain(is_selected);
-    // The anonymous volumes of an earlier service are chosen by their names.
-    if request.copy.is_none() && chosen.iter().any(|candidate| record.covers(candidate.name)) {
-        chosen.retain(|candidate| record.covers(candidate.name) || candidate.is_unverified());
-    }
-    if chosen.is_empty() && request.copy.is_none() {
-        return Err(refused(
-            record,
-            "that node has no volume of this name; select another kind of copy with --copy",
-        ));
+    chosen.retain(|candidate| request.selects(candidate));
+    if request.copy.is_none() {
+        if chosen.is_empty() {
+            return Err(refused(
+                record,
+                "that node has no volume of this name; select another kind of copy with --copy",
+            ));
+        }
+        // Beside the record's own volumes, those of an earlier service are chosen only by their names.
+        if chosen.iter().any(|candidate| record.covers(candidate.name)) {
+            chosen.retain(|candidate| is_own_or_unverified(record, candidate));
+        }
     }
     let started = new_adoption(state, now, id, record, &chosen)?;
     start(state, record, started, request.is_forced)
+}
+
+/// Returns whether a current copy has the name of one of the record's volumes, or may have replaced one in a lost history.
+fn is_own_or_unverified(record: &VolumeRecord, candidate: &Located<'_>) -> bool {
+    record.covers(candidate.name) || candidate.is_unverified()
 }
 
 /// Starts to adopt the latest standby copy that no policy maintains, with the other volumes of the same replicas. `None` if there is none.
@@ -62,43 +90,62 @@ pub(super) fn promote_unowned(
     record: &VolumeRecord,
     is_forced: bool,
 ) -> Option<Result<Decision, ApiError>> {
-    let is_standby = |candidate: &Located<'_>| candidate.copy.kind == CopyKind::Standby && !candidate.is_in_move(state);
-    let latest = copies::of(state, record).into_iter().find(is_standby)?;
-    let batch = |candidate: &Located<'_>| {
-        (
-            candidate.node.id,
-            RetiredName::parse(candidate.name).map(|name| name.id),
-        )
-    };
-    let adopt = |record: &VolumeRecord| {
-        let mut chosen = copies::of(state, record);
-        let is_newer = |candidate: &Located<'_>| {
-            candidate.copy.kind == CopyKind::Current
-                && state.is_ready(candidate.node.id)
-                && latest.is_covered_by(&candidate.copy.lineage)
-        };
-        if let Some(newer) = chosen.iter().find(|candidate| is_newer(candidate)) {
-            return Err(refused(record, &format!("{newer} is newer than the standby copy")));
-        }
-        chosen.retain(|candidate| batch(candidate) == batch(&latest));
-        new_adoption(state, now, id, record, &chosen)
-    };
-    let promote = || {
-        let mut promotion = adopt(record)?;
-        let group = MoveGroup::to_replace(state, record).map_err(|reason| refused(record, &reason))?;
-        for other in group.keys.iter().filter(|key| **key != record.key) {
-            let part = adopt(find_volume(state, other)?)?;
-            promotion.keys.extend(part.keys);
-            promotion.replaced.extend(part.replaced);
-            promotion.transfer.names.extend(part.transfer.names);
-            promotion.transfer.prefixes.extend(part.transfer.prefixes);
-            promotion.transfer.adopted.extend(part.transfer.adopted);
-        }
-        start(state, record, promotion, is_forced)
-    };
-    Some(promote())
+    let latest = copies::of(state, record)
+        .into_iter()
+        .find(|candidate| candidate.copy.kind == CopyKind::Standby && !candidate.is_in_move(state))?;
+    let promotion = new_promotion(state, now, id, record, &latest);
+    Some(promotion.and_then(|promotion| start(state, record, promotion, is_forced)))
 }
 
+/// Returns one adoption of `standby`, and of the copies of the group's other volumes that were taken with it. Promoting only some of a
+/// replica's volumes would leave them inconsistent, and on different nodes.
+fn new_promotion(
+    state: &State,
+    now: Timestamp,
+    id: MoveId,
+    record: &VolumeRecord,
+    standby: &Located<'_>,
+) -> Result<VolumeMove, ApiError> {
+    let chosen = taken_with(state, record, standby)?;
+    let mut promotion = new_adoption(state, now, id, record, &chosen)?;
+    let group = MoveGroup::to_replace(state, record).map_err(|reason| refused(record, &reason))?;
+    for key in group.keys.iter().filter(|key| **key != record.key) {
+        let other = find_volume(state, key)?;
+        let chosen = taken_with(state, other, standby)?;
+        let part = new_adoption(state, now, id, other, &chosen)?;
+        promotion.keys.extend(part.keys);
+        promotion.replaced.extend(part.replaced);
+        promotion.transfer.names.extend(part.transfer.names);
+        promotion.transfer.prefixes.extend(part.transfer.prefixes);
+        promotion.transfer.adopted.extend(part.transfer.adopted);
+    }
+    Ok(promotion)
+}
+
+/// Returns the copies of the record that the same move has left on the same node as `standby`. Fails if a node that is up has a
+/// current copy with all writes of `standby`, since a promotion could then only lose data.
+fn taken_with<'a>(
+    state: &'a State,
+    record: &VolumeRecord,
+    standby: &Located<'_>,
+) -> Result<Vec<Located<'a>>, ApiError> {
+    let mut candidates = copies::of(state, record);
+    for candidate in &candidates {
+        let is_available = candidate.copy.kind == CopyKind::Current && state.is_ready(candidate.node.id);
+        if is_available && standby.is_covered_by(&candidate.copy.lineage) {
+            return Err(refused(record, &format!("{candidate} is newer than the standby copy")));
+        }
+    }
+    candidates.retain(|candidate| candidate.node.id == standby.node.id && left_by(candidate) == left_by(standby));
+    Ok(candidates)
+}
+
+/// Returns the move that has left a retired copy; `None` for a current one.
+fn left_by(located: &Located<'_>) -> Option<MoveId> {
+    RetiredName::parse(located.name).map(|name| name.id)
+}
+
+/// Checks that `chosen` can become the record's volumes now, and returns the move that does that.
 fn new_adoption(
     state: &State,
     now: Timestamp,
@@ -116,18 +163,21 @@ fn new_adoption(
     adoption::check_target(state, record, first.node).map_err(|reason| refused(record, &reason))?;
     check_constraints(state, record, first.node)?;
     let mut started = adoption::new_adoption(state, now, id, record, chosen);
-    if started.transfer.adopted.len() != chosen.len()
-        || chosen.iter().any(|candidate| candidate.node.id != first.node.id)
-    {
+    // The transfer holds one copy for each volume, so a second copy of a volume has overwritten the first.
+    let is_one_per_volume = started.transfer.adopted.len() == chosen.len();
+    let is_on_one_node = chosen.iter().all(|candidate| candidate.node.id == first.node.id);
+    if !is_one_per_volume || !is_on_one_node {
         return Err(refused(
             record,
             &format!("several copies match: {}", copies::list(chosen)),
         ));
     }
-    let retired = chosen
+    // The event of the adoption states the age of the oldest data.
+    started.taken_at = chosen
         .iter()
-        .filter(|candidate| candidate.copy.kind != CopyKind::Current);
-    started.taken_at = retired.map(Located::used_at).min();
+        .filter(|candidate| candidate.copy.kind != CopyKind::Current)
+        .map(Located::used_at)
+        .min();
     Ok(started)
 }
 
@@ -136,19 +186,24 @@ fn check_constraints(state: &State, record: &VolumeRecord, node: &Node) -> Resul
     let Some(reason) = adoption::exclusion(state, record, node) else {
         return Ok(());
     };
-    let has_target = |group: MoveGroup| {
-        let mut usable = state.nodes().filter(|other| other.is_schedulable());
-        usable.any(|other| {
-            group.check_eligible(state, other).is_ok() && adoption::exclusion(state, record, other).is_none()
-        })
-    };
-    match record.pinned && MoveGroup::to_replace(state, record).is_ok_and(has_target) {
-        true => Ok(()),
-        false => Err(excluded(
-            record,
-            &format!("{reason}, and the copy cannot move to a node that can"),
-        )),
+    if record.pinned && can_move_to_suitable_node(state, record) {
+        return Ok(());
     }
+    Err(excluded(
+        record,
+        &format!("{reason}, and the copy cannot move to a node that can"),
+    ))
+}
+
+fn can_move_to_suitable_node(state: &State, record: &VolumeRecord) -> bool {
+    let Ok(group) = MoveGroup::to_replace(state, record) else {
+        return false;
+    };
+    state.nodes().any(|node| {
+        node.is_schedulable()
+            && group.check_eligible(state, node).is_ok()
+            && adoption::exclusion(state, record, node).is_none()
+    })
 }
 
 /// Explains that a started adoption is followed by a move, if it is.
@@ -179,10 +234,9 @@ fn start(state: &State, record: &VolumeRecord, mut started: VolumeMove, is_force
 pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision, ApiError> {
     let record = find_volume(state, key)?;
     check_idle(state, record)?;
+    // The next replica would be placed on such a copy, and so would not start empty.
     let mut current = copies::of(state, record);
-    current.retain(|candidate| {
-        candidate.copy.kind == CopyKind::Current && (record.covers(candidate.name) || candidate.is_unverified())
-    });
+    current.retain(|candidate| candidate.copy.kind == CopyKind::Current && is_own_or_unverified(record, candidate));
     if !current.is_empty() {
         return Err(refused(
             record,
@@ -228,13 +282,13 @@ pub fn confirm(state: &State, now: Timestamp, record: &VolumeRecord, node: &Node
         node: node.id,
         ..record.clone()
     };
-    let transaction = Transaction::new(now, vec![Op::put(Object::Volume(Box::new(confirmed)))]);
-    let transaction = transaction.requiring(unchanged(state, Key::Volume(record.key.clone())));
-    Ok(Decision::from(
-        transaction.requiring(unchanged(state, Key::Node(node.id))),
-    ))
+    let transaction = Transaction::new(now, vec![Op::put(Object::Volume(Box::new(confirmed)))])
+        .requiring(unchanged(state, Key::Volume(record.key.clone())))
+        .requiring(unchanged(state, Key::Node(node.id)));
+    Ok(Decision::from(transaction))
 }
 
+/// Checks that nothing else is about to change which copy the record refers to.
 fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
     if record.deleted_at.is_some() {
         return Err(refused(record, "it is being deleted"));
@@ -245,33 +299,35 @@ fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
     if state.recovery_hold().is_some() {
         return Err(refused(record, "the cluster is paused").hint("see `gantry cluster status`"));
     }
-    match state
-        .move_of(&record.key)
-        .filter(|current| !current.phase.has_outcome())
+    if let Some(current) = state.move_of(&record.key)
+        && !current.phase.has_outcome()
     {
-        Some(current) => Err(refused(
-            record,
-            &format!("it is part of the {}", describe(state, current)),
-        )),
-        None => Ok(()),
+        let reason = format!("it is part of the {}", describe(state, current));
+        return Err(refused(record, &reason));
     }
+    Ok(())
 }
 
 fn refused(record: &VolumeRecord, reason: &str) -> ApiError {
     ApiError::conflict(record.describe(), reason).hint(format!("`{}` lists the copies", copies::list_command(record)))
 }
 
+/// Checks that no user can keep writing on the source of a move after its volumes are replaced, unless an operator has asserted that.
 pub(super) fn check_fenced(state: &State, volume: &VolumeRecord, record: &VolumeMove) -> Result<(), ApiError> {
     let source = record.transfer.source;
-    let running = unfenced_user(state, source, &record.keys).filter(|_| !record.is_forced);
-    running.zip(state.node(source)).map_or(Ok(()), |(replica, node)| {
+    if !record.is_forced
+        && let Some(replica) = unfenced_user(state, source, &record.keys)
+        && let Some(node) = state.node(source)
+    {
         let reason = format!(
             "{} may still be running on node {}, which is unreachable",
             replica.object(),
             node.name
         );
-        Err(ApiError::conflict(volume.describe(), reason).hint("make sure that the machine is off, and add --force"))
-    })
+        let error = ApiError::conflict(volume.describe(), reason);
+        return Err(error.hint("make sure that the machine is off, and add --force"));
+    }
+    Ok(())
 }
 
 pub(super) fn find_volume<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {

@@ -1,6 +1,22 @@
 //! Finds the outcome of moves after a restore, when the nodes may be ahead of the state.
 //!
 //! **Invariant:** a node cannot take a volume by its own report. The source must have sealed or given up the data.
+//!
+//! # Example
+//!
+//! A backup is taken while `shop_data` is being copied from node alpha to beta. When it is restored, [`suspend_volumes`] puts the move
+//! in the phase `Recovering`, and [`resolve`] waits for what the nodes report:
+//!
+//! | Alpha | Beta | Result |
+//! |---|---|---|
+//! | idle, and has the volume | anything, even no report | aborted: the volume stays on alpha |
+//! | sealed | has activated its copy | the volume belongs to beta, and alpha retires its copy |
+//! | sealed | idle, having discarded its copy | aborted: alpha removes its seal |
+//! | sealed | down | waits, because beta may have activated its copy and written to it |
+//! | no report | has activated its copy | waits, by the invariant |
+//!
+//! If the backup is older than the move, the state does not know it. Alpha's seal would then stay for ever, so [`adopt`] stores the move
+//! from alpha's report.
 
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, VolumeRecord};
@@ -18,20 +34,12 @@ const INTERRUPTED: &str = "it was interrupted by a recovery of the cluster";
 /// deletions, and has outdated the nodes' reports.
 #[must_use]
 pub fn suspend_volumes(state: &State, now: Timestamp) -> Vec<Op> {
-    let suspend = |record: &VolumeMove| match record.phase {
-        // The source may have the newest copy again. If it does not, the lineage shows that.
-        MovePhase::Retiring if record.transfer.is_failover() => {
-            Some(writes::enter(state, now, record, MovePhase::Done))
+    let mut ops = Vec::new();
+    for record in state.volume_moves() {
+        if let Some(transaction) = suspend_move(state, now, record) {
+            ops.extend(transaction.ops);
         }
-        phase if phase.has_outcome() => None,
-        _ if record.transfer.origin == Origin::Adopted => Some(writes::abort(state, now, record, INTERRUPTED)),
-        _ => Some(writes::enter(state, now, record, MovePhase::Recovering)),
-    };
-    let mut ops: Vec<Op> = state
-        .volume_moves()
-        .filter_map(suspend)
-        .flat_map(|step| step.ops)
-        .collect();
+    }
     // The lost history may have deleted such a volume and then created another of the same name.
     for record in state.deleted_volumes() {
         let message = format!("cancelled the pending deletion of {}", record.describe());
@@ -51,89 +59,173 @@ pub fn suspend_volumes(state: &State, now: Timestamp) -> Vec<Op> {
     ops
 }
 
+/// Keeps a restored move from continuing where the backup has left it. `None` if it may.
+fn suspend_move(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
+    // The source is not asked to seal its copy, which may be the newest again. If it is not, the lineage shows that.
+    if record.phase == MovePhase::Retiring && record.transfer.is_failover() {
+        return Some(writes::enter(state, now, record, MovePhase::Done));
+    }
+    if record.phase.has_outcome() {
+        return None;
+    }
+    // The choice of the copy may be outdated. If the adoption has happened, the lineage shows that too.
+    if record.transfer.origin == Origin::Adopted {
+        return Some(writes::abort(state, now, record, INTERRUPTED));
+    }
+    Some(writes::enter(state, now, record, MovePhase::Recovering))
+}
+
 /// Stores a move that began in the lost history, if the node holds something for it that only the leader can release.
 pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transaction> {
-    state.cluster()?.recovery.as_ref()?;
-    let is_orphan = |report: &&MoveReport| {
-        let transfer = &report.transfer;
-        let holder = match report.state {
-            CopyState::Sealed => Some(transfer.source),
-            CopyState::Staged | CopyState::Activating | CopyState::Activated => Some(transfer.target),
-            CopyState::Idle | CopyState::Offered | CopyState::Copying | CopyState::Synced => None,
-        };
-        let is_move = transfer.origin == Origin::Source && !transfer.is_in_place();
-        let is_released = report.state == CopyState::Sealed && transfer.is_failover() && is_settled(state, transfer);
-        holder == Some(node.id) && (is_move || is_released) && state.volume_move(transfer.id).is_none()
+    let was_recovered = state.recovery().is_some();
+    if !was_recovered {
+        return None;
+    }
+    let mut reports = node.facts.volume_moves.iter();
+    let orphan = reports.find(|report| is_orphan(state, node.id, report))?;
+    let record = record_of_orphan(state, now, &orphan.transfer)?;
+    Some(writes::create(state, record))
+}
+
+/// Returns whether the node's report is of a move that the state lacks, and that must be stored for the node to get rid of it.
+fn is_orphan(state: &State, node: NodeId, report: &MoveReport) -> bool {
+    let transfer = &report.transfer;
+    // A node gives up the other states by itself when the move is not among its assignments.
+    let holder = match report.state {
+        CopyState::Sealed => transfer.source,
+        CopyState::Staged | CopyState::Activating | CopyState::Activated => transfer.target,
+        CopyState::Idle | CopyState::Offered | CopyState::Copying | CopyState::Synced => return false,
     };
-    let transfer = &node.facts.volume_moves.iter().find(is_orphan)?.transfer;
-    let is_covered = |volume: &&VolumeRecord| volume.node == transfer.source && volume.is_moved_by(transfer);
-    let volumes: Vec<&VolumeRecord> = state.volumes("").filter(is_covered).collect();
-    let namespace = volumes.first().map(|volume| volume.user.namespace.clone());
-    // The seal of a replaced source proves nothing about the target. The lineages have decided, so it is only removed.
-    let is_over = transfer.is_failover();
-    let record = VolumeMove {
+    if holder != node || state.volume_move(transfer.id).is_some() {
+        return false;
+    }
+    // Only here does the source confirm what the target reports.
+    let is_plain_move = transfer.origin == Origin::Source && !transfer.is_in_place();
+    let is_seal_of_replaced_source = report.state == CopyState::Sealed && transfer.is_failover();
+    is_plain_move || (is_seal_of_replaced_source && is_settled(state, transfer))
+}
+
+/// Rebuilds the record of a move from the transfer that a node has reported.
+fn record_of_orphan(state: &State, now: Timestamp, transfer: &Transfer) -> Option<VolumeMove> {
+    // Only the source's volumes: a report must not name those of a third node.
+    let volumes: Vec<&VolumeRecord> = state
+        .volumes("")
+        .filter(|volume| volume.node == transfer.source && volume.is_moved_by(transfer))
+        .collect();
+    let namespace = match volumes.first() {
+        Some(volume) => volume.user.namespace.clone(),
+        None => Name::new("default").ok()?,
+    };
+    let mut record = VolumeMove {
         transfer: transfer.clone(),
         keys: volumes.iter().map(|volume| volume.key.clone()).collect(),
-        namespace: namespace.or_else(|| Name::new("default").ok())?,
-        phase: if is_over {
-            MovePhase::Aborted
-        } else {
-            MovePhase::Recovering
-        },
+        namespace,
+        phase: MovePhase::Recovering,
         started_at: now,
         phase_since: now,
         is_drain: false,
         rate_limit: None,
         size: ByteSize::ZERO,
-        failure: is_over.then(|| INTERRUPTED.to_string()),
+        failure: None,
         interval: None,
         is_forced: false,
         taken_at: None,
         replaced: Vec::new(),
     };
-    Some(writes::create(state, record))
+    // The seal of a replaced source proves nothing about the target. The lineages have decided, so it is only removed.
+    if transfer.is_failover() {
+        record.phase = MovePhase::Aborted;
+        record.failure = Some(INTERRUPTED.to_string());
+    }
+    Some(record)
 }
 
 /// Returns whether the transfer's volumes are reconciled, and neither disputed nor moving.
 fn is_settled(state: &State, transfer: &Transfer) -> bool {
-    let is_open = |volume: &VolumeRecord| {
-        copies::dispute(state, volume).is_some()
-            || state
-                .move_of(&volume.key)
-                .is_some_and(|volume_move| volume_move.phase.is_running())
-    };
-    let mut volumes = state.volumes("").filter(|volume| volume.is_moved_by(transfer));
-    state.recovery().is_some_and(|recovery| recovery.is_reconciled) && !volumes.any(is_open)
+    state.recovery().is_some_and(|recovery| recovery.is_reconciled)
+        && !state
+            .volumes("")
+            .any(|volume| volume.is_moved_by(transfer) && is_disputed_or_moving(state, volume))
+}
+
+fn is_disputed_or_moving(state: &State, volume: &VolumeRecord) -> bool {
+    copies::dispute(state, volume).is_some()
+        || state
+            .move_of(&volume.key)
+            .is_some_and(|volume_move| volume_move.phase.is_running())
+}
+
+/// How far the lost history has taken a move.
+enum Outcome {
+    /// The target has the volumes, and the source has yet to retire its copies.
+    Activated,
+    /// Both nodes have finished the move and forgotten it.
+    Finished,
+    /// No user can have run on the target, so the volumes belong to the source.
+    NotActivated,
+    /// Neither node has the volumes, so the records keep their node.
+    Gone,
 }
 
 /// Completes or aborts a move once its nodes have reported how far they got. A target that has not begun to activate discards its copy.
 pub(super) fn resolve(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
-    let source = record.transfer.source;
-    let target = record.transfer.target;
-    let state_of = |node| match state.node(node) {
+    let outcome = match record.transfer.origin {
+        Origin::Source => outcome_of_move(state, record)?,
+        Origin::Standby | Origin::Backup | Origin::Adopted => outcome_of_replacement(state, record)?,
+    };
+    Some(match outcome {
+        Outcome::Activated => writes::switch(state, now, record, MovePhase::Retiring),
+        Outcome::Finished => writes::switch(state, now, record, MovePhase::Done),
+        Outcome::NotActivated => writes::revert(state, now, record, INTERRUPTED),
+        Outcome::Gone => writes::abort(state, now, record, INTERRUPTED),
+    })
+}
+
+/// Returns the outcome of a move from its source; `None` while the reports leave it open.
+fn outcome_of_move(state: &State, record: &VolumeMove) -> Option<Outcome> {
+    let transfer = &record.transfer;
+    let on_source = recovered_state(state, transfer.source, record)?;
+    // The source has neither sealed nor retired the volumes, so nothing that the target reports counts.
+    if on_source == CopyState::Idle && state.has_data_of(transfer.source, transfer) {
+        return Some(Outcome::NotActivated);
+    }
+    let on_target = recovered_state(state, transfer.target, record)?;
+    match (on_source, on_target) {
+        (CopyState::Idle | CopyState::Sealed, CopyState::Activated) => Some(Outcome::Activated),
+        (CopyState::Idle, CopyState::Idle) if state.has_data_of(transfer.target, transfer) => Some(Outcome::Finished),
+        (CopyState::Idle, CopyState::Idle) => Some(Outcome::Gone),
+        (CopyState::Sealed, CopyState::Idle) => Some(Outcome::NotActivated),
+        // A node is still activating or discarding its copy.
+        _ => None,
+    }
+}
+
+/// Like [`outcome_of_move`], for a promotion or a restore. Its source may be down for good, so only the target is asked.
+fn outcome_of_replacement(state: &State, record: &VolumeMove) -> Option<Outcome> {
+    let transfer = &record.transfer;
+    match recovered_state(state, transfer.target, record)? {
+        CopyState::Activated => Some(Outcome::Activated),
+        // The target has forgotten the move. In place, it would have the volumes in either case.
+        CopyState::Idle if state.has_data_of(transfer.target, transfer) && !transfer.is_in_place() => {
+            Some(Outcome::Activated)
+        }
+        CopyState::Idle => Some(Outcome::NotActivated),
+        // A standby copy is not discarded, since it may be the only one left.
+        CopyState::Synced | CopyState::Staged if transfer.origin == Origin::Standby => Some(Outcome::NotActivated),
+        CopyState::Synced
+        | CopyState::Staged
+        | CopyState::Offered
+        | CopyState::Sealed
+        | CopyState::Copying
+        | CopyState::Activating => None,
+    }
+}
+
+/// Like [`reported`], but a node that was removed counts as idle, since it will never report.
+fn recovered_state(state: &State, node: NodeId, record: &VolumeMove) -> Option<CopyState> {
+    match state.node(node) {
         Some(_) => reported(state, node, record),
         None => Some(CopyState::Idle),
-    };
-    let has_data = |node| state.has_data_of(node, &record.transfer);
-    let revert = || Some(writes::revert(state, now, record, INTERRUPTED));
-    let switch = |phase| Some(writes::switch(state, now, record, phase));
-    if record.transfer.origin != Origin::Source {
-        return match state_of(target)? {
-            CopyState::Activated => switch(MovePhase::Retiring),
-            CopyState::Idle if has_data(target) && source != target => switch(MovePhase::Retiring),
-            CopyState::Idle => revert(),
-            CopyState::Synced | CopyState::Staged if record.transfer.origin == Origin::Standby => revert(),
-            _ => None,
-        };
-    }
-    match (state_of(source)?, state_of(target)) {
-        (CopyState::Idle, _) if has_data(source) => revert(),
-        (CopyState::Idle | CopyState::Sealed, Some(CopyState::Activated)) => switch(MovePhase::Retiring),
-        // Both nodes have finished the move and forgotten it.
-        (CopyState::Idle, Some(CopyState::Idle)) if has_data(target) => switch(MovePhase::Done),
-        (CopyState::Idle, Some(CopyState::Idle)) => Some(writes::abort(state, now, record, INTERRUPTED)),
-        (CopyState::Sealed, Some(CopyState::Idle)) => revert(),
-        _ => None,
     }
 }
 

@@ -1,6 +1,17 @@
 //! Starts, replaces and promotes standby copies.
 //!
 //! **Invariant:** a complete copy is given up only while the source is up and has the volumes, or on a user's request.
+//!
+//! # Example
+//!
+//! `shop_data` on node alpha has a standby copy on beta, which may be promoted automatically if it is at most 5 minutes old.
+//!
+//! - Beta is drained while alpha is up. If gamma can take a copy, [`maintain`] gives up beta's, and [`start`] begins a new one.
+//!   Otherwise beta keeps it.
+//! - Alpha goes down 1 minute after the last copy. The promotion begins, provided that alpha stops the users when its lease expires.
+//!   The age counts until alpha went down, and not until now: no write has been lost since.
+//! - Alpha goes down 10 minutes after the last copy. The record shows why it is not promoted, and the copy is kept for an operator,
+//!   even if the policy is then removed.
 
 use gantry_model::object::{Availability, Node, VolumeRecord};
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
@@ -26,17 +37,11 @@ pub(super) fn start(
     volume: &VolumeRecord,
     fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
 ) -> Option<Transaction> {
-    state.standby_policy(volume)?;
-    if !volume.used || volume.lost.is_some() || !state.is_ready(volume.node) || state.standby_of(&volume.key).is_some()
-    {
+    if !needs_standby(state, volume) {
         return None;
     }
     let group = MoveGroup::to_replace(state, volume).ok()?;
-    group.check_undisputed(state).ok()?;
-    if group.keys.iter().any(|key| state.volume_node(key).is_none()) {
-        return None;
-    }
-    if group.current_move(state).is_some() || group.keys.iter().any(|key| state.standby_of(key).is_some()) {
+    if !can_copy(state, &group) {
         return None;
     }
     let target = group.choose_standby(state, None).ok()?;
@@ -47,24 +52,37 @@ pub(super) fn start(
     Some(writes::create(state, record))
 }
 
+/// Returns whether a policy requests a copy that the volume lacks, and there is data to copy.
+fn needs_standby(state: &State, volume: &VolumeRecord) -> bool {
+    state.standby_policy(volume).is_some()
+        && volume.used
+        && volume.lost.is_none()
+        && state.is_ready(volume.node)
+        && state.standby_of(&volume.key).is_none()
+}
+
+/// Returns whether all of the group's data is on its node and beyond doubt, and no move or other standby copy covers any of it.
+fn can_copy(state: &State, group: &MoveGroup) -> bool {
+    group.check_undisputed(state).is_ok()
+        && group.keys.iter().all(|key| state.volume_node(key).is_some())
+        && group.current_move(state).is_none()
+        && group.keys.iter().all(|key| state.standby_of(key).is_none())
+}
+
 /// Returns the next step of a record in the phase `Standby`, if one is due.
 pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
     let target = match check_needed(state, now, record) {
         Ok(target) => target,
         Err(reason) => return Some(writes::abort(state, now, record, &reason)),
     };
-    let has_failed = record.failure.is_some() && record.phase_since != record.started_at;
-    if has_failed && now.since(record.phase_since) < PROMOTION_RETRY_DELAY {
+    // Only a failed promotion makes a record enter this phase a second time.
+    let has_promotion_failed = record.failure.is_some() && record.phase_since != record.started_at;
+    if has_promotion_failed && now.since(record.phase_since) < PROMOTION_RETRY_DELAY {
         return None;
     }
     let failure = match check_automatic_promotion(state, now, record, target) {
         Ok(true) => return Some(promote(state, now, record.clone())),
-        Ok(false) if !state.is_ready(target.id) => Some(format!("node {} is down", target.name)),
-        Ok(false) => {
-            let error = target.move_report(record.id()).and_then(|report| report.error.as_ref());
-            let error = error.map(|error| format!("node {}: {error}", target.name));
-            error.or_else(|| ineligibility(state, record, target))
-        }
+        Ok(false) => problem_of_target(state, record, target),
         Err(reason) => Some(format!("not promoted automatically: {reason}")),
     };
     let updated = VolumeMove {
@@ -73,6 +91,19 @@ pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Op
         ..record.clone()
     };
     (updated != *record).then(|| writes::update(state, now, updated))
+}
+
+/// Returns why the target does not update the copy, or could not run the users after a promotion.
+fn problem_of_target(state: &State, record: &VolumeMove, target: &Node) -> Option<String> {
+    if !state.is_ready(target.id) {
+        return Some(format!("node {} is down", target.name));
+    }
+    if let Some(error) = target.move_report(record.id()).and_then(|report| report.error.as_ref()) {
+        return Some(format!("node {}: {error}", target.name));
+    }
+    let volume = volumes(state, record).next()?;
+    let group = MoveGroup::to_replace(state, volume).ok()?;
+    group.check_eligible(state, target).err()
 }
 
 /// Begins the promotion of a complete copy.
@@ -95,25 +126,19 @@ fn interval(state: &State, record: &VolumeMove) -> Option<DurationMs> {
 /// Returns the target, or why the copy is given up.
 fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Result<&'a Node, String> {
     let target = state.node(record.transfer.target).ok_or("its node was removed")?;
-    if volumes(state, record).any(|volume| volume.node != record.transfer.source) {
-        return Err("the volumes have moved".to_string());
-    }
-    // It could not be promoted any more. Its node keeps it as a retired copy.
-    if record.transfer.names.iter().any(|name| state.volume(name).is_none()) {
-        return Err("a volume was deleted".to_string());
-    }
-    if state.volume_moves().any(|other| supersedes(other, record)) {
-        return Err("a volume was restored".to_string());
-    }
+    check_promotable(state, record)?;
+    // The copy may be all that is left of the data, so none of the reasons below is good enough.
     let has_copy = state.standby_taken_at(record).is_some();
     if has_copy && !state.is_source_intact(record) && !is_abandoned(state, record) {
         return Ok(target);
     }
-    let mut wanted = volumes(state, record).filter(|volume| state.standby_policy(volume).is_some());
-    let volume = wanted.next().ok_or("no service requests it any more")?;
+    let volume = volumes(state, record)
+        .find(|volume| state.standby_policy(volume).is_some())
+        .ok_or("no service requests it any more")?;
     if state.has_lost_volume(record) {
         return Err("the volumes are lost".to_string());
     }
+    // No other node could make a copy now.
     if !state.is_ready(record.transfer.source) {
         return Ok(target);
     }
@@ -121,23 +146,51 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     if group.keys != record.keys {
         return Err("its replicas now use other volumes".to_string());
     }
-    let reason = if target.availability == Availability::Drain {
-        "is drained"
-    } else if group.check_eligible(state, target).is_err() {
-        "cannot run the replicas"
-    } else if !state.is_ready(target.id) && now.since(target.status_since) > TARGET_WAIT_MAX {
-        "is down"
-    } else if !has_copy && record.failure.is_some() && now.since(record.started_at) > TARGET_WAIT_MAX {
-        "has failed to make a copy"
-    } else {
-        return Ok(target);
-    };
-    match group.choose_standby(state, Some(target.id)) {
-        Ok(_) => Err(format!(
+    // A copy on a poor target is better than none.
+    if let Some(reason) = reason_to_change_target(state, now, record, &group, target)
+        && group.choose_standby(state, Some(target.id)).is_ok()
+    {
+        return Err(format!(
             "node {} {reason}, so another node takes its place",
             target.name
-        )),
-        Err(_) => Ok(target),
+        ));
+    }
+    Ok(target)
+}
+
+/// Checks that the copy is still one of the current volumes. If it is given up here, its node keeps it as a retired copy.
+fn check_promotable(state: &State, record: &VolumeMove) -> Result<(), String> {
+    if volumes(state, record).any(|volume| volume.node != record.transfer.source) {
+        return Err("the volumes have moved".to_string());
+    }
+    if record.transfer.names.iter().any(|name| state.volume(name).is_none()) {
+        return Err("a volume was deleted".to_string());
+    }
+    if state.volume_moves().any(|other| supersedes(other, record)) {
+        return Err("a volume was restored".to_string());
+    }
+    Ok(())
+}
+
+/// Returns why another node would be a better target, as a phrase that follows the target's name.
+fn reason_to_change_target(
+    state: &State,
+    now: Timestamp,
+    record: &VolumeMove,
+    group: &MoveGroup,
+    target: &Node,
+) -> Option<&'static str> {
+    let has_never_succeeded = state.standby_taken_at(record).is_none() && record.failure.is_some();
+    if target.availability == Availability::Drain {
+        Some("is drained")
+    } else if group.check_eligible(state, target).is_err() {
+        Some("cannot run the replicas")
+    } else if !state.is_ready(target.id) && now.since(target.status_since) > TARGET_WAIT_MAX {
+        Some("is down")
+    } else if has_never_succeeded && now.since(record.started_at) > TARGET_WAIT_MAX {
+        Some("has failed to make a copy")
+    } else {
+        None
     }
 }
 
@@ -152,15 +205,17 @@ fn supersedes(other: &VolumeMove, standby: &VolumeMove) -> bool {
 
 /// Whether a user has deleted the volumes, or has chosen to run without their lost data by removing the policy.
 fn is_abandoned(state: &State, record: &VolumeMove) -> bool {
-    let kept = || volumes(state, record).filter(|volume| volume.deleted_at.is_none());
-    let is_released = state.has_lost_volume(record) && kept().any(|volume| state.has_users(volume));
-    (is_released || kept().next().is_none()) && kept().all(|volume| state.standby_policy(volume).is_none())
-}
-
-/// Returns why the target could not run the users.
-fn ineligibility(state: &State, record: &VolumeMove, target: &Node) -> Option<String> {
-    let group = MoveGroup::to_replace(state, volumes(state, record).next()?).ok()?;
-    group.check_eligible(state, target).err()
+    let mut is_any_kept = false;
+    let mut is_any_used = false;
+    for volume in volumes(state, record).filter(|volume| volume.deleted_at.is_none()) {
+        if state.standby_policy(volume).is_some() {
+            return false;
+        }
+        is_any_kept = true;
+        is_any_used |= state.has_users(volume);
+    }
+    // The policy also disappears with a deleted service, which is no decision about the data.
+    !is_any_kept || (is_any_used && state.has_lost_volume(record))
 }
 
 /// Returns whether to promote the copy now, or why that is requested but not allowed.
@@ -170,13 +225,13 @@ fn check_automatic_promotion(
     record: &VolumeMove,
     target: &Node,
 ) -> Result<bool, String> {
-    let source = state.node(record.transfer.source);
-    let Some(source) = source.filter(|node| !state.is_ready(node.id) && state.is_ready(target.id)) else {
+    let Some(source) = state.node(record.transfer.source) else {
         return Ok(false);
     };
-    // Every policy of the group must allow it.
-    let policies = volumes(state, record).filter_map(|volume| state.standby_policy(volume));
-    let Some(max_age) = policies.map(|policy| policy.promote_max_age).min().flatten() else {
+    if state.is_ready(source.id) || !state.is_ready(target.id) {
+        return Ok(false);
+    }
+    let Some(max_age) = promote_max_age(state, record) else {
         return Ok(false);
     };
     let mut moves = record.keys.iter().filter_map(|key| state.move_of(key));
@@ -184,6 +239,7 @@ fn check_automatic_promotion(
         return Err("a move of the volumes has no outcome yet".to_string());
     }
     let taken_at = state.standby_taken_at(record).ok_or("there is no complete copy")?;
+    // The span of the writes that a promotion gives up, rounded up to whole seconds.
     let age = DurationMs::secs(source.status_since.since(taken_at).0.div_ceil(1000));
     if age > max_age {
         let name = &source.name;
@@ -195,21 +251,35 @@ fn check_automatic_promotion(
         return Err(format!("{} may still be running", replica.object()));
     }
     check_target(state, record, target)?;
-    Ok(target.status_since < source.status_since || now.since(target.status_since) >= RECONNECT_WAIT)
+    // If both nodes were down, the target may merely be the first to return.
+    let has_target_stayed_up = target.status_since < source.status_since;
+    Ok(has_target_stayed_up || now.since(target.status_since) >= RECONNECT_WAIT)
+}
+
+/// Returns the age up to which every policy of the volumes allows an automatic promotion; `None` if one allows none, or there is none.
+fn promote_max_age(state: &State, record: &VolumeMove) -> Option<DurationMs> {
+    let mut lowest: Option<DurationMs> = None;
+    for policy in volumes(state, record).filter_map(|volume| state.standby_policy(volume)) {
+        let max_age = policy.promote_max_age?;
+        lowest = Some(lowest.map_or(max_age, |lowest| lowest.min(max_age)));
+    }
+    lowest
 }
 
 /// Checks that the copy has every volume of the users that is not lost, and that its node can run them.
 pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), String> {
-    volumes(state, record).try_for_each(|volume| {
+    let has_fault = volumes(state, record).any(|volume| volume.fault.is_some());
+    for volume in volumes(state, record) {
         let group = MoveGroup::to_replace(state, volume)?;
-        let mut lacking = group.keys.difference(&record.keys);
-        match lacking.find(|key| state.volume_node(key).is_some()) {
-            Some(key) => Err(format!("the copy lacks volume {key}")),
-            // A promotion is the remedy for a fault.
-            None if volumes(state, record).any(|other| other.fault.is_some()) => group.check_target(state, target),
-            None => group
-                .check_undisputed(state)
-                .and_then(|()| group.check_target(state, target)),
+        let mut not_copied = group.keys.difference(&record.keys);
+        if let Some(key) = not_copied.find(|key| state.volume_node(key).is_some()) {
+            return Err(format!("the copy lacks volume {key}"));
         }
-    })
+        // A fault counts as a dispute, but a promotion is its remedy.
+        if !has_fault {
+            group.check_undisputed(state)?;
+        }
+        group.check_target(state, target)?;
+    }
+    Ok(())
 }

@@ -2,6 +2,21 @@
 //!
 //! **Invariant:** each requires that the move and the volume records that it writes are unchanged. So of a cancellation and a change
 //! of owner, or of two moves of one volume, only one commits.
+//!
+//! # Example
+//!
+//! `shop_data` is moving from node alpha to beta. Only two of these functions change the node in its record:
+//!
+//! | Function | The move | The volume |
+//! |---|---|---|
+//! | [`create`], [`enter`], [`update`] | continues | stays where it is bound |
+//! | [`switch`] | continues | is bound to beta |
+//! | [`abort`] | ends | stays where it is bound |
+//! | [`fail`] | ends, but a promotion returns to `Standby` | stays where it is bound |
+//! | [`revert`] | as for [`fail`] | is bound to alpha again, and is lost if alpha was removed |
+//!
+//! If a user cancels the move while the controller switches it, both transactions require the same version of the move. The second to
+//! arrive is rejected, so the volume is never bound to beta by a move that is aborted.
 
 use std::collections::BTreeMap;
 
@@ -78,27 +93,41 @@ pub(crate) fn update(state: &State, now: Timestamp, record: VolumeMove) -> Trans
 pub(crate) fn switch(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> Transaction {
     let transaction = rebind(state, now, record, record.transfer.target);
     let mut switched = in_phase(state, now, record, phase);
-    let is_automatic = record.transfer.origin == Origin::Adopted && record.replaced.is_empty();
-    if record.transfer.origin != Origin::Source && !is_automatic {
-        let volumes = record.keys.iter().filter_map(|key| state.volume(key));
-        switched
-            .replaced
-            .extend(volumes.flat_map(|volume| replaced_copies(state, volume)));
+    if gives_up_writes(record) {
+        for volume in record.keys.iter().filter_map(|key| state.volume(key)) {
+            switched.replaced.extend(replaced_copies(state, volume));
+        }
     }
     store(state, switched, transaction)
 }
 
+/// Returns whether a user or a policy has chosen the target's data over writes that it may lack. A move from the source loses none, and
+/// an automatic adoption, which is one without replaced copies, must not give any up.
+fn gives_up_writes(record: &VolumeMove) -> bool {
+    match record.transfer.origin {
+        Origin::Source => false,
+        Origin::Standby | Origin::Backup => true,
+        Origin::Adopted => !record.replaced.is_empty(),
+    }
+}
+
 /// Returns the bound copies of a record, and what remains of a lost history whose newest copy no node has reported.
 fn replaced_copies(state: &State, record: &VolumeRecord) -> Vec<ReplacedCopy> {
-    let bound = record.lineages.iter().map(|(volume, lineage)| ReplacedCopy {
-        volume: volume.clone(),
-        lineage: lineage.clone(),
-    });
-    let others = copies::of(state, record).into_iter();
-    let others = others.filter(|located| {
-        located.is_bound(record) || (located.is_unverified() && located.copy.kind != CopyKind::Current)
-    });
-    bound.chain(others.map(|located| located.replaced_in(record))).collect()
+    let mut replaced = Vec::new();
+    // The record's node may be gone, and its report with it.
+    for (volume, lineage) in &record.lineages {
+        replaced.push(ReplacedCopy {
+            volume: volume.clone(),
+            lineage: lineage.clone(),
+        });
+    }
+    for located in copies::of(state, record) {
+        let is_from_lost_history = located.is_unverified() && located.copy.kind != CopyKind::Current;
+        if located.is_bound(record) || is_from_lost_history {
+            replaced.push(located.replaced_in(record));
+        }
+    }
+    replaced
 }
 
 /// Ends a move, and leaves the volumes where they are bound.
@@ -146,32 +175,40 @@ fn aborted(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> 
 }
 
 fn in_phase(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> VolumeMove {
+    let (_copied, size) = state.move_progress(record);
     VolumeMove {
         phase,
         phase_since: now,
-        size: state.move_progress(record).1,
+        size,
         ..record.clone()
     }
 }
 
 /// Binds the move's volumes to one of its nodes. Those that return to a node that no longer has them are lost.
 fn rebind(state: &State, now: Timestamp, record: &VolumeMove, node: NodeId) -> Transaction {
+    let transfer = &record.transfer;
+    let is_gone = if transfer.is_failover() && node == transfer.source {
+        // The loss of the data may be why the failover began.
+        !state.has_data_of(node, transfer)
+    } else {
+        state.node(node).is_none()
+    };
     let mut transaction = Transaction::new(now, Vec::new());
-    let volumes = record.keys.iter().filter_map(|key| state.volume(key));
-    let is_own = |volume: &&VolumeRecord| record.transfer.role_of(volume.node).is_some();
-    for volume in volumes.filter(is_own) {
-        let is_gone = match record.transfer.is_failover() && node == record.transfer.source {
-            true => !state.has_data_of(node, &record.transfer),
-            false => state.node(node).is_none(),
-        };
+    for volume in record.keys.iter().filter_map(|key| state.volume(key)) {
+        // A volume that has been bound to a third node since is no longer this move's.
+        if transfer.role_of(volume.node).is_none() {
+            continue;
+        }
         let mut bound = VolumeRecord {
             node,
             lost: is_gone.then(|| "its node was removed or no longer has it".to_string()),
             renamed_from: None,
+            // A fault describes the disk of one node.
             fault: volume.fault.filter(|_| node == volume.node),
             ..volume.clone()
         };
-        if volume.lost.is_some() && record.transfer.origin == Origin::Adopted {
+        // The adopted copy need not include the lost data, so its node's report must not be compared with that.
+        if volume.lost.is_some() && transfer.origin == Origin::Adopted {
             bound.lineages.clear();
         }
         put_volume(state, bound, &mut transaction);
@@ -186,45 +223,15 @@ fn put_volume(state: &State, volume: VolumeRecord, transaction: &mut Transaction
     transaction.ops.push(Op::put(Object::Volume(Box::new(volume))));
 }
 
+/// Completes a transaction with the write of the move, and with its event if the phase has one.
 fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Transaction {
-    let kind = match record.phase {
-        MovePhase::Copying | MovePhase::Done | MovePhase::Recovering => Some(EventKind::Move),
-        MovePhase::Standby if record.failure.is_some() => Some(EventKind::Warning),
-        MovePhase::Standby => Some(EventKind::Move),
-        MovePhase::Aborted if record.transfer.origin == Origin::Standby => Some(EventKind::Move),
-        MovePhase::Aborted => Some(EventKind::Warning),
-        // Writes after the copy was taken are gone.
-        MovePhase::Retiring if record.transfer.origin != Origin::Source => Some(EventKind::Warning),
-        MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating | MovePhase::Retiring => None,
-    };
-    if let Some(kind) = kind {
+    if let Some(kind) = event_kind(&record) {
         let name = record.transfer.names.first().or(record.keys.first());
         let object = ObjectRef::volume(&record.namespace, name.map_or("", |name| name.trim_end_matches('.')));
-        let message = match record.taken_at.filter(|_| record.phase == MovePhase::Retiring) {
-            Some(taken_at) => {
-                let age = DurationMs::secs(record.phase_since.since(taken_at).0 / 1000);
-                let copy = match record.transfer.origin {
-                    Origin::Standby => "standby copy",
-                    Origin::Backup => "backup",
-                    Origin::Source | Origin::Adopted => "copy",
-                };
-                let node = state.node(record.transfer.target).map_or("", |node| &node.name);
-                format!(
-                    "{} replaced on node {node} by a {copy} that is {age} old",
-                    record.transfer
-                )
-            }
-            None if record.phase == MovePhase::Retiring => {
-                let name = |id| state.node(id).map_or("", |node| node.name.as_str());
-                let source = name(record.transfer.source);
-                let target = name(record.transfer.target);
-                let other = match record.transfer.is_in_place() || source.is_empty() {
-                    true => String::new(),
-                    false => format!("; what node {source} has becomes an old copy"),
-                };
-                format!("adopted the copy of {} on node {target}{other}", record.transfer)
-            }
-            None => describe(state, &record),
+        let message = if record.phase == MovePhase::Retiring {
+            describe_replacement(state, &record)
+        } else {
+            describe(state, &record)
         };
         let event = NewEvent::new(object, kind, truncate(&message, MESSAGE_BYTES_MAX));
         transaction.ops.push(Op::Record(event));
@@ -232,4 +239,43 @@ fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Tra
     transaction.require.push(unchanged(state, Key::VolumeMove(record.id())));
     transaction.ops.push(Op::put(Object::VolumeMove(Box::new(record))));
     transaction
+}
+
+fn event_kind(record: &VolumeMove) -> Option<EventKind> {
+    match record.phase {
+        MovePhase::Copying | MovePhase::Done | MovePhase::Recovering => Some(EventKind::Move),
+        MovePhase::Standby if record.failure.is_some() => Some(EventKind::Warning),
+        MovePhase::Standby => Some(EventKind::Move),
+        // This is how every standby copy ends that is never promoted.
+        MovePhase::Aborted if record.transfer.origin == Origin::Standby => Some(EventKind::Move),
+        MovePhase::Aborted => Some(EventKind::Warning),
+        // Writes after the copy was taken are gone.
+        MovePhase::Retiring if record.transfer.origin != Origin::Source => Some(EventKind::Warning),
+        MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating | MovePhase::Retiring => None,
+    }
+}
+
+/// Describes which data has replaced the volumes, with its age if it has one. An adopted current copy has none.
+fn describe_replacement(state: &State, record: &VolumeMove) -> String {
+    let transfer = &record.transfer;
+    let target = name_or_empty(state, transfer.target);
+    if let Some(taken_at) = record.taken_at {
+        let age = DurationMs::secs(record.phase_since.since(taken_at).0 / 1000);
+        let copy = match transfer.origin {
+            Origin::Standby => "standby copy",
+            Origin::Backup => "backup",
+            Origin::Source | Origin::Adopted => "copy",
+        };
+        return format!("{transfer} replaced on node {target} by a {copy} that is {age} old");
+    }
+    let adopted = format!("adopted the copy of {transfer} on node {target}");
+    let source = name_or_empty(state, transfer.source);
+    if transfer.is_in_place() || source.is_empty() {
+        return adopted;
+    }
+    format!("{adopted}; what node {source} has becomes an old copy")
+}
+
+fn name_or_empty(state: &State, node: NodeId) -> &str {
+    state.node(node).map_or("", |node| node.name.as_str())
 }

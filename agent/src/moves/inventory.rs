@@ -1,4 +1,15 @@
 //! Reports the copies of volumes on the node and their approximate sizes, and removes the deleted copies that are due.
+//!
+//! **Invariant:** the node removes only deleted copies by itself, oldest first. Old and standby copies wait for the leader.
+//!
+//! # Example
+//!
+//! A user deletes the volume `logs` on Monday, and `cache` an hour later.
+//!
+//! - With enough free space, each is removed when its [`COPY_RETENTION`] has passed, on Tuesday.
+//! - If the disk is nearly full, `logs` is removed at once and reported as reclaimed, for which the leader records a warning. `cache`
+//!   follows only if the disk is still nearly full a second later.
+//! - While a move adopts the deleted copy of `logs`, that copy is not removed, and `cache` waits behind it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -6,9 +17,9 @@ use std::sync::Arc;
 
 use gantry_env::{Env, System};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{LocalKind, anonymous_prefix};
+use gantry_model::spec::anonymous_prefix;
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind, VolumeCopy};
-use gantry_model::volume_move::{MoveReport, Transfer};
+use gantry_model::volume_move::Transfer;
 use gantry_model::{ApiError, ByteSize, DurationMs, Timestamp, Uid};
 use gantry_volume_sync::Control;
 
@@ -145,29 +156,12 @@ impl Moves {
         }
         let shared = Arc::clone(&self.shared);
         let store = self.store.clone();
-        let fork = move || -> Result<(), ApiError> {
-            let used = used_data(&shared)?;
-            let is_used = |name: &&String| {
-                let mut used = used.iter();
-                used.any(|(kind, own)| *own == **name || (*kind == LocalKind::Anonymous && name.starts_with(own)))
-            };
-            for name in due.keys().filter(is_used) {
-                let forked = metadata::update_lineage(&store.volume(name), |lineage| {
-                    let mut forked = lineage.fork(Uid(System.random_u64()));
-                    forked.recovery = Some(recovery);
-                    forked
-                });
-                if let Err(error) = forked {
-                    tracing::warn!(%error, volume = name, "failed to update the lineage of a volume");
-                }
-            }
-            Ok(())
-        };
-        if let Err(error) = blocking(fork).await {
+        if let Err(error) = blocking(move || fork_used(&shared, &store, &due, recovery)).await {
             tracing::warn!(%error, "failed to list the volumes that are in use");
         }
     }
 
+    /// Never returns. Looks only at the oldest deleted copy in each round, since no other can be due before it.
     async fn remove_deleted(&self) {
         let dir = self.store.volume("");
         let begun = dir.clone();
@@ -178,39 +172,50 @@ impl Moves {
         loop {
             let listed = dir.clone();
             let (deleted, is_short) = blocking(move || (copies::deleted(&listed), is_short_of_space(&listed))).await;
-            let has_deleted = |info: &NodeDynamicInfo| info.copies.values().any(|copy| copy.kind == CopyKind::Deleted);
             let Some((deleted_at, name)) = deleted.into_iter().next() else {
-                drop(tokio::time::timeout(MEASURE_INTERVAL.to_std(), reports.wait_for(has_deleted)).await);
+                // A report that is too large lacks the deleted copies, so the disk is also read after a timeout.
+                drop(tokio::time::timeout(MEASURE_INTERVAL.to_std(), reports.wait_for(has_deleted_copy)).await);
                 tokio::time::sleep(DELETED_POLL_INTERVAL.to_std()).await;
                 continue;
             };
             let is_expired = self.shared.clock.history().age(deleted_at) >= COPY_RETENTION;
-            let is_purged = (is_expired || is_short) && self.purge(name, is_expired).await;
-            // Some file systems free blocks in the background, so only the next measurement shows whether that was enough.
-            if !(is_purged && is_expired) {
-                tokio::time::sleep(DELETED_POLL_INTERVAL.to_std()).await;
+            if is_expired {
+                if self.purge(&name, is_expired).await {
+                    // The next copy may have expired too.
+                    continue;
+                }
+            } else if is_short && self.purge(&name, is_expired).await {
+                self.report_reclaimed(name);
             }
+            // Some file systems free blocks in the background, so only the next measurement shows whether that was enough.
+            tokio::time::sleep(DELETED_POLL_INTERVAL.to_std()).await;
         }
     }
 
-    /// Returns whether the copy is gone.
-    async fn purge(&self, name: String, is_expired: bool) -> bool {
-        let is_adopted = |report: &MoveReport| report.transfer.adopts(&name);
-        if self.shared.dynamic_info.borrow().volume_moves.values().any(is_adopted) {
+    /// Removes a deleted copy, unless a user is recovering it. Returns whether the copy is gone.
+    async fn purge(&self, name: &str, is_expired: bool) -> bool {
+        if self.is_being_adopted(name) {
             return false;
         }
-        if let Err(error) = self.volumes.purge(name.clone()).await {
+        if let Err(error) = self.volumes.purge(name.to_string()).await {
             tracing::warn!(%error, "failed to remove a deleted volume");
             return false;
         }
         tracing::info!(copy = name, is_expired, "removed a deleted volume");
-        if !is_expired {
-            self.shared.dynamic_info.send_modify(|info| {
-                info.reclaimed_copies.insert(0, name);
-                info.reclaimed_copies.truncate(RECLAIMED_MAX);
-            });
-        }
         true
+    }
+
+    fn is_being_adopted(&self, copy: &str) -> bool {
+        let info = self.shared.dynamic_info.borrow();
+        info.volume_moves.values().any(|report| report.transfer.adopts(copy))
+    }
+
+    /// Reports to the leader that a copy was removed before the end of its retention period.
+    fn report_reclaimed(&self, copy: String) {
+        self.shared.dynamic_info.send_modify(|info| {
+            info.reclaimed_copies.insert(0, copy);
+            info.reclaimed_copies.truncate(RECLAIMED_MAX);
+        });
     }
 
     async fn measure_regularly(&self) {
@@ -224,6 +229,7 @@ impl Moves {
                 self.measure_new_volumes().await;
                 continue;
             }
+            // Nothing writes to a retired copy, so it is measured only once.
             let mut unchanging = self.reported_sizes();
             unchanging.retain(|name, _| CopyKind::of(name) != CopyKind::Current);
             self.measure(unchanging).await;
@@ -244,46 +250,111 @@ impl Moves {
     async fn measure(&self, known: BTreeMap<String, ByteSize>) {
         let store = self.store.clone();
         let reported = self.reported_sizes();
-        let measure = move |control: &Control| {
-            let size = |name: String| {
-                let data = store.volume(&name).join("_data");
-                let measured = || Some(ByteSize(gantry_volume_sync::measure(&data, control).ok()?.bytes));
-                let size = known.get(&name).copied().or_else(measured)?;
-                let is_close = |old: &ByteSize| old.0.abs_diff(size.0) < CHANGE_MIN.0.max(old.0 / 10);
-                let size = reported.get(&name).copied().filter(is_close).unwrap_or(size);
-                Some((name, size))
-            };
-            let mut names = store.names().unwrap_or_default();
-            names.sort_by_key(|name| CopyKind::of(name) != CopyKind::Current);
-            if !names.is_empty()
-                && let Err(error) = store.keep_spare()
-            {
-                tracing::debug!(%error, "failed to allocate the spare record of a move");
-            }
-            names.into_iter().take(SIZES_MAX).filter_map(size).collect()
-        };
-        let sizes: BTreeMap<String, ByteSize> = controlled(Control::default(), &self.shutdown, measure).await;
-        let replace = |current: &mut BTreeMap<String, ByteSize>| std::mem::replace(current, sizes) != *current;
-        self.shared
-            .dynamic_info
-            .send_if_modified(|info| replace(&mut info.volume_sizes));
+        let sizes = controlled(Control::default(), &self.shutdown, move |control: &Control| {
+            measure_copies(&store, &known, &reported, control)
+        })
+        .await;
+        self.shared.dynamic_info.send_if_modified(|info| {
+            let is_changed = info.volume_sizes != sizes;
+            info.volume_sizes = sizes;
+            is_changed
+        });
     }
 }
 
-/// Returns the volume names and the prefixes of anonymous volumes of the replicas that the leader wants to run.
-fn used_data(shared: &Shared) -> Result<Vec<(LocalKind, String)>, ApiError> {
-    let view = shared.cluster_view.load();
-    let mut used = Vec::new();
-    for record in shared.disk.records()? {
-        let item = &record.item;
-        let latest = view.replicas.get(&item.id);
-        if item.desired == Desired::Run && latest.is_some_and(|latest| latest.desired == Desired::Run) {
-            let named = item.spec.local_volumes(&item.namespace);
-            used.extend(named.map(|name| (LocalKind::Named, item.slot.volume_name(&name))));
-            used.push((LocalKind::Anonymous, anonymous_prefix(item.service, item.slot)));
+/// Returns the sizes to report, without measuring those that are `known`. A size that has hardly changed stays as `reported`. Blocks.
+fn measure_copies(
+    store: &MoveStore,
+    known: &BTreeMap<String, ByteSize>,
+    reported: &BTreeMap<String, ByteSize>,
+    control: &Control,
+) -> BTreeMap<String, ByteSize> {
+    let mut names = store.names().unwrap_or_default();
+    // If there are too many, the retired copies are left out.
+    names.sort_by_key(|name| CopyKind::of(name) != CopyKind::Current);
+    // The spare lets the node begin to move a volume away after its disk has filled up.
+    if !names.is_empty()
+        && let Err(error) = store.keep_spare()
+    {
+        tracing::debug!(%error, "failed to allocate the spare record of a move");
+    }
+    let mut sizes = BTreeMap::new();
+    for name in names.into_iter().take(SIZES_MAX) {
+        let Some(size) = known
+            .get(&name)
+            .copied()
+            .or_else(|| measure_copy(store, &name, control))
+        else {
+            continue;
+        };
+        match reported.get(&name) {
+            Some(old) if old.0.abs_diff(size.0) < CHANGE_MIN.0.max(old.0 / 10) => sizes.insert(name, *old),
+            Some(_) | None => sizes.insert(name, size),
+        };
+    }
+    sizes
+}
+
+fn measure_copy(store: &MoveStore, name: &str, control: &Control) -> Option<ByteSize> {
+    let usage = gantry_volume_sync::measure(&store.volume(name).join("_data"), control).ok()?;
+    Some(ByteSize(usage.bytes))
+}
+
+fn has_deleted_copy(info: &NodeDynamicInfo) -> bool {
+    info.copies.values().any(|copy| copy.kind == CopyKind::Deleted)
+}
+
+/// Forks those of the volumes that a replica uses, and notes that this was done for `recovery`. An unused volume gets no new writes, so
+/// a successor from the lost history may still supersede it. Blocks.
+fn fork_used(
+    shared: &Shared,
+    store: &MoveStore,
+    volumes: &BTreeMap<String, VolumeCopy>,
+    recovery: Timestamp,
+) -> Result<(), ApiError> {
+    let used = UsedData::of(shared)?;
+    for name in volumes.keys().filter(|name| used.includes(name)) {
+        let updated = metadata::update_lineage(&store.volume(name), |lineage| {
+            let mut forked = lineage.fork(Uid(System.random_u64()));
+            forked.recovery = Some(recovery);
+            forked
+        });
+        // The copy stays due, so the next check repeats this.
+        if let Err(error) = updated {
+            tracing::warn!(%error, volume = name, "failed to update the lineage of a volume");
         }
     }
-    Ok(used)
+    Ok(())
+}
+
+/// The volumes of the replicas that the leader wants to run.
+#[derive(Default)]
+struct UsedData {
+    names: Vec<String>,
+    /// The prefixes of their anonymous volumes.
+    prefixes: Vec<String>,
+}
+
+impl UsedData {
+    fn of(shared: &Shared) -> Result<Self, ApiError> {
+        let view = shared.cluster_view.load();
+        let mut used = Self::default();
+        for record in shared.disk.records()? {
+            let item = &record.item;
+            // The record on the disk may be from the lost history.
+            let latest = view.replicas.get(&item.id);
+            if item.desired == Desired::Run && latest.is_some_and(|latest| latest.desired == Desired::Run) {
+                let named = item.spec.local_volumes(&item.namespace);
+                used.names.extend(named.map(|name| item.slot.volume_name(&name)));
+                used.prefixes.push(anonymous_prefix(item.service, item.slot));
+            }
+        }
+        Ok(used)
+    }
+
+    fn includes(&self, volume: &str) -> bool {
+        self.names.iter().any(|name| name == volume) || self.prefixes.iter().any(|prefix| volume.starts_with(prefix))
+    }
 }
 
 /// The volumes may be on another file system than the one that the node's conditions describe.

@@ -2,6 +2,18 @@
 //!
 //! **Invariant:** the order is new packs, new index files, deletion of the old index files, deletion of packs. After
 //! any step, every used blob is in an indexed pack.
+//!
+//! # Example
+//!
+//! [`mark`] marks the blobs that the remaining snapshots use. Then each of three packs gets a [`Decision`]:
+//!
+//! | Unused bytes | Decision | In the new index | Its file |
+//! |---|---|---|---|
+//! | 10 % | `Keep` | as it is | stays |
+//! | 60 % | `Rewritten` | its used blobs, in new packs | is deleted |
+//! | 100 % | `Unused` | nothing | is deleted |
+//!
+//! If a snapshot cannot be read or lacks a blob, nothing is deleted. If the lock is lost, nothing more is.
 
 use std::sync::atomic::AtomicBool;
 
@@ -22,34 +34,41 @@ const UNUSED_PERCENT_MAX: u64 = 20;
 /// Returns the freed bytes, or `None` if the repository is in use.
 pub fn run(store: &Store) -> Result<Option<u64>> {
     match Lock::exclusive(store) {
+        Ok(lock) => lock.hold(|lock| prune(store, lock)).map(Some),
         Err(Error::Locked { .. }) => Ok(None),
-        lock => lock?.hold(|lock| prune(store, lock)).map(Some),
+        Err(error) => Err(error),
     }
 }
 
+/// What happens to a pack.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Decision {
     /// No index file has listed a used blob in the pack, so it is deleted.
     Unused,
+    /// Too little of it is unused to be worth a download and an upload.
     Keep,
+    /// Its used blobs have been copied to new packs, so it is deleted.
     Rewritten,
 }
 
+/// Returns by how many bytes the packs have shrunk.
 fn prune(store: &Store, lock: &Lock<'_>) -> Result<u64> {
     let mut reader = Reader::new(store, Index::load(store, &std::env::temp_dir())?);
     mark(store, &mut reader)?;
+
     let writer = Writer::new(store, lock);
+    // One for each of `reader.index.packs`.
     let mut decisions = vec![Decision::Unused; reader.index.packs.len()];
     let old_files = std::mem::take(&mut reader.index.files);
     writer.run_here(None, |queue| {
         for file in &old_files {
-            for pack in index::read_file(store, *file)? {
-                // An interrupted prune leaves packs in several index files.
-                if let Some(number) = reader
-                    .index
-                    .pack_number(pack.id)
-                    .filter(|number| decisions[*number] == Decision::Unused)
-                {
+            let packs = index::read_file(store, *file)?;
+            for pack in packs {
+                let Some(number) = reader.index.pack_number(pack.id) else {
+                    continue;
+                };
+                // An interrupted prune leaves packs in several index files. Sweeping a kept pack again would find no marks.
+                if decisions[number] == Decision::Unused {
                     decisions[number] = sweep(&mut reader, &writer, queue, number, pack)?;
                 }
             }
@@ -57,41 +76,54 @@ fn prune(store: &Store, lock: &Lock<'_>) -> Result<u64> {
         Ok(())
     })?;
     let added_bytes = writer.finish()?;
-    // `sweep` has removed the mark of every blob that is in the new index.
+    // `sweep` has removed the mark of every blob that is in the new index. One that is still marked would be lost.
     if reader.index.marked != 0 {
         return Err(Error::damaged("index", "its files list different blobs for one pack"));
     }
-    for file in old_files {
-        lock.verify()?;
-        store.delete(Section::Index, file)?;
-    }
-    let mut deleted_bytes = 0_u64;
-    for (&(id, bytes), _) in reader
-        .index
-        .packs
-        .iter()
-        .zip(decisions)
-        .filter(|(_, decision)| *decision != Decision::Keep)
-    {
-        lock.verify()?;
-        store.delete(Section::Packs, id)?;
-        deleted_bytes = deleted_bytes.saturating_add(bytes);
-    }
+
+    delete_index_files(store, lock, &old_files)?;
+    let deleted_bytes = delete_packs(store, lock, &reader.index, &decisions)?;
     Ok(deleted_bytes.saturating_sub(added_bytes))
+}
+
+fn delete_index_files(store: &Store, lock: &Lock<'_>, files: &[Id]) -> Result<()> {
+    for file in files {
+        // Without the lock, a backup may have begun to rely on what the old index lists.
+        lock.verify()?;
+        store.delete(Section::Index, *file)?;
+    }
+    Ok(())
+}
+
+/// Deletes the packs of the old index that the new one does not list, and returns their size in bytes.
+fn delete_packs(store: &Store, lock: &Lock<'_>, old_index: &Index, decisions: &[Decision]) -> Result<u64> {
+    let mut deleted_bytes = 0_u64;
+    for (number, &(id, bytes)) in old_index.packs.iter().enumerate() {
+        if decisions[number] != Decision::Keep {
+            lock.verify()?;
+            store.delete(Section::Packs, id)?;
+            deleted_bytes = deleted_bytes.saturating_add(bytes);
+        }
+    }
+    Ok(deleted_bytes)
 }
 
 /// Marks the blobs of all snapshots, including those that restic has written. Fails if one is missing.
 fn mark(store: &Store, reader: &mut Reader<'_>) -> Result<()> {
     let mut pending = Vec::new();
     for id in store.ids(Section::Snapshots)? {
-        let file = store.load::<SnapshotFile>(Section::Snapshots, id)?;
-        if file.is_none() && store.ids(Section::Snapshots)?.contains(&id) {
-            return Err(Error::damaged(
-                Name::File(Section::Snapshots, id),
-                "it is listed, but cannot be read",
-            ));
+        match store.load::<SnapshotFile>(Section::Snapshots, id)? {
+            Some(file) => pending.push(file.tree),
+            // Skipping it would delete its data.
+            None if store.ids(Section::Snapshots)?.contains(&id) => {
+                return Err(Error::damaged(
+                    Name::File(Section::Snapshots, id),
+                    "it is listed, but cannot be read",
+                ));
+            }
+            // It was deleted since the first listing, which needs no lock.
+            None => {}
         }
-        pending.extend(file.map(|file| file.tree));
     }
     mark_trees(reader, pending, &AtomicBool::new(false))
 }
@@ -100,7 +132,9 @@ fn mark(store: &Store, reader: &mut Reader<'_>) -> Result<()> {
 pub fn mark_trees(reader: &mut Reader<'_>, mut pending: Vec<Id>, cancel: &AtomicBool) -> Result<()> {
     while let Some(tree) = pending.pop() {
         check_cancel(cancel)?;
-        if !reader.index.mark(BlobType::Tree, tree)? {
+        // Snapshots share most of their trees, so each is read only once.
+        let is_first_visit = reader.index.mark(BlobType::Tree, tree)?;
+        if !is_first_visit {
             continue;
         }
         let mut listing = reader.tree(tree)?;
@@ -137,7 +171,8 @@ fn sweep(
         return Ok(Decision::Unused);
     }
     if unused_bytes * 100 <= total_bytes * UNUSED_PERCENT_MAX {
-        return writer.index(pack).map(|()| Decision::Keep);
+        writer.index(pack)?;
+        return Ok(Decision::Keep);
     }
     for blob in used {
         queue.push(blob.kind, blob.id, reader.blob(blob.kind, blob.id)?)?;

@@ -3,10 +3,24 @@
 //! **Invariant:** data is removed only while no remaining service mounts it. A service that starts to mount it cancels the deletion,
 //! unless it is the volume of a deleted Kubernetes claim, on which no replica starts.
 //! Out of scope: calling the nodes (`control-plane`).
+//!
+//! # Example
+//!
+//! A user deletes the service `db` with its volume `shop_data`, which is on node alpha. [`next_step`] then returns:
+//!
+//! | Situation | Step |
+//! |---|---|
+//! | The replica of `db` is still stopping, or alpha is down | `Wait` |
+//! | It has stopped, and alpha is up | `Remove`; the caller asks alpha, and then calls [`finish`] |
+//! | The user has applied `db` again in the meantime | `Cancel`: the data is kept, with a warning |
+//! | Alpha was removed from the cluster | `Finish`: there is no node to ask |
+//!
+//! The volume of a deleted Kubernetes claim is *released*. A new claim of the same name does not cancel its deletion, but may have
+//! another volume under that name, which must not be removed in its place.
 
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeStatus, Service, VolumeRecord};
-use gantry_model::spec::{Join, JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
+use gantry_model::spec::{JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
 use gantry_model::{ByteSize, NodeId, ObjectRef, QualifiedName, ServiceId, Timestamp};
 use gantry_reconcile::copies::Located;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
@@ -65,29 +79,41 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
     if !record.is_released() && !users(state, name_or_prefix(record)).is_empty() {
         return Step::Cancel;
     }
-    let Some(node) = state.node(record.node).filter(|_| record.lost.is_none()) else {
+    let Some(node) = state.node(record.node) else {
         return Step::Finish;
     };
-    if record.renamed_from.is_some() || (record.is_released() && node.facts.is_outdated) {
-        return Step::Wait;
-    }
-    if record.is_released() && has_namesake(node, record) {
+    if record.lost.is_some() {
         return Step::Finish;
     }
-    if record.is_released() && is_name_mounted(state, record) {
+    // The node removes a volume by its name, and the data may have either name now.
+    if record.renamed_from.is_some() {
         return Step::Wait;
     }
-    // A replica that has not stopped yet could create the volume again.
-    let own = state
-        .replicas_on(node.id)
-        .filter(|replica| replica.namespace == record.user.namespace);
-    let mut services = own
-        .filter(|replica| replica.holds_resources())
-        .filter_map(|replica| state.service(replica.service));
-    match node.status == NodeStatus::Ready && !services.any(|service| is_leaving(state, service)) {
-        true => Step::Remove,
-        false => Step::Wait,
+    if record.is_released() {
+        // Only a current report shows whose volume has the name.
+        if node.facts.is_outdated {
+            return Step::Wait;
+        }
+        if has_namesake(node, record) {
+            return Step::Finish;
+        }
+        if is_name_mounted(state, record) {
+            return Step::Wait;
+        }
     }
+    if node.status != NodeStatus::Ready || has_stopping_replica(state, record) {
+        return Step::Wait;
+    }
+    Step::Remove
+}
+
+/// Returns whether a deleted service of the volume's namespace still has a replica on its node. That could create the volume again.
+fn has_stopping_replica(state: &State, record: &VolumeRecord) -> bool {
+    state
+        .replicas_on(record.node)
+        .filter(|replica| replica.namespace == record.user.namespace && replica.holds_resources())
+        .filter_map(|replica| state.service(replica.service))
+        .any(|service| is_leaving(state, service))
 }
 
 /// Returns whether another volume has the name of a released one. A later claim may have created it, in a history that a recovery has lost.
@@ -124,14 +150,15 @@ pub fn cancel(state: &State, now: Timestamp, record: &VolumeRecord) -> Transacti
 
 /// Returns the write that ends a deletion without removing the data. A record that remained only for the deletion ends with it.
 pub(crate) fn keep(record: &VolumeRecord) -> Op {
-    let kept = VolumeRecord {
+    let exists_only_for_deletion =
+        record.kind == LocalKind::Anonymous || record.key == copy_key(&record.name, record.node);
+    if exists_only_for_deletion {
+        return Op::Delete(Key::Volume(record.key.clone()));
+    }
+    Op::put(Object::Volume(Box::new(VolumeRecord {
         deleted_at: None,
         ..record.clone()
-    };
-    match record.kind == LocalKind::Anonymous || record.key == copy_key(&record.name, record.node) {
-        true => Op::Delete(Key::Volume(kept.key)),
-        false => Op::put(Object::Volume(Box::new(kept))),
-    }
+    })))
 }
 
 /// Returns a transaction of `ops`, or of none if the record has changed since.
@@ -142,10 +169,12 @@ pub(super) fn replace(state: &State, now: Timestamp, record: &VolumeRecord, mut 
     Transaction::new(now, ops).requiring(unchanged(state, Key::Volume(record.key.clone())))
 }
 
+/// Returns the key of a record that only holds the deletion of a copy to which no placement is bound.
 pub(crate) fn copy_key(name: &str, node: NodeId) -> String {
     format!("{name}@{node}")
 }
 
+/// Returns the name of the record's volume, or the prefix that the names of its anonymous volumes share.
 pub(crate) fn name_or_prefix(record: &VolumeRecord) -> &str {
     if record.kind == LocalKind::Anonymous {
         &record.key
@@ -167,20 +196,30 @@ pub fn is_left_behind(state: &State, record: &VolumeRecord) -> bool {
 
 /// Returns the remaining services of all namespaces that mount a volume: as itself, as the volume of one slot, or through a join.
 pub(crate) fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
-    let template = volume.rsplit_once('.').map(|(base, _)| format!("{base}.{VOLUME_SLOT}"));
-    let of_slots = template.filter(|template| matches_pattern(volume, template));
     let mut users: Vec<&Service> = state.volume_users(volume).collect();
-    users.extend(of_slots.iter().flat_map(|template| state.volume_users(template)));
+    if let Some(template) = slot_template(volume) {
+        users.extend(state.volume_users(&template));
+    }
     if let Some(owner) = anonymous_owner(state, volume) {
-        let inherits = |join: &Join| {
-            join.kind.is_volumes()
-                && matches!(&join.source, JoinSource::Service { service, .. } if *service == owner.name)
-        };
         let joiners = state.joiners_of(&owner.namespace, &owner.name);
-        users.extend(joiners.filter(|other| other.spec.external_joins().any(inherits)));
+        users.extend(joiners.filter(|joiner| inherits_volumes(joiner, owner)));
     }
     users.retain(|service| !is_leaving(state, service));
     users
+}
+
+/// Returns the template from which a volume such as `shop_data.2` gets its name, if its last component is a slot number.
+fn slot_template(volume: &str) -> Option<String> {
+    let (base, _slot) = volume.rsplit_once('.')?;
+    let template = format!("{base}.{VOLUME_SLOT}");
+    matches_pattern(volume, &template).then_some(template)
+}
+
+/// Returns whether `joiner` mounts the volumes of `owner`, as with `volumes_from`.
+fn inherits_volumes(joiner: &Service, owner: &Service) -> bool {
+    joiner.spec.external_joins().any(|join| {
+        join.kind.is_volumes() && matches!(&join.source, JoinSource::Service { service, .. } if *service == owner.name)
+    })
 }
 
 /// Returns the service that an anonymous volume, or a prefix of such volumes, belongs to.
@@ -191,7 +230,7 @@ pub(crate) fn anonymous_owner<'a>(state: &'a State, volume: &str) -> Option<&'a 
         .filter(|_| volume.starts_with(&anonymous_service_prefix(id)))
 }
 
-/// The runs of a cron job are deleted some time after it.
+/// Returns whether a service is being deleted, or will be: the runs of a cron job are deleted some time after it.
 fn is_leaving(state: &State, service: &Service) -> bool {
     service.deleting
         || service
@@ -199,6 +238,7 @@ fn is_leaving(state: &State, service: &Service) -> bool {
             .is_some_and(|id| state.service(id).is_none_or(|cron_job| cron_job.deleting))
 }
 
+/// Returns whether a volume name matches a pattern: a prefix followed by `*`, a per-slot template, or else the name itself.
 pub(crate) fn matches_pattern(volume: &str, pattern: &str) -> bool {
     if let Some(prefix) = pattern.strip_suffix('*') {
         return volume.starts_with(prefix);

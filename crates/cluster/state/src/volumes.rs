@@ -4,6 +4,17 @@
 //!
 //! **Invariant:** a placement that leaves recorded data behind records a `warning` event.
 //! Out of scope: where a replica may be placed (`reconcile`).
+//!
+//! # Example
+//!
+//! The service `db` mounts `shop_data`, which does not exist yet.
+//!
+//! 1. Its replica is assigned to node alpha. That creates a record on alpha, which is not yet *used*.
+//! 2. If the replica starts, the record becomes used. If it fails before alpha has created the volume, the record is deleted, so that
+//!    the next replica may try another node.
+//! 3. `db` is scaled to zero, and a user deletes the volume on alpha. The record is marked as *lost*, since `db` still mounts it.
+//!    Without such a service it would be deleted. Removing alpha marks it as lost too.
+//! 4. The next replica may be placed anywhere. That replaces the record, with a warning that the previous data is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -129,31 +140,45 @@ impl State {
 
     /// The data that removing the node would abandon. Excludes caches and ephemeral volumes.
     pub fn volumes_pinned_to(&self, node: NodeId) -> impl Iterator<Item = &VolumeRecord> {
-        let is_needed = move |record: &&VolumeRecord| {
-            let users = self.users_of(record);
-            let stays = |service: &&Service| service.spec.placement.volumes == VolumeRule::Stay;
-            record.kind != LocalKind::Memory && (users.iter().any(stays) || (users.is_empty() && record.pinned))
-        };
-        let here = move |record: &&VolumeRecord| record.node == node && record.lost.is_none();
-        let kept = self.volumes("").filter(|record| record.deleted_at.is_none());
-        let lasting = kept
-            .filter(here)
-            .filter(move |record| self.claim_owner(&record.key).is_none());
-        lasting.filter(is_needed)
+        self.volumes("").filter(move |record| {
+            record.node == node
+                && record.deleted_at.is_none()
+                && record.lost.is_none()
+                && self.claim_owner(&record.key).is_none()
+                && self.is_needed(record)
+        })
+    }
+
+    /// Whether a service is pinned by the data, or the last one was and is gone.
+    fn is_needed(&self, record: &VolumeRecord) -> bool {
+        if record.kind == LocalKind::Memory {
+            return false;
+        }
+        let users = self.users_of(record);
+        if users.is_empty() {
+            return record.pinned;
+        }
+        users
+            .iter()
+            .any(|service| service.spec.placement.volumes == VolumeRule::Stay)
     }
 
     /// The data that prevents the removal of a node. A Node that is being deleted keeps the host paths that no replica will need
     /// elsewhere: they cannot be moved, and remain on its machine.
     pub fn volumes_holding<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a VolumeRecord> {
-        let is_left_behind = move |record: &VolumeRecord| {
-            let is_per_node = |service: &&Service| service.spec.mode.slots().is_none();
-            node.metadata.deleted_at.is_some()
-                && record.kind == LocalKind::Bind
-                && record.directory.is_none()
-                && self.users_of(record).iter().all(is_per_node)
-        };
+        let is_being_deleted = node.metadata.deleted_at.is_some();
         self.volumes_pinned_to(node.id)
-            .filter(move |record| !is_left_behind(record))
+            .filter(move |record| !(is_being_deleted && self.is_host_path_of_node(record)))
+    }
+
+    /// Whether the data is a host path outside any project, which only services with a replica per node use.
+    fn is_host_path_of_node(&self, record: &VolumeRecord) -> bool {
+        record.kind == LocalKind::Bind
+            && record.directory.is_none()
+            && self
+                .users_of(record)
+                .iter()
+                .all(|service| service.spec.mode.slots().is_none())
     }
 
     /// The data that a replica with `spec` uses in a slot of the service, each key once.
@@ -176,12 +201,12 @@ impl State {
         let rule = spec.placement.volumes;
         let has_own_copy =
             rule == VolumeRule::Ignore || (matches!(slot, Slot::Node(_)) && !spec.behavior.claimed_volumes());
-        let needs_record = |claim: &VolumeClaim| {
-            let mut located = submitted.iter().filter(|volume| volume.has_node_affinity);
-            !located.any(|volume| matches!(&volume.source, MountKind::Bind { source, .. } if *source == claim.name))
-        };
-        let claim = |(kind, name): (LocalKind, String)| {
-            let name = slot.volume_name(&name);
+        let mut claims = Vec::new();
+        for (kind, template) in spec.local_data(&service.namespace) {
+            let name = slot.volume_name(&template);
+            if is_located_by_affinity(submitted, &name) {
+                continue;
+            }
             let key = match kind {
                 LocalKind::Anonymous => anonymous_prefix(service.id, slot),
                 LocalKind::Named | LocalKind::Memory if !has_own_copy => name.clone(),
@@ -190,18 +215,13 @@ impl State {
                 }
             };
             let pinned = rule == VolumeRule::Stay && kind != LocalKind::Memory;
-            VolumeClaim {
+            claims.push(VolumeClaim {
                 key,
                 kind,
                 name,
                 pinned,
-            }
-        };
-        let mut claims: Vec<VolumeClaim> = spec
-            .local_data(&service.namespace)
-            .map(claim)
-            .filter(needs_record)
-            .collect();
+            });
+        }
         claims.sort_by(|claim, other| claim.key.cmp(&other.key));
         claims.dedup_by(|claim, other| claim.key == other.key);
         claims
@@ -210,18 +230,21 @@ impl State {
     /// The data that a replica uses.
     #[must_use]
     pub fn claims_of(&self, replica: &Replica) -> Vec<VolumeClaim> {
-        let revision = self.revision_of(replica.service, replica.revision);
-        let claims = |spec: &ServiceSpec| {
-            let service = self.service(replica.service)?;
-            Some(match replica.node {
-                Some(_) => self.claims_with(service, spec, replica.slot, &replica.extra.submitted_volumes),
-                None => self.volume_claims(service, spec, replica.slot),
-            })
+        let Some(revision) = self.revision_of(replica.service, replica.revision) else {
+            return Vec::new();
         };
-        let spec = revision
-            .map(|revision| &*revision.spec)
-            .filter(|spec| spec.has_local_data() || !replica.extra.submitted_volumes.is_empty());
-        spec.and_then(claims).unwrap_or_default()
+        let submitted = &replica.extra.submitted_volumes;
+        if !revision.spec.has_local_data() && submitted.is_empty() {
+            return Vec::new();
+        }
+        let Some(service) = self.service(replica.service) else {
+            return Vec::new();
+        };
+        // A placed replica keeps the submitted volumes that it was placed with, whatever its claims are bound to now.
+        match replica.node {
+            Some(_) => self.claims_with(service, &revision.spec, replica.slot, submitted),
+            None => self.volume_claims(service, &revision.spec, replica.slot),
+        }
     }
 
     /// Returns the innermost directory of the project that contains a host path of the replica.
@@ -275,8 +298,10 @@ impl State {
             self.inherit_modified_files(replica, at, changes);
         }
         for claim in self.claims_of(replica) {
-            let node = replica.node.filter(|node| self.node(*node).is_some());
-            let (Some(node), Some(service)) = (node, self.service(replica.service)) else {
+            let Some(node) = replica.node.filter(|node| self.node(*node).is_some()) else {
+                return;
+            };
+            let Some(service) = self.service(replica.service) else {
                 return;
             };
             let mut record = VolumeRecord {
@@ -299,6 +324,7 @@ impl State {
         }
     }
 
+    /// Stores `record`, which describes the data of a replica that was just placed, in place of what was known about that data.
     fn bind(&mut self, replica: &Replica, mut record: VolumeRecord, at: Timestamp, changes: &mut Vec<Change>) {
         let previous = self.volume(&record.key).cloned();
         let superseded = self.under_other_rule(&record, replica.slot).cloned();
@@ -310,38 +336,31 @@ impl State {
             .iter()
             .chain(&superseded)
             .any(|old| old.used && old.lost.is_none());
-        let kept = previous.filter(|old| old.lost.is_none());
-        // The copies on the node may be unverified, or missing.
-        if let Some(old) = kept
-            .as_ref()
-            .filter(|old| old.node == record.node && !old.lineages.is_empty())
+        // Nothing of lost data applies to the volume that takes its place.
+        if let Some(previous) = previous.filter(|previous| previous.lost.is_none()) {
+            // A namespace that mounts the volume as external does not take it from another.
+            if previous.user.namespace != record.user.namespace && self.mounts_as_external(replica, &record.key) {
+                record.user = previous.user.clone();
+            }
+            carry_over(previous, &mut record);
+        }
+        if let Some(superseded) = superseded
+            && !self.has_sharing_user(&superseded.key)
         {
-            record.lineages.clone_from(&old.lineages);
-            record.is_missing = old.is_missing;
-        }
-        // A namespace that mounts the volume as external does not take it from another.
-        let is_external = |service: &Service| service.spec.external_volumes.contains(&record.key);
-        if let Some(old) = kept.as_ref().filter(|old| old.user.namespace != record.user.namespace)
-            && self.service(replica.service).is_some_and(is_external)
-        {
-            record.user = old.user.clone();
-        }
-        if let Some(old) = &kept {
-            record.created_at = old.created_at.or(record.created_at);
-            record.document.clone_from(&old.document);
-            record.is_policy_lost = old.is_policy_lost;
-            record.fault = old.fault.filter(|_| old.node == record.node);
-        }
-        record.backup = kept.and_then(|old| old.backup);
-        // Other services may still be pinned by a shared record.
-        let is_needed = |old: &VolumeRecord| {
-            let mut users = self.volume_users(&old.key);
-            users.any(|service| service.spec.placement.volumes != VolumeRule::Ignore)
-        };
-        if let Some(old) = superseded.filter(|old| !is_needed(old)) {
-            self.delete(&Key::Volume(old.key), changes);
+            self.delete(&Key::Volume(superseded.key), changes);
         }
         self.store_volume(record, changes);
+    }
+
+    fn mounts_as_external(&self, replica: &Replica, volume: &str) -> bool {
+        self.service(replica.service)
+            .is_some_and(|service| service.spec.external_volumes.iter().any(|name| name == volume))
+    }
+
+    /// Whether a service still needs the shared record with this key, which one that ignores volumes does not.
+    fn has_sharing_user(&self, key: &str) -> bool {
+        self.volume_users(key)
+            .any(|service| service.spec.placement.volumes != VolumeRule::Ignore)
     }
 
     /// The service's record for the same volume from before its rule changed to or from [`VolumeRule::Ignore`].
@@ -373,26 +392,29 @@ impl State {
     /// Marks the data as used, or releases it if its only replica terminated without creating it, so that the next
     /// attempt may try another node.
     fn confirm(&mut self, seen: &VolumeRecord, changes: &mut Vec<Change>) {
-        let is_open = |record: &&VolumeRecord| record.node == seen.node && !record.used && record.lost.is_none();
-        let Some(record) = self.volume(&seen.key).filter(is_open).cloned() else {
+        let Some(stored) = self.volume(&seen.key) else {
             return;
         };
-        let exists = |node: &Node| node.facts.volumes.contains_key(&record.name);
+        // A late report about an earlier placement proves nothing about the data on another node.
+        if stored.node != seen.node || stored.used || stored.lost.is_some() {
+            return;
+        }
+        let record = stored.clone();
         if seen.used {
             self.store_volume(VolumeRecord { used: true, ..record }, changes);
-        } else if !self.node(record.node).is_some_and(exists) && !self.is_mounted(&record) {
+            return;
+        }
+        let exists = self
+            .node(record.node)
+            .is_some_and(|node| node.facts.volumes.contains_key(&record.name));
+        if !exists && !self.is_mounted(&record) {
             self.delete(&Key::Volume(record.key), changes);
         }
     }
 
     /// Releases the volumes that the node no longer reports. To be called before `node` is stored.
     pub(crate) fn release_deleted_volumes(&mut self, node: &Node, at: Timestamp, changes: &mut Vec<Change>) {
-        let before = self.node(node.id).into_iter().flat_map(|old| old.facts.volumes.keys());
-        let deleted = before.filter(|name| !node.facts.volumes.contains_key(*name));
-        let records = deleted.flat_map(|name| self.volumes(name).filter(move |record| record.name == *name));
-        let here = records.filter(|record| record.node == node.id && record.lost.is_none() && !record.is_missing);
-        let settled = here.filter(|record| record.renamed_from.is_none() && record.fault.is_none());
-        for record in settled.cloned().collect::<Vec<_>>() {
+        for record in self.records_deleted_from(node) {
             // The node has renamed it in a history that a recovery has lost.
             if record.is_released() && node.facts.volumes.contains_key(&record.key) {
                 self.store_volume(record.renamed(&record.key), changes);
@@ -402,6 +424,7 @@ impl State {
             // After a recovery, the replica may have stopped and the volume moved in the lost history.
             let is_recovered = self.node(node.id).is_some_and(|old| old.facts.is_outdated);
             if self.is_mounted(&record) && !is_recovered {
+                // The record stays, so that the replica is not separated from what it writes from now on.
                 let message = format!("{} lost its data: {reason}", record.kind.describe(&record.name));
                 let object = ObjectRef::service(&record.user.namespace, &record.user.name);
                 self.record(NewEvent::new(object, EventKind::Warning, message), at);
@@ -414,6 +437,25 @@ impl State {
         }
     }
 
+    /// Returns the records of the volumes that the node has reported before, and that a user must have deleted since.
+    fn records_deleted_from(&self, node: &Node) -> Vec<VolumeRecord> {
+        let Some(stored) = self.node(node.id) else {
+            return Vec::new();
+        };
+        let mut records = Vec::new();
+        for name in stored.facts.volumes.keys() {
+            if node.facts.volumes.contains_key(name) {
+                continue;
+            }
+            for record in self.volumes(name) {
+                if record.name == *name && record.node == node.id && !is_absence_explained(record) {
+                    records.push(record.clone());
+                }
+            }
+        }
+        records
+    }
+
     /// Releases the data of a node or service that was deleted, and keeps the backup policy of a deleted volume.
     pub(crate) fn release_volumes_of(&mut self, deleted: &Object, changes: &mut Vec<Change>) {
         if let Object::Volume(record) = deleted
@@ -422,18 +464,36 @@ impl State {
             self.keep_recoverable(record, at, changes);
         }
         if let Object::Service(service) = deleted {
-            self.keep_left_volumes(service, changes);
-            let prefix = anonymous_service_prefix(service.id);
-            let released = self.volumes(&prefix).filter(|volume| volume.deleted_at.is_none());
-            for key in released.map(|volume| volume.key.clone()).collect::<Vec<_>>() {
-                self.delete(&Key::Volume(key), changes);
-            }
+            self.release_anonymous_volumes(service, changes);
         }
-        let Object::Node(node) = deleted else { return };
-        let here = self
+        if let Object::Node(node) = deleted {
+            self.abandon_volumes_on(node, changes);
+        }
+    }
+
+    /// Deletes the records of a deleted service's anonymous volumes, but not their data. One that is marked as deleted stays until its
+    /// node has removed the data.
+    fn release_anonymous_volumes(&mut self, service: &Service, changes: &mut Vec<Change>) {
+        self.keep_left_volumes(service, changes);
+        let prefix = anonymous_service_prefix(service.id);
+        let keys: Vec<String> = self
+            .volumes(&prefix)
+            .filter(|record| record.deleted_at.is_none())
+            .map(|record| record.key.clone())
+            .collect();
+        for key in keys {
+            self.delete(&Key::Volume(key), changes);
+        }
+    }
+
+    /// Marks the data on a removed node as lost.
+    fn abandon_volumes_on(&mut self, node: &Node, changes: &mut Vec<Change>) {
+        let records: Vec<VolumeRecord> = self
             .volumes("")
-            .filter(|volume| volume.node == node.id && volume.lost.is_none());
-        for record in here.cloned().collect::<Vec<_>>() {
+            .filter(|record| record.node == node.id && record.lost.is_none())
+            .cloned()
+            .collect();
+        for record in records {
             // The slot of a global service is the node itself, so it has no successor to warn about.
             if record.key.ends_with(&format!(".{}.", Slot::Node(node.id))) {
                 self.delete(&Key::Volume(record.key), changes);
@@ -443,10 +503,11 @@ impl State {
         }
     }
 
-    fn mark_lost(&mut self, record: VolumeRecord, reason: String, changes: &mut Vec<Change>) {
-        let lost = Some(reason);
-        let fault = None;
-        self.store_volume(VolumeRecord { lost, fault, ..record }, changes);
+    fn mark_lost(&mut self, mut record: VolumeRecord, reason: String, changes: &mut Vec<Change>) {
+        record.lost = Some(reason);
+        // A fault would keep replicas waiting for data that will not return.
+        record.fault = None;
+        self.store_volume(record, changes);
     }
 
     pub(crate) fn store_volume(&mut self, record: VolumeRecord, changes: &mut Vec<Change>) {
@@ -460,4 +521,32 @@ impl State {
 /// The key of data that belongs to one slot. It ends like an [`anonymous_prefix`].
 fn slot_key(name: &str, user: &QualifiedName, slot: Slot) -> String {
     format!("{name}@{user}.{slot}.")
+}
+
+/// Copies what a placement does not determine from the previous record of the same data.
+fn carry_over(previous: VolumeRecord, record: &mut VolumeRecord) {
+    if previous.node == record.node {
+        record.fault = previous.fault;
+        // The new record has the lineages that the node reports, but those copies may be unverified, or missing.
+        if !previous.lineages.is_empty() {
+            record.lineages = previous.lineages;
+            record.is_missing = previous.is_missing;
+        }
+    }
+    record.created_at = previous.created_at.or(record.created_at);
+    record.document = previous.document;
+    record.is_policy_lost = previous.is_policy_lost;
+    record.backup = previous.backup;
+}
+
+/// Whether the record already accounts for a node that does not report its volume.
+fn is_absence_explained(record: &VolumeRecord) -> bool {
+    record.lost.is_some() || record.is_missing || record.renamed_from.is_some() || record.fault.is_some()
+}
+
+/// Whether a host path is that of a submitted PersistentVolume with a node affinity. That locates the data, so it needs no record.
+fn is_located_by_affinity(submitted: &[SubmittedVolume], path: &str) -> bool {
+    submitted.iter().any(|volume| {
+        volume.has_node_affinity && matches!(&volume.source, MountKind::Bind { source, .. } if source == path)
+    })
 }

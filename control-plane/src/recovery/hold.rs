@@ -3,6 +3,21 @@
 //! **Invariant:** while it lasts, no session opens, so no replica starts and no lease is renewed. It ends only when no node that
 //! responds runs a replica that the state lacks, and the leased replicas of all other nodes must have stopped.
 //! **Invariant:** such a replica is stopped only after an admin has agreed. If services have local data, the same goes for skipping a node.
+//!
+//! # Example
+//!
+//! A backup is restored, and the leader asks the nodes twice a second what they run.
+//! The hold ends when [`Findings::blocker`] finds nothing:
+//!
+//! | The nodes | The hold |
+//! |---|---|
+//! | run what the state has, and no service has local data or a lease | ends at once |
+//! | run a replica that was created after the backup | lasts until `gantry cluster resume`, and then until that replica has stopped |
+//! | include one that does not respond | lasts for one lease; if a service has local data, until `gantry cluster resume` |
+//! | include one that still has a session with a former server | lasts until that server is stopped, even after `resume` |
+//!
+//! If any service has leased replicas, the hold also lasts until those must have stopped everywhere, and `resume` does not shorten that.
+//! Before it ends, the replicas that their nodes have removed in the lost history are removed from the state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +27,7 @@ use gantry_leader::refused_nodes;
 use gantry_model::event::EventKind;
 use gantry_model::fence::replacement_delay;
 use gantry_model::limits::truncate;
-use gantry_model::object::RecoveryHold;
+use gantry_model::object::{Node, RecoveryHold, Replica};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{LocalKind, VOLUME_SLOT};
 use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef, plural};
@@ -69,11 +84,16 @@ pub(crate) async fn await_sessions(term: &TermHandle, mut nodes: Vec<NodeId>) {
     let registered = async {
         while !nodes.is_empty() {
             tokio::time::sleep(SESSIONS_POLL).await;
-            nodes.retain(|node| !term.leases().last_renewal(*node).1);
+            nodes.retain(|node| !has_session(term, *node));
         }
     };
     let waiting = tokio::time::timeout(SESSIONS_TIMEOUT, registered);
     term.ended.run_until_cancelled(waiting).await;
+}
+
+fn has_session(term: &TermHandle, node: NodeId) -> bool {
+    let (_deadline, has_session) = term.leases().last_renewal(node);
+    has_session
 }
 
 /// Records an admin's agreement to stop unknown replicas. Does nothing without a hold.
@@ -81,19 +101,35 @@ pub(crate) async fn await_sessions(term: &TermHandle, mut nodes: Vec<NodeId>) {
 /// # Errors
 /// Fails if the write fails.
 pub(crate) async fn confirm(context: &Context) -> Result<(), ApiError> {
-    let edit = |hold: &RecoveryHold| match hold.is_confirmed {
-        true => Some(hold.clone()),
-        false => Some(RecoveryHold {
-            reason: "an admin has confirmed; contacting the nodes".to_string(),
-            is_confirmed: true,
-        }),
-    };
-    update(context, edit).await
+    update(context, |hold| Some(confirmed(hold))).await
+}
+
+/// Returns the hold with an admin's agreement. Repeating that keeps the current reason.
+fn confirmed(hold: &RecoveryHold) -> RecoveryHold {
+    if hold.is_confirmed {
+        return hold.clone();
+    }
+    RecoveryHold {
+        reason: "an admin has confirmed; contacting the nodes".to_string(),
+        is_confirmed: true,
+    }
+}
+
+/// Returns the hold with the reason that a comparison has found, unless an admin has confirmed since that began.
+fn with_reason(hold: &RecoveryHold, reason: &str, was_confirmed: bool) -> RecoveryHold {
+    if hold.is_confirmed != was_confirmed {
+        return hold.clone();
+    }
+    RecoveryHold {
+        reason: reason.to_string(),
+        is_confirmed: was_confirmed,
+    }
 }
 
 /// Compares all nodes once, and returns those that responded if the hold has ended. `since` is the last time that a former server may
 /// have renewed a lease.
 async fn compare(context: &Context, since: &mut DurationMs) -> Result<Option<Vec<NodeId>>, ApiError> {
+    // Taken before the nodes are asked, so that their replies are from after this much time had passed.
     let waited = context.env.monotonic().saturating_sub(*since);
     let state = context.raft.linearizable().await?;
     let Some(is_confirmed) = state.recovery_hold().map(|hold| hold.is_confirmed) else {
@@ -112,15 +148,10 @@ async fn compare(context: &Context, since: &mut DurationMs) -> Result<Option<Vec
         }
     }
     if let Some(reason) = findings.blocker(&state, is_confirmed, waited) {
-        let edit = |hold: &RecoveryHold| match hold.is_confirmed == is_confirmed {
-            true => Some(RecoveryHold {
-                reason: reason.clone(),
-                is_confirmed,
-            }),
-            false => Some(hold.clone()),
-        };
-        return update(context, edit).await.map(|()| None);
+        update(context, |hold| Some(with_reason(hold, &reason, is_confirmed))).await?;
+        return Ok(None);
     }
+    // The hold ends last, so that a leader that fails in between compares again.
     for ops in findings.corrections.chunks(OPS_MAX) {
         let transaction = Transaction::new(context.env.now(), ops.to_vec());
         context.raft.propose(transaction).await?;
@@ -135,24 +166,35 @@ async fn update(
     context: &Context,
     edit: impl Fn(&RecoveryHold) -> Option<RecoveryHold> + Sync,
 ) -> Result<(), ApiError> {
-    let decide = |state: &State| -> Result<Decision, ApiError> {
-        let mut transaction = Transaction::new(context.env.now(), Vec::new()).requiring(unchanged(state, Key::Cluster));
-        let mut cluster = context.cluster(state)?.clone();
-        if let (Some(recovery), Some(before)) = (&mut cluster.recovery, state.recovery_hold()) {
-            recovery.hold = edit(before);
-            if recovery.hold.as_ref() != Some(before) {
-                let message = match &recovery.hold {
-                    Some(hold) => format!("scheduling is paused: {}", hold.reason),
-                    None => "scheduling has resumed".to_string(),
-                };
-                tracing::info!("{message}");
-                let event = NewEvent::new(ObjectRef::cluster(), EventKind::Recovery, message);
-                transaction.ops = vec![Op::put(cluster), Op::Record(event)];
-            }
+    context
+        .commit(|state: &State| decide_update(context, state, &edit))
+        .await?;
+    Ok(())
+}
+
+/// Decides the write of [`update`]. It is empty without a hold, and if `edit` changes nothing.
+fn decide_update(
+    context: &Context,
+    state: &State,
+    edit: &impl Fn(&RecoveryHold) -> Option<RecoveryHold>,
+) -> Result<Decision, ApiError> {
+    let mut transaction = Transaction::new(context.env.now(), Vec::new()).requiring(unchanged(state, Key::Cluster));
+    let mut cluster = context.cluster(state)?.clone();
+    if let Some(before) = state.recovery_hold()
+        && let Some(recovery) = &mut cluster.recovery
+    {
+        recovery.hold = edit(before);
+        if recovery.hold.as_ref() != Some(before) {
+            let message = match &recovery.hold {
+                Some(hold) => format!("scheduling is paused: {}", hold.reason),
+                None => "scheduling has resumed".to_string(),
+            };
+            tracing::info!("{message}");
+            let event = NewEvent::new(ObjectRef::cluster(), EventKind::Recovery, message);
+            transaction.ops = vec![Op::put(cluster), Op::Record(event)];
         }
-        Ok(Decision::from(transaction))
-    };
-    context.commit(decide).await.map(drop)
+    }
+    Ok(Decision::from(transaction))
 }
 
 /// How the nodes differ from the state.
@@ -198,50 +240,55 @@ impl Findings {
             }
         }
         for (id, reply) in replies {
-            let Some(node) = state.node(*id) else { continue };
-            findings.silent.remove(&node.name);
-            if reply.has_session {
-                findings.attached.insert(node.name.clone());
-                continue;
-            }
-            let known: BTreeSet<u64> = state.replicas_on(*id).map(|replica| replica.id.0).collect();
-            let wanted = reply
-                .replicas
-                .iter()
-                .filter(|replica| replica.is_running || replica.is_leased);
-            for replica in wanted.filter(|replica| !known.contains(&replica.id)) {
-                let name = truncate(&replica.name, NAME_BYTES_MAX).escape_debug().to_string();
-                findings.unknown.insert(format!("{name} on {}", node.name));
-                findings.is_unknown_running |= replica.is_running;
-            }
-            // The node has removed these since. Assigning them again would start them under their old status, or repeat a finished job.
-            let present: BTreeSet<u64> = reply.replicas.iter().map(|replica| replica.id).collect();
-            for gone in state
-                .replicas_on(*id)
-                .filter(|replica| !present.contains(&replica.id.0))
-            {
-                findings.corrections.extend(match gone.observed.phase {
-                    phase if phase.is_terminal() => (gone.desired < Desired::Stop).then(|| Op::SetDesiredState {
-                        replica: gone.id,
-                        desired: Desired::Stop,
-                        reason: "its node removed it before the recovery".into(),
-                    }),
-                    phase => (phase > Phase::Assigned).then_some(Op::Delete(Key::Replica(gone.id))),
-                });
+            if let Some(node) = state.node(*id) {
+                findings.add_reply(state, node, reply);
             }
         }
-        let unheard = findings.unheard();
-        if !unheard.is_empty() {
-            let message = format!(
-                "not compared with the recovered state: {}{}",
-                list(&unheard),
-                findings.older_volumes(state)
-            );
-            let message = truncate(&message, gantry_model::limits::MESSAGE_BYTES_MAX);
-            let event = NewEvent::new(ObjectRef::cluster(), EventKind::Warning, message);
-            findings.corrections.push(Op::Record(event));
-        }
+        findings.warn_of_unheard(state);
         findings
+    }
+
+    /// Compares the replicas that a node has with those that the state assigns to it.
+    fn add_reply(&mut self, state: &State, node: &Node, reply: &AnnounceRecoveryReply) {
+        self.silent.remove(&node.name);
+        // A former server may still change its replicas, so there is no point in comparing them.
+        if reply.has_session {
+            self.attached.insert(node.name.clone());
+            return;
+        }
+        let known: BTreeSet<u64> = state.replicas_on(node.id).map(|replica| replica.id.0).collect();
+        for replica in &reply.replicas {
+            // A leased replica has stopped only because its node has no session.
+            let is_meant_to_run = replica.is_running || replica.is_leased;
+            if is_meant_to_run && !known.contains(&replica.id) {
+                // The name comes from the node, and ends up on an admin's terminal.
+                let name = truncate(&replica.name, NAME_BYTES_MAX).escape_debug().to_string();
+                self.unknown.insert(format!("{name} on {}", node.name));
+                self.is_unknown_running |= replica.is_running;
+            }
+        }
+        let present: BTreeSet<u64> = reply.replicas.iter().map(|replica| replica.id).collect();
+        for replica in state.replicas_on(node.id) {
+            if !present.contains(&replica.id.0) {
+                self.corrections.extend(forget_removed(replica));
+            }
+        }
+    }
+
+    /// Adds the event that names the nodes without which the cluster resumes, if there are any.
+    fn warn_of_unheard(&mut self, state: &State) {
+        let unheard = self.unheard();
+        if unheard.is_empty() {
+            return;
+        }
+        let message = format!(
+            "not compared with the recovered state: {}{}",
+            list(&unheard),
+            self.older_volumes(state)
+        );
+        let shortened = truncate(&message, gantry_model::limits::MESSAGE_BYTES_MAX);
+        let event = NewEvent::new(ObjectRef::cluster(), EventKind::Warning, shortened);
+        self.corrections.push(Op::Record(event));
     }
 
     /// Returns the nodes that were not compared.
@@ -255,36 +302,37 @@ impl Findings {
         if unheard.is_empty() {
             return String::new();
         }
-        let pinned = state.services().filter(|service| service.spec.is_pinned());
-        let mounted = pinned.flat_map(|service| service.spec.local_volumes(&service.namespace));
-        let mounted = mounted.filter(|name| state.static_claim(name).is_none());
-        let is_new = |name: &String| {
-            state
-                .volumes(name.split(VOLUME_SLOT).next().unwrap_or(name))
-                .next()
-                .is_none()
-        };
-        let new: BTreeSet<String> = mounted
-            .filter(is_new)
-            .map(|name| name.replace(VOLUME_SLOT, "N"))
-            .collect();
-        let bound = state
-            .volumes("")
-            .filter(|record| record.pinned && record.lost.is_none());
-        let older = bound.filter_map(|record| {
-            let node = state
-                .node(record.node)
-                .filter(|node| !self.silent.contains(&node.name))?;
-            (record.kind != LocalKind::Bind).then(|| format!("{} on {}", record.describe(), node.name))
-        });
         let consequences = [
-            ("start empty unless another node has them", new),
-            ("may continue on older data", older.collect()),
+            ("start empty unless another node has them", unrecorded_volumes(state)),
+            ("may continue on older data", self.volumes_on_responding_nodes(state)),
         ];
-        let applying = consequences.iter().filter(|(_, volumes)| !volumes.is_empty());
-        let described = applying
-            .map(|(what, volumes)| format!("; without {}, these volumes {what}: {}", list(&unheard), list(volumes)));
-        described.collect()
+        let mut warning = String::new();
+        for (consequence, volumes) in consequences {
+            if !volumes.is_empty() {
+                warning.push_str(&format!(
+                    "; without {}, these volumes {consequence}: {}",
+                    list(&unheard),
+                    list(&volumes)
+                ));
+            }
+        }
+        warning
+    }
+
+    /// Describes the volumes on which replicas would continue. Those of a silent node wait for it, and host paths never move.
+    fn volumes_on_responding_nodes(&self, state: &State) -> BTreeSet<String> {
+        let mut described = BTreeSet::new();
+        for record in state.volumes("") {
+            if record.pinned
+                && record.lost.is_none()
+                && record.kind != LocalKind::Bind
+                && let Some(node) = state.node(record.node)
+                && !self.silent.contains(&node.name)
+            {
+                described.insert(format!("{} on {}", record.describe(), node.name));
+            }
+        }
+        described
     }
 
     /// Returns what needs the agreement of an admin.
@@ -338,22 +386,62 @@ impl Findings {
         }
         let config = state.cluster().map(|cluster| cluster.config.clone());
         let lease = config.unwrap_or_default().inherited_lease();
-        let leased = state.revisions().filter(|revision| revision.spec.is_leased());
-        match leased.map(|revision| replacement_delay(lease, &revision.spec)).max() {
-            Some(delay) if waited < lease + delay => Some(format!(
-                "waiting {} until exclusive replicas must have stopped on every node",
-                lease + delay
-            )),
-            _ if waited < lease && !self.silent.is_empty() => {
-                Some(format!("waiting up to {lease} for the nodes {}", list(&self.silent)))
+        if let Some(fencing_time) = fencing_time(state, lease)
+            && waited < fencing_time
+        {
+            return Some(format!(
+                "waiting {fencing_time} until exclusive replicas must have stopped on every node"
+            ));
+        }
+        // Within a lease, every node that is up has tried to connect.
+        if waited >= lease {
+            return None;
+        }
+        if !self.silent.is_empty() {
+            return Some(format!("waiting up to {lease} for the nodes {}", list(&self.silent)));
+        }
+        // Such a node is only noticed when it connects, and may hold the newest copy of a volume.
+        (self.has_data && !is_confirmed)
+            .then(|| format!("waiting {lease} for nodes that joined after the recovered state"))
+    }
+}
+
+/// Returns how long after the last renewal of a lease all leased replicas must have stopped; `None` if no revision has any.
+fn fencing_time(state: &State, lease: DurationMs) -> Option<DurationMs> {
+    state
+        .revisions()
+        .filter(|revision| revision.spec.is_leased())
+        .map(|revision| lease + replacement_delay(lease, &revision.spec))
+        .max()
+}
+
+/// Returns the write for a replica that the state assigns to a node which does not have it. Assigning it again would start it under its
+/// old status, or repeat a finished job.
+fn forget_removed(replica: &Replica) -> Option<Op> {
+    // The record of one that has ended stays, since it holds the outcome.
+    if replica.observed.phase.is_terminal() {
+        return (replica.desired < Desired::Stop).then(|| Op::SetDesiredState {
+            replica: replica.id,
+            desired: Desired::Stop,
+            reason: "its node removed it before the recovery".into(),
+        });
+    }
+    // One that was only assigned may never have reached the node.
+    (replica.observed.phase > Phase::Assigned).then_some(Op::Delete(Key::Replica(replica.id)))
+}
+
+/// Returns the volumes that pin a service and have no record, with `N` for a slot number.
+fn unrecorded_volumes(state: &State) -> BTreeSet<String> {
+    let mut unrecorded = BTreeSet::new();
+    for service in state.services().filter(|service| service.spec.is_pinned()) {
+        for name in service.spec.local_volumes(&service.namespace) {
+            let key_prefix = name.split(VOLUME_SLOT).next().unwrap_or(&name);
+            if state.static_claim(&name).is_none() && state.volumes(key_prefix).next().is_none() {
+                unrecorded.insert(name.replace(VOLUME_SLOT, "N"));
             }
-            // Such a node is only noticed when it connects, and may hold the newest copy of a volume.
-            _ if waited < lease && self.has_data && !is_confirmed => Some(format!(
-                "waiting {lease} for nodes that joined after the recovered state"
-            )),
-            _ => None,
         }
     }
+    unrecorded
 }
 
 fn list(names: &BTreeSet<String>) -> String {

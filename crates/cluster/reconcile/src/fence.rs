@@ -4,6 +4,17 @@
 //! **Invariant:** a successor is created only once the old replica has stopped and can never run again. The old replica
 //! is evicted first; its node learns of that before it regains a lease, and the eviction fails if the node has
 //! reconnected.
+//!
+//! # Example
+//!
+//! An exclusive replica runs on node alpha, with a lease of 5 s and a grace period of 10 s. Alpha becomes unreachable.
+//!
+//! 1. The lease expires. Alpha's agent, if it is alive, begins to stop the replica. [`is_clear`] is false, and requeues the service.
+//! 2. About 12 s later, which is the [`wait`], the replica must have stopped. One plan evicts it, and [`is_clear`] is still false.
+//! 3. The next plan sees the committed eviction. [`is_clear`] is true, and the successor is created.
+//!
+//! If alpha reconnects before step 2 is committed, the replica is not evicted. If the replica has no lease, because it is pinned to
+//! its data, or if alpha does not fence, step 2 never comes: the slot waits until alpha reports the exit or is removed.
 
 use gantry_model::DurationMs;
 use gantry_model::fence::replacement_delay;
@@ -24,30 +35,42 @@ const REASON_LEASE_LOST: &str = "its node lost its lease and stopped it";
 /// Whether all unreachable `replicas` of an exclusive slot are fenced. Evicts those guaranteed to have stopped, and
 /// requeues the service for the others.
 pub(crate) fn is_clear(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) -> bool {
-    let mut clear = true;
+    let mut is_clear = true;
+    // Every replica is visited, so that all evictions are in one plan.
     for replica in replicas {
-        let needs_no_fence = !may_still_run(builder.view, replica) || node_is_live(builder.view, replica);
-        if needs_no_fence || is_superseded(builder.view.state, replica) {
+        if !may_run_unreachably(builder.view, replica) || is_superseded(builder.view.state, replica) {
             continue;
         }
-        match time_until_fenced(builder.view, replica) {
-            Some(DurationMs::ZERO) if replica.desired >= Desired::Stop => {}
-            Some(DurationMs::ZERO) => {
-                builder.terminate(
-                    replica,
-                    StopReason::new(StopCause::NodeDown, REASON_LEASE_LOST),
-                    Disposition::Stop,
-                );
-                clear = false;
-            }
-            Some(left) => {
-                builder.requeue_at(builder.view.now.after(left));
-                clear = false;
-            }
-            None => clear = false,
-        }
+        is_clear &= fence(builder, replica);
     }
-    clear
+    is_clear
+}
+
+/// Takes the next step in fencing an unreachable replica. Returns whether none is left.
+fn fence(builder: &mut PlanBuilder<'_>, replica: &Replica) -> bool {
+    let Some(left) = time_until_fenced(builder.view, replica) else {
+        // No amount of waiting guarantees that it has stopped.
+        return false;
+    };
+    if left > DurationMs::ZERO {
+        builder.requeue_at(builder.view.now.after(left));
+        return false;
+    }
+    if replica.desired < Desired::Stop {
+        // Until this is committed, the node would start the replica again if it reconnected.
+        builder.terminate(
+            replica,
+            StopReason::new(StopCause::NodeDown, REASON_LEASE_LOST),
+            Disposition::Stop,
+        );
+        return false;
+    }
+    true
+}
+
+/// Whether a replica may be running on a node that cannot report its exit.
+fn may_run_unreachably(view: &View<'_>, replica: &Replica) -> bool {
+    may_still_run(view, replica) && !node_is_live(view, replica)
 }
 
 /// Evicts the replicas whose volumes are taken from their unreachable node, once they are guaranteed to have stopped or an operator has
@@ -56,32 +79,30 @@ pub(crate) fn is_clear(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) -> 
 /// They are marked as lost only after the volumes have left. Until then a successor may start on the same node, and must wait for them.
 pub(crate) fn give_up_for_failover(builder: &mut PlanBuilder<'_>) -> bool {
     const REASON: &str = "its node is down, and its volumes are replaced on another node";
-    let mut any = false;
+    let mut has_changed = false;
     for replica in builder.replicas() {
-        let Some(record) = builder
-            .holding_move(replica)
-            .filter(|volume_move| volume_move.transfer.is_failover())
-        else {
+        let Some(record) = builder.holding_move(replica) else {
             continue;
         };
-        if !may_still_run(builder.view, replica) || node_is_live(builder.view, replica) {
+        if !record.transfer.is_failover() || !may_run_unreachably(builder.view, replica) {
             continue;
         }
         if record.phase == MovePhase::Activating {
             builder.mark_lost(replica, REASON.to_string());
-            any = true;
+            has_changed = true;
         } else if record.phase == MovePhase::Stopping && replica.desired < Desired::Stop {
             match time_until_stopped(builder.view, record, replica) {
                 Some(DurationMs::ZERO) => {
                     builder.terminate(replica, REASON, Disposition::Stop);
-                    any = true;
+                    has_changed = true;
                 }
                 Some(left) => builder.requeue_at(builder.view.now.after(left)),
+                // The leader aborts the move for this.
                 None => {}
             }
         }
     }
-    any
+    has_changed
 }
 
 /// Returns the time until a user of a failover's volumes counts as stopped, or `None` if it never will.
@@ -96,26 +117,29 @@ pub(crate) fn time_until_stopped(view: &View<'_>, record: &VolumeMove, replica: 
 /// before the service became exclusive is deleted, since the other may be waiting for it to serve.
 pub(crate) fn blocks_placement(builder: &mut PlanBuilder<'_>, pending: &Replica) -> bool {
     let view = builder.view;
-    let mut others = builder
+    let mut running = builder
         .slot(pending.slot)
         .iter()
-        .filter(|other| may_still_run(view, other))
-        .peekable();
+        .filter(|other| may_still_run(view, other));
     if !builder.is_exclusive() {
-        if others.peek().is_some() {
+        // The placement must fail if the service becomes exclusive before it is committed.
+        if running.next().is_some() {
             builder.require_unchanged_service();
         }
         return false;
     }
-    let has_ended =
-        |other| !node_is_live(view, other) && (is_superseded(view.state, other) || is_fenced(builder, other));
-    if others.all(|other| has_ended(other)) {
+    if running.all(|other| has_ended_unreachably(builder, other)) {
         return false;
     }
     if !is_exclusive(builder.spec_of(pending.revision)) {
         builder.delete_replica(pending);
     }
     true
+}
+
+/// Whether a replica has stopped for good, although its node cannot report that.
+fn has_ended_unreachably(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+    !node_is_live(builder.view, replica) && (is_superseded(builder.view.state, replica) || is_fenced(builder, replica))
 }
 
 /// Whether an unreachable replica is guaranteed to have stopped and was evicted.
@@ -129,41 +153,50 @@ pub(crate) fn is_fenced(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
 /// Describes a replica that may keep running in an exclusive slot while its node is unreachable, such as one from
 /// before the service was exclusive.
 pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> {
-    let mut replicas = builder
-        .slot(slot)
-        .iter()
-        .filter(|replica| builder.is_exclusive() && time_until_fenced(builder.view, replica).is_none());
-    replicas.find_map(|replica| {
-        let (reason, hint) = explain(builder.view.state, replica)?;
-        Some(format!(
-            "{}: {reason}; {hint}",
-            display_name(builder.view.state, replica)
-        ))
-    })
+    let state = builder.view.state;
+    for replica in builder.slot(slot) {
+        if builder.is_exclusive()
+            && time_until_fenced(builder.view, replica).is_none()
+            && let Some((reason, hint)) = explain(state, replica)
+        {
+            return Some(format!("{}: {reason}; {hint}", display_name(state, replica)));
+        }
+    }
+    None
 }
 
 /// Returns whether a replica may be removed with its unreachable node, whose lease expired `expired_for` ago: it has no data there, and
 /// may run twice or is guaranteed to have stopped, or it has been fenced and replaced.
 #[must_use]
 pub fn may_abandon(state: &State, node: &Node, replica: &Replica, expired_for: DurationMs) -> bool {
-    let is_fenced =
+    let Some(revision) = state.revision_of(replica.service, replica.revision) else {
+        return true;
+    };
+    let has_stopped =
         replica.desired >= Desired::Stop && wait(state, node, replica).is_some_and(|wait| wait <= expired_for);
-    let revision = state.revision_of(replica.service, replica.revision);
-    revision.is_none_or(|revision| (is_fenced || !is_exclusive(&revision.spec)) && !revision.spec.is_pinned())
-        || is_superseded(state, replica)
+    let may_be_replaced = has_stopped || !is_exclusive(&revision.spec);
+    (may_be_replaced && !revision.spec.is_pinned()) || is_superseded(state, replica)
 }
 
 /// Whether the slot has a later replica, which means that a leader has already fenced this one. This does not apply to a replica
 /// without a lease, or if the service has a revision that is not exclusive: under that one, a replica of any revision may have
 /// been created alongside it.
 fn is_superseded(state: &State, replica: &Replica) -> bool {
-    let revision = state.revision_of(replica.service, replica.revision);
-    let mut revisions = state.revisions_of(replica.service);
-    let mut others = state.replicas_of(replica.service);
-    revision.is_some_and(|revision| revision.spec.is_leased())
-        && revisions.all(|revision| is_exclusive(&revision.spec))
-        && others
-            .any(|other| other.slot == replica.slot && (other.created_at, other.id) > (replica.created_at, replica.id))
+    let is_leased = state
+        .revision_of(replica.service, replica.revision)
+        .is_some_and(|revision| revision.spec.is_leased());
+    is_leased
+        && state
+            .revisions_of(replica.service)
+            .all(|revision| is_exclusive(&revision.spec))
+        && state
+            .replicas_of(replica.service)
+            .any(|other| is_later_in_slot(other, replica))
+}
+
+/// Whether `other` was created after `replica`, in the same slot. The ID only breaks a tie.
+fn is_later_in_slot(other: &Replica, replica: &Replica) -> bool {
+    other.slot == replica.slot && (other.created_at, other.id) > (replica.created_at, replica.id)
 }
 
 /// Returns the time until the replica is guaranteed to have stopped, or `None` if there is no guarantee.
@@ -171,9 +204,12 @@ fn time_until_fenced(view: &View<'_>, replica: &Replica) -> Option<DurationMs> {
     let state = view.state;
     let node = state.node(replica.node?)?;
     let wait = wait(state, node, replica)?;
-    let waited = view.acks.since_lease_expiry(node.id);
-    // While the lease may still be valid, check again after the shortest possible wait.
-    Some(waited.map_or(wait, |waited| wait - waited))
+    match view.acks.since_lease_expiry(node.id) {
+        // The subtraction saturates at zero.
+        Some(waited) => Some(wait - waited),
+        // While the lease may still be valid, check again after the shortest possible wait.
+        None => Some(wait),
+    }
 }
 
 /// Returns how long a successor waits after the node's lease expires, or `None` if the node does not self-fence the

@@ -7,12 +7,14 @@
 //! path.
 //!
 //! A run plays a script of client actions and faults. All faults then heal, and the cluster must converge within a
-//! bounded time. Invariants are checked throughout, against the committed log. [`data`] is a second scenario, for the contents of volumes.
+//! bounded time. Invariants are checked throughout, against the committed log. In half of the runs the clients use the Kubernetes API,
+//! through the production translator. [`data`] is a second scenario, for the contents of volumes.
 //!
 //! **Invariant:** the same script always produces a bit-identical run.
 
 mod bugs;
 pub mod data;
+mod kubernetes;
 mod rng;
 mod run;
 mod script;
@@ -20,6 +22,7 @@ mod specs;
 mod world;
 
 pub use bugs::InjectedBug;
+pub use kubernetes::Request;
 pub use run::{RunResult, run, run_all, shrink};
 pub use script::{Fault, Host, Script, ScriptAction, Step};
 pub use world::check::Violation;

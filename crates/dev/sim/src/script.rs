@@ -10,6 +10,7 @@ use gantry_model::spec::{
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::kubernetes::{self, Request};
 use crate::rng::Rng;
 use crate::specs;
 
@@ -24,6 +25,8 @@ pub const NODES: usize = 4;
 /// Number of nodes that may join later.
 pub const SPARE_NODES: usize = 2;
 
+/// Number of consecutive seeds that use the same API.
+const SEEDS_PER_BLOCK: u64 = 16;
 /// One in this many runs ends with an idle phase.
 const IDLE_PHASE_EVERY: u64 = 4;
 /// Duration of the idle phase: long enough for the last node to join, become eligible for conservative rebalancing, and
@@ -54,6 +57,8 @@ pub struct Step {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ScriptAction {
+    /// Sends a request to the Kubernetes API.
+    Kubernetes(Request),
     /// Applies a service.
     Apply {
         /// The service name.
@@ -165,6 +170,31 @@ pub enum ScriptAction {
     },
 }
 
+impl ScriptAction {
+    const fn concerns_services(&self) -> bool {
+        match self {
+            Self::Kubernetes(_)
+            | Self::Apply { .. }
+            | Self::Scale { .. }
+            | Self::Delete { .. }
+            | Self::Rollback { .. }
+            | Self::ControlRollout { .. }
+            | Self::Restart { .. }
+            | Self::Select { .. }
+            | Self::SetSelector { .. }
+            | Self::Relabel { .. } => true,
+            Self::Availability { .. }
+            | Self::Label { .. }
+            | Self::Taint { .. }
+            | Self::Write { .. }
+            | Self::Read { .. }
+            | Self::RemoveNode { .. }
+            | Self::Join { .. }
+            | Self::Fault { .. } => false,
+        }
+    }
+}
+
 /// An injectable fault.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -228,9 +258,38 @@ pub enum Host {
 }
 
 impl Script {
-    /// Generates the script for a seed.
+    /// Generates the script for a seed. The two APIs take turns in blocks of seeds, because the remainders of a seed select other variations.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
+        match (seed / SEEDS_PER_BLOCK).is_multiple_of(2) {
+            true => Self::native(seed),
+            false => Self::kubernetes(seed),
+        }
+    }
+
+    /// Generates a script with Kubernetes objects. It has the faults, the changes of nodes and the registers of the native script.
+    #[must_use]
+    pub fn kubernetes(seed: u64) -> Self {
+        let mut steps = Self::native(seed).steps;
+        steps.retain(|step| !step.action.concerns_services());
+        for (at, request) in kubernetes::generate(seed, FAULT_PHASE_MS) {
+            let action = ScriptAction::Kubernetes(request);
+            steps.push(Step { at, action });
+        }
+        steps.sort_by_key(|step| step.at);
+        Self { seed, steps }
+    }
+
+    /// Returns whether its clients use the Kubernetes API.
+    pub(crate) fn uses_kubernetes(&self) -> bool {
+        self.steps
+            .iter()
+            .any(|step| matches!(step.action, ScriptAction::Kubernetes(_)))
+    }
+
+    /// Generates a script with services that have Docker's rules.
+    #[must_use]
+    pub fn native(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x5EED);
         let mut steps = initial_services(&mut rng);
         let count = rng.between(12, 40);

@@ -24,7 +24,7 @@ pub const TAINT: &str = "gantry.taint.repair";
 /// The device kind of which every node has two.
 pub const GPU: &str = "vendor.example/gpu";
 /// The environment variable that selects a container's behavior.
-const BEHAVIOR_VARIABLE: &str = "CONDUCT";
+pub const BEHAVIOR_VARIABLE: &str = "CONDUCT";
 
 /// How a container behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,8 @@ pub enum Behavior {
 }
 
 impl Behavior {
-    const fn word(self) -> &'static str {
+    /// Returns the value of [`BEHAVIOR_VARIABLE`] that selects it.
+    pub const fn word(self) -> &'static str {
         match self {
             Self::Good => "good",
             Self::Crashes => "crashes",

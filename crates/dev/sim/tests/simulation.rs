@@ -8,7 +8,7 @@ const SEEDS_PER_BUG: u64 = 400;
 
 #[test]
 fn runs_are_deterministic() {
-    for seed in 0..2 {
+    for seed in [0, 16] {
         let script = Script::from_seed(seed);
         assert_eq!(script, Script::from_seed(seed));
         let first = run(&script, None, false);
@@ -21,8 +21,21 @@ fn runs_are_deterministic() {
 #[test]
 fn first_seeds_violate_no_invariant() {
     for seed in 0..12 {
-        let verdict = run(&Script::from_seed(seed), None, false);
-        assert_eq!(verdict.violation, None, "replay with gantry-sim --seed {seed} --trace");
+        let verdict = run(&Script::native(seed), None, false);
+        assert_eq!(verdict.violation, None, "native seed {seed}");
+    }
+}
+
+#[test]
+fn first_kubernetes_seeds_violate_no_invariant() {
+    for seed in 16..28 {
+        let script = Script::from_seed(seed);
+        assert_eq!(script, Script::kubernetes(seed));
+        assert_eq!(
+            run(&script, None, false).violation,
+            None,
+            "replay with gantry-sim --seed {seed} --trace"
+        );
     }
 }
 
@@ -30,7 +43,7 @@ fn first_seeds_violate_no_invariant() {
 fn replicas_rebalance_to_new_nodes() {
     let mut moves = 0;
     let is_enough = (0..24).any(|seed| {
-        moves += run(&Script::from_seed(seed), None, false).moves;
+        moves += run(&Script::native(seed), None, false).moves;
         moves >= 5
     });
     assert!(is_enough, "{moves} in 24 runs");
@@ -72,7 +85,7 @@ fn injected_bugs_are_detected() {
     ];
     for (bug, invariant, first) in expected {
         let violates = |seed| {
-            run(&Script::from_seed(seed), Some(bug), false)
+            run(&Script::native(seed), Some(bug), false)
                 .violation
                 .is_some_and(|violation| violation.invariant == invariant)
         };
@@ -166,7 +179,7 @@ fn rebooted_node_does_not_route_to_stopped_replicas() {
 #[test]
 fn shrunk_script_is_shorter_and_violates_the_same_invariant() {
     let bug = Some(InjectedBug::Overbook);
-    let mut scripts = (0..SEEDS_PER_BUG).map(Script::from_seed);
+    let mut scripts = (0..SEEDS_PER_BUG).map(Script::native);
     let original = scripts
         .find(|script| violated_invariant(script, bug) == Some("placement"))
         .expect("the injected bug is detected");
@@ -177,7 +190,7 @@ fn shrunk_script_is_shorter_and_violates_the_same_invariant() {
 
 #[test]
 fn drain_covers_two_frontends_of_one_service() {
-    let scripts = || (0..8).map(|run| Script::from_seed(run * 8 + 2));
+    let scripts = || (0..8).map(|run| Script::native(run * 8 + 2));
     for script in scripts() {
         assert_eq!(violated_invariant(&script, None), None, "seed {}", script.seed);
     }
@@ -189,8 +202,8 @@ fn traffic_follows_replicas_that_are_relabeled_released_and_adopted() {
     let mut released = 0;
     let mut adopted = 0;
     for seed in (2..8).map(|run| run * 8 + 3) {
-        let result = run(&Script::from_seed(seed), None, false);
-        assert_eq!(result.violation, None, "replay with gantry-sim --seed {seed} --trace");
+        let result = run(&Script::native(seed), None, false);
+        assert_eq!(result.violation, None, "native seed {seed}");
         released += result.transfers.0;
         adopted += result.transfers.1;
     }

@@ -47,7 +47,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "control-plane",
         ],
     ),
-    ("dev", &["core", "cluster", "node"]),
+    ("dev", &["core", "cluster", "api", "kubernetes", "node"]),
 ];
 
 /// Crates without I/O, clocks or randomness, which the simulator and property tests can run deterministically.

@@ -14,6 +14,7 @@ use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name, Timestamp};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 
 use crate::bugs::InjectedBug;
+use crate::kubernetes::{Request, api};
 use crate::script::{Host, SERVERS, ScriptAction, node_labels};
 use crate::specs;
 use crate::world::raft::Origin;
@@ -36,6 +37,10 @@ pub enum TaskRequest {
     Register(usize, u32, u64, u64),
     /// Redeploys a service with a spec that can always converge.
     Repair(String),
+    /// Does the same for a Kubernetes object.
+    RepairObject(Request),
+    /// One step of the garbage collectors.
+    Collect,
 }
 
 /// A pending request.
@@ -79,6 +84,28 @@ impl World {
         self.tasks.insert(id, task);
         let delay = self.delay();
         self.schedule(delay, Event::Task(id));
+    }
+
+    /// Starts a step of a leader's garbage collectors if they have work, and no step is in progress.
+    pub(crate) fn collect_objects(&mut self, server: usize) {
+        let is_collecting = self
+            .tasks
+            .values()
+            .any(|task| matches!(task.request, TaskRequest::Collect));
+        if is_collecting || !self.script.uses_kubernetes() {
+            return;
+        }
+        let env = Seeded::new(1, self.wall(server));
+        let machine = &mut self.servers[server];
+        let Some(leader) = &mut machine.leader else { return };
+        if leader.collected == machine.state.revision() {
+            return;
+        }
+        if api::collect(&machine.state, &env).ops.is_empty() {
+            leader.collected = machine.state.revision();
+        } else {
+            self.begin_task(TaskRequest::Collect, None, self.now, None);
+        }
     }
 
     /// Handles an agent's hello.
@@ -197,7 +224,7 @@ impl World {
             }
             None => {
                 // The outcome is unknown, so a repair is retried.
-                if let TaskRequest::Repair(_) = task.request {
+                if let TaskRequest::Repair(_) | TaskRequest::RepairObject(_) = task.request {
                     return self.retry_task(id, task);
                 }
                 self.fail_task(task);
@@ -225,7 +252,7 @@ impl World {
                 self.nodes[node].removed = true;
                 self.crash_node(node);
             }
-            TaskRequest::Client(_) | TaskRequest::Repair(_) => {}
+            TaskRequest::Client(_) | TaskRequest::Repair(_) | TaskRequest::RepairObject(_) | TaskRequest::Collect => {}
         }
     }
 
@@ -235,6 +262,8 @@ impl World {
         match request {
             TaskRequest::Register(node, ..) => register(view, now, &node_info(*node, &self.nodes[*node])),
             TaskRequest::Repair(name) => repair(view, &env, name),
+            TaskRequest::RepairObject(request) => api::decide(request, view, &env),
+            TaskRequest::Collect => Ok(api::collect(view, &env)),
             TaskRequest::Client(action) => match action {
                 ScriptAction::Availability { node, to } => edit_node(view, now, self.nodes[*node].id, |edited| {
                     edited.availability = match to.as_str() {
@@ -268,6 +297,9 @@ impl Task {
     fn summary(&self) -> String {
         match &self.request {
             TaskRequest::Client(ScriptAction::Apply { service, .. }) => format!("apply {service}"),
+            TaskRequest::Client(ScriptAction::Kubernetes(Request::Apply(object))) => {
+                format!("apply {}", object["kind"])
+            }
             request => format!("{request:?}"),
         }
     }
@@ -367,6 +399,7 @@ fn relabel(view: &State, env: &Seeded, choice: usize, (key, value): (&str, &str)
 fn client_transaction(action: &ScriptAction, view: &State, env: &Seeded) -> Result<Transaction, ApiError> {
     let decision = match action {
         ScriptAction::Apply { service, spec } => return apply(view, env, service, (**spec).clone()),
+        ScriptAction::Kubernetes(request) => return api::decide(request, view, env),
         ScriptAction::Select { frontend, selector } => return select(view, env, frontend, selector),
         ScriptAction::SetSelector {
             service: name,

@@ -2,6 +2,7 @@
 
 use gantry_model::object::{Availability, NodeStatus};
 
+use crate::kubernetes::{self, Workload};
 use crate::script::{Fault, Host, LATE_NODE, ScriptAction};
 use crate::world::client::TaskRequest;
 use crate::world::node::Node;
@@ -13,6 +14,8 @@ const REPAIR_DELAY_MS: u64 = 9_000;
 const LATE_JOIN_MS: u64 = 15_000;
 /// Interval between convergence checks.
 const CHECK_INTERVAL_MS: u64 = 1_000;
+/// Interval at which an operator looks for pods that only a deletion repairs.
+const OPERATOR_INTERVAL_MS: u64 = 15 * CHECK_INTERVAL_MS;
 /// Deadline for convergence after the repair phase starts.
 const CONVERGENCE_TIMEOUT_MS: u64 = 240_000;
 /// How long the cluster must stay converged without writes.
@@ -98,8 +101,11 @@ impl World {
             .map(|node| node.number)
             .collect();
         // Cron job runs finish on their own.
-        let long_running = state.services().filter(|service| service.owner.is_none());
+        let long_running = state
+            .services()
+            .filter(|service| service.owner.is_none() && Workload::of(&service.spec).is_none());
         let names: Vec<String> = long_running.map(|service| service.name.to_string()).collect();
+        let requests = kubernetes::repairs(state);
         let is_tainted = |node: &&Node| state.node(node.id).is_some_and(|record| !record.taints().is_empty());
         let tainted: Vec<usize> = self.nodes.iter().filter(is_tainted).map(|node| node.number).collect();
         for node in tainted {
@@ -128,6 +134,14 @@ impl World {
         for name in names {
             self.begin_task(TaskRequest::Repair(name), None, until, None);
         }
+        if self.script.uses_kubernetes() {
+            // The repaired DaemonSet needs a node that matches its selector.
+            let zone = kubernetes::ZONE.to_string();
+            self.run_client_action(ScriptAction::Label { node: 0, zone });
+        }
+        for request in requests {
+            self.begin_task(TaskRequest::RepairObject(request), None, until, None);
+        }
         for node in 0..2 {
             self.run_client_action(ScriptAction::Read { node });
         }
@@ -144,6 +158,11 @@ impl World {
         let unconverged = self.unconverged();
         let entries = self.check.committed();
         let since = self.check.repaired_at.unwrap_or(self.now);
+        if (self.now - since).is_multiple_of(OPERATOR_INTERVAL_MS) {
+            for request in kubernetes::forced_rollback(&self.check.state) {
+                self.run_client_action(ScriptAction::Kubernetes(request));
+            }
+        }
         match unconverged {
             None => {
                 let (idle_since, length) = *self.check.idle_since.get_or_insert((self.now, entries));
@@ -176,7 +195,9 @@ impl World {
         let divergence = self.check.divergence(&self.nodes);
         for service in state.services() {
             let progress = gantry_reconcile::converged(state, service.id);
-            let has_ended = service.owner.is_some() && service.job.ended.is_some();
+            // These jobs are not repaired, so they may have failed.
+            let is_final = service.owner.is_some() || Workload::of(&service.spec) == Some(Workload::Job);
+            let has_ended = is_final && service.job.ended.is_some();
             if !has_ended && (!progress.done || progress.failed) {
                 return Some(format!(
                     "{}: {progress:?} {divergence:?}\n{}",
@@ -194,7 +215,7 @@ impl World {
                 ));
             }
         }
-        divergence
+        divergence.or_else(|| self.check.unfulfilled_workload())
     }
 
     fn final_checks(&mut self) {

@@ -85,6 +85,8 @@ pub struct Leader {
     pub node_sessions: BTreeMap<NodeId, ConnectionId>,
     /// Connections with a session.
     pub sessions: BTreeMap<ConnectionId, ()>,
+    /// The last revision in which the garbage collectors found nothing to do.
+    pub collected: u64,
     /// The Raft term.
     term: u64,
     /// When the server was deposed or lost its quorum.
@@ -152,6 +154,7 @@ impl World {
         }
         self.follow_leadership(server);
         self.expire_leases(server);
+        self.collect_objects(server);
         self.pump(server);
     }
 
@@ -214,6 +217,7 @@ impl World {
             subscriptions: Subscriptions::of(machine.state.clone()),
             node_sessions: BTreeMap::new(),
             sessions: BTreeMap::new(),
+            collected: 0,
             term: machine.term,
             quorum_lost_at: None,
         });

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::ServiceId;
 use gantry_model::object::{NodeStatus, Replica, Slot};
-use gantry_model::spec::RolloutEngine;
+use gantry_model::spec::{Replacement, RolloutEngine};
 
 use super::Checker;
 
@@ -30,6 +30,7 @@ impl Checker {
         let batch = self.batches.entry(id).or_default();
         let limit = match engine {
             RolloutEngine::Batches(config) => config.batch(slots.len()),
+            RolloutEngine::Window(limits) if limits.replacement == Replacement::Recreate => usize::MAX,
             RolloutEngine::Window(limits) => limits.surge(slots.len()) + limits.unavailable(slots.len()),
         };
         *batch = limit.max(*batch);

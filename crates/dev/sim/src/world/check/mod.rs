@@ -13,9 +13,11 @@ mod data;
 mod deleted;
 mod drain;
 mod exclusive;
+mod jobs;
 mod once;
 mod order;
 mod placement;
+mod pods;
 mod rate_limit;
 mod scale;
 mod surge;
@@ -33,6 +35,9 @@ use crate::world::node::Node;
 
 /// Maximum number of entries by which a decision can trail a concurrent write that it did not see.
 const RACE_ENTRIES: usize = 4;
+
+/// Maximum time for which a decision can be in flight.
+const RACE_MS: u64 = 5_000;
 
 /// An invariant violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +86,8 @@ pub struct Checker {
     /// Index of the entry that assigned each replica to its node.
     placed_by: BTreeMap<ReplicaId, usize>,
     writes: data::Writes,
+    pods: pods::Pods,
+    jobs: jobs::Histories,
     /// Cron job runs by name, which encodes the scheduled time.
     runs: BTreeSet<(ServiceId, Name)>,
     /// Times at which rebalancing moves started.
@@ -126,6 +133,7 @@ impl Checker {
                 (Some(Object::Node(node)), None) => self.writes.node_removed(index, node.id),
                 (Some(Object::Replica(before)), Some(Object::Replica(after))) => {
                     self.replica_changed(now, index, before, after, nodes);
+                    self.pod_changed(now, before, after);
                     touched.insert(after.service);
                 }
                 (before, Some(Object::Service(service))) => {
@@ -134,11 +142,15 @@ impl Checker {
                     // The slots of a rollout are counted when it starts.
                     touched.insert(service.id);
                     match before {
-                        Some(Object::Service(before)) => self.check_scale(now, before, service),
+                        Some(Object::Service(before)) => {
+                            self.check_scale(now, before, service);
+                            self.job_changed(now, before, service);
+                        }
                         Some(_) | None => self.check_run(now, service),
                     }
                 }
                 (_, Some(Object::Replica(after))) => {
+                    self.pod_created(now, after);
                     if let Some(node) = after.node {
                         self.placed_by.insert(after.id, index);
                         self.check_placement(now, after, node);

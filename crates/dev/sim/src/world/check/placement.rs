@@ -3,10 +3,8 @@
 use gantry_model::NodeId;
 use gantry_model::object::Replica;
 
-use super::Checker;
-
-/// A node's labels may change while an earlier placement decision is in flight.
-const RACE_MS: u64 = 5_000;
+use super::{Checker, RACE_MS};
+use crate::kubernetes::Workload;
 
 impl Checker {
     /// Checks that the node is not overcommitted, no port is allocated twice, and the constraints hold.
@@ -17,6 +15,7 @@ impl Checker {
             .iter()
             .map(ToString::to_string)
             .collect();
+        // A node's labels may change while an earlier placement decision is in flight.
         let changed = self.nodes_changed.get(&node).copied().unwrap_or(0);
         let spec = self
             .state
@@ -46,6 +45,10 @@ impl Checker {
             .find_map(|replica| {
                 let node = self.state.node(replica.node?)?;
                 let record = self.state.revision_of(replica.service, replica.revision)?;
+                // Of all pods, only those of a DaemonSet leave a node that no longer matches.
+                if Workload::of(&record.spec).is_some_and(|workload| workload != Workload::DaemonSet) {
+                    return None;
+                }
                 let reason =
                     gantry_scheduler::eligible(node, &record.spec, self.state.isolation(&replica.namespace), None)
                         .err()?;

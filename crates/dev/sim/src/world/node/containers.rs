@@ -179,6 +179,7 @@ impl World {
         self.check.container_started(self.now, node, item.id, already);
         self.check.check_start_order(self.now, &self.nodes[node], item, index);
         self.check_exclusive(node, item.id, position);
+        self.check.check_identity(self.now, &self.nodes, node, item);
         let init_count = item.spec.template.init_containers.len();
         if index == init_count {
             self.check.data_mounted(self.now, &mut self.nodes[node], item);

@@ -1,73 +1,42 @@
 //! The control plane: the server process and the leader's tasks.
 //!
-//! A thin driver of the pure crates. `grpc` and `kubernetes` translate the requests of clients into `operations`, `session` serves the
-//! agents, and `leader_tasks` runs the leader's controller; the `leader` crate decides what they write and send. All writes go through
-//! `raft`, and all components follow its change feed.
+//! A thin driver of the pure crates: the `leader` crate decides what the server writes and sends. All writes go through `raft`, and all
+//! components follow its change feed. Each module imports only those that follow it in this table:
 //!
-//! From the bottom up: `audit`, `current_call`, `lookup`, `leader_state` and `context`; `watch_engine`; `access`; the writes that several
-//! services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`; `admission`; `operations`; `grpc` and
-//! `kubernetes`; `collectors` and `notifier`; `server`.
+//! | Module | Purpose |
+//! |---|---|
+//! | `server` | The process: starts everything else, and the leader's tasks when it is elected |
+//! | `api` | Translates gRPC, the Kubernetes API, the Docker API and the console into operations |
+//! | `operations` | What a client can do, whichever API it uses, with webhooks and admission policies |
+//! | `session` | The streams from the agents |
+//! | `leader_tasks` | The controller, and the other work of one term |
+//! | `registry` | The built-in image registry |
+//! | `membership` | Creates and joins a cluster; certificates, keys, and the transport between servers |
+//! | `access` | Authenticates, authorizes and audits every request |
+//! | `recovery` | Backups of the state, repairs of a server, and the work after a restore |
+//! | `agents` | The calls to the agents |
+//! | `context` | What all of them share: the state, the current call, the leader's term, and watches |
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
 //!
 //! Out of scope: decision logic (layer 1) and agent code. Server and agent share only `proto/`.
 
 mod access;
-mod accounts;
-mod address;
-mod admission;
-mod agent_client;
-mod agreement;
-mod audit;
-pub mod backup;
-mod clocks;
-mod collectors;
-mod confidential;
-mod config;
-mod console;
-mod console_session;
+mod agents;
+mod api;
 mod context;
-mod current_call;
-mod docker;
-mod enrollment;
-mod grpc;
-mod http;
-mod identities;
-mod image_resolver;
-mod init;
-mod join;
-mod keys;
-mod kubernetes;
-mod leader_state;
 mod leader_tasks;
-mod leadership;
-mod lookup;
-mod memory;
-mod metrics;
-mod node_images;
-mod node_volumes;
-mod notifications;
-mod notifier;
+mod membership;
 mod operations;
-mod peer;
 mod recovery;
 mod registry;
-mod renewal;
-mod repairs;
-mod replica_connection;
-mod restore;
-mod retries;
-mod reverse_tunnel;
-mod revocation;
 mod server;
 mod session;
-mod volume_backups;
-mod watch_engine;
-mod webhook_client;
 
-pub use config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
-pub use grpc::run_manifest_trial_if_invoked;
-pub use init::{InitReport, identity_dir, init};
-pub use keys::{export_identity, unlock};
-pub use restore::restore;
+pub use api::grpc::run_manifest_trial_if_invoked;
+pub use membership::config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
+pub use membership::init::{InitReport, identity_dir, init};
+pub use membership::keys::{export_identity, unlock};
+pub use membership::restore::restore;
+pub use recovery::backup;
 pub use server::run;

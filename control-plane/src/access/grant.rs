@@ -26,8 +26,8 @@ use super::denied;
 use super::identity::{Credential, Identity};
 use super::requests::Requirement;
 use crate::context::Context;
-use crate::current_call::Authorization;
-use crate::watch_engine::Follower;
+use crate::context::current_call::Authorization;
+use crate::context::watch_engine::Follower;
 
 /// The objects that authentication and authorization read.
 const ACCESS_TOPICS: &[Topic] = &[

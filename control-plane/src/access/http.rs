@@ -21,7 +21,7 @@ use super::identity::Credential;
 use super::requests::Requirement;
 use super::table::Audit;
 use super::{Admitted, Auditor, Layer, denied};
-use crate::current_call::Call;
+use crate::context::current_call::Call;
 
 /// Why a request was not admitted.
 #[derive(Debug)]

@@ -29,7 +29,7 @@ use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 use tonic::Status;
 
-use crate::console_session::SessionToken;
+use crate::access::console_session::SessionToken;
 
 /// Precedes a token in a WebSocket subprotocol, as in kube-apiserver. A browser can set no header on that request.
 pub const BEARER_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";

@@ -19,6 +19,7 @@
 //! between members, such as Raft's, skip all of this and need only a certificate of the right role that is not revoked.
 
 mod body;
+pub mod console_session;
 mod grant;
 mod http;
 mod identity;
@@ -55,9 +56,9 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 use tracing::{Instrument, Span, field};
 
+use crate::context::current_call::Call;
+use crate::context::lookup;
 use crate::context::{Context, Instruments};
-use crate::current_call::Call;
-use crate::lookup;
 use crate::recovery::lost_nodes;
 pub use body::guard_response;
 use grant::{Admission, Grant, OpenCall};

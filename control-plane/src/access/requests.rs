@@ -22,7 +22,7 @@ use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
 
 use super::identity::Identity;
-use crate::lookup::{binding_name, qualify};
+use crate::context::lookup::{binding_name, qualify};
 
 /// What a call needs.
 #[derive(Debug, Clone, Default)]

@@ -7,7 +7,7 @@ use gantry_model::resource::Kind;
 use gantry_proto::api;
 
 use super::requests::{Derived, Requirement};
-use crate::lookup::qualify;
+use crate::context::lookup::qualify;
 
 pub fn move_volume(request: api::MoveVolumeRequest) -> Derived {
     Ok(on_volume_move(&request.namespace, &request.volume))

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::Context;
-use crate::audit::{self, AuditQueue};
+use crate::context::audit_queue::{self, AuditQueue};
 
 /// Minimum time between two batches of one server.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,7 +36,7 @@ impl Context {
     pub async fn audit_now(&self, record: AuditRecord) -> Result<(), ApiError> {
         let records = [record.bounded()];
         self.propose_audit(&records).await?;
-        records.iter().for_each(audit::log);
+        records.iter().for_each(audit_queue::log);
         Ok(())
     }
 
@@ -44,7 +44,7 @@ impl Context {
     pub fn audit_later(&self, record: AuditRecord) {
         // A full queue merges records. Those of other calls are logged after their rate limit.
         if record.outcome == AuditOutcome::Allowed {
-            audit::log(&record);
+            audit_queue::log(&record);
         }
         self.pending_audit.queue().push(record, self.env.monotonic());
         self.pending_audit.pushed.notify_one();
@@ -71,7 +71,7 @@ impl Context {
     /// Retries while there is no leader. A batch with an unknown outcome is not repeated, which could duplicate it.
     async fn write_audit_batch(&self, batch: &[AuditRecord]) {
         let rejected = batch.iter().filter(|record| record.outcome != AuditOutcome::Allowed);
-        rejected.for_each(audit::log);
+        rejected.for_each(audit_queue::log);
         while let Err(error) = self.propose_audit(batch).await {
             if error.code != ErrorCode::Unavailable {
                 tracing::warn!(%error, records = batch.len(), "failed to write audit records");

@@ -10,7 +10,7 @@ use gantry_rpc::limiter::Share;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
-use crate::current_call::Call;
+use crate::context::current_call::Call;
 
 /// Expensive decisions that run at once, each for a different user.
 const RUNNING_MAX: usize = 4;

@@ -1,16 +1,23 @@
 //! State shared by the services of a server.
 //!
-//! **Invariant:** it holds only data (see `leader_state`) and imports none of the services and tasks that use it.
+//! **Invariant:** it holds only data (see `context::term`) and imports none of the services and tasks that use it.
 
 mod admission_rules;
 mod audit;
+pub mod audit_queue;
 mod comparisons;
+pub mod confidential;
+pub mod current_call;
 mod dialer;
 mod instruments;
 mod isolation;
+pub mod lookup;
 mod peer_addresses;
 mod peer_builds;
 mod pending_tunnels;
+pub mod retries;
+pub mod term;
+pub mod watch_engine;
 mod watches;
 
 use std::borrow::Borrow;
@@ -38,8 +45,8 @@ use self::isolation::Isolation;
 pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
 use self::pending_tunnels::PendingTunnels;
+use self::term::{TermHandle, Warmup};
 pub use self::watches::{OpenWatch, Watches};
-use crate::leader_state::{TermHandle, Warmup};
 
 /// Shared by all services of one server.
 ///

@@ -8,7 +8,7 @@ use gantry_raft::Update;
 use gantry_state::State;
 
 use crate::context::Context;
-use crate::watch_engine::next_update;
+use crate::context::watch_engine::next_update;
 
 /// The pause after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use gantry_rpc::udp_heartbeat::LEADER_ANNOUNCEMENT;
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
+use crate::context::term::TermHandle;
 
 /// Interval between announcements, which are repeated because datagrams can be lost.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);

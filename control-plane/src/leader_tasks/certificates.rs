@@ -22,8 +22,8 @@ use instant_acme::{
 use super::acme_client::AcmeClient;
 use super::dns_challenge::{Change, DnsProvider};
 use crate::context::Context;
-use crate::leader_state::TermHandle;
-use crate::watch_engine::ticks;
+use crate::context::term::TermHandle;
+use crate::context::watch_engine::ticks;
 
 /// Interval between checks for due certificates.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -21,8 +21,8 @@ use super::announcement::announce_leader;
 use super::standby::{Prepared, Standby};
 use super::usage::{USAGE_INTERVAL, record_usage};
 use crate::context::Context;
-use crate::leader_state::{EventLoopLag, ReplySender, TermHandle, WriteRequest};
-use crate::watch_engine::next_update;
+use crate::context::term::{EventLoopLag, ReplySender, TermHandle, WriteRequest};
+use crate::context::watch_engine::next_update;
 
 /// Maximum interval between checks of leases and timers.
 const TICK_MAX: DurationMs = DurationMs(100);

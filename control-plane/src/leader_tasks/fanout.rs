@@ -7,8 +7,8 @@ use gantry_model::DurationMs;
 use gantry_raft::Update;
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
-use crate::watch_engine::next_update;
+use crate::context::term::TermHandle;
+use crate::context::watch_engine::next_update;
 
 /// How long unused assignments stay cached. Agents that lost their leader reconnect within seconds.
 const CACHE_TTL: Duration = Duration::from_secs(3);

@@ -1,5 +1,5 @@
 //! The leader's tasks for one term: the controller, the fan-out of changes, image pulls, certificate renewal and key rotation. The
-//! state that they share with the sessions is in `leader_state`, whose `TermHandle::spawn` ends them with the term.
+//! state that they share with the sessions is in `context::term`, whose `TermHandle::spawn` ends them with the term.
 
 mod acme_client;
 mod addresses;

@@ -26,12 +26,12 @@ use gantry_state::{Object, State};
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::agent_client::{agent, engine};
+use crate::agents::client::{agent, engine};
+use crate::agents::image_resolver::{self, credentials};
+use crate::agents::node_images;
 use crate::context::Context;
-use crate::image_resolver::{self, credentials};
-use crate::node_images;
+use crate::context::watch_engine::{next_update, ticks};
 use crate::registry::resolve_cluster_reference;
-use crate::watch_engine::{next_update, ticks};
 
 /// Maximum concurrent pulls in the cluster.
 const PULLS_MAX: usize = 32;

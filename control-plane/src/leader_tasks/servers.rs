@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
-use crate::watch_engine::until_newer;
+use crate::context::term::TermHandle;
+use crate::context::watch_engine::until_newer;
 
 /// Delay between a log entry and the next check of the membership.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

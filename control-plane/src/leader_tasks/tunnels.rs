@@ -7,7 +7,7 @@ use gantry_leader::rotate_tunnels;
 use gantry_state::State;
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
+use crate::context::term::TermHandle;
 
 /// Interval between checks for a due step. A rotation takes a few steps and happens once a day.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

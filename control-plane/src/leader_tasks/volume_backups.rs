@@ -12,9 +12,9 @@ use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
 use gantry_model::{Name, NodeId, Timestamp};
 use gantry_state::{Key, State, Transaction};
 
+use crate::agents::volume_backups::{self, BackupOptions};
 use crate::context::Context;
-use crate::volume_backups::{self, BackupOptions};
-use crate::watch_engine::{ticks, until_newer};
+use crate::context::watch_engine::{ticks, until_newer};
 
 /// Interval between checks for backups that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

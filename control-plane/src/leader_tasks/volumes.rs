@@ -16,10 +16,10 @@ use gantry_model::{ApiError, NodeId, ObjectRef, Timestamp};
 use gantry_proto::internal::RenameVolumeRequest;
 use gantry_state::{NewEvent, State, Transaction};
 
+use crate::agents::node_volumes::{self, CONCURRENT_NODES_MAX};
 use crate::context::Context;
-use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
-use crate::retries::Retries;
-use crate::watch_engine::until_newer;
+use crate::context::retries::Retries;
+use crate::context::watch_engine::until_newer;
 
 /// Minimum interval between checks for deleted volumes. A check reads one index entry unless there are any.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

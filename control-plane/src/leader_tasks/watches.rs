@@ -14,8 +14,8 @@ use gantry_proto::internal::raft_client::RaftClient;
 use gantry_rpc::Remote;
 use tonic::transport::Channel;
 
+use crate::context::term::TermHandle;
 use crate::context::{Context, Timing, Watches};
-use crate::leader_state::TermHandle;
 
 /// Interval between rounds. A watched drain takes up to this much longer, and a watch that is younger may be missed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

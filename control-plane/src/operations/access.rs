@@ -16,9 +16,9 @@ use gantry_state::State;
 
 use super::messages::{invalid_page_token, page_size};
 use super::users::select_users;
-use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
-use crate::current_call::Call;
+use crate::context::current_call::Call;
+use crate::membership::config::TOKEN_TTL_DEFAULT;
 
 /// How long a question about the caller waits for a quorum. The local state then answers, so that the console can still be opened to
 /// show the outage. Such a reply grants nothing.

@@ -13,9 +13,9 @@ use gantry_state::State;
 use prost::Message;
 
 use super::messages;
+use crate::context::current_call::Call;
+use crate::context::lookup;
 use crate::context::{Context, Cost};
-use crate::current_call::Call;
-use crate::lookup;
 use crate::registry::resolve_cluster_reference;
 
 /// Number of retries, and their interval, when an external volume is unknown. Nodes report new volumes immediately.

@@ -11,8 +11,8 @@ use gantry_proto::api::{self, BindRoleRequest, BindRoleResponse};
 use gantry_state::State;
 
 use crate::context::Context;
-use crate::current_call::Call;
-use crate::lookup;
+use crate::context::current_call::Call;
+use crate::context::lookup;
 
 /// Serves `Access.BindRole`.
 pub async fn bind(context: &Context, request: &BindRoleRequest) -> Result<BindRoleResponse, ApiError> {

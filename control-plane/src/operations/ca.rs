@@ -16,7 +16,7 @@ use gantry_proto::api::{CaStatus, PendingIdentity, RotateCaRequest};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use crate::context::Context;
-use crate::current_call::Call;
+use crate::context::current_call::Call;
 
 /// Maximum number of identities or tokens that an error names.
 const NAMED_MAX: usize = 8;

@@ -12,9 +12,9 @@ use gantry_telemetry::SPAN_TARGET;
 use tracing::Instrument;
 
 use super::{editors, workloads};
-use crate::admission::{Extent, TransactionReview};
+use crate::context::current_call::Call;
 use crate::context::{Context, Cost};
-use crate::current_call::Call;
+use crate::operations::dynamic_admission::{Extent, TransactionReview};
 
 /// Maximum number of attempts. Each failed precondition means that another write succeeded, so the cluster makes
 /// progress; more consecutive failures than this indicate a hot object.
@@ -80,7 +80,7 @@ impl Context {
         let committing = self.commit_with_retries(cost, &mut admit, review.as_ref()).boxed();
         let committed = committing.instrument(span).await?;
         if let Some(Op::Audit(record)) = committed.decision.transaction.ops.last() {
-            crate::audit::log(record);
+            crate::context::audit_queue::log(record);
             if let Some(call) = &call {
                 call.is_recorded.store(true, Ordering::Relaxed);
             }

@@ -15,10 +15,10 @@ use gantry_proto::api::{DeleteServicesReply, DeleteServicesRequest, DeletedVolum
 use gantry_state::State;
 
 use super::messages;
+use crate::agents::node_volumes::{self, CONCURRENT_NODES_MAX};
 use crate::context::Context;
-use crate::current_call::Call;
-use crate::lookup;
-use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
+use crate::context::current_call::Call;
+use crate::context::lookup;
 
 /// Deletes the services of the request.
 pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result<DeleteServicesReply, ApiError> {

@@ -14,8 +14,8 @@ use gantry_state::State;
 use prost::Message;
 
 use crate::context::Context;
-use crate::current_call::Call;
-use crate::watch_engine::{Follower, Outbox, ResponseStream, ticks};
+use crate::context::current_call::Call;
+use crate::context::watch_engine::{Follower, Outbox, ResponseStream, ticks};
 
 /// A batch ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
 const BATCH_BYTES: usize = 2 << 20;

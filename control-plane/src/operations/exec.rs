@@ -15,12 +15,12 @@ use gantry_state::State;
 use serde_json::json;
 use tonic::{Status, Streaming};
 
-use crate::admission::{admit_connection, check_connection};
-use crate::agent_client::agent;
+use crate::agents::client::agent;
 use crate::context::Context;
-use crate::current_call::Call;
-use crate::lookup;
-use crate::watch_engine::ResponseStream;
+use crate::context::current_call::Call;
+use crate::context::lookup;
+use crate::context::watch_engine::ResponseStream;
+use crate::operations::dynamic_admission::{admit_connection, check_connection};
 
 pub fn agent_error(status: &Status) -> ApiError {
     to_error(status, "agent")

@@ -17,8 +17,8 @@ use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
 
 use super::{conditions, members};
+use crate::context::lookup::{self, qualify};
 use crate::context::{Context, Cost};
-use crate::lookup::{self, qualify};
 use crate::session::report;
 
 /// Upper bound of the headroom search, in replicas.

@@ -22,9 +22,9 @@ use gantry_model::object::Node;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{RemoveImageReply, RemoveImageRequest};
 
-use crate::agent_client::{self, agent};
+use crate::agents::client::{self, agent};
 use crate::context::Context;
-use crate::current_call::Call;
+use crate::context::current_call::Call;
 
 /// Maximum number of concurrent requests to nodes.
 const CONCURRENT_NODES_MAX: usize = 16;
@@ -111,7 +111,7 @@ async fn remove_from_node(
     let mut deleted = Vec::new();
     for request in requests {
         let mut agent = agent(context, node);
-        match agent_client::call(node, NODE_TIMEOUT, agent.remove_image(request.clone())).await {
+        match client::call(node, NODE_TIMEOUT, agent.remove_image(request.clone())).await {
             Ok(reply) => deleted.extend(reply.deleted),
             // Already deleted, or the node never had this tag.
             Err(error) if error.code == ErrorCode::NotFound => {}

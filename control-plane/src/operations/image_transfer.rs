@@ -16,10 +16,11 @@ use tonic::Streaming;
 
 use super::exec::{agent_error, first_message, until_disconnected};
 use super::tags;
-use crate::agent_client::agent;
+use crate::agents::client::agent;
+use crate::agents::node_images;
 use crate::context::Context;
-use crate::watch_engine::ResponseStream;
-use crate::{lookup, node_images};
+use crate::context::lookup;
+use crate::context::watch_engine::ResponseStream;
 
 /// Imports an image into a node's store. For a root filesystem import, also sets the cluster tag.
 ///

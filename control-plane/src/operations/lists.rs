@@ -13,8 +13,8 @@ use gantry_proto::api::{
 };
 use gantry_state::State;
 
-use crate::current_call::Call;
-use crate::lookup;
+use crate::context::current_call::Call;
+use crate::context::lookup;
 
 /// Returns the names of the namespaces that have services, settings, roles or bindings. Empty `only` selects all.
 pub fn namespace_names<'a>(state: &'a State, only: &str) -> BTreeSet<&'a Name> {

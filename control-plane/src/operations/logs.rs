@@ -26,8 +26,8 @@ use tonic::Status;
 use self::connections::Connections;
 use super::exec::node_of;
 use crate::context::Context;
-use crate::lookup::{self, qualify};
-use crate::watch_engine::{ResponseStream, next_update};
+use crate::context::lookup::{self, qualify};
+use crate::context::watch_engine::{ResponseStream, next_update};
 
 /// Maximum number of records buffered per client. A slow client applies backpressure to the agents.
 const RECORDS_MAX: usize = 32;

@@ -16,9 +16,9 @@ use gantry_state::State;
 use tonic::transport::Channel;
 
 use super::version;
+use crate::context::current_call::Call;
 use crate::context::{Build, Context};
-use crate::current_call::Call;
-use crate::{identities, revocation};
+use crate::membership::{identities, revocation};
 
 /// Maximum number of automatically promoted voters. More voters make every write wait for more disks with no benefit.
 const VOTERS_AUTOMATIC_MAX: usize = 5;

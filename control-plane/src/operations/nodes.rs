@@ -11,9 +11,11 @@ use gantry_reconcile::copies::Located;
 use gantry_reconcile::{may_abandon, remove_node};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
+use crate::agents::volume_backups;
 use crate::context::Context;
-use crate::current_call::Call;
-use crate::{identities, lookup, volume_backups};
+use crate::context::current_call::Call;
+use crate::context::lookup;
+use crate::membership::identities;
 
 /// Sets a node's availability and labels, and returns the updated node.
 ///

@@ -17,7 +17,7 @@ use gantry_state::{Object, Op, State, Transaction};
 
 use super::{applications, explain, messages, volume_moves};
 use crate::context::Context;
-use crate::lookup;
+use crate::context::lookup;
 
 /// Treats every replica as drained, so that a plan shows everything that can be placed at once.
 struct AllDrained;

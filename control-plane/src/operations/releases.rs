@@ -12,10 +12,10 @@ use gantry_proto::api;
 use gantry_state::{Op, State};
 
 use super::messages;
-use crate::confidential::may_reveal;
+use crate::context::confidential::may_reveal;
+use crate::context::current_call::Call;
+use crate::context::lookup;
 use crate::context::{Context, Cost};
-use crate::current_call::Call;
-use crate::lookup;
 
 /// The fields whose values the differences show to every caller. Any other can have a value that was interpolated from `.env`.
 const PUBLIC_FIELDS: [&str; 3] = ["container.image", "container.image_digest", "mode.replicated.replicas"];

@@ -11,10 +11,10 @@ use gantry_proto::api::{self, ControlCronJobRequest, ControlRolloutRequest, Serv
 use gantry_state::State;
 
 use super::actions;
-use crate::confidential::visible_service;
 use crate::context::Context;
-use crate::current_call::Call;
-use crate::lookup;
+use crate::context::confidential::visible_service;
+use crate::context::current_call::Call;
+use crate::context::lookup;
 use crate::registry::resolve_cluster_reference;
 
 /// Serves `Cluster.ScaleService`.

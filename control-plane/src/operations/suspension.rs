@@ -9,7 +9,7 @@ use gantry_state::State;
 
 use super::messages;
 use crate::context::Context;
-use crate::lookup;
+use crate::context::lookup;
 
 /// The admission of a stop, a start or a restart.
 type Admit = fn(&State, &dyn Env, &Name, &[Name]) -> Result<Decision, ApiError>;

@@ -18,10 +18,10 @@ use gantry_proto::api::{Empty, NamedImage, SetTagsRequest};
 use gantry_state::{State, Transaction};
 
 use super::exec::agent_error;
-use crate::agent_client::engine;
+use crate::agents::client::engine;
+use crate::agents::image_resolver;
 use crate::context::Context;
-use crate::current_call::Call;
-use crate::image_resolver;
+use crate::context::current_call::Call;
 use crate::registry::resolve_cluster_reference;
 
 /// How long a node may take to list its images.

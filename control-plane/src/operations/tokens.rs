@@ -10,9 +10,9 @@ use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
 use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, State, Transaction};
 
-use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
-use crate::current_call::Call;
+use crate::context::current_call::Call;
+use crate::membership::config::TOKEN_TTL_DEFAULT;
 
 /// Creates a join token. The secret is returned only in this response.
 ///

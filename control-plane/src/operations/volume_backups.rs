@@ -16,10 +16,11 @@ use gantry_state::State;
 use tokio::task::JoinHandle;
 
 use super::volume_moves::{self, find_volume};
+use crate::agents::volume_backups;
+use crate::agents::volume_backups::BackupOptions;
 use crate::context::Context;
-use crate::current_call::Call;
-use crate::volume_backups::BackupOptions;
-use crate::{lookup, volume_backups};
+use crate::context::current_call::Call;
+use crate::context::lookup;
 
 /// Selects the newest snapshot.
 const LATEST: &str = "latest";

@@ -16,7 +16,7 @@ use gantry_state::{State, Transaction};
 
 use super::explain::node_name;
 use crate::context::Context;
-use crate::lookup;
+use crate::context::lookup;
 
 /// Maximum number of candidates in the error for an ambiguous name.
 const CANDIDATES_MAX: usize = 10;
@@ -111,7 +111,7 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
     };
     context.commit(decide).await?;
     if let Some((node, record)) = emptied {
-        crate::node_volumes::give_up_missing(context, &node, &record).await?;
+        crate::agents::node_volumes::give_up_missing(context, &node, &record).await?;
     }
     if is_choice && !reply.is_confirmed {
         reply.started = Some(get(context, id).await?);

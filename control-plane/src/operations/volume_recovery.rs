@@ -9,9 +9,9 @@ use gantry_model::object::{Node, NodeStatus};
 use gantry_model::volume_copy::CopyKind;
 use gantry_proto::api::{Empty, RecoverableVolume, RecoverableVolumes, UndeleteVolumeRequest};
 
+use crate::agents::node_volumes::{self, CONCURRENT_NODES_MAX};
 use crate::context::Context;
-use crate::lookup;
-use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
+use crate::context::lookup;
 
 /// Serves `Cluster.ListRecoverableVolumes`.
 pub async fn list(context: &Context) -> Result<RecoverableVolumes, ApiError> {

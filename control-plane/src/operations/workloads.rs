@@ -21,10 +21,10 @@ use gantry_raft::Topic;
 use gantry_state::{Key, Op, State, Table, Transaction};
 use tonic::Status;
 
-use crate::confidential::{may_reveal, with_public_rollout};
+use crate::context::confidential::{may_reveal, with_public_rollout};
+use crate::context::current_call::Call;
+use crate::context::watch_engine::{Follower, Outbox, ResponseStream, Wake, offload, ticks};
 use crate::context::{Context, OpenWatch};
-use crate::current_call::Call;
-use crate::watch_engine::{Follower, Outbox, ResponseStream, Wake, offload, ticks};
 
 /// What a message depends on. Revisions, and the names of nodes and images, change only together with these.
 const TOPICS: &[Topic] = &[

@@ -36,7 +36,7 @@ use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use super::{announce, liveness};
 use crate::context::Context;
-use crate::leader_state::TermHandle;
+use crate::context::term::TermHandle;
 
 /// Delay between two comparisons.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -4,11 +4,14 @@
 //! (`hold`). Meanwhile it shows only what the nodes confirm (`liveness`). A former server stops for good (`fence`),
 //! and a node that the state lacks is refused (`lost_nodes`).
 
+pub mod agreement;
 mod announce;
+pub mod backup;
 mod fence;
 mod hold;
 pub(crate) mod liveness;
 pub(crate) mod lost_nodes;
+pub mod repairs;
 
 pub(crate) use self::announce::{announce_to_absent, is_recent};
 pub(crate) use self::fence::Fence;

@@ -22,8 +22,8 @@ use super::contents::{Contents, holders};
 use super::nodes::{holder, no_ready_node, storage_candidates};
 use super::uploads::{put, unchanged, unlink_blob};
 use super::{Registry, grants, transfer, unknown_manifest};
-use crate::agent_client::{agent, node_error};
-use crate::node_images::record_of;
+use crate::agents::client::{agent, node_error};
+use crate::agents::node_images::record_of;
 
 /// Size limit of the manifest cache. Manifests are immutable, so entries never become stale.
 const CACHE_BYTES_MAX: usize = 32 << 20;

@@ -25,9 +25,9 @@ use tonic::{Code, Status};
 use super::contents::rendezvous_order;
 use super::grants;
 use super::uploads::UPLOAD_RETENTION;
-use crate::agent_client::{AgentChannel, agent, node_error};
+use crate::agents::client::{AgentChannel, agent, node_error};
 use crate::context::Context;
-use crate::retries::Retries;
+use crate::context::retries::Retries;
 
 /// Interval between checks for state changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

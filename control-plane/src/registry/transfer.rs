@@ -14,7 +14,7 @@ use gantry_registry_server::{ByteStream, RegistryError};
 use tonic::{Status, Streaming};
 
 use super::contents::holders;
-use crate::agent_client::{agent, call, node_error};
+use crate::agents::client::{agent, call, node_error};
 use crate::context::Context;
 
 /// Time without data after which a transfer switches to another node.

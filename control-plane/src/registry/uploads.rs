@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use super::contents::{Contents, holders};
 use super::nodes::{no_ready_node, ready, storage_candidates};
 use super::{Registry, unknown_blob};
-use crate::agent_client::{agent, node_error};
+use crate::agents::client::{agent, node_error};
 
 /// How long an uploaded blob is retained without a manifest that references it. Agents use the same period.
 pub(super) const UPLOAD_RETENTION: DurationMs = DurationMs::secs(24 * 3600);

@@ -38,8 +38,8 @@ use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::authorize_agent_scrape;
+use crate::agents::node_images;
 use crate::context::Context;
-use crate::node_images;
 use crate::registry::{authorize_fetch, locate_image};
 use open::SessionOpener;
 use relay::{NODE_HEADER, Origin, Relay};

@@ -22,7 +22,7 @@ use super::task::{self, Admitted};
 use super::udp_heartbeat::UdpHeartbeats;
 use super::{origin, registration, report};
 use crate::context::Context;
-use crate::leader_state::TermHandle;
+use crate::context::term::TermHandle;
 
 /// Maximum time that an agent's request waits for an election. Elections usually take one or two seconds, and agents time out after
 /// five.

@@ -14,8 +14,8 @@ use gantry_rpc::status::Rejection;
 use gantry_state::{NewEvent, State, Transaction};
 use tonic::Status;
 
+use crate::context::term::TermHandle;
 use crate::context::{Context, Timing};
-use crate::leader_state::TermHandle;
 
 /// Maximum time that a request waits for a decision. Agents time out after 5 s.
 const WAIT_MAX: DurationMs = DurationMs::secs(3);

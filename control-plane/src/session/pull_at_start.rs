@@ -17,8 +17,8 @@ use gantry_rpc::task;
 use gantry_state::State;
 use tokio::sync::Semaphore;
 
+use crate::agents::image_resolver;
 use crate::context::Context;
-use crate::image_resolver;
 use crate::leader_tasks::{find_in_cluster, transfer};
 use crate::registry::resolve_cluster_reference;
 

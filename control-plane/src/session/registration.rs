@@ -9,7 +9,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::origin;
 use crate::context::Context;
-use crate::leader_state::{RegistrationBatcher, TermHandle};
+use crate::context::term::{RegistrationBatcher, TermHandle};
 
 /// Registers the node as ready and returns the revision of the write.
 pub(super) async fn register(

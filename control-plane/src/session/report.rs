@@ -10,7 +10,7 @@ use gantry_model::{ApiError, ByteSize, MilliCpu, Name, NodeId, ObjectRef, Replic
 use gantry_proto::internal::{Inventory, MetricsReport, ReplicaUsage, ReplicaWarning, ServiceRequests, Statuses};
 use gantry_state::{NewEvent, Op, State};
 
-use crate::node_images::record_of;
+use crate::agents::node_images::record_of;
 
 /// Maximum number of rejected items per report that get an event.
 pub const QUARANTINE_EVENTS_MAX: usize = 8;

@@ -26,9 +26,10 @@ use super::relay::Origin;
 use super::stream::Incoming;
 use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
 use super::{registration, report};
+use crate::agents::node_images;
+use crate::context::term::{Permit, Priority, SessionNotifier, TermHandle, Waiter};
 use crate::context::{Context, Timing};
-use crate::leader_state::{Permit, Priority, SessionNotifier, TermHandle, Waiter};
-use crate::{node_images, recovery};
+use crate::recovery;
 
 /// Maximum number of queued messages per agent. When the queue is full, the session task blocks and changes coalesce.
 const OUTGOING_MAX: usize = 16;

@@ -16,7 +16,7 @@ use gantry_proto::internal::{Inventory, SyncImageNamesRequest};
 use gantry_state::{Object, Op, RegistryObject, State, Transaction};
 
 use super::requests;
-use crate::node_images::sync_names;
+use crate::agents::node_images::sync_names;
 use crate::registry::replication::{self, Plan, ReplicationAction};
 use crate::session::report::{ReportedImages, inventory, next_baseline, reported_images};
 

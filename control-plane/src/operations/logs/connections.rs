@@ -14,7 +14,7 @@ use gantry_rpc::{Channels, LOG_WINDOW_BYTES, Remote, WithLimits};
 use tonic::transport::Channel;
 
 use crate::context::Context;
-use crate::current_call::Call;
+use crate::context::current_call::Call;
 
 /// The buffers of TLS and HTTP/2 for one node.
 const CONNECTION_BYTES: usize = 64 << 10;

@@ -5,7 +5,7 @@
 //! **Invariant:** a tunnel replaces only TCP. Both ends run the same TLS handshake in it as on a socket, and the agent's listener serves
 //! it like any other connection, so a server that passes it on can neither read nor alter it.
 //! **Invariant:** each tunnel has a TCP connection of its own, so it shares no window or queue with a session or another tunnel.
-//! Out of scope: the server's side of the calls (`control-plane/src/reverse_tunnel.rs`).
+//! Out of scope: the server's side of the calls (`control-plane/src/agents/reverse_tunnel.rs`).
 
 use std::collections::HashMap;
 use std::io;

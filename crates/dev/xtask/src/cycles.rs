@@ -14,7 +14,7 @@ type ItemPath<'a> = Vec<&'a str>;
 type Graph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
 
 /// Sibling modules of which neither may import the other, with the module that has what they share.
-const SEPARATE: &[(&str, [&str; 2], &str)] = &[("control-plane/src", ["grpc", "kubernetes"], "operations")];
+const SEPARATE: &[(&str, [&str; 2], &str)] = &[("control-plane/src/api", ["grpc", "kubernetes"], "operations")];
 
 /// Returns findings as `path: message`.
 pub fn check(sources: &[Source]) -> Vec<String> {
@@ -32,11 +32,12 @@ pub fn check(sources: &[Source]) -> Vec<String> {
     }
     let mut findings = Vec::new();
     for (parent, mut graph) in graphs {
-        for (dir, [first, second], shared) in SEPARATE.iter().filter(|(dir, ..)| parent == [*dir]) {
+        for (_, [first, second], shared) in SEPARATE.iter().filter(|(dir, ..)| parent.join("/") == *dir) {
             for (from, to) in [(first, second), (second, first)] {
                 if let Some(file) = graph.get(from).and_then(|imports| imports.get(to)) {
                     findings.push(format!(
-                        "{dir}/{file}: must not import {to}; move what both need to {shared}"
+                        "{}/{file}: must not import {to}; move what both need to {shared}",
+                        parent[0]
                     ));
                 }
             }
@@ -190,11 +191,17 @@ mod tests {
 
     #[test]
     fn neither_api_may_import_the_other() {
-        let sources = [("grpc", ""), ("kubernetes", "use crate::grpc::Service;")].map(|(name, text)| Source {
+        let modules = [
+            ("api", ""),
+            ("api/grpc", ""),
+            ("api/kubernetes", "use crate::api::grpc::Service;"),
+        ];
+        let sources = modules.map(|(name, text)| Source {
             path: format!("control-plane/src/{name}/mod.rs"),
             text: text.to_string(),
         });
-        let expected = "control-plane/src/kubernetes/mod.rs: must not import grpc; move what both need to operations";
+        let expected =
+            "control-plane/src/api/kubernetes/mod.rs: must not import grpc; move what both need to operations";
         assert_eq!(check(&sources), [expected]);
     }
 

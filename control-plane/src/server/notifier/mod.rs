@@ -1,0 +1,77 @@
+//! Sends the cluster's problems and their resolution to the notification channels. See `docs/operations/notifications.md`.
+//!
+//! The leader reports everything but a lost quorum, and keeps its progress in the channel's record. Any server reports a lost quorum,
+//! and keeps that progress in a file.
+//!
+//! **Invariant:** a message is stored before its first attempt, and removed after the receiver has accepted it. A failover can
+//! therefore repeat one message with the same id, but loses none.
+//! **Invariant:** nothing is written unless a problem begins or ends, and nothing runs while there is no channel.
+//! Out of scope: deciding what is a problem. That is left to the conditions of nodes and services, and the checks of `gantry doctor`.
+
+mod observers;
+mod sender;
+mod services;
+mod tracker;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gantry_model::Uid;
+use gantry_rpc::task;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use self::sender::{Sender, Store};
+use crate::api::grpc::DiagnosticsService;
+use crate::context::Context;
+
+/// Interval between two observations.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Runs the observers and two senders for each channel, while there are channels.
+pub async fn run(context: Arc<Context>, diagnostics: DiagnosticsService, data_dir: PathBuf) {
+    let cluster = watch::Sender::new(Vec::new());
+    let quorum = watch::Sender::new(Vec::new());
+    let mut observing = Vec::new();
+    let mut sending: BTreeMap<Uid, [AbortOnDropHandle<()>; 2]> = BTreeMap::new();
+    let mut revision = context.raft.revision();
+    let file_of = |uid: Uid| data_dir.join(format!("notifications-{uid}.json"));
+    loop {
+        let state = context.raft.shared_state();
+        for (uid, _) in sending.extract_if(.., |uid, _| state.channels().all(|channel| channel.uid != *uid)) {
+            // The file exists only if an outage is unresolved.
+            let _ = std::fs::remove_file(file_of(uid));
+        }
+        for channel in state.channels() {
+            let start = |store, observations: &watch::Sender<_>| {
+                spawn(Sender::new(context.clone(), channel.uid, store).run(observations.subscribe()))
+            };
+            sending.entry(channel.uid).or_insert_with(|| {
+                let path = file_of(channel.uid);
+                [start(Store::Replicated, &cluster), start(Store::open(path), &quorum)]
+            });
+        }
+        drop(state);
+        if sending.is_empty() {
+            observing.clear();
+        } else if observing.is_empty() {
+            observing.push(spawn(observers::cluster(
+                context.clone(),
+                diagnostics.clone(),
+                cluster.clone(),
+            )));
+            observing.push(spawn(observers::quorum(context.clone(), quorum.clone())));
+        }
+        tokio::time::sleep(TICK).await;
+        if revision.changed().await.is_err() {
+            // Raft has stopped, and the server is about to exit.
+            return;
+        }
+    }
+}
+
+fn spawn(future: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(task::spawn(future))
+}

@@ -4,7 +4,7 @@
 //! **Invariant:** `select` only picks the next event; `apply` changes the state and never awaits.
 //! **Invariant:** dropping an actor stops nothing: the container keeps running, and the next agent adopts it.
 
-mod operations;
+mod host_tasks;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

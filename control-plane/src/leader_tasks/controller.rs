@@ -18,8 +18,8 @@ use tokio::task::JoinHandle;
 use tracing::Instrument;
 
 use super::announcement::announce_leader;
-use super::standby::{Prepared, Standby};
 use super::usage::{USAGE_INTERVAL, record_usage};
+use super::warm_cache::{Prepared, WarmCache};
 use crate::context::Context;
 use crate::context::term::{EventLoopLag, ReplySender, TermHandle, WriteRequest};
 use crate::context::watch_engine::next_update;
@@ -43,13 +43,18 @@ const LOAD_INTERVAL: DurationMs = DurationMs(500);
 const BUSY_CHANGES_MIN: usize = 2_000;
 
 /// Runs the controller until leadership is lost or the server shuts down.
-pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::Receiver<Vec<Op>>, standby: Standby) {
-    let Some(Prepared { state, fleet, feed }) = standby.take_over().await else {
+pub async fn lead(
+    context: Arc<Context>,
+    term: Arc<TermHandle>,
+    reports: mpsc::Receiver<Vec<Op>>,
+    warm_cache: WarmCache,
+) {
+    let Some(Prepared { state, fleet, feed }) = warm_cache.take_over().await else {
         return;
     };
     let now = context.env.monotonic();
     let deadline = now + context.timing().lease;
-    // The standby's state may be older than the term.
+    // The cache's state may be older than the term.
     let inherited = context
         .raft
         .state()

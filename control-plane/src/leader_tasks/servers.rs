@@ -19,7 +19,7 @@ pub async fn publish_servers(context: Arc<Context>, term: Arc<TermHandle>) {
     tokio::join!(publish_addresses(&context, &term), publish_unreachable(&context, &term));
 }
 
-/// Lets agents move their standby connections away from a follower that hangs, which they cannot detect themselves.
+/// Lets agents move their spare connections away from a follower that hangs, which they cannot detect themselves.
 async fn publish_unreachable(context: &Context, term: &TermHandle) {
     loop {
         tokio::time::sleep(REACHABILITY_INTERVAL).await;

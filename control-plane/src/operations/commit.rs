@@ -164,7 +164,7 @@ impl Context {
             workloads::check_docker_sockets(call, state, &decision.transaction)?;
         }
         policy::check_write(state, &mut decision.transaction, has_host_access)?;
-        gantry_kube_translate::operations::check_limits(state, &mut decision.transaction)?;
+        gantry_kube_translate::verbs::check_limits(state, &mut decision.transaction)?;
         editors::check(state, decision)
     }
 

@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::{KubeKind, ResourceType};
 use gantry_kube_translate::workloads::pods::name_of;
-use gantry_kube_translate::{ObjectKey, operations};
+use gantry_kube_translate::{ObjectKey, verbs};
 use gantry_model::{ApiError, NodeId};
 use gantry_proto::internal::ListPodsReply;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ pub(super) async fn of_node(context: &Context, node: NodeId) -> Result<ListPodsR
         let keys: std::collections::BTreeSet<ObjectKey> = keys.collect();
         let pods = keys.iter();
         let pods =
-            pods.filter_map(|key| Some(operations::get(&state, ResourceType::named(KubeKind::Pod), key)?.versioned()));
+            pods.filter_map(|key| Some(verbs::get(&state, ResourceType::named(KubeKind::Pod), key)?.versioned()));
         // A name may stand for a successor on another node.
         let items: Value = pods.filter(|pod| pod["spec"]["nodeName"] == name).collect();
         let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});

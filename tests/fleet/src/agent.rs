@@ -65,7 +65,7 @@ enum Wake {
     Heartbeat,
     Started,
     Resend,
-    Standby,
+    Spare,
     Flush,
 }
 
@@ -76,7 +76,7 @@ struct SessionStream<'a> {
     flush_at: Option<Instant>,
     resend_at: Option<Instant>,
     served: Option<Counted>,
-    standby: Option<Counted>,
+    spare: Option<Counted>,
     resent: Option<Counted>,
 }
 
@@ -160,7 +160,7 @@ impl Agent {
             flush_at: None,
             resend_at: Some(deadline_in(link.resend_delay().to_std())),
             served: None,
-            standby: None,
+            spare: None,
             resent: None,
             link,
         };
@@ -191,8 +191,8 @@ impl Agent {
                 self.node.resend_all();
                 Ok(())
             }
-            Wake::Standby => {
-                session.standby = Some(Counted::new(&self.metrics, |metrics| &metrics.standbys));
+            Wake::Spare => {
+                session.spare = Some(Counted::new(&self.metrics, |metrics| &metrics.spares));
                 Ok(())
             }
             Wake::Started => {
@@ -243,15 +243,15 @@ impl Agent {
 
 async fn select(session: &mut SessionStream<'_>, next_start: Option<u64>) -> Wake {
     let start_at = next_start.map(|at| deadline_in(Duration::from_micros(at.saturating_sub(micros()))));
-    let awaits_standby = session.standby.is_none() && !session.link.welcome().is_relayed;
-    let standby = session.link.standby_connected();
+    let awaits_spare = session.spare.is_none() && !session.link.welcome().is_relayed;
+    let spare = session.link.spare_connected();
     tokio::select! {
         biased;
         _ = session.beat.tick() => Wake::Heartbeat,
         () = sleep_until(session.resend_at) => Wake::Resend,
         () = sleep_until(session.flush_at) => Wake::Flush,
         () = sleep_until(start_at) => Wake::Started,
-        () = standby, if awaits_standby => Wake::Standby,
+        () = spare, if awaits_spare => Wake::Spare,
         received = session.link.receive() => Wake::Received(received.map(Box::new)),
     }
 }

@@ -60,8 +60,8 @@ metrics! {
     served,
     /// Open sessions that a follower relays.
     relayed,
-    /// Direct sessions whose agent has a standby connection.
-    standbys,
+    /// Direct sessions whose agent has a spare connection.
+    spares,
     /// Open sessions that have resent all statuses.
     resent,
     /// Total sessions opened.

@@ -10,7 +10,7 @@ use futures::{FutureExt, StreamExt, stream};
 use gantry_auth::Principal;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, custom, strategy};
 use gantry_kube_translate::polled_autoscalers::{self, Evaluation, MetricQuery};
-use gantry_kube_translate::{ObjectKey, Write, api_services, operations};
+use gantry_kube_translate::{ObjectKey, Write, api_services, verbs};
 use gantry_leader::admission::Decision;
 use gantry_model::ApiError;
 use gantry_model::resource::Kind;
@@ -96,7 +96,7 @@ async fn evaluate(
     let key = ObjectKey::new(namespace, autoscaler.text("spec.scaleTargetRef.name"));
     // In the version in which it is stored, the object needs no conversion.
     let find = |resource: &&ResourceType| {
-        let object = operations::get(&state, resource, &key)?.value;
+        let object = verbs::get(&state, resource, &key)?.value;
         (object.text("apiVersion") == resource.api_version())
             .then(|| ((*resource).clone(), scale::of(resource, &object)))
     };
@@ -165,7 +165,7 @@ async fn rescale(context: &Context, resource: &ResourceType, evaluated: &Value, 
 
 fn put_scale(write: &mut Write<'_>, resource: &ResourceType, evaluated: &Value, count: u32) -> Result<(), Status> {
     let key = ObjectKey::of(evaluated);
-    let old = operations::get(write.state(), resource, &key).map(|object| object.value);
+    let old = verbs::get(write.state(), resource, &key).map(|object| object.value);
     let old = old.ok_or_else(|| Status::not_found(resource, &key.name))?;
     let current = scale::of(resource, &old);
     if current["spec"] != evaluated["spec"] || current.at("metadata.uid") != evaluated.at("metadata.uid") {
@@ -181,5 +181,5 @@ fn put_scale(write: &mut Write<'_>, resource: &ResourceType, evaluated: &Value, 
     if !errors.is_empty() {
         return Err(Status::invalid(resource, &key.name, &errors));
     }
-    operations::put(write, resource, "scale", Some(&old), &new).map(drop)
+    verbs::put(write, resource, "scale", Some(&old), &new).map(drop)
 }

@@ -7,12 +7,12 @@ use gantry_kube_objects::{Json, Status};
 use gantry_kube_translate::workloads::pods;
 use gantry_kube_translate::{ObjectKey, Write};
 
-use super::admission::Admission;
 use super::commit::{Commit, Outcome, modified};
 use super::delete::{decode_body, success};
 use super::input::is_dry_run;
 use super::request::Request;
 use super::response;
+use super::submission::Admission;
 use crate::context::Cost;
 use crate::context::current_call::Call;
 

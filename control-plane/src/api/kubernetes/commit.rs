@@ -5,16 +5,16 @@
 use std::time::Duration;
 
 use gantry_kube_objects::{Json, Status};
-use gantry_kube_translate::{Object, ObjectKey, Write, operations, status_of};
+use gantry_kube_translate::{Object, ObjectKey, Write, status_of, verbs};
 use gantry_leader::admission::Decision;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::State;
 use serde_json::Value;
 
-use super::admission::mutate_pod;
 use super::history;
 use super::request::Request;
 use super::response::{cluster_error, retryable};
+use super::submission::mutate_pod;
 use crate::context::Cost;
 use crate::operations::dynamic_admission::Extent;
 
@@ -140,7 +140,7 @@ impl Commit<'_> {
 
     fn is_current(&self, state: &State) -> bool {
         self.old.is_none_or(|old| {
-            let current = operations::get(state, self.request.resource(), self.key);
+            let current = verbs::get(state, self.request.resource(), self.key);
             current.is_some_and(|current| {
                 current.written == old.written && current.value.at("metadata.uid") == old.value.at("metadata.uid")
             })
@@ -193,7 +193,7 @@ pub async fn is_latest(
         let Ok((past, _)) = history::rewind(&request.context, resource, state.clone(), revision) else {
             return Ok(submitted.is_some_and(|submitted| submitted.at("status") == object.value.at("status")));
         };
-        let seen = operations::get(&past, resource, &ObjectKey::of(&object.value));
+        let seen = verbs::get(&past, resource, &ObjectKey::of(&object.value));
         Ok(seen.is_some_and(|seen| seen.value == object.value))
     };
     request.compute(Cost::of_caller(), compare).await

@@ -8,12 +8,11 @@ use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{FieldError, Json, KubeKind, Status, decode};
-use gantry_kube_translate::{DeleteOptions, Object, ObjectKey, Propagation, operations, version};
+use gantry_kube_translate::{DeleteOptions, Object, ObjectKey, Propagation, verbs, version};
 use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
-use super::admission::Admission;
 use super::aggregation::orphan_dependents;
 use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
 use super::cursors::Cursors;
@@ -22,6 +21,7 @@ use super::input::is_dry_run;
 use super::read::{Page, respond};
 use super::request::{Request, cost_of, read_body};
 use super::response::{self, invalid_options};
+use super::submission::Admission;
 use crate::context::Cost;
 
 const OPTIONS: &str = "DeleteOptions";
@@ -50,7 +50,7 @@ pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
     }
     let uid = old.value.text("metadata.uid").to_string();
     let now = request.context.env.now();
-    if let Some(object) = operations::deletion_response(request.resource(), &deletion.options, (old, remaining), now) {
+    if let Some(object) = verbs::deletion_response(request.resource(), &deletion.options, (old, remaining), now) {
         return Ok(respond(request, format, 200, request.present(object).await?));
     }
     let mut status = success();
@@ -197,7 +197,7 @@ impl Deletion {
                 cost: Cost::of_caller(),
             };
             let outcome = commit
-                .run(|write| operations::delete(write, request.resource(), &old.value, &self.options))
+                .run(|write| verbs::delete(write, request.resource(), &old.value, &self.options))
                 .await?;
             if let Outcome::Done(remaining) = outcome {
                 return Ok((old, remaining));

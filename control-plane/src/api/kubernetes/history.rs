@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use gantry_kube_objects::json::append;
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_kube_translate::{Entry, ObjectKey, Source, operations, version};
+use gantry_kube_translate::{Entry, ObjectKey, Source, verbs, version};
 use gantry_raft::Topic;
 use gantry_state::{Change, State};
 use serde_json::{Value, json};
@@ -126,7 +126,7 @@ pub fn topics(resource: &ResourceType) -> Vec<Topic> {
         Source::Resources(kind) => Topic::Resources(kind),
         Source::Table(table) => Topic::Table(table),
     };
-    operations::handler_of(resource).sources().iter().map(topic).collect()
+    verbs::handler_of(resource).sources().iter().map(topic).collect()
 }
 
 /// Returns the position of a client with the requested `resourceVersion`; `None` for any.
@@ -198,8 +198,7 @@ pub fn events_after(context: &Context, served: &Served, state: &State, mark: Mar
             }
             let before = after.clone();
             after.replay(transaction);
-            let affected =
-                |change: &Change| operations::handler_of(resource).affected(&before, &after, resource, change);
+            let affected = |change: &Change| verbs::handler_of(resource).affected(&before, &after, resource, change);
             let entries: Vec<Entry> = transaction.iter().flat_map(affected).collect();
             let cut = offload(entries.len(), || comparison.compare(Some(&before), &after, entries));
             if cut.is_some() {
@@ -257,7 +256,7 @@ impl<'a> Comparison<'a> {
         let revision = after.revision();
         // Only the last event has the version of the whole transaction, so each is encoded when the next one is found.
         let mut last: Option<Difference> = None;
-        let handler = operations::handler_of(resource);
+        let handler = verbs::handler_of(resource);
         let mut render_before = before.map(|state| handler.renderer(state, resource));
         let mut render_after = handler.renderer(after, resource);
         for (position, same) in entries.chunk_by(|left, right| left.key == right.key).enumerate() {

@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::selector::{FieldSelector, LabelSelector, parse_labels};
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
-use gantry_kube_translate::operations;
+use gantry_kube_translate::verbs;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::phase::{Phase, RunState};
@@ -110,11 +110,11 @@ fn subjects(
 ) -> Vec<Subject> {
     let is_pod = resource.is_namespaced;
     let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
-    let mut entries = operations::list(state, resource, namespace);
+    let mut entries = verbs::list(state, resource, namespace);
     entries.retain(|entry| name.is_empty() || entry.key.name == name);
     let nodes: BTreeMap<&str, NodeId> = state.nodes().map(|node| (node.name.as_str(), node.id)).collect();
     let subjects = entries.into_iter().filter_map(|entry| {
-        let object = operations::get(state, resource, &entry.key)?.value;
+        let object = verbs::get(state, resource, &entry.key)?.value;
         is_selected(&object).then_some(())?;
         let mut metadata = json!({"name": entry.key.name});
         metadata.set_or_omit("namespace", entry.key.namespace.as_str());

@@ -4,7 +4,6 @@
 //! is looked up or its body is read.
 //! Out of scope: what objects look like (`gantry-kube-objects`) and what they make the cluster do (`gantry-kube-translate`).
 
-mod admission;
 mod aggregation;
 mod autoscalers;
 mod binding;
@@ -34,6 +33,7 @@ mod route;
 mod scale;
 mod selection;
 mod streams;
+mod submission;
 mod tokens;
 mod watch;
 mod write;
@@ -180,7 +180,7 @@ impl Api {
             memory: admitted.call.share.empty_reservation().into(),
         };
         let path = http.uri().path();
-        let admission = admission::admit_connection(&mut request, path).await;
+        let admission = submission::admit_connection(&mut request, path).await;
         let response = match admission {
             Ok(()) => self.dispatch(&request, admitted, http).await,
             Err(status) => Err(status),

@@ -6,7 +6,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use gantry_auth::Authorizer;
 use gantry_kube_objects::{ResourceType, Status};
-use gantry_kube_translate::{Object, ObjectKey, operations};
+use gantry_kube_translate::{Object, ObjectKey, verbs};
 use gantry_model::panic::contain;
 use gantry_rpc::limiter::Reservation;
 use gantry_state::State;
@@ -77,7 +77,7 @@ impl Request {
 
     /// Returns an object of the requested type in its storage version, or 404.
     pub fn find(&self, state: &State, key: &ObjectKey) -> Result<Object, Status> {
-        let found = operations::get(state, self.resource(), key);
+        let found = verbs::get(state, self.resource(), key);
         found.ok_or_else(|| Status::not_found(self.resource(), &key.name))
     }
 

@@ -13,12 +13,12 @@ use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
-use super::admission::Admission;
 use super::format::Format;
 use super::input::set_type;
 use super::permissions::{permission, with_subresource};
 use super::request::{Request, cost_of, read_body};
 use super::response;
+use super::submission::Admission;
 use super::tokens;
 
 /// The verbs, groups, resources and names that a rules review lists before it is marked as incomplete. The role `edit` has some 300.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gantry_kube_objects::Status;
 use gantry_kube_objects::json::append;
 use gantry_kube_objects::selector::{FieldSelector, LabelSelector, parse_labels};
-use gantry_kube_translate::{Entry, Object, ObjectKey, operations};
+use gantry_kube_translate::{Entry, Object, ObjectKey, verbs};
 use gantry_rpc::limiter::Reservation;
 use gantry_state::State;
 use serde_json::Value;
@@ -75,8 +75,8 @@ impl Selection {
         let scope = &self.scope;
         let namespace = Some(scope.namespace.as_str()).filter(|namespace| !namespace.is_empty());
         let mut entries = match !scope.name.is_empty() && namespace.is_some() == resource.is_namespaced {
-            true => Vec::from_iter(operations::handler_of(resource).find(&state, resource, scope)),
-            false => operations::list(&state, resource, namespace),
+            true => Vec::from_iter(verbs::handler_of(resource).find(&state, resource, scope)),
+            false => verbs::list(&state, resource, namespace),
         };
         entries.retain(|entry| entry.key > *after && self.includes(&entry.key));
         let entries = entries.into_iter();
@@ -87,7 +87,7 @@ impl Selection {
     pub fn visit(&self, cursor: &mut Cursor, count: usize, mut visit: impl FnMut(Value) -> bool) {
         let resource = &self.served.resource;
         let state = &cursor.state;
-        let mut render = operations::handler_of(resource).renderer(state, resource);
+        let mut render = verbs::handler_of(resource).renderer(state, resource);
         let candidates = cursor.entries.by_ref().take(count);
         let candidates = candidates.filter(|entry| self.selects(state, entry) != Some(false));
         for object in candidates.filter_map(|entry| self.select(render(&entry)?)) {
@@ -115,7 +115,7 @@ impl Selection {
     fn take_candidates(&self, cursor: &mut Cursor, count: usize) -> Vec<Value> {
         let resource = &self.served.resource;
         let state = &cursor.state;
-        let mut render = operations::handler_of(resource).renderer(state, resource);
+        let mut render = verbs::handler_of(resource).renderer(state, resource);
         let candidates = cursor.entries.by_ref().take(count);
         let candidates = candidates.filter(|entry| self.selects(state, entry) != Some(false));
         let mut objects = Vec::new();
@@ -142,7 +142,7 @@ impl Selection {
     ) -> Vec<(ObjectKey, Vec<u8>)> {
         let resource = &self.served.resource;
         let state = &cursor.state;
-        let handler = operations::handler_of(resource);
+        let handler = verbs::handler_of(resource);
         let mut render = handler.renderer(state, resource);
         let mut encode = handler.encoder(state);
         let item = |entry: Entry| {
@@ -173,7 +173,7 @@ impl Selection {
 
     /// Returns whether the selectors match a candidate, if that is known without rendering it.
     fn selects(&self, state: &State, entry: &Entry) -> Option<bool> {
-        let handler = operations::handler_of(&self.served.resource);
+        let handler = verbs::handler_of(&self.served.resource);
         if !self.labels.is_everything() && !self.labels.matches(handler.labels(state, entry)?) {
             return Some(false);
         }

@@ -14,11 +14,11 @@ use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
-use super::admission::Admission;
 use super::commit::Commit;
 use super::input::{is_dry_run, set_type};
 use super::request::{Request, cost_of, read_body};
 use super::response;
+use super::submission::Admission;
 use crate::access::token_holder;
 
 const API_VERSION: &str = "authentication.k8s.io/v1";

@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use gantry_kube_objects::json::append;
 use gantry_kube_objects::{FieldError, Json, KubeKind, Status};
-use gantry_kube_translate::{Object, ObjectKey, leases, operations, version};
+use gantry_kube_translate::{Object, ObjectKey, leases, verbs, version};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::limiter::Reservation;
 use gantry_rpc::wake_gate::{WakeGate, when_woken};
@@ -325,7 +325,7 @@ impl Watch {
         let selection = &self.selection;
         let resource = &selection.served.resource;
         let entries = leases::renewed(state).filter(|entry| selection.includes(&entry.key));
-        let rendered = entries.filter_map(|entry| operations::handler_of(resource).render(state, resource, &entry));
+        let rendered = entries.filter_map(|entry| verbs::handler_of(resource).render(state, resource, &entry));
         for lease in rendered.filter(|lease| lease.version <= revision) {
             if let Some(lease) = selection.select(Object::new(lease.value, revision)) {
                 self.write_object(buffer, "MODIFIED", lease);

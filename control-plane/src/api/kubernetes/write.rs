@@ -8,11 +8,10 @@ use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status, custom, managed, strategy, validate};
 use gantry_kube_translate::workloads::pods;
-use gantry_kube_translate::{Object, ObjectKey, document, operations, uid};
+use gantry_kube_translate::{Object, ObjectKey, document, uid, verbs};
 use gantry_state::State;
 use serde_json::Value;
 
-use super::admission::{Admission, admit_owners};
 use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
 use super::format::Format;
 use super::input::{Content, Input};
@@ -20,6 +19,7 @@ use super::read::respond;
 use super::request::{Request, cost_of, read_body};
 use super::route::Verb;
 use super::scale;
+use super::submission::{Admission, admit_owners};
 use crate::context::Cost;
 use crate::context::current_call::Call;
 
@@ -90,7 +90,7 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
     };
     let stored = old.as_ref().map(|old| &old.value);
     match commit
-        .run(|write| operations::put(write, resource, subresource, stored, &new).map(Some))
+        .run(|write| verbs::put(write, resource, subresource, stored, &new).map(Some))
         .await
     {
         Ok(Outcome::Done(Some(object))) => {

@@ -28,8 +28,8 @@ use gantry_kube_objects::custom::{AccessCheck, Versions};
 use gantry_kube_objects::types::split_api_version;
 use gantry_kube_objects::webhook::{Action, Attributes, Operation, Review, Webhook};
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
-use gantry_kube_translate::admission::{is_authorized, parameters};
-use gantry_kube_translate::{ObjectKey, namespaces, operations, uid};
+use gantry_kube_translate::admission_review::{is_authorized, parameters};
+use gantry_kube_translate::{ObjectKey, namespaces, uid, verbs};
 use gantry_model::ApiError;
 use gantry_model::panic::contain;
 use gantry_state::State;
@@ -261,7 +261,7 @@ impl<'a> Admission<'a> {
         let state = &self.state;
         let name = self.attributes.namespace;
         let key = ObjectKey::new("", name);
-        let stored = operations::get(state, ResourceType::named(KubeKind::Namespace), &key);
+        let stored = verbs::get(state, ResourceType::named(KubeKind::Namespace), &key);
         // The variable `namespaceObject` is null for an object that is in no namespace.
         let namespace = stored.filter(|_| !name.is_empty()).map(|found| found.versioned());
         let mut verdict = Verdict::default();

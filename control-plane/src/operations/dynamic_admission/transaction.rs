@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_kube_objects::Status;
 use gantry_kube_translate::Write;
-use gantry_kube_translate::admission::{Effects, Request, amend};
+use gantry_kube_translate::admission_review::{Effects, Request, amend};
 use gantry_leader::admission::{Action, Change, Decision};
 use gantry_model::ApiError;
 use gantry_state::{State, Transaction};

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Context;
 use crate::context::term::TermHandle;
 use crate::leader_tasks::{
-    Standby, allocate_addresses, back_up_volumes, collect_watches, expire_previous_lease, fan_out_changes, lead,
+    WarmCache, allocate_addresses, back_up_volumes, collect_watches, expire_previous_lease, fan_out_changes, lead,
     publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
 use crate::recovery;
@@ -99,7 +99,7 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
     };
     let mut leadership = context.raft.leadership();
     let mut leading: Option<LeaderTerm> = None;
-    let mut standby: Option<Standby> = None;
+    let mut warm_cache: Option<WarmCache> = None;
     loop {
         let now = leadership.borrow_and_update().clone();
         let monotonic = context.env.monotonic();
@@ -107,11 +107,11 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
         let lifetime = leading.as_mut().map(|leading| leading.lifetime(&now, monotonic, grace));
         if lifetime.is_none_or(|lifetime| lifetime == TermLifetime::Expired) {
             stop_term(&context, leading.take()).await;
-            let ready = standby.take().unwrap_or_else(|| Standby::start(context.clone()));
+            let ready = warm_cache.take().unwrap_or_else(|| WarmCache::start(context.clone()));
             if now.is_leader {
                 leading = Some(start_term(&context, now.term, ready, std::mem::take(&mut compared)));
             } else {
-                standby = Some(ready);
+                warm_cache = Some(ready);
             }
         }
         let limit = async {
@@ -145,7 +145,7 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
 }
 
 /// The controller waits for the sessions of `awaited`.
-fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: Vec<NodeId>) -> LeaderTerm {
+fn start_term(context: &Arc<Context>, term: u64, mut warm_cache: WarmCache, awaited: Vec<NodeId>) -> LeaderTerm {
     let (handle, reports) = TermHandle::new(term);
     let handle = Arc::new(handle);
     task::spawn(fan_out_changes(context.clone(), handle.clone()));
@@ -159,9 +159,9 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
         if !awaited.is_empty() {
             recovery::await_sessions(&own_handle, awaited).await;
             // The earlier one may not have seen the last registration yet.
-            standby = Standby::start(own_context.clone());
+            warm_cache = WarmCache::start(own_context.clone());
         }
-        lead(own_context, own_handle, reports, standby).await;
+        lead(own_context, own_handle, reports, warm_cache).await;
     });
     handle.spawn(pull_images(context.clone()));
     handle.spawn(renew_certificates(context.clone(), handle.clone()));

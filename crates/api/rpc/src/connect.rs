@@ -77,7 +77,7 @@ pub struct Channels {
     config: ConfigSource,
     revocations: Revocations,
     cached: Arc<Mutex<HashMap<(String, Remote), Channel>>>,
-    standby: Arc<StandbyConnections>,
+    spare: Arc<SpareConnections>,
     fallback: Option<Arc<Fallback>>,
 }
 
@@ -89,7 +89,7 @@ impl Channels {
             revocations: credentials.revocations().clone(),
             config: Arc::new(move || credentials.client_config()),
             cached: Arc::default(),
-            standby: Arc::default(),
+            spare: Arc::default(),
             fallback: None,
         }
     }
@@ -104,7 +104,7 @@ impl Channels {
             config: Arc::new(move || config.clone()),
             revocations: Revocations::default(),
             cached: Arc::default(),
-            standby: Arc::default(),
+            spare: Arc::default(),
             fallback: None,
         })
     }
@@ -116,7 +116,7 @@ impl Channels {
             config: Arc::new(move || Arc::new(tls::without_certificate(&config()))),
             revocations: self.revocations.clone(),
             cached: Arc::default(),
-            standby: Arc::default(),
+            spare: Arc::default(),
             fallback: None,
         }
     }
@@ -141,34 +141,34 @@ impl Channels {
             .entry((address.to_string(), remote))
             .or_insert_with(|| {
                 let mut target = self.target(address, remote);
-                target.standby = (remote == Remote::AnyServer).then(|| self.standby.clone());
+                target.spare = (remote == Remote::AnyServer).then(|| self.spare.clone());
                 target.channel(endpoint())
             })
             .clone()
     }
 
     /// Returns whether there is an open, unused connection to a server.
-    pub(crate) fn has_standby(&self, address: &str) -> bool {
-        let Some(stream) = self.standby.take(address) else {
+    pub(crate) fn has_spare(&self, address: &str) -> bool {
+        let Some(stream) = self.spare.take(address) else {
             return false;
         };
-        self.standby.insert(address, stream);
+        self.spare.insert(address, stream);
         true
     }
 
     /// Keeps an unused connection to a server, which its channel takes when it next connects.
-    pub(crate) async fn keep_standby(&self, address: &str) -> Result<(), ConnectFailure> {
-        if !self.has_standby(address) {
+    pub(crate) async fn keep_spare(&self, address: &str) -> Result<(), ConnectFailure> {
+        if !self.has_spare(address) {
             let target = self.target(address, Remote::AnyServer);
             let stream = target.connect_directly(&AtomicBool::new(false)).await?;
-            self.standby.insert(address, Box::new(stream));
+            self.spare.insert(address, Box::new(stream));
         }
         Ok(())
     }
 
     /// Closes the unused connections to all other servers.
-    pub(crate) fn retain_standby(&self, kept: &[String]) {
-        lock(&self.standby.0).retain(|address, _| kept.contains(address));
+    pub(crate) fn retain_spare(&self, kept: &[String]) {
+        lock(&self.spare.0).retain(|address, _| kept.contains(address));
     }
 
     /// Returns a channel with a connection of its own, which closes when the channel is dropped.
@@ -236,7 +236,7 @@ impl Channels {
             config: self.config.clone(),
             revocations: self.revocations.clone(),
             fallback: self.fallback.clone(),
-            standby: None,
+            spare: None,
         }
     }
 
@@ -271,7 +271,7 @@ pub(crate) fn pinned(address: &str, ca_digest: gantry_pki::CaDigest) -> Result<C
         config: Arc::new(move || config.clone()),
         revocations: Revocations::default(),
         fallback: None,
-        standby: None,
+        spare: None,
     };
     Ok(target.channel(endpoint()))
 }
@@ -290,9 +290,9 @@ type Transport = Either<MonitoredStream, ReverseTunnel>;
 
 /// Connections on which nothing has been sent since the TLS handshake, by the address of their server.
 #[derive(Default)]
-struct StandbyConnections(Mutex<HashMap<String, Box<TlsStream<Transport>>>>);
+struct SpareConnections(Mutex<HashMap<String, Box<TlsStream<Transport>>>>);
 
-impl StandbyConnections {
+impl SpareConnections {
     fn insert(&self, address: &str, stream: Box<TlsStream<Transport>>) {
         lock(&self.0).insert(address.to_string(), stream);
     }
@@ -313,7 +313,7 @@ struct Target {
     config: ConfigSource,
     revocations: Revocations,
     fallback: Option<Arc<Fallback>>,
-    standby: Option<Arc<StandbyConnections>>,
+    spare: Option<Arc<SpareConnections>>,
 }
 
 impl Target {
@@ -344,7 +344,7 @@ impl Target {
     }
 
     async fn connect(&self) -> Result<TlsStream<Transport>, ConnectFailure> {
-        if let Some(stream) = self.standby.as_ref().and_then(|standby| standby.take(&self.address)) {
+        if let Some(stream) = self.spare.as_ref().and_then(|spare| spare.take(&self.address)) {
             return Ok(*stream);
         }
         match (self.remote, &self.fallback) {

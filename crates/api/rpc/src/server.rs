@@ -468,7 +468,7 @@ fn age_max(caller: &Caller) -> Duration {
     valid_for.map_or(CONNECTION_AGE_MAX, |valid_for| valid_for.min(CONNECTION_AGE_MAX))
 }
 
-/// Serves a connection. An agent's may be its standby connection, which gets the buffers of HTTP/2 only when the agent starts to use it.
+/// Serves a connection. An agent's may be its spare connection, which gets the buffers of HTTP/2 only when the agent starts to use it.
 /// `member` is the role of a valid certificate on the agent runtime.
 async fn serve_when_used(
     mut stream: Box<TlsStream<Transport>>,

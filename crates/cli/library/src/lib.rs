@@ -1,7 +1,7 @@
 //! The client commands of `gantry`, which build without a container runtime, a database or Linux-only crates.
 //!
 //! A module of `commands` defines the arguments of one command group and prints its results. What several commands do, such as
-//! resolving a name, building an image or deploying a project, is in `operations`.
+//! resolving a name, building an image or deploying a project, is in `workflows`.
 //!
 //! **Invariant:** no command imports another (`cargo xtask tidy`).
 //!
@@ -19,7 +19,6 @@ mod failure;
 mod filter;
 mod input;
 mod interrupt;
-mod operations;
 pub mod output;
 mod platform;
 pub mod prompt;
@@ -27,12 +26,13 @@ mod temporary;
 mod terminal;
 mod unsupported_flags;
 mod values;
+mod workflows;
 
 pub use args::Global;
 pub use commands::cluster::Command as ClusterCommand;
 pub use commands::container::run::EXIT_NOT_RUN;
 pub use commands::{Command, run, run_cluster};
 pub use failure::{Failure, Outcome, file_error};
-pub use operations::provision::init::{SshArgs, init_over_ssh};
-pub use operations::volumes::short_id;
 pub use values::userns;
+pub use workflows::provision::init::{SshArgs, init_over_ssh};
+pub use workflows::volumes::short_id;

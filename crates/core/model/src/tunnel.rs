@@ -40,14 +40,14 @@ impl<'de> Deserialize<'de> for TunnelKey {
 }
 
 /// The key rotation counter. To rotate keys without packet loss, a node has two encrypted links and sends through one
-/// of them. The standby link gets a new key and must reach all nodes before it becomes active.
+/// of them. The spare link gets a new key and must reach all nodes before it becomes active.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyEpoch {
     /// The number of rotations. The first link is active in even epochs, the second in odd epochs.
     #[serde(default)]
     pub number: u64,
-    /// Whether all nodes have stopped sending through the standby links, so that these may get new keys.
+    /// Whether all nodes have stopped sending through the spare links, so that these may get new keys.
     #[serde(default)]
     pub is_settled: bool,
 }
@@ -59,9 +59,9 @@ impl KeyEpoch {
         (self.number % 2) as usize
     }
 
-    /// Returns the index of the standby link.
+    /// Returns the index of the spare link.
     #[must_use]
-    pub const fn standby(self) -> usize {
+    pub const fn spare(self) -> usize {
         1 - self.active()
     }
 }

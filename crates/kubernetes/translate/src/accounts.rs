@@ -19,7 +19,7 @@ use crate::pod::TOKEN_LIFETIME_DEFAULT;
 use crate::provided::SERVICE_ACCOUNTS;
 use crate::rbac::SERVICE_ACCOUNT_PREFIX;
 use crate::workloads::pods;
-use crate::{ObjectKey, Write, document, operations, uid};
+use crate::{ObjectKey, Write, document, uid, verbs};
 pub use gantry_pki::account_token::AccountToken;
 
 /// The issuer of all tokens, and the audience of those that the API accepts.
@@ -466,7 +466,7 @@ fn bind(state: &State, account: &ObjectKey, reference: &Value) -> Result<(&'stat
     let known = BOUND_KINDS.iter().find(|(known, _)| *known == kind);
     let (_, field) = known.ok_or_else(|| Status::bad_request("a token can only be bound to a Pod or a Secret"))?;
     let resource = ResourceType::named(kind);
-    let found = operations::get(state, resource, &ObjectKey::new(account.namespace.as_str(), name));
+    let found = verbs::get(state, resource, &ObjectKey::new(account.namespace.as_str(), name));
     let object = found.ok_or_else(|| Status::not_found(resource, name))?.value;
     let uid = object.text("metadata.uid");
     if !["", uid].contains(&reference.text("uid")) {
@@ -483,7 +483,7 @@ fn bind(state: &State, account: &ObjectKey, reference: &Value) -> Result<(&'stat
 
 /// Returns a rendered object that tokens may depend on.
 fn find(state: &State, kind: KubeKind, namespace: &str, name: &str) -> Option<Value> {
-    let found = operations::get(state, ResourceType::named(kind), &ObjectKey::new(namespace, name))?;
+    let found = verbs::get(state, ResourceType::named(kind), &ObjectKey::new(namespace, name))?;
     // A finalizer must not delay a revocation. A pod needs its token while it stops.
     let is_revoked = kind != KubeKind::Pod && found.value.has("metadata.deletionTimestamp");
     (!is_revoked).then_some(found.value)

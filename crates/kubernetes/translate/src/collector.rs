@@ -26,8 +26,8 @@ use gantry_state::{Key, Object, Op, State, Transaction};
 use self::checks::{Check, GARBAGE_COLLECTOR, NAMESPACE_CONTROLLER, Verdict};
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
 use crate::{
-    DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, network, operations, provided,
-    storage, workloads,
+    DeleteOptions, ObjectKey, Propagation, Write, certificates, document, namespaces, network, provided, storage,
+    verbs, workloads,
 };
 
 /// The transaction of one pass.
@@ -49,8 +49,7 @@ impl Batch<'_> {
             return false;
         }
         let mut step = trial.finish().0;
-        let checked =
-            policy::check_write(state, &mut step, false).and_then(|()| operations::check_limits(state, &mut step));
+        let checked = policy::check_write(state, &mut step, false).and_then(|()| verbs::check_limits(state, &mut step));
         checked.is_ok() && self.size.add(&step) && self.write.add(step).is_ok()
     }
 }
@@ -340,7 +339,7 @@ fn delete(write: &mut Write<'_>, key: &Key) -> Option<()> {
 fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
     let key = stored.key();
     if let Some(resource) = key.generic_type.as_ref().and_then(document::built_in_type)
-        && let Some(old) = operations::get(
+        && let Some(old) = verbs::get(
             write.state(),
             resource,
             &ObjectKey::new(&*key.namespace, document::shown_name(resource, &key.name)),
@@ -351,7 +350,7 @@ fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
             ..DeleteOptions::default()
         };
         // The deletion was authorized with that of its namespace or definition, or when the object got its owners.
-        return operations::handler_of(resource)
+        return verbs::handler_of(resource)
             .delete(write, resource, &old.value, &options)
             .ok();
     }

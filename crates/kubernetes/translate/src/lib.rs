@@ -5,8 +5,8 @@
 
 pub mod accounts;
 mod acme;
-pub mod admission;
 mod admission_policies;
+pub mod admission_review;
 pub mod api_services;
 mod appearance;
 mod built_in;
@@ -28,7 +28,6 @@ pub mod network;
 mod node_terms;
 pub mod nodes;
 mod object;
-pub mod operations;
 pub mod pod;
 mod policy;
 pub mod polled_autoscalers;
@@ -41,6 +40,7 @@ mod storage;
 pub mod support;
 mod tolerations;
 pub mod uid;
+pub mod verbs;
 pub mod version;
 pub mod workloads;
 mod write;

@@ -182,8 +182,8 @@ impl EncryptedLinks {
 
     /// Rotates the spare link's key. Its peers are re-added, so that only handshakes with the new key count.
     async fn rotate_key(&self, links: &Links, epoch: KeyEpoch, applied: &mut AppliedState) -> Result<(), NetworkError> {
-        let index = epoch.standby();
-        let name = &self.names[epoch.standby()];
+        let index = epoch.spare();
+        let name = &self.names[epoch.spare()];
         if links.find(name).await?.is_none() {
             self.init_link(links, index).await?;
         }
@@ -201,11 +201,11 @@ impl EncryptedLinks {
     async fn check_spare(&self, links: &Links, plan: &Plan, applied: &AppliedState) -> Result<(), NetworkError> {
         let epoch = plan.key_epoch;
         let is_pending = applied.rotated_in == Some(epoch.number) && self.status().rotated_in != applied.rotated_in;
-        let (_, peers) = &applied.links[epoch.standby()];
+        let (_, peers) = &applied.links[epoch.spare()];
         if !is_pending || peers.len() < plan.keys.len() {
             return Ok(());
         }
-        let responsive = self.on_device(links, epoch.standby(), Device::handshaken_peers).await?;
+        let responsive = self.on_device(links, epoch.spare(), Device::handshaken_peers).await?;
         if peers.iter().all(|peer| responsive.contains(&peer.key)) {
             self.update_status(|status| status.rotated_in = applied.rotated_in);
         }

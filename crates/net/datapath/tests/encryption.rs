@@ -295,7 +295,7 @@ fn no_packet_is_lost_during_key_rotation() {
                 lab.nodes.iter().all(renewed)
             });
             let active = epoch(number, true).active();
-            let spare = epoch(number, true).standby();
+            let spare = epoch(number, true).spare();
             for (before, after) in before.iter().zip(keys(&lab)) {
                 assert!(
                     before[active] == after[active] && before[spare] != after[spare],

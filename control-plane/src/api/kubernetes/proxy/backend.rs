@@ -8,7 +8,7 @@ use axum::response::Response;
 use gantry_dialer::{InsecureVerifier, Scheme, Target};
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_kube_translate::workloads::pods::replica_named;
-use gantry_kube_translate::{ObjectKey, operations};
+use gantry_kube_translate::{ObjectKey, verbs};
 use gantry_model::object::Node;
 use gantry_model::system_ports::{KUBELET_PORT, host_of};
 use gantry_model::{ErrorCode, NodeId};
@@ -161,7 +161,7 @@ async fn connect_to_service(
         }
         Err(_) => name.port,
     };
-    let endpoints = operations::get(state, ResourceType::named(KubeKind::Endpoints), &key).map(|found| found.value);
+    let endpoints = verbs::get(state, ResourceType::named(KubeKind::Endpoints), &key).map(|found| found.value);
     let endpoints = endpoints.unwrap_or_default();
     let mut candidates = Vec::new();
     for subset in endpoints.items("subsets") {
@@ -175,7 +175,7 @@ async fn connect_to_service(
     let mut failure = unavailable(format!("no endpoints available for service {:?}", key.name));
     for (address, port) in candidates.into_iter().take(ATTEMPTS_MAX) {
         let pod = ObjectKey::new(key.namespace.as_str(), address.text("targetRef.name"));
-        let pod = operations::get(state, ResourceType::named(KubeKind::Pod), &pod).map(|found| found.value);
+        let pod = verbs::get(state, ResourceType::named(KubeKind::Pod), &pod).map(|found| found.value);
         let Some(pod) = pod.filter(|pod| pod.text("status.podIP") == address.text("ip")) else {
             continue;
         };

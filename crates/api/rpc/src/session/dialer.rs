@@ -67,7 +67,7 @@ impl SessionDialer {
     pub async fn close(&mut self, link: SessionLink, reason: LossReason) {
         let address = link.address.clone();
         let welcome = link.welcome.clone();
-        let standby = link.standby();
+        let spare = link.spare();
         let is_stable = System.monotonic() >= link.opened_at + STABLE_AFTER;
         drop(link);
         let is_lost = match reason {
@@ -82,7 +82,7 @@ impl SessionDialer {
         // A server that closed the session on a leader change still has the connection, and relays.
         let same = (reason != LossReason::Rerouted).then(|| address.clone());
         let known = self.servers.addresses();
-        let preferred = same.into_iter().chain(standby).chain(welcome.relays);
+        let preferred = same.into_iter().chain(spare).chain(welcome.relays);
         let candidates = preferred.chain(known.iter().cloned()).collect();
         self.start_round(candidates, is_lost.then_some(&address));
     }

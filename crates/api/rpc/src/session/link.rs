@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::standby::Standby;
+use super::spare::Spare;
 use crate::udp_heartbeat::UdpHeartbeat;
 use crate::{Remote, ServerPool, WithLimits, status};
 
@@ -82,7 +82,7 @@ pub struct SessionLink {
     /// Set if heartbeats may be sent over UDP. They always go to the leader itself.
     udp_heartbeat: Option<UdpHeartbeat>,
     probe: Probe,
-    standby: Standby,
+    spare: Spare,
 }
 
 impl SessionLink {
@@ -112,7 +112,7 @@ impl SessionLink {
         let opened_at = System.monotonic();
         Ok(Self {
             address: address.to_string(),
-            standby: Standby::start(servers, address, &welcome),
+            spare: Spare::start(servers, address, &welcome),
             welcome,
             opened_at,
             outgoing,
@@ -163,13 +163,13 @@ impl SessionLink {
     }
 
     /// Returns the server to which a connection is ready for the next session.
-    pub(super) fn standby(&self) -> Option<String> {
-        self.standby.server()
+    pub(super) fn spare(&self) -> Option<String> {
+        self.spare.server()
     }
 
     /// Completes once a connection is ready for the next session.
-    pub fn standby_connected(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.standby.connected()
+    pub fn spare_connected(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.spare.connected()
     }
 
     /// Queues a message.
@@ -243,7 +243,7 @@ impl SessionLink {
                 }
                 (server_message::Message::UdpHeartbeatStatus(status), Some(udp)) => udp.set_received(status.receiving),
                 (server_message::Message::Welcome(welcome), _) if !self.welcome.is_relayed => {
-                    self.standby.set_candidates(welcome.relays.clone());
+                    self.spare.set_candidates(welcome.relays.clone());
                 }
                 _ => {}
             }
@@ -270,7 +270,7 @@ impl SessionLink {
                 }
             },
             () = probe_timeout => (LossReason::Unresponsive, "no leader responded to a heartbeat"),
-            () = self.standby.connected(), if self.welcome.is_relayed => {
+            () = self.spare.connected(), if self.welcome.is_relayed => {
                 (LossReason::Rerouted, "the leader is reachable without a relay")
             }
         };

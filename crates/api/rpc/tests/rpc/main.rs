@@ -4,5 +4,5 @@ mod agent_runtime;
 mod enrollment;
 mod handshake;
 mod rotation;
-mod standby;
+mod spare;
 mod support;

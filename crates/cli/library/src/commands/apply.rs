@@ -10,15 +10,15 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::changes::{changes_json, changes_text};
-use crate::operations::deploy::ensure_images::ImageArgs;
-use crate::operations::deploy::{prepare, request_deletion, require_services};
-use crate::operations::follow::{self, WaitArgs};
-use crate::operations::manifest::{self, Manifest, ManifestArgs};
-use crate::operations::project::selection;
-use crate::operations::{kubernetes, names, volumes};
 use crate::output;
 use crate::output::progress::Mode;
+use crate::workflows::changes::{changes_json, changes_text};
+use crate::workflows::deploy::ensure_images::ImageArgs;
+use crate::workflows::deploy::{prepare, request_deletion, require_services};
+use crate::workflows::follow::{self, WaitArgs};
+use crate::workflows::manifest::{self, Manifest, ManifestArgs};
+use crate::workflows::project::selection;
+use crate::workflows::{kubernetes, names, volumes};
 
 // Arguments of `gantry apply`.
 #[derive(Debug, Args)]

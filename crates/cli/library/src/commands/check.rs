@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::kubernetes;
-use crate::operations::manifest::{self, Manifest, ManifestArgs};
+use crate::workflows::kubernetes;
+use crate::workflows::manifest::{self, Manifest, ManifestArgs};
 
 // Arguments of `gantry check`.
 #[derive(Debug, Args)]

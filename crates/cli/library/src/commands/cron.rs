@@ -11,9 +11,9 @@ use gantry_reconcile::{local_time, next_run};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::names;
-use crate::operations::services::{self, ServiceArg};
 use crate::output::{Table, age};
+use crate::workflows::names;
+use crate::workflows::services::{self, ServiceArg};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

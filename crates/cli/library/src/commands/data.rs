@@ -17,12 +17,12 @@ use serde_json::{Value, json};
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
 use crate::filter::Filters;
-use crate::operations::batch::inspect_each;
-use crate::operations::names;
-use crate::operations::resources::{self, namespace_of, parse_name};
 use crate::output::{self, Format, InspectedObject, Table, age};
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 use crate::values::labels;
+use crate::workflows::batch::inspect_each;
+use crate::workflows::names;
+use crate::workflows::resources::{self, namespace_of, parse_name};
 
 /// `gantry config …` and `gantry secret …`.
 #[derive(Debug, Subcommand)]

@@ -14,9 +14,9 @@ use tonic::Streaming;
 
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::{names, replicas};
 use crate::output::{self, Format, age};
 use crate::values::parse_time;
+use crate::workflows::{names, replicas};
 
 // Arguments of `gantry events`.
 #[derive(Debug, Args)]

@@ -11,9 +11,9 @@ use crate::args::{Global, NodeArgs};
 use crate::complete;
 use crate::failure::Outcome;
 use crate::input::{self, DetachKeys};
-use crate::operations::{attach, names};
 use crate::terminal;
 use crate::values::assignments;
+use crate::workflows::{attach, names};
 
 // Arguments of `gantry exec`.
 #[derive(Debug, Default, Args)]

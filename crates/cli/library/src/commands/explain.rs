@@ -14,11 +14,11 @@ use serde_json::json;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::endpoints::{problems, qualified};
-use crate::operations::names;
-use crate::operations::report::excerpt::{self, Culprit};
-use crate::operations::report::with_context;
 use crate::output::style;
+use crate::workflows::endpoints::{problems, qualified};
+use crate::workflows::names;
+use crate::workflows::report::excerpt::{self, Culprit};
+use crate::workflows::report::with_context;
 
 // Arguments of `gantry explain`.
 #[derive(Debug, Args)]

@@ -10,11 +10,9 @@ use gantry_model::spec::{Balance, EndpointMode, PortMapping, PortSpec, Protocol}
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::endpoints::{
-    cell, create, inspect, owner, qualified, ready, remove, show_stored, to_json, warn,
-};
-use crate::operations::resources::{self, namespace_of};
 use crate::output::Table;
+use crate::workflows::endpoints::{cell, create, inspect, owner, qualified, ready, remove, show_stored, to_json, warn};
+use crate::workflows::resources::{self, namespace_of};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

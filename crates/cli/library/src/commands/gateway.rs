@@ -6,9 +6,9 @@ use gantry_model::resource::{FrontendStatus, Kind, Spec};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::endpoints::{cell, inspect, to_json};
-use crate::operations::resources::namespace_of;
 use crate::output::Table;
+use crate::workflows::endpoints::{cell, inspect, to_json};
+use crate::workflows::resources::namespace_of;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

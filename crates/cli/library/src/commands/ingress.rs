@@ -13,9 +13,9 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::endpoints::{gateways, path};
-use crate::operations::resources::namespace_of;
 use crate::output::{self, Table};
+use crate::workflows::endpoints::{gateways, path};
+use crate::workflows::resources::namespace_of;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

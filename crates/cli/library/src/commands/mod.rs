@@ -45,7 +45,7 @@ use gantry_model::{ApiError, ErrorCode};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::logs;
+use crate::workflows::logs;
 
 pub use cluster::run as run_cluster;
 
@@ -244,7 +244,7 @@ async fn with_default_namespace(global: &Global, command: &Command) -> Result<Gl
 
 /// Runs a client command.
 pub async fn run(global: &Global, command: Command) -> Outcome {
-    crate::operations::report::set_context(global);
+    crate::workflows::report::set_context(global);
     let global = &with_default_namespace(global, &command).await?;
     match command {
         Command::Doctor(args) => doctor::run(global, &args).await,

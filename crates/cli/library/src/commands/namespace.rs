@@ -13,8 +13,8 @@ use gantry_proto::api::NamespaceSummary;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::access::warn_of_host_access;
 use crate::output::Table;
+use crate::workflows::access::warn_of_host_access;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

@@ -14,13 +14,13 @@ use serde_json::json;
 
 use crate::args::{Global, NodeArgs, ShortFormat};
 use crate::failure::Outcome;
-use crate::operations::batch::{self, inspect_each};
-use crate::operations::names;
-use crate::operations::networks::{self, Network, docker, fetch_details, is_unused, remove_unused};
 use crate::output::{self, Table, age};
 use crate::prompt::confirm;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 use crate::values::labels;
+use crate::workflows::batch::{self, inspect_each};
+use crate::workflows::names;
+use crate::workflows::networks::{self, Network, docker, fetch_details, is_unused, remove_unused};
 
 /// `gantry network …`.
 #[derive(Debug, Subcommand)]

@@ -12,9 +12,9 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::batch;
 use crate::output::{self, Format, Table, age};
 use crate::prompt::read_secret;
+use crate::workflows::batch;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

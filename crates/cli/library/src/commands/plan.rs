@@ -9,11 +9,11 @@ use serde_json::json;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::deploy::ensure_images::ImageArgs;
-use crate::operations::deploy::plan::{impacts_json, impacts_text, moves_json, moves_text, preview};
-use crate::operations::deploy::prepare;
-use crate::operations::kubernetes;
-use crate::operations::manifest::{self, ManifestArgs};
+use crate::workflows::deploy::ensure_images::ImageArgs;
+use crate::workflows::deploy::plan::{impacts_json, impacts_text, moves_json, moves_text, preview};
+use crate::workflows::deploy::prepare;
+use crate::workflows::kubernetes;
+use crate::workflows::manifest::{self, ManifestArgs};
 
 // Arguments of `gantry plan`.
 #[derive(Debug, Args)]

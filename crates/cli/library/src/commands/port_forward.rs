@@ -22,8 +22,8 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use crate::args::Global;
 use crate::complete;
 use crate::failure::{self, Failure, Outcome};
-use crate::operations::names;
 use crate::output;
+use crate::workflows::names;
 
 /// Maximum bytes per message, and the messages that are queued per connection.
 const READ_BYTES: usize = 32 * 1024;

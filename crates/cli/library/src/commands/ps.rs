@@ -6,9 +6,9 @@ use gantry_model::ApiError;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::containers::{self, ListOptions};
-use crate::operations::replicas::{ReplicaArgs, replicas, show};
 use crate::output::{self, Format, Table};
+use crate::workflows::containers::{self, ListOptions};
+use crate::workflows::replicas::{ReplicaArgs, replicas, show};
 
 // Arguments of `gantry ps`.
 #[derive(Debug, Args)]

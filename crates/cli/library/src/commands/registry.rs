@@ -13,8 +13,8 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::tokens;
 use crate::output::{self, Table, age};
+use crate::workflows::tokens;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::access::{self, selected_namespace};
-use crate::operations::resources::{namespace_of, remove, show};
 use crate::output::{self, Table};
+use crate::workflows::access::{self, selected_namespace};
+use crate::workflows::resources::{namespace_of, remove, show};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

@@ -10,9 +10,9 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::endpoints::{create, gateways, inspect, owner, path, qualified, ready, remove, warn};
-use crate::operations::resources::namespace_of;
 use crate::output::{self, Table};
+use crate::workflows::endpoints::{create, gateways, inspect, owner, path, qualified, ready, remove, warn};
+use crate::workflows::resources::namespace_of;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

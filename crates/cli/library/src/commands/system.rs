@@ -7,9 +7,9 @@ use gantry_proto::api::{PruneContainersRequest, PruneImagesRequest, PruneVolumes
 
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::{disk_usage, networks, status, volumes};
 use crate::output;
 use crate::prompt::confirm;
+use crate::workflows::{disk_usage, networks, status, volumes};
 
 /// `gantry system …`.
 #[derive(Debug, Subcommand)]

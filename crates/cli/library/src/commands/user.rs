@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::{access, resources, tokens};
 use crate::output::{self, Table, age};
+use crate::workflows::{access, resources, tokens};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

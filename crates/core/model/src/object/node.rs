@@ -108,7 +108,7 @@ pub struct NodeFacts {
     /// Whether the encrypted links are the kernel's rather than userspace ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_kernel_wireguard: bool,
-    /// The epoch in which the standby link got a new key; set once that link reaches all other nodes.
+    /// The epoch in which the spare link got a new key; set once that link reaches all other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel_renewed_in: Option<u64>,
     /// The node's standalone containers that are attached to cluster networks.

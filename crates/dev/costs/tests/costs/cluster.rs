@@ -288,7 +288,7 @@ pub fn checked(state: &State, env: &dyn Env, mut decision: Decision) -> Transact
     gantry_kube_translate::check_immutable(state, &decision.transaction).expect("nothing is immutable");
     policy::raise_levels(state, env, &mut decision).expect("an administrator may raise levels");
     policy::check_write(state, &mut decision.transaction, true).expect("the policy allows the write");
-    gantry_kube_translate::operations::check_limits(state, &mut decision.transaction).expect("there are no quotas");
+    gantry_kube_translate::verbs::check_limits(state, &mut decision.transaction).expect("there are no quotas");
     decision.transaction
 }
 

@@ -7,7 +7,7 @@ use gantry_kube_objects::managed::{self, Manager};
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, decode, defaults, strategy, validate};
-use gantry_kube_translate::{Write, operations, uid};
+use gantry_kube_translate::{Write, uid, verbs};
 use serde_json::{Value, json};
 
 use crate::budgets::Table;
@@ -28,10 +28,10 @@ pub fn measure(table: &mut Table) {
 
     let pods = ResourceType::named(KubeKind::Pod);
     let render = || {
-        let entries = operations::list(&cluster.state, pods, Some("default"));
+        let entries = verbs::list(&cluster.state, pods, Some("default"));
         let found = entries
             .iter()
-            .filter_map(|entry| operations::get(&cluster.state, pods, &entry.key));
+            .filter_map(|entry| verbs::get(&cluster.state, pods, &entry.key));
         found.count()
     };
     let (count, cost) = Cost::of(render);
@@ -79,7 +79,7 @@ fn create(cluster: &mut Cluster, resource: &ResourceType, schemas: &Schemas, bod
     let principal = Principal::admin("costs");
     let transaction = cluster.meter.count("translate", || {
         let mut write = Write::new(&cluster.state, &cluster.env, &principal, &[]);
-        operations::put(&mut write, resource, "", None, &new).expect("the object is admitted");
+        verbs::put(&mut write, resource, "", None, &new).expect("the object is admitted");
         checked(&cluster.state, &cluster.env, write.finish().0.into())
     });
     cluster.commit(&transaction);

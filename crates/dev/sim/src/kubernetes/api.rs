@@ -6,7 +6,7 @@ use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, defaults, patch, strategy, validate};
 use gantry_kube_translate::workloads::pods;
-use gantry_kube_translate::{DeleteOptions, ObjectKey, Propagation, Verdict, Write, operations, uid};
+use gantry_kube_translate::{DeleteOptions, ObjectKey, Propagation, Verdict, Write, uid, verbs};
 use gantry_leader::admission::policy;
 use gantry_leader::tasks::garbage::{self, Cursor};
 use gantry_model::ApiError;
@@ -32,7 +32,7 @@ pub fn decide(request: &Request, state: &State, env: &dyn Env) -> Result<Transac
     outcome.map_err(|status| ApiError::invalid("request", status.message))?;
     let (mut transaction, _) = write.finish();
     policy::check_write(state, &mut transaction, true)?;
-    operations::check_limits(state, &mut transaction)?;
+    verbs::check_limits(state, &mut transaction)?;
     Ok(transaction)
 }
 
@@ -49,15 +49,15 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
 pub fn get(state: &State, object: &str) -> Option<Value> {
     let (kind, name) = object.split_once('/').expect("Kind/name");
     let resource = ResourceType::named(KubeKind::from_name(kind));
-    operations::get(state, resource, &ObjectKey::new(NAMESPACE, name)).map(|found| found.value)
+    verbs::get(state, resource, &ObjectKey::new(NAMESPACE, name)).map(|found| found.value)
 }
 
 /// Returns the pods as a client lists them.
 pub fn list_pods(state: &State) -> Vec<Value> {
     let resource = ResourceType::named(KubeKind::Pod);
     let mut found = Vec::new();
-    for entry in operations::list(state, resource, Some(NAMESPACE)) {
-        found.extend(operations::get(state, resource, &entry.key).map(|pod| pod.value));
+    for entry in verbs::list(state, resource, Some(NAMESPACE)) {
+        found.extend(verbs::get(state, resource, &entry.key).map(|pod| pod.value));
     }
     found
 }
@@ -97,7 +97,7 @@ fn put(write: &mut Write<'_>, state: &State, old: Option<&Value>, mut new: Value
     if !errors.is_empty() {
         return Err(Status::invalid(resource, new.text("metadata.name"), &errors));
     }
-    operations::put(write, resource, "", old, &new).map(drop)
+    verbs::put(write, resource, "", old, &new).map(drop)
 }
 
 fn delete(write: &mut Write<'_>, object: Option<Value>, is_eviction: bool) -> Result<(), Status> {
@@ -107,5 +107,5 @@ fn delete(write: &mut Write<'_>, object: Option<Value>, is_eviction: bool) -> Re
         is_eviction,
         ..DeleteOptions::default()
     };
-    operations::delete(write, type_of(&object), &object, &options).map(drop)
+    verbs::delete(write, type_of(&object), &object, &options).map(drop)
 }

@@ -28,7 +28,7 @@ use crate::sources::Source;
 const SKIPPED: &[(&str, &str)] = &[
     ("objects/src/openapi", "OpenAPI documents"),
     ("kubernetes/openid.rs", "OpenID Connect discovery"),
-    ("cli/library/src/operations/kubernetes/mod.rs", "the output of the CLI"),
+    ("cli/library/src/workflows/kubernetes/mod.rs", "the output of the CLI"),
     ("console_session.rs", "the claims of a session"),
 ];
 

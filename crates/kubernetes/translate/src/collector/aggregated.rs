@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Batch, delete};
 use crate::document::FINALIZER_FOREGROUND;
-use crate::{ObjectKey, Write, document, operations, uid};
+use crate::{ObjectKey, Write, document, uid, verbs};
 
 /// Returns whether the object of this server that an owner reference in `namespace` names is gone, or waits for its dependents to go.
 /// An owner that cannot be looked up is not gone.
@@ -24,7 +24,7 @@ pub fn is_owner_gone(state: &State, namespace: &str, owner: &Value) -> bool {
             return false;
         }
         let key = ObjectKey::new(if resource.is_namespaced { namespace } else { "" }, owner.text("name"));
-        return operations::get(state, resource, &key).is_none_or(|found| {
+        return verbs::get(state, resource, &key).is_none_or(|found| {
             let metadata = found.value.at("metadata");
             metadata["uid"] != owner["uid"]
                 || (metadata.has("deletionTimestamp") && waits(&metadata.strings("finalizers")))

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::appearance::identity;
 use crate::workloads::pods;
-use crate::{ObjectKey, document, operations};
+use crate::{ObjectKey, document, verbs};
 
 /// The service account in `kube-system` that deletes the dependents of an object in Kubernetes.
 pub const GARBAGE_COLLECTOR: &str = "generic-garbage-collector";
@@ -67,7 +67,7 @@ pub fn deleted_objects<'a>(
         .unwrap_or_default()
         .into_iter()
         .filter_map(move |(resource, name)| {
-            let object = operations::get(state, &resource, &name)?.versioned();
+            let object = verbs::get(state, &resource, &name)?.versioned();
             Some((resource, object))
         });
     objects.filter(|(_, object)| !object.has("metadata.deletionTimestamp"))

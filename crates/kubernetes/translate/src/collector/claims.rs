@@ -14,7 +14,7 @@ use crate::storage::DELETE;
 use crate::storage::stateful_sets::{
     CLAIM, Member, OWNERS, SCALED_WITH, WHEN_DELETED, WHEN_SCALED, members, ordinals, own_templates, prefix,
 };
-use crate::{DeleteOptions, ObjectKey, document, operations, storage, uid};
+use crate::{DeleteOptions, ObjectKey, document, storage, uid, verbs};
 
 /// Fills the batch with the claims that the pods of StatefulSets lack, and with what their retention policies require.
 pub(super) fn manage(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -> Verdict) {
@@ -60,7 +60,7 @@ pub(super) fn bind(state: &State, batch: &mut Batch<'_>) {
     for claim in claims.iter().filter(|claim| claim.text("status.phase") != "Bound") {
         batch.add(|write| {
             let event = storage::event_of(write, claim)?;
-            operations::put(write, ResourceType::named(KubeKind::Event), "", None, &event)
+            verbs::put(write, ResourceType::named(KubeKind::Event), "", None, &event)
                 .ok()
                 .map(drop)
         });
@@ -109,7 +109,7 @@ fn create_missing(state: &State, set: &Value, replicas: u32, batch: &mut Batch<'
         for key in keys.filter(|key| document::stored(state, resource, key).is_none()) {
             let is_added = batch.add(|write| {
                 let claim = from_template(set, template, &key, &uid::generate(write.env));
-                operations::put(write, resource, "", None, &claim).ok().map(drop)
+                verbs::put(write, resource, "", None, &claim).ok().map(drop)
             });
             // Its other claims would fail for the same reason.
             if !is_added {

@@ -15,7 +15,7 @@ use super::Batch;
 use super::checks::{Check, GARBAGE_COLLECTOR, Verdict};
 use crate::storage::stateful_sets::CLAIM;
 use crate::workloads::{self, pods};
-use crate::{DeleteOptions, ObjectKey, Write, document, operations, storage, uid};
+use crate::{DeleteOptions, ObjectKey, Write, document, storage, uid, verbs};
 
 /// Fills the batch with the claims that pods lack, and with the deletions of those whose pods are gone.
 pub(super) fn manage(state: &State, batch: &mut Batch<'_>, ask: &dyn Fn(Check) -> Verdict) {
@@ -105,7 +105,7 @@ fn create(state: &State, batch: &mut Batch<'_>, (replica, spec): (&Replica, &Ser
     let stored = store(&mut trial, replica, &new).map_err(|status| status.message);
     let step = trial.finish().0;
     let checked = stored.and_then(|()| {
-        let limited = operations::check_limits(batch.write.state(), &mut step.clone());
+        let limited = verbs::check_limits(batch.write.state(), &mut step.clone());
         limited.map_err(|error| error.to_string())
     });
     batch.add(|write| match checked {
@@ -116,7 +116,7 @@ fn create(state: &State, batch: &mut Batch<'_>, (replica, spec): (&Replica, &Ser
 
 fn store(write: &mut Write<'_>, replica: &Replica, new: &Value) -> Result<(), Status> {
     let resource = ResourceType::named(CLAIM);
-    operations::put(write, resource, "", None, new)?;
+    verbs::put(write, resource, "", None, new)?;
     // No client can write the settings.
     let key = ObjectKey::of(new);
     let mut stored = document::read(write.state(), CLAIM, &key.namespace, &key.name).unwrap_or_default();
@@ -139,7 +139,7 @@ fn report(write: &mut Write<'_>, claim: &Value, message: &str) -> Option<()> {
         "source": {"component": SOURCE}, "reportingComponent": SOURCE,
         "firstTimestamp": now, "lastTimestamp": now, "count": 1,
     });
-    operations::put(write, ResourceType::named(KubeKind::Event), "", None, &event)
+    verbs::put(write, ResourceType::named(KubeKind::Event), "", None, &event)
         .ok()
         .map(drop)
 }

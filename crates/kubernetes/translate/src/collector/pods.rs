@@ -8,7 +8,7 @@ use gantry_state::{NewEvent, Op, State};
 
 use crate::appearance::identity;
 use crate::workloads::{self, pods};
-use crate::{DeleteOptions, ObjectKey, Write, document, operations};
+use crate::{DeleteOptions, ObjectKey, Write, document, verbs};
 
 /// The service account in `kube-system` that deletes such pods in Kubernetes.
 pub(super) const COLLECTOR: &str = "pod-garbage-collector";
@@ -47,7 +47,7 @@ fn names_missing_node(state: &State, replica: &Replica) -> bool {
 pub(super) fn delete(write: &mut Write<'_>, replica: &Replica) -> Option<()> {
     let resource = ResourceType::named(KubeKind::Pod);
     let name = pods::name_of(write.state(), replica);
-    let pod = operations::get(
+    let pod = verbs::get(
         write.state(),
         resource,
         &ObjectKey::new(replica.namespace.as_str(), &*name),
@@ -68,7 +68,5 @@ pub(super) fn delete(write: &mut Write<'_>, replica: &Replica) -> Option<()> {
         is_eviction: true,
         ..DeleteOptions::default()
     };
-    operations::handler_of(resource)
-        .delete(write, resource, &pod, &options)
-        .ok()
+    verbs::handler_of(resource).delete(write, resource, &pod, &options).ok()
 }

@@ -10,7 +10,7 @@ use gantry_model::resource::{FIELD_SETTINGS, Kind, Resource};
 use gantry_state::{Key, State};
 
 use crate::data::{self, TYPE_ACCOUNT_TOKEN};
-use crate::{DeleteOptions, ObjectKey, Write, accounts, document, operations};
+use crate::{DeleteOptions, ObjectKey, Write, accounts, document, verbs};
 
 /// Iterates over the Secrets of that type.
 pub(super) fn all(state: &State) -> impl Iterator<Item = &Resource> {
@@ -31,7 +31,7 @@ pub(super) fn refresh(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
     if policy::is_terminating(&state, namespace) {
         return None;
     }
-    let mut secret = operations::get(
+    let mut secret = verbs::get(
         &state,
         resource,
         &ObjectKey::new(namespace, stored.metadata.name.as_str()),
@@ -39,7 +39,7 @@ pub(super) fn refresh(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
     .value;
     write.depend_on(Key::Resource(stored.key()));
     let account_key = ObjectKey::new(namespace, settings.text("account"));
-    let Some(account) = operations::get(&state, ResourceType::named(KubeKind::ServiceAccount), &account_key) else {
+    let Some(account) = verbs::get(&state, ResourceType::named(KubeKind::ServiceAccount), &account_key) else {
         // An account that is created later is waited for.
         secret.at("data.token").as_str()?;
         return document::delete(write, resource, &secret, &DeleteOptions::default()).ok();

@@ -10,7 +10,7 @@ use gantry_model::spec::IngressRule;
 use gantry_state::{Op, Outcome, State, Transaction};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, ObjectKey, Write, operations, uid};
+use crate::{DeleteOptions, ObjectKey, Write, uid, verbs};
 
 struct Cluster {
     state: State,
@@ -59,7 +59,7 @@ impl Cluster {
         object.set("metadata.namespace", "default");
         object.set("metadata.name", name);
         object.set("metadata.uid", uid::generate(&self.env));
-        self.write(|write| Ok(operations::put(write, resource, "", None, &object)?.value))
+        self.write(|write| Ok(verbs::put(write, resource, "", None, &object)?.value))
     }
 
     fn service(&mut self, name: &str, mut spec: Value) -> Result<Value, Status> {
@@ -165,7 +165,7 @@ fn address_and_node_port_are_allocated_once_and_freed_by_a_deletion() {
         assert!(error.code == 422 && error.message.contains(text), "{error}");
     }
     let deleted = cluster.write(|write| {
-        operations::delete(
+        verbs::delete(
             write,
             ResourceType::named(KubeKind::Service),
             &web,
@@ -248,7 +248,7 @@ fn the_endpoints_of_a_service_are_listed_and_return_after_a_deletion() {
         .service("web", json!({"clusterIP": "None"}))
         .expect("it is valid");
     let names = |cluster: &Cluster, kind: &str| -> Vec<String> {
-        let entries = operations::list(
+        let entries = verbs::list(
             &cluster.state,
             ResourceType::named(KubeKind::from_name(kind)),
             Some("default"),
@@ -261,9 +261,9 @@ fn the_endpoints_of_a_service_are_listed_and_return_after_a_deletion() {
         [["kubernetes", "web"], ["kubernetes", "web-s0"]]
     );
     let resource = ResourceType::named(KubeKind::EndpointSlice);
-    let slice = operations::get(&cluster.state, resource, &ObjectKey::new("default", "web-s0")).expect("it is listed");
+    let slice = verbs::get(&cluster.state, resource, &ObjectKey::new("default", "web-s0")).expect("it is listed");
     assert_eq!(slice.value["metadata"]["labels"]["kubernetes.io/service-name"], "web");
-    let deleted = cluster.write(|write| operations::delete(write, resource, &slice.value, &DeleteOptions::default()));
+    let deleted = cluster.write(|write| verbs::delete(write, resource, &slice.value, &DeleteOptions::default()));
     assert_eq!(
         (deleted, names(&cluster, "EndpointSlice")),
         (Ok(None), vec!["kubernetes".to_string(), "web-s0".to_string()])
@@ -278,7 +278,7 @@ fn a_service_that_is_created_beside_a_slice_does_not_miss_it() {
     let service =
         json!({"kind": "Service", "apiVersion": "v1", "metadata": metadata, "spec": {"ports": [{"port": 80}]}});
     let mut write = Write::new(&cluster.state, &cluster.env, &principal, &[]);
-    operations::put(&mut write, ResourceType::named(KubeKind::Service), "", None, &service).expect("it is valid");
+    verbs::put(&mut write, ResourceType::named(KubeKind::Service), "", None, &service).expect("it is valid");
     let (late, _) = write.finish();
 
     let namespace = gantry_state::Key::Resource(ResourceKey::new(Kind::Namespace, "", "default"));
@@ -309,8 +309,7 @@ fn written_endpoints_and_slices_become_those_of_a_service_without_a_selector() {
     let first = json!({"address": "192.0.2.1", "ports": {"sql": 5432}});
     assert_eq!(listed(&cluster), json!([first]));
     let resource = ResourceType::named(KubeKind::EndpointSlice);
-    let mirror =
-        operations::get(&cluster.state, resource, &ObjectKey::new("default", "db-m0")).expect("it is mirrored");
+    let mirror = verbs::get(&cluster.state, resource, &ObjectKey::new("default", "db-m0")).expect("it is mirrored");
     assert_eq!(mirror.value["endpoints"][1]["conditions"]["ready"], false);
 
     let frontend = gantry_state::Key::Resource(ResourceKey::new(Kind::Frontend, "default", "db"));
@@ -318,7 +317,7 @@ fn written_endpoints_and_slices_become_those_of_a_service_without_a_selector() {
     let mut renewed = endpoints.clone();
     renewed.set("metadata.annotations", json!({"leader": "db-0"}));
     let written = cluster.write(|write| {
-        operations::put(
+        verbs::put(
             write,
             ResourceType::named(KubeKind::Endpoints),
             "",
@@ -338,7 +337,7 @@ fn written_endpoints_and_slices_become_those_of_a_service_without_a_selector() {
         listed(&cluster),
         json!([first, {"address": "192.0.2.3", "ports": {"sql": 6432}}])
     );
-    let deleted = cluster.write(|write| operations::delete(write, resource, &slice, &DeleteOptions::default()));
+    let deleted = cluster.write(|write| verbs::delete(write, resource, &slice, &DeleteOptions::default()));
     assert_eq!((deleted, listed(&cluster)), (Ok(None), json!([first])));
 }
 
@@ -380,7 +379,7 @@ fn network_policies_are_limited_singly_and_per_namespace() {
         let mut smaller = first.clone();
         let resource = ResourceType::named(KubeKind::NetworkPolicy);
         smaller.set("spec", policy(1022)["spec"].take());
-        let updated = cluster.write(|write| operations::put(write, resource, "", Some(&first), &smaller));
+        let updated = cluster.write(|write| verbs::put(write, resource, "", Some(&first), &smaller));
         updated.expect("it shrinks");
         cluster.create("NetworkPolicy", "e", policy(2)).expect("there is room");
     }

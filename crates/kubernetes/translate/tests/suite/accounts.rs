@@ -7,7 +7,7 @@ use gantry_env::Seeded;
 use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder, PodToken};
 use gantry_kube_translate::workloads::pods::replica_named;
-use gantry_kube_translate::{DeleteOptions, ObjectKey, document, operations};
+use gantry_kube_translate::{DeleteOptions, ObjectKey, document, verbs};
 use gantry_model::object::{IdentityRecord, Role};
 use gantry_model::resource::{DataObject, Resource, Spec};
 use gantry_model::spec::TokenProjection;
@@ -350,7 +350,7 @@ fn a_requested_token_does_not_return_with_the_uid_of_a_provided_account() {
     let removal = vec![Op::Delete(Key::Resource(document::key_of(resource, &key)))];
     let mut state = cluster.state().clone();
     state.apply(state.revision() + 1, 1, &Transaction::new(cluster.now(), removal));
-    let constant = operations::get(&state, resource, &key).unwrap().value;
+    let constant = verbs::get(&state, resource, &key).unwrap().value;
     assert_eq!(
         constant.at("metadata.uid"),
         cluster.get("ServiceAccount/default").at("metadata.uid")
@@ -366,7 +366,7 @@ fn watches_see_the_provided_objects_of_a_native_namespace_and_a_new_root() {
     let affected = |op: Op| {
         let mut after = before.clone();
         let (_, changes) = after.apply_or_reject(before.revision() + 1, 1, &Transaction::new(cluster.now(), vec![op]));
-        let handler = operations::handler_of(resource);
+        let handler = verbs::handler_of(resource);
         let entries = changes
             .iter()
             .flat_map(|change| handler.affected(before, &after, resource, change));

@@ -4,7 +4,7 @@ use gantry_auth::Principal;
 use gantry_env::Seeded;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, defaults};
 use gantry_kube_translate::Write;
-use gantry_kube_translate::admission::{Effects, amend};
+use gantry_kube_translate::admission_review::{Effects, amend};
 use gantry_leader::admission::rollback;
 use serde_json::{Value, json};
 

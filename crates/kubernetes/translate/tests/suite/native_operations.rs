@@ -2,7 +2,7 @@
 
 use gantry_env::Seeded;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_translate::admission::Effects;
+use gantry_kube_translate::admission_review::Effects;
 use gantry_kube_translate::{DeleteOptions, Propagation};
 use gantry_leader::admission::{self, DeleteScope, ServiceEdit, suspend};
 

@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::{Json, KubeKind, ResourceType};
 use gantry_kube_translate::DeleteOptions;
-use gantry_kube_translate::operations::handler_of;
+use gantry_kube_translate::verbs::handler_of;
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
 use gantry_model::{DurationMs, Name, Timestamp};

@@ -2,7 +2,7 @@
 
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::{Json, KubeKind, ResourceType};
-use gantry_kube_translate::{ObjectKey, operations};
+use gantry_kube_translate::{ObjectKey, verbs};
 use gantry_model::{ErrorCode, MilliCpu};
 use gantry_state::{Key, Op, Transaction};
 use serde_json::{Value, json};
@@ -339,7 +339,7 @@ fn a_pod_shows_its_defaults_before_it_has_a_replica() {
         .map(|replica| Op::Delete(Key::Replica(replica.id)))
         .collect();
     state.apply(state.revision() + 1, 0, &Transaction::new(cluster.now(), ops));
-    let pod = operations::get(
+    let pod = verbs::get(
         &state,
         ResourceType::named(KubeKind::Pod),
         &ObjectKey::new("default", "a"),

@@ -9,9 +9,9 @@ use gantry_model::spec::{BuildSecret, BuildSpec, Provenance, Ulimit};
 use gantry_model::{ApiError, ByteSize};
 
 use crate::complete;
-use crate::operations::build::BuildJob;
-use crate::operations::build::sink::{ImageExport, Target};
 use crate::output::progress::Mode;
+use crate::workflows::build::BuildJob;
+use crate::workflows::build::sink::{ImageExport, Target};
 
 // Arguments of `gantry build`.
 #[derive(Debug, Args)]

@@ -13,10 +13,10 @@ use serde_json::json;
 use self::args::Call;
 use crate::args::Global;
 use crate::failure::{Failure, Outcome, file_error};
-use crate::operations::build::context::Contexts;
-use crate::operations::build::{BuildJob, build, dockerfile};
-use crate::operations::images::familiar;
 use crate::output;
+use crate::workflows::build::context::Contexts;
+use crate::workflows::build::{BuildJob, build, dockerfile};
+use crate::workflows::images::familiar;
 
 pub use args::BuildArgs;
 

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::build::BuildJob;
-use crate::operations::build::context::Contexts;
-use crate::operations::build::dockerfile::{self, DockerfileSource};
 use crate::output::Table;
+use crate::workflows::build::BuildJob;
+use crate::workflows::build::context::Contexts;
+use crate::workflows::build::dockerfile::{self, DockerfileSource};
 
 fn read(job: &BuildJob) -> Result<(DockerfileSource, Graph), Failure> {
     let contexts = Contexts::open(&job.spec)?;

@@ -7,8 +7,8 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::resources::namespace_of;
 use crate::output::{self, Table};
+use crate::workflows::resources::namespace_of;
 
 /// Prints the allocated addresses, and the frontends that wait for one.
 pub(super) async fn list(global: &Global) -> Outcome {

@@ -27,7 +27,7 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::status::{show, status};
+use crate::workflows::status::{show, status};
 use crate::{address, output, prompt};
 
 /// `gantry cluster …`.

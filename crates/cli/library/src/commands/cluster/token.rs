@@ -11,8 +11,8 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::tokens::{self, revoke};
 use crate::output::{self, Table, age};
+use crate::workflows::tokens::{self, revoke};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome, file_error};
-use crate::operations::manifest::{self, DiskFiles, ManifestArgs};
 use crate::output::{self, Format, lines, yaml};
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
+use crate::workflows::manifest::{self, DiskFiles, ManifestArgs};
 
 // Arguments of `gantry compose config`.
 #[derive(Debug, Args)]

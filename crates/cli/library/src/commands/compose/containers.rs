@@ -19,12 +19,12 @@ use super::project::Project;
 use super::running::{Member, Running, add_created};
 use crate::args::Global;
 use crate::failure::{self, Failure, Outcome};
-use crate::operations::project::selection::{self, Names, Services};
-use crate::operations::project::{StopTimeout, stop_services};
-use crate::operations::replica_control::{Replicas, stop_container};
-use crate::operations::stats;
 use crate::output;
 use crate::output::progress::Mode;
+use crate::workflows::project::selection::{self, Names, Services};
+use crate::workflows::project::{StopTimeout, stop_services};
+use crate::workflows::replica_control::{Replicas, stop_container};
+use crate::workflows::stats;
 
 /// The containers that are changed at a time.
 const CALLS_MAX: usize = 16;
@@ -138,7 +138,7 @@ pub async fn read(client: &Client, namespace: &str, named: &[String]) -> Result<
         client.nodes()
     )?;
     add_created(&mut replicas, &services);
-    replicas.sort_by_cached_key(crate::operations::replicas::order);
+    replicas.sort_by_cached_key(crate::workflows::replicas::order);
     let mut slots = BTreeSet::new();
     replicas.retain(|replica| {
         let is_newest = slots.insert((replica.service, replica.slot));

@@ -8,9 +8,9 @@ use super::project::Project;
 use super::running::{Running, engine_of};
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::copy::{CopyPaths, Direction};
-use crate::operations::manifest::ManifestArgs;
 use crate::output;
+use crate::workflows::copy::{CopyPaths, Direction};
+use crate::workflows::manifest::ManifestArgs;
 
 // Arguments of `gantry compose cp`.
 #[derive(Debug, Args)]

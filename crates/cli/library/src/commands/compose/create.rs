@@ -7,7 +7,7 @@ use super::deploy::{DeployArgs, Plan};
 use super::options::ProjectOptions;
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::manifest;
+use crate::workflows::manifest;
 
 // Arguments of `gantry compose create`.
 #[derive(Debug, Args)]

@@ -17,16 +17,16 @@ use super::project::preview;
 use super::removal::{deletion, note_new_anonymous_volumes};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::deploy::ensure_images::{self, ImageArgs};
-use crate::operations::deploy::{Prepared, plan, prepare, request_deletion};
-use crate::operations::manifest::Manifest;
-use crate::operations::project::selection::{self, Names, Services, strings};
-use crate::operations::project::tracker::Tracker;
-use crate::operations::project::view::Goal;
-use crate::operations::project::{StopTimeout, request_start};
 use crate::output;
 use crate::output::progress::Mode;
 use crate::values;
+use crate::workflows::deploy::ensure_images::{self, ImageArgs};
+use crate::workflows::deploy::{Prepared, plan, prepare, request_deletion};
+use crate::workflows::manifest::Manifest;
+use crate::workflows::project::selection::{self, Names, Services, strings};
+use crate::workflows::project::tracker::Tracker;
+use crate::workflows::project::view::Goal;
+use crate::workflows::project::{StopTimeout, request_start};
 
 // The options of `up` that decide what is applied.
 #[derive(Debug, Clone, Default, Args)]

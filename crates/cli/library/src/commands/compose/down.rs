@@ -15,11 +15,11 @@ use super::project::Project;
 use super::removal::{Removal, Volumes, named_volumes};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::deploy::ensure_images::cluster_images;
-use crate::operations::images;
-use crate::operations::project::StopTimeout;
-use crate::operations::project::selection::{self, Names, Services, strings};
 use crate::output;
+use crate::workflows::deploy::ensure_images::cluster_images;
+use crate::workflows::images;
+use crate::workflows::project::StopTimeout;
+use crate::workflows::project::selection::{self, Names, Services, strings};
 
 // Arguments of `gantry compose down`.
 #[derive(Debug, Default, Args)]

@@ -9,10 +9,10 @@ use super::running::Running;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::input::{DEFAULT_DETACH_KEYS, DetachKeys};
-use crate::operations::attach;
-use crate::operations::manifest::ManifestArgs;
 use crate::terminal;
 use crate::values::assignments;
+use crate::workflows::attach;
+use crate::workflows::manifest::ManifestArgs;
 
 // Standard input and the terminal, which are on by default.
 #[derive(Debug, Args)]

@@ -9,9 +9,9 @@ use super::containers::{for_each, preview, read};
 use super::options::ProjectOptions;
 use super::running::Member;
 use crate::failure::Outcome;
-use crate::operations::project::StopTimeout;
-use crate::operations::project::selection::Services;
-use crate::operations::replica_control::stop_container;
+use crate::workflows::project::StopTimeout;
+use crate::workflows::project::selection::Services;
+use crate::workflows::replica_control::stop_container;
 
 /// What a command does with the containers.
 #[derive(Debug, Clone, Copy)]

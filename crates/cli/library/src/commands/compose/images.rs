@@ -15,13 +15,13 @@ use gantry_proto::api::Empty;
 use super::options::ProjectOptions;
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::deploy::ensure_images::{self, ImageArgs};
-use crate::operations::images::transfer;
-use crate::operations::manifest;
-use crate::operations::project::selection::{self, Services};
 use crate::output;
 use crate::output::progress::Mode;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
+use crate::workflows::deploy::ensure_images::{self, ImageArgs};
+use crate::workflows::images::transfer;
+use crate::workflows::manifest;
+use crate::workflows::project::selection::{self, Services};
 
 // Arguments of `gantry compose build`.
 #[derive(Debug, Args)]

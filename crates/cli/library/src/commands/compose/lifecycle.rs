@@ -12,11 +12,11 @@ use super::options::ProjectOptions;
 use super::project::{Project, preview};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::project::selection::{self, Names, Services, strings};
-use crate::operations::project::tracker::Tracker;
-use crate::operations::project::view::Goal;
-use crate::operations::project::{StopTimeout, request_start, restart_services, stop_services};
 use crate::output;
+use crate::workflows::project::selection::{self, Names, Services, strings};
+use crate::workflows::project::tracker::Tracker;
+use crate::workflows::project::view::Goal;
+use crate::workflows::project::{StopTimeout, request_start, restart_services, stop_services};
 
 // Options that wait for readiness.
 #[derive(Debug, Clone, Copy, Args)]

@@ -22,8 +22,8 @@ use super::project::Project;
 use super::running::{add_created, container_name};
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::project::selection::{self, Services};
 use crate::output::{self, Table, age, lines};
+use crate::workflows::project::selection::{self, Services};
 
 /// The states that Compose can filter by.
 const STATES: [&str; 7] = [

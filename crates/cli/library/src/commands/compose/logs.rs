@@ -12,11 +12,11 @@ use tonic::Streaming;
 use super::project::Project;
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::logs::Printer;
-use crate::operations::manifest::ManifestArgs;
-use crate::operations::names;
 use crate::output::{self, Format, style};
 use crate::values::{parse_time, tail};
+use crate::workflows::logs::Printer;
+use crate::workflows::manifest::ManifestArgs;
+use crate::workflows::names;
 
 const STDOUT: u32 = 1;
 

@@ -4,9 +4,9 @@ use anstream::ColorChoice;
 use clap::{Args, ValueEnum};
 use gantry_model::ApiError;
 
-use crate::operations::manifest::ManifestArgs;
 use crate::output::progress::Mode;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
+use crate::workflows::manifest::ManifestArgs;
 
 // Options that select the project and the kind of output.
 #[derive(Debug, Args)]

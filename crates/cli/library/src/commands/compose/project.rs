@@ -4,9 +4,9 @@ use gantry_model::{ApiError, ErrorCode};
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::manifest::{self, Manifest, ManifestArgs};
-use crate::operations::project::selection::{Names, Services};
 use crate::output;
+use crate::workflows::manifest::{self, Manifest, ManifestArgs};
+use crate::workflows::project::selection::{Names, Services};
 
 /// A project: a namespace, and its manifest unless the project was selected by name.
 #[derive(Debug)]

@@ -23,14 +23,14 @@ use super::options::ProjectOptions;
 use super::project::Project;
 use crate::args::Global;
 use crate::failure::{self, Failure, Outcome};
-use crate::operations::changes::{changes_json, changes_text, kind_name, sign};
-use crate::operations::follow::{self, WaitArgs};
-use crate::operations::images::short_digest;
-use crate::operations::project::selection::{Names, strings};
-use crate::operations::project::tracker::Tracker;
-use crate::operations::project::view::Goal;
 use crate::output::progress::Mode;
 use crate::output::{self, Table, age, columns};
+use crate::workflows::changes::{changes_json, changes_text, kind_name, sign};
+use crate::workflows::follow::{self, WaitArgs};
+use crate::workflows::images::short_digest;
+use crate::workflows::project::selection::{Names, strings};
+use crate::workflows::project::tracker::Tracker;
+use crate::workflows::project::view::Goal;
 
 /// Maximum width of the lists in a row of the history, in characters.
 const CELL_LENGTH_MAX: usize = 60;

@@ -13,14 +13,14 @@ use gantry_proto::api::DeleteServicesRequest;
 use super::options::ProjectOptions;
 use super::project::preview;
 use crate::failure::Outcome;
-use crate::operations::deploy::binds::roots::is_directory_volume;
-use crate::operations::deploy::{request_deletion, require_node_access};
-use crate::operations::project::StopTimeout;
-use crate::operations::project::selection::{Names, strings};
-use crate::operations::project::tracker::Tracker;
-use crate::operations::project::view::Goal;
-use crate::operations::volumes;
 use crate::output;
+use crate::workflows::deploy::binds::roots::is_directory_volume;
+use crate::workflows::deploy::{request_deletion, require_node_access};
+use crate::workflows::project::StopTimeout;
+use crate::workflows::project::selection::{Names, strings};
+use crate::workflows::project::tracker::Tracker;
+use crate::workflows::project::view::Goal;
+use crate::workflows::volumes;
 
 /// How long to wait for a node to remove a volume.
 const VOLUME_TIMEOUT: DurationMs = DurationMs::secs(600);

@@ -10,11 +10,11 @@ use super::project::Project;
 use super::removal::{Removal, Volumes};
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::project::StopTimeout;
-use crate::operations::project::selection::{self, Services, strings};
-use crate::operations::project::view::View;
 use crate::output;
 use crate::prompt::confirm;
+use crate::workflows::project::StopTimeout;
+use crate::workflows::project::selection::{self, Services, strings};
+use crate::workflows::project::view::View;
 
 // Arguments of `gantry compose rm`.
 #[derive(Debug, Args)]

@@ -27,14 +27,14 @@ use crate::args::{Global, pull_policy};
 use crate::failure::{Failure, Outcome, file_error};
 use crate::input::{DEFAULT_DETACH_KEYS, DetachKeys};
 use crate::interrupt::{EXIT_INTERRUPTED, Interrupts};
-use crate::operations::attach::{AttachOptions, AttachOutcome, attach};
-use crate::operations::deploy;
-use crate::operations::deploy::binds::roots::relative;
-use crate::operations::deploy::ensure_images::ImageArgs;
-use crate::operations::manifest::{self, ManifestArgs};
-use crate::operations::project::selection::Services;
 use crate::output::{self, progress};
 use crate::values::{labels, variables};
+use crate::workflows::attach::{AttachOptions, AttachOutcome, attach};
+use crate::workflows::deploy;
+use crate::workflows::deploy::binds::roots::relative;
+use crate::workflows::deploy::ensure_images::ImageArgs;
+use crate::workflows::manifest::{self, ManifestArgs};
+use crate::workflows::project::selection::Services;
 
 /// How long the cluster keeps a finished command with `--rm`, for its client to see the result.
 const TTL: DurationMs = DurationMs::secs(5);

@@ -6,7 +6,7 @@ use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 
 use crate::args::Global;
-use crate::operations::names;
+use crate::workflows::names;
 
 /// The services of a project and their running replicas.
 pub struct Running {

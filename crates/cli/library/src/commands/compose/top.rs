@@ -14,8 +14,8 @@ use super::project::Project;
 use super::running::{Running, engine_of};
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::manifest::ManifestArgs;
 use crate::output;
+use crate::workflows::manifest::ManifestArgs;
 
 /// The replicas that are asked at a time.
 const CALLS_MAX: usize = 16;

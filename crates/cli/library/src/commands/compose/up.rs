@@ -15,13 +15,13 @@ use super::{guests, logs, releases, watch};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::interrupt::{EXIT_INTERRUPTED, Interrupts};
-use crate::operations::manifest::{self, Manifest};
-use crate::operations::project::selection::{Names, Services, strings};
-use crate::operations::project::view::has_started;
-use crate::operations::project::{StopTimeout, stop_services};
 use crate::output;
 use crate::output::progress::Mode;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
+use crate::workflows::manifest::{self, Manifest};
+use crate::workflows::project::selection::{Names, Services, strings};
+use crate::workflows::project::view::has_started;
+use crate::workflows::project::{StopTimeout, stop_services};
 
 // Arguments of `gantry compose up`.
 #[derive(Debug, Args)]

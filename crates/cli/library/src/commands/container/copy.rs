@@ -8,7 +8,7 @@ use gantry_proto::api::ContainerRequest;
 use super::locate::locate;
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::copy::{self, CopyPaths};
+use crate::workflows::copy::{self, CopyPaths};
 
 // Arguments of `gantry cp`.
 #[derive(Debug, Args)]

@@ -11,9 +11,9 @@ use super::locate::locate;
 use super::verbs::NamesArgs;
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
-use crate::operations::batch::inspect_each;
-use crate::operations::{images, networks, volumes};
 use crate::output::{Format, InspectedObject};
+use crate::workflows::batch::inspect_each;
+use crate::workflows::{images, networks, volumes};
 
 // Arguments of `gantry inspect`.
 #[derive(Debug, Args)]

@@ -7,9 +7,9 @@ use gantry_proto::api::PruneContainersRequest;
 
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::containers::{ListOptions, show};
 use crate::output;
 use crate::prompt;
+use crate::workflows::containers::{ListOptions, show};
 
 // Arguments of `gantry container ls`.
 #[derive(Debug, Args)]

@@ -5,7 +5,7 @@ use gantry_client::{Client, Engine};
 use gantry_model::{ApiError, ErrorCode};
 
 use crate::args::Global;
-use crate::operations::names;
+use crate::workflows::names;
 
 /// Returns the engine that runs a container, and the container's name on that engine. Tries the named node, then
 /// the local agent, then the node of a matching replica.

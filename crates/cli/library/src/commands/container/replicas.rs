@@ -21,14 +21,14 @@ use gantry_proto::api::{
 
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::names::{self, Target};
-use crate::operations::project::request_start;
-use crate::operations::project::tracker::Tracker;
-use crate::operations::project::view::Goal;
-use crate::operations::replica_control::{self, Replicas};
-use crate::operations::{batch, deploy};
 use crate::output;
 use crate::output::progress::Mode;
+use crate::workflows::names::{self, Target};
+use crate::workflows::project::request_start;
+use crate::workflows::project::tracker::Tracker;
+use crate::workflows::project::view::Goal;
+use crate::workflows::replica_control::{self, Replicas};
+use crate::workflows::{batch, deploy};
 
 /// After this time without an answer from the servers, the node's error is reported.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,10 +13,10 @@ use super::replicas::{Action, require_unqualified};
 use crate::args::{Global, NodeArgs};
 use crate::failure::{self, Failure, Outcome, file_error};
 use crate::input::{self, DetachKeys};
-use crate::operations::attach::{AttachOptions, attach};
-use crate::operations::docker_config::{self, registry_auth};
-use crate::operations::images::publish::publish_pulled;
 use crate::values::invalid;
+use crate::workflows::attach::{AttachOptions, attach};
+use crate::workflows::docker_config::{self, registry_auth};
+use crate::workflows::images::publish::publish_pulled;
 use crate::{output, terminal};
 
 /// Exit code when gantry itself fails to run the container, as in Docker.

@@ -6,7 +6,7 @@ use gantry_client::Engine;
 use super::locate::locate;
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::stats;
+use crate::workflows::stats;
 
 // Arguments of `gantry stats`.
 #[derive(Debug, Args)]

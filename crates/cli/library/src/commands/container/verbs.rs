@@ -20,9 +20,9 @@ use super::options::resources::ResourceOptions;
 use super::replicas::Action;
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::images::publish::publish;
-use crate::operations::names;
 use crate::output::{self, Format, Table};
+use crate::workflows::images::publish::publish;
+use crate::workflows::names;
 
 // Containers by name, id or id prefix.
 #[derive(Debug, Args)]

@@ -20,7 +20,7 @@ use gantry_proto::api::EventsRequest;
 use serde_json::{Value, json};
 
 use crate::failure::file_error;
-use crate::operations::status::status_json;
+use crate::workflows::status::status_json;
 
 /// Timeout for one page of events.
 const EVENTS_TIMEOUT: Duration = Duration::from_secs(15);

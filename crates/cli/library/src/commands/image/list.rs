@@ -13,8 +13,8 @@ use serde_json::json;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::images::{familiar, short_digest};
 use crate::output::{self, Table, age};
+use crate::workflows::images::{familiar, short_digest};
 
 // Arguments of `gantry image ls`.
 #[derive(Debug, Args)]

@@ -16,9 +16,9 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::images::{self, familiar, publish};
-use crate::operations::upload::{self, Progress, upload};
-use crate::operations::{batch, disk_usage};
+use crate::workflows::images::{self, familiar, publish};
+use crate::workflows::upload::{self, Progress, upload};
+use crate::workflows::{batch, disk_usage};
 use crate::{complete, platform, terminal};
 
 #[derive(Debug, Subcommand)]

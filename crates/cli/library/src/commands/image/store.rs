@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use crate::args::{Global, NodeArgs, ShortFormat};
 use crate::complete;
 use crate::failure::{Failure, Outcome};
-use crate::operations::batch::inspect_each;
-use crate::operations::images::{self, fetch_details, publish};
 use crate::output::{self, Table, age};
 use crate::prompt::confirm;
+use crate::workflows::batch::inspect_each;
+use crate::workflows::images::{self, fetch_details, publish};
 
 /// Maximum length of the command in a table, as in Docker.
 const COMMAND_WIDTH: usize = 60;

@@ -10,9 +10,9 @@ use super::show;
 use crate::args::{Global, NodeArgs};
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::docker_config::registry_auth;
-use crate::operations::images::transfer::{pull_one, push_one};
 use crate::output;
+use crate::workflows::docker_config::registry_auth;
+use crate::workflows::images::transfer::{pull_one, push_one};
 
 // Arguments of `gantry image pull`.
 #[derive(Debug, Args)]

@@ -13,9 +13,9 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::provision::machine::{InstallArgs, Machine};
-use crate::operations::provision::ssh::Destination;
 use crate::output::Table;
+use crate::workflows::provision::machine::{InstallArgs, Machine};
+use crate::workflows::provision::ssh::Destination;
 
 // Arguments of `gantry node add`.
 #[derive(Debug, Args)]

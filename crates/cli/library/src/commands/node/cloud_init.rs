@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::provision::ssh::quote;
-use crate::operations::tokens;
 use crate::output::{self, yaml};
+use crate::workflows::provision::ssh::quote;
+use crate::workflows::tokens;
 
 const TOKEN_FILE: &str = "/etc/gantry/agent.token";
 

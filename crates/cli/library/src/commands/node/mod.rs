@@ -19,8 +19,8 @@ use gantry_rpc::Idempotency;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::deploy::plan;
 use crate::output::{self, InspectedObject, Table, age};
+use crate::workflows::deploy::plan;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

@@ -14,13 +14,13 @@ use serde_json::{Value, json};
 use super::options::ServiceOptions;
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::deploy::ensure_images::ImageArgs;
-use crate::operations::follow::{self, WaitArgs};
-use crate::operations::{deploy, manifest, names};
 use crate::output;
 use crate::output::progress::Mode;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 use crate::values::variables;
+use crate::workflows::deploy::ensure_images::ImageArgs;
+use crate::workflows::follow::{self, WaitArgs};
+use crate::workflows::{deploy, manifest, names};
 
 // Arguments of `gantry service create`.
 #[derive(Debug, Args)]

@@ -20,15 +20,15 @@ use self::rollout::{PromoteArgs, RolloutArgs};
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::follow::{self, WaitArgs, wait_for};
-use crate::operations::logs::{self, LogsArgs};
-use crate::operations::replicas::{ReplicaArgs, show};
-use crate::operations::services::{
-    self, ListArgs, ServiceArg, mode, replica_counts, report_change, select, with_status,
-};
-use crate::operations::{deploy, names};
 use crate::output::{self, InspectedObject, Table, age};
 use crate::values::scale;
+use crate::workflows::follow::{self, WaitArgs, wait_for};
+use crate::workflows::logs::{self, LogsArgs};
+use crate::workflows::replicas::{ReplicaArgs, show};
+use crate::workflows::services::{
+    self, ListArgs, ServiceArg, mode, replica_counts, report_change, select, with_status,
+};
+use crate::workflows::{deploy, names};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]

@@ -8,9 +8,9 @@ use gantry_proto::api::control_rollout_request::Action;
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::follow::{self, WaitArgs};
-use crate::operations::names;
-use crate::operations::services::{self, ServiceArg};
+use crate::workflows::follow::{self, WaitArgs};
+use crate::workflows::names;
+use crate::workflows::services::{self, ServiceArg};
 
 #[derive(Debug, Args)]
 pub struct RolloutArgs {

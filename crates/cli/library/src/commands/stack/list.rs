@@ -16,9 +16,9 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::filter::Filters;
-use crate::operations::replicas;
-use crate::operations::services::{self, ListArgs};
 use crate::output::{self, Table, age};
+use crate::workflows::replicas;
+use crate::workflows::services::{self, ListArgs};
 
 // Arguments of `gantry stack ps`.
 #[derive(Debug, Args)]

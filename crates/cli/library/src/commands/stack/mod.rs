@@ -15,15 +15,15 @@ use serde_json::json;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::changes::{changes_json, kind_name};
-use crate::operations::deploy;
-use crate::operations::deploy::ensure_images::ImageArgs;
-use crate::operations::follow::{self, WaitArgs};
-use crate::operations::manifest::{self, ManifestArgs};
-use crate::operations::resources::parse_name;
-use crate::operations::services::ListArgs;
 use crate::output;
 use crate::output::progress::Mode;
+use crate::workflows::changes::{changes_json, kind_name};
+use crate::workflows::deploy;
+use crate::workflows::deploy::ensure_images::ImageArgs;
+use crate::workflows::follow::{self, WaitArgs};
+use crate::workflows::manifest::{self, ManifestArgs};
+use crate::workflows::resources::parse_name;
+use crate::workflows::services::ListArgs;
 
 /// `gantry stack …`.
 #[derive(Debug, Subcommand)]

@@ -16,9 +16,9 @@ use super::relocate::{follow, has_moved};
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::names;
-use crate::operations::volumes::short_id;
 use crate::output::{self, Table, age};
+use crate::workflows::names;
+use crate::workflows::volumes::short_id;
 
 // A volume of a service.
 #[derive(Debug, Args)]

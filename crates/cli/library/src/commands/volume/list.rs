@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::volumes::{self, fetch, fetch_all};
 use crate::output::{self, Format, Table, age};
+use crate::workflows::volumes::{self, fetch, fetch_all};
 
 /// The status of a volume whose replicas wait for a choice.
 const DISPUTED: &str = "disputed";

@@ -16,11 +16,11 @@ use gantry_proto::api::{CreateVolumeRequest, PruneVolumesRequest, RemoveVolumeRe
 
 use crate::args::{Global, NodeArgs, ShortFormat};
 use crate::failure::Outcome;
-use crate::operations::batch::{self, inspect_each};
-use crate::operations::volumes::{RECOVERY_NOTE, fetch_details, note_unverified};
 use crate::output;
 use crate::prompt::confirm;
 use crate::values::labels;
+use crate::workflows::batch::{self, inspect_each};
+use crate::workflows::volumes::{RECOVERY_NOTE, fetch_details, note_unverified};
 
 /// `gantry volume …`.
 #[derive(Debug, Subcommand)]

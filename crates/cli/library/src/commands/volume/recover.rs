@@ -17,9 +17,9 @@ use super::relocate::{follow, has_moved};
 use crate::args::{Global, NodeArgs};
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::names;
-use crate::operations::volumes;
 use crate::output::{self, Table, age};
+use crate::workflows::names;
+use crate::workflows::volumes;
 
 // Arguments of `gantry volume adopt`.
 #[derive(Debug, Args)]

@@ -14,8 +14,8 @@ use serde_json::json;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::operations::names;
 use crate::output::progress::StatusLines;
+use crate::workflows::names;
 
 /// Interval between polls of a move.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

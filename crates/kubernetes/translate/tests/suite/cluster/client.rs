@@ -8,7 +8,7 @@ use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, decode, defaults, patch, strategy, validate};
 use gantry_kube_translate::workloads::pods;
-use gantry_kube_translate::{DeleteOptions, ObjectKey, Propagation, Write, operations, status_of, uid};
+use gantry_kube_translate::{DeleteOptions, ObjectKey, Propagation, Write, status_of, uid, verbs};
 use gantry_leader::admission::{Decision, policy};
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ impl Cluster {
             return Err(Status::invalid(resource, &key.name, &errors));
         }
         self.write(object, |write| {
-            operations::put(write, resource, subresource, old.as_ref(), &new).map(drop)
+            verbs::put(write, resource, subresource, old.as_ref(), &new).map(drop)
         })
     }
 
@@ -54,9 +54,7 @@ impl Cluster {
         new.set("kind", resource.kind.as_str());
         new.set("apiVersion", resource.api_version());
         new.set("metadata.uid", uid::generate(&self.env));
-        let result = self.write(object, |write| {
-            operations::put(write, resource, "", None, &new).map(drop)
-        });
+        let result = self.write(object, |write| verbs::put(write, resource, "", None, &new).map(drop));
         assert_eq!(result, Ok(()), "{object}");
     }
 
@@ -83,9 +81,7 @@ impl Cluster {
     pub fn try_delete(&mut self, object: &str, options: DeleteOptions) -> Result<(), Status> {
         let resource = locate(object).0;
         let old = self.get(object);
-        self.write(object, |write| {
-            operations::delete(write, resource, &old, &options).map(drop)
-        })
+        self.write(object, |write| verbs::delete(write, resource, &old, &options).map(drop))
     }
 
     /// Deletes an object as kubectl does.
@@ -147,7 +143,7 @@ impl Cluster {
             policy::raise_levels(&self.state, &self.env, &mut decision).map_err(denied)?;
         }
         policy::check_write(&self.state, &mut decision.transaction, has_host_access).map_err(denied)?;
-        operations::check_limits(&self.state, &mut decision.transaction).map_err(denied)?;
+        verbs::check_limits(&self.state, &mut decision.transaction).map_err(denied)?;
         self.warnings = warnings;
         self.commit(&decision.transaction);
         self.settle();
@@ -165,7 +161,7 @@ impl Cluster {
 
     pub fn find(&self, object: &str) -> Option<Value> {
         let (resource, key) = locate(object);
-        operations::get(&self.state, resource, &key).map(|found| found.value)
+        verbs::get(&self.state, resource, &key).map(|found| found.value)
     }
 
     #[track_caller]
@@ -175,10 +171,10 @@ impl Cluster {
 
     pub fn list(&self, kind: &str) -> Vec<Value> {
         let resource = ResourceType::named(KubeKind::from_name(kind));
-        let entries = operations::list(&self.state, resource, resource.is_namespaced.then_some("default"));
+        let entries = verbs::list(&self.state, resource, resource.is_namespaced.then_some("default"));
         let objects = entries
             .iter()
-            .filter_map(|entry| operations::get(&self.state, resource, &entry.key));
+            .filter_map(|entry| verbs::get(&self.state, resource, &entry.key));
         objects.map(|object| object.value).collect()
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_kube_objects::{Json, ResourceType, custom, decode, strategy};
 use gantry_kube_translate::gateway::Controller;
-use gantry_kube_translate::{DeleteOptions, ObjectKey, operations, uid};
+use gantry_kube_translate::{DeleteOptions, ObjectKey, uid, verbs};
 use gantry_model::resource::GATEWAY_API_GROUP;
 use gantry_pki::CertificateAuthority;
 use gantry_state::{Object, Outcome};
@@ -53,7 +53,7 @@ impl Cluster {
     #[track_caller]
     pub fn set_custom(&mut self, object: &str, field: &str, yaml: &str) {
         let (resource, key) = locate(object);
-        let old = operations::get(&self.state, &resource, &key).map(|found| found.value);
+        let old = verbs::get(&self.state, &resource, &key).map(|found| found.value);
         let mut new = old.clone().unwrap_or_else(|| {
             let mut metadata = json!({"name": key.name, "uid": uid::generate(&self.env)});
             metadata.set_or_omit("namespace", key.namespace.as_str());
@@ -63,7 +63,7 @@ impl Cluster {
         let subresource = if field == "status" { field } else { "" };
         strategy::prepare(&resource, subresource, old.as_ref(), &mut new);
         let result = self.write("ConfigMap/custom", |write| {
-            operations::put(write, &resource, subresource, old.as_ref(), &new).map(drop)
+            verbs::put(write, &resource, subresource, old.as_ref(), &new).map(drop)
         });
         assert_eq!(result, Ok(()), "{object}");
     }
@@ -88,7 +88,7 @@ impl Cluster {
     #[track_caller]
     pub fn get_custom(&self, object: &str) -> Value {
         let (resource, key) = locate(object);
-        let found = operations::get(&self.state, &resource, &key);
+        let found = verbs::get(&self.state, &resource, &key);
         found.expect("the object exists").value
     }
 
@@ -96,7 +96,7 @@ impl Cluster {
     pub fn delete_custom(&mut self, object: &str) {
         let old = self.get_custom(object);
         let result = self.write("ConfigMap/custom", |write| {
-            operations::delete(write, &locate(object).0, &old, &DeleteOptions::default()).map(drop)
+            verbs::delete(write, &locate(object).0, &old, &DeleteOptions::default()).map(drop)
         });
         assert_eq!(result, Ok(()), "{object}");
     }

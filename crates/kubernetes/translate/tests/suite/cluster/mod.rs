@@ -225,7 +225,7 @@ impl Cluster {
 
     fn commit_natively(&mut self, mut transaction: Transaction) -> Result<(), ApiError> {
         policy::check_write(&self.state, &mut transaction, true)?;
-        gantry_kube_translate::operations::check_limits(&self.state, &mut transaction)?;
+        gantry_kube_translate::verbs::check_limits(&self.state, &mut transaction)?;
         self.commit(&transaction);
         self.settle();
         Ok(())

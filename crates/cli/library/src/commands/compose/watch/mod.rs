@@ -26,10 +26,10 @@ use super::deploy::{self, DeployArgs};
 use super::running::{Running, Selected, engine_of};
 use crate::args::Global;
 use crate::failure::{self, Failure, Outcome};
-use crate::operations::deploy::ensure_images::ImageArgs;
-use crate::operations::manifest::{self, Manifest, ManifestArgs};
-use crate::operations::upload::send_archive;
 use crate::output;
+use crate::workflows::deploy::ensure_images::ImageArgs;
+use crate::workflows::manifest::{self, Manifest, ManifestArgs};
+use crate::workflows::upload::send_archive;
 
 /// The time between two scans, and what each watched file adds, so that a large tree takes a small share of a CPU.
 const SCAN_INTERVAL: Duration = Duration::from_millis(150);

@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use super::{native_ingress, native_template};
 use crate::appearance::{identity, service_of};
 use crate::workloads::{injection, is_mutated, is_orphan, pods};
-use crate::{ObjectKey, Source, Write, accounts, document, operations};
+use crate::{ObjectKey, Source, Write, accounts, document, verbs};
 
 /// The kinds that the native API writes, apart from the objects that a service appears as.
 const KINDS: [KubeKind; 13] = [
@@ -262,7 +262,7 @@ impl<'a> Effects<'a> {
         for replica in self.before.replicas_of(service.id) {
             let key = ObjectKey::new(replica.namespace.as_str(), pods::name_of(self.before, replica));
             if pods::is_visible(self.before, replica)
-                && let Some(pod) = operations::get(self.before, resource, &key)
+                && let Some(pod) = verbs::get(self.before, resource, &key)
             {
                 requests.push(Request::delete(resource, key, pod.value));
             }
@@ -349,7 +349,7 @@ impl<'a> Effects<'a> {
 
     /// Returns the objects of a type that may have changed.
     fn keys(&self, resource: &ResourceType) -> BTreeSet<ObjectKey> {
-        let handler = operations::handler_of(resource);
+        let handler = verbs::handler_of(resource);
         let mut keys = BTreeSet::new();
         for change in &self.changes {
             if may_write(change, resource, handler.sources()) {
@@ -475,7 +475,7 @@ fn is_listed(requests: &[Request], request: &Request) -> bool {
 
 /// Returns an object as policies see it.
 fn revealed(state: &State, resource: &'static ResourceType, key: &ObjectKey) -> Option<Value> {
-    let mut object = operations::get(state, resource, key)?.value;
+    let mut object = verbs::get(state, resource, key)?.value;
     reveal(state, resource, key, &mut object);
     Some(object)
 }
@@ -663,7 +663,7 @@ pub fn amend(write: &mut Write<'_>, request: &Request, mut patched: Value) -> Re
         let why = "a mutating admission webhook changes its name";
         return Err(Status::forbidden(resource, &key.name, why));
     }
-    operations::put(write, resource, "", Some(new), &patched).map(drop)
+    verbs::put(write, resource, "", Some(new), &patched).map(drop)
 }
 
 /// Returns whether the patched object of a request can be stored in the same transaction.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::volumes::{self, show_reference};
 use super::{actions, numeric_id, push, seconds, set_given};
-use crate::admission::annotations::{self, Settings, settings};
+use crate::admission_review::annotations::{self, Settings, settings};
 
 /// Completes `shown`, the view of a container, and adds its volumes and other settings to `pod`.
 pub(super) fn add(pod: &mut Value, shown: &mut Value, native: &Container) {

@@ -26,10 +26,10 @@ use self::pack::Content;
 use self::roots::{Deployed, Storage};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome, file_error};
-use crate::operations::manifest::{Project, emit_diagnostics};
-use crate::operations::upload::upload;
 use crate::output;
 use crate::temporary::TempDir;
+use crate::workflows::manifest::{Project, emit_diagnostics};
+use crate::workflows::upload::upload;
 
 pub use self::roots::relative;
 const MISSING_HINT: &str = "create it, or correct the path; Gantry does not create an empty directory in its place";

@@ -7,7 +7,7 @@ use gantry_model::object::Service;
 use gantry_model::spec::{Application, Dependency, ServiceSpec};
 use gantry_model::{ApiError, Name};
 
-use crate::operations::manifest::Manifest;
+use crate::workflows::manifest::Manifest;
 
 /// Service names.
 pub type Names = BTreeSet<Name>;

@@ -12,7 +12,7 @@ use gantry_model::spec::{
 use serde_json::{Value, json};
 
 use super::{push, seconds, set_given};
-use crate::admission::annotations::{self, settings};
+use crate::admission_review::annotations::{self, settings};
 use crate::node_terms;
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";

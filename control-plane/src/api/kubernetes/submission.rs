@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::FutureExt;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
-use gantry_kube_translate::admission::controller_of;
+use gantry_kube_translate::admission_review::controller_of;
 use gantry_rpc::http::split_proxy_path;
 use gantry_state::State;
 use serde_json::{Value, json};

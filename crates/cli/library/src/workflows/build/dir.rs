@@ -203,7 +203,7 @@ fn entry(path: String, metadata: &Metadata, kind: ContextEntryKind) -> ContextEn
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operations::build::digests;
+    use crate::workflows::build::digests;
 
     fn listed(rules: &str, populate: impl Fn(&Path)) -> Result<Vec<String>, ApiError> {
         let location = tempfile::tempdir().expect("temporary directory");

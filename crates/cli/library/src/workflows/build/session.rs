@@ -388,7 +388,7 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
-    use crate::operations::build::digests;
+    use crate::workflows::build::digests;
 
     fn chunks(digest: &str, path: &Path) -> Vec<FileChunk> {
         let sent = RefCell::new(Vec::new());

@@ -16,9 +16,9 @@ use super::display::{Display, FRAME, Progress};
 use super::selection::Names;
 use super::view::{Goal, View};
 use crate::failure::Outcome;
-use crate::operations::report::{Failed, Incident};
 use crate::output;
 use crate::output::progress::Mode;
+use crate::workflows::report::{Failed, Incident};
 
 /// The exit of a container that was not asked to stop.
 #[derive(Debug)]

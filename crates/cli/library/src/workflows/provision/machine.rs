@@ -17,8 +17,8 @@ use gantry_upgrade::{RELEASE_KEYS_FILE, ReleaseKeys};
 use super::preflight::{self, Requirements};
 use super::ssh::{Destination, Reply, Ssh};
 use crate::failure::file_error;
-use crate::operations::tokens;
 use crate::output;
+use crate::workflows::tokens;
 
 /// The name and the content of each unit.
 const UNITS: [[&str; 2]; 4] = [

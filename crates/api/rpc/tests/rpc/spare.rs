@@ -1,4 +1,4 @@
-//! The standby connection of an agent.
+//! The spare connection of an agent.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -53,7 +53,7 @@ fn sessions(relay: String) -> Routes {
 }
 
 #[tokio::test]
-async fn the_next_session_uses_the_standby_connection() {
+async fn the_next_session_uses_the_spare_connection() {
     let authority = ca();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
@@ -77,7 +77,7 @@ async fn the_next_session_uses_the_standby_connection() {
         .open(&address.to_string(), Hello::default())
         .await
         .expect("a welcome");
-    link.standby_connected().await;
+    link.spare_connected().await;
     let before = connections.load(Ordering::Relaxed);
     dialer.close(link, LossReason::Broken).await;
     assert_eq!(dialer.next_server().as_ref(), Some(&relay));

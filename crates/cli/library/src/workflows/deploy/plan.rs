@@ -11,8 +11,8 @@ use super::binds::Binds;
 use super::ensure_images::Step;
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::changes::{changes_json, changes_text};
 use crate::output::{self, Table};
+use crate::workflows::changes::{changes_json, changes_text};
 
 /// The rate per second that estimates of copy times assume: about that of gigabit Ethernet.
 const ASSUMED_RATE: ByteSize = ByteSize::mib(100);

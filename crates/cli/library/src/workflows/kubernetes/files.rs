@@ -8,7 +8,7 @@ use gantry_compose::{Files as _, STDIN, Source};
 use gantry_model::ApiError;
 
 use crate::failure::file_error;
-use crate::operations::manifest::DiskFiles;
+use crate::workflows::manifest::DiskFiles;
 
 /// The files of a directory that kubectl reads.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];

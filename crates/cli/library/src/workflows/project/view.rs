@@ -14,8 +14,8 @@ use gantry_model::spec::{DependencyCondition, Mode, RestartCondition};
 use gantry_model::{DurationMs, Name, ReplicaId};
 
 use super::display::Progress;
-use crate::operations::follow::CONFLICT_SETTLE_TIME;
-use crate::operations::report::meets;
+use crate::workflows::follow::CONFLICT_SETTLE_TIME;
+use crate::workflows::report::meets;
 
 /// How long a container without a check or a port must run to count as ready. Compose polls at this interval.
 const UNCHECKED_SETTLE_TIME: DurationMs = DurationMs(500);

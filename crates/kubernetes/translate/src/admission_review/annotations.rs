@@ -16,8 +16,8 @@ pub(super) type Settings = Map<String, Value>;
 /// Returns the [`Settings`] of those of the named references whose values are not the default.
 macro_rules! settings {
     ($($field:ident)+) => {{
-        let mut settings = $crate::admission::annotations::Settings::new();
-        $(if !$crate::admission::annotations::is_default($field) {
+        let mut settings = $crate::admission_review::annotations::Settings::new();
+        $(if !$crate::admission_review::annotations::is_default($field) {
             settings.insert(stringify!($field).to_string(), serde_json::json!($field));
         })+
         settings

@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::context::Context;
 
 /// A task that tracks the state until it is taken over or dropped.
-pub struct Standby {
+pub struct WarmCache {
     takeover_tx: oneshot::Sender<()>,
     task: AbortOnDropHandle<Option<Prepared>>,
 }
@@ -25,7 +25,7 @@ pub(super) struct Prepared {
     pub feed: ChangeFeed,
 }
 
-impl Standby {
+impl WarmCache {
     /// Starts tracking from the current state.
     pub fn start(context: Arc<Context>) -> Self {
         let (takeover_tx, takeover_rx) = oneshot::channel();

@@ -10,8 +10,8 @@ use gantry_model::{ApiError, ErrorCode};
 use serde_json::Value;
 
 use crate::failure::Outcome;
-use crate::operations::follow::WaitArgs;
-use crate::operations::report::{Failed, Incident};
+use crate::workflows::follow::WaitArgs;
+use crate::workflows::report::{Failed, Incident};
 
 /// The time between two reads of a status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -15,10 +15,10 @@ use crate::{ServerPool, task};
 /// A failover uses up one connection, and leaves the other for the next.
 const CONNECTIONS_MAX: usize = 2;
 
-/// Minimum age of a session before standby connections are opened.
+/// Minimum age of a session before spare connections are opened.
 const DELAY_MIN: Duration = Duration::from_secs(1);
 
-/// Standby connections are reopened if necessary, or moved to earlier candidates, after one to two times this interval.
+/// Spare connections are reopened if necessary, or moved to earlier candidates, after one to two times this interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The delays while no candidate responds.
@@ -26,14 +26,14 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(2), CHECK_INTERVAL.satur
 
 /// Keeps connections to other servers until it is dropped: to the leader if the session is relayed, and otherwise to followers.
 #[derive(Debug)]
-pub(super) struct Standby {
+pub(super) struct Spare {
     /// The servers to try, in order.
     candidates: watch::Sender<Vec<String>>,
     connected: watch::Receiver<Option<String>>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Standby {
+impl Spare {
     pub(super) fn start(servers: &ServerPool, current: &str, welcome: &Welcome) -> Self {
         let is_relayed = welcome.is_relayed;
         let (candidates, latest) = watch::channel(match is_relayed {
@@ -42,7 +42,7 @@ impl Standby {
         });
         // A relayed session waits for the first check, so that it is not replaced while the others are still resuming.
         let mut followers = welcome.relays.iter().filter(|_| !is_relayed);
-        let remaining = followers.find(|address| servers.channels().has_standby(address));
+        let remaining = followers.find(|address| servers.channels().has_spare(address));
         let (sender, connected) = watch::channel(remaining.cloned());
         // After a failover, the handshakes of all agents must not arrive at once.
         let mut delay = DELAY_MIN + System.jitter(Duration::from_millis(welcome.spread_ms).max(DELAY_MIN));
@@ -56,7 +56,7 @@ impl Standby {
                 // Boxed, because a process may simulate thousands of agents.
                 let found = Box::pin(connect(&servers, candidates, &sender)).await;
                 if !is_relayed {
-                    servers.channels().retain_standby(&found);
+                    servers.channels().retain_spare(&found);
                 }
                 if found.is_empty() {
                     sender.send_replace(None);
@@ -101,7 +101,7 @@ impl Standby {
 async fn connect(servers: &ServerPool, candidates: Vec<String>, first: &watch::Sender<Option<String>>) -> Vec<String> {
     let mut found = Vec::new();
     for address in candidates {
-        if found.len() < CONNECTIONS_MAX && servers.channels().keep_standby(&address).await.is_ok() {
+        if found.len() < CONNECTIONS_MAX && servers.channels().keep_spare(&address).await.is_ok() {
             if found.is_empty() {
                 first.send_replace(Some(address.clone()));
             }

@@ -20,10 +20,10 @@ use serde_json::{Value, json};
 
 use crate::args::{Global, pull_policy};
 use crate::failure::{Failure, Outcome};
-use crate::operations::build::sink::Target;
-use crate::operations::build::{self, BuildJob};
 use crate::output;
 use crate::output::progress::Mode;
+use crate::workflows::build::sink::Target;
+use crate::workflows::build::{self, BuildJob};
 
 /// Prefix of a build context that refers to another service's image.
 const SERVICE_CONTEXT: &str = "service:";

@@ -9,7 +9,7 @@ use super::progress::Progress;
 use super::publish::{named, publish_reported, publish_unconfirmed};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::operations::docker_config::registry_auth;
+use crate::workflows::docker_config::registry_auth;
 
 /// Pulls one image with the default options. An empty `platform` is the node's.
 pub async fn pull_named(global: &Global, image: &str, platform: String, quiet: bool) -> Outcome {

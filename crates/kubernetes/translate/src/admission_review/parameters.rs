@@ -7,7 +7,7 @@ use gantry_state::State;
 use serde_json::Value;
 
 use crate::admission_policies::parameter_type;
-use crate::{ObjectKey, operations};
+use crate::{ObjectKey, verbs};
 
 /// Returns the values of `params` for a request in a namespace, which is empty for a cluster-scoped object.
 ///
@@ -40,13 +40,13 @@ pub fn parameters(state: &State, bound: &BoundPolicy, namespace: &str) -> Result
     let mut found = Vec::new();
     if reference.has("selector") {
         let selector = LabelSelector::from_json(reference.at("selector")).map_err(|why| misconfigured(&why))?;
-        for entry in operations::list(state, &resource, resource.is_namespaced.then_some(namespace)) {
-            found.extend(operations::get(state, &resource, &entry.key));
+        for entry in verbs::list(state, &resource, resource.is_namespaced.then_some(namespace)) {
+            found.extend(verbs::get(state, &resource, &entry.key));
         }
         found.retain(|object| selector.matches_json(object.value.at("metadata.labels")));
     } else {
         let key = ObjectKey::new(namespace, reference.text("name"));
-        found.extend(operations::get(state, &resource, &key));
+        found.extend(verbs::get(state, &resource, &key));
     }
     if found.is_empty() && reference.text("parameterNotFoundAction") == "Deny" {
         return Err(misconfigured(

@@ -16,12 +16,18 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// What an HTTP/2 stream was measured to take while its client reads nothing, with small buffers.
 pub(crate) const REQUEST_BYTES: u64 = 48 << 10;
-const _: () =
-    assert!(crate::limits::RESPONSE_HEAD_BYTES_MAX as u64 + crate::limits::READ_BYTES_MIN as u64 <= REQUEST_BYTES);
+/// What an idle HTTP/1 connection was measured to take.
+pub(crate) const CONNECTION_BYTES: u64 = 16 << 10;
+/// What TLS adds to that.
+pub(crate) const TLS_BYTES: u64 = 16 << 10;
+/// What HTTP/2 adds to that.
+pub(crate) const HTTP2_BYTES: u64 = 8 << 10;
 /// How many times the node's free memory a namespace may hold.
 const NAMESPACE_FACTOR: u64 = 3;
 /// A client may hold this fraction of what is left for a namespace.
 const CLIENT_DIVISOR: u64 = 4;
+/// The uploads of a client may grow up to this fraction, so that its new requests are refused long before its open ones are ended.
+const GROWTH_DIVISOR: u64 = 2;
 /// Large buffers only save system calls, so they are given out only while this fraction of the memory is in use.
 const LARGE_NODE_DIVISOR: u64 = 4;
 /// Likewise for what one client holds.
@@ -55,10 +61,35 @@ impl PartialEq for Account {
 
 impl Eq for Account {}
 
+/// Bytes that count for a node and a namespace until they are dropped.
+pub(crate) struct Charge {
+    accounts: [Account; 2],
+    bytes: u64,
+}
+
+impl Charge {
+    pub(crate) fn new(accounts: [Account; 2], bytes: u64) -> Self {
+        for account in &accounts {
+            account.add(bytes);
+        }
+        Self { accounts, bytes }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        for account in &self.accounts {
+            account.subtract(self.bytes);
+        }
+    }
+}
+
 /// Whose share has no room for a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Exceeded {
+    #[error("this client has too many open requests")]
     Client,
+    #[error("this site has too many open requests")]
     Namespace,
 }
 
@@ -82,6 +113,16 @@ impl Usage {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns whether the requests that have been admitted may keep this much more.
+    pub(crate) const fn may_grow(self, bytes: u64) -> bool {
+        bytes <= self.room() && self.client < self.room() / GROWTH_DIVISOR
+    }
+
+    /// Returns whether the namespace has used up its share.
+    pub(crate) const fn is_exhausted(self) -> bool {
+        self.room() == 0
     }
 
     /// Returns whether there is so much room that a response may have this much more for its buffers.

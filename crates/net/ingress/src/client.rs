@@ -10,23 +10,20 @@ use std::time::Duration;
 
 use rustls_pki_types::CertificateDer;
 
-use crate::budget::{Account, Usage};
 use crate::headers::Origin;
 use crate::limits::{BUFFERED_BYTES_MAX, READ_BYTES_PER_SECOND_MIN};
 use crate::port::{Entrance, Responder};
 use crate::scope::Scope;
 use crate::server_tls::ClientPolicy;
 use crate::slots::Slot;
-use crate::socket::CloseState;
 
 /// State shared by the requests of one connection.
 pub(crate) struct Client {
     pub(crate) origin: Origin,
     pub(crate) entrance: Rc<Entrance>,
     pub(crate) tls: Option<Box<TlsClient>>,
-    pub(crate) slot: Slot,
+    pub(crate) slot: Rc<Slot>,
     pub(crate) activity: Activity,
-    pub(crate) close_state: Arc<CloseState>,
 }
 
 /// What a client has sent in its TLS handshake.
@@ -56,15 +53,6 @@ impl Client {
             }
         }
         scope
-    }
-
-    /// Returns the balances for a request to a namespace.
-    pub(crate) fn usage(&self, namespace: &Account) -> Usage {
-        let mut usage = self.slot.usage(namespace);
-        if self.origin.is_trusted {
-            usage.client = 0;
-        }
-        usage
     }
 }
 
@@ -111,7 +99,7 @@ impl Activity {
     }
 }
 
-/// Keeps a connection from counting as idle. A request's body and its response each hold one.
+/// Keeps a connection from counting as idle. A request holds one until both its body and its response have ended.
 pub(crate) struct InFlight {
     pub(crate) client: Rc<Client>,
 }

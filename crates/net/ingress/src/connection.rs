@@ -22,11 +22,12 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
+use crate::budget::{HTTP2_BYTES, TLS_BYTES};
 use crate::certificates::Certificate;
 use crate::client::{Activity, Client, TlsClient};
 use crate::delivery::{DeliveredBody, Deliveries, StreamExecutor};
 use crate::headers::{self, Origin};
-use crate::limits::SHUTDOWN_READ_TIMEOUT;
+use crate::limits::{CONNECTION_WINDOW_BYTES, SEND_BUFFER_BYTES, SHUTDOWN_READ_TIMEOUT, STREAM_WINDOW_BYTES};
 use crate::peek::Peeked;
 use crate::port::{Entrance, Listener, Mode, Responder};
 use crate::proxy_protocol;
@@ -37,10 +38,6 @@ use crate::slots::Slot;
 use crate::socket::Socket;
 use crate::worker::Worker;
 
-/// HTTP/2 flow control windows of a stream and of a connection.
-const WINDOWS_BYTES: (u32, u32) = (256 << 10, 1 << 20);
-/// What may be queued for an HTTP/2 stream before its next part is taken: one frame. Hyper's default is 400 KiB.
-const SEND_BUFFER_BYTES: usize = 16 << 10;
 /// Hyper's default header limit. Setting any limit explicitly makes it copy 6 KiB per request.
 const HYPER_HEADERS_MAX: usize = 100;
 
@@ -49,20 +46,21 @@ pub(crate) struct Arrival {
     pub(crate) stream: TcpStream,
     pub(crate) peer: IpAddr,
     pub(crate) entrance: Rc<Entrance>,
-    pub(crate) slot: Slot,
+    pub(crate) slot: Rc<Slot>,
 }
 
 /// Serves a connection until the client or the worker closes it.
 pub(crate) async fn serve(worker: Rc<Worker>, arrival: Arrival) {
-    if let Err(error) = identify_and_serve(&worker, arrival).await {
+    let slot = Rc::clone(&arrival.slot);
+    let serving = pin!(identify_and_serve(&worker, arrival));
+    if let Err(error) = slot.meter(serving).await {
         tracing::debug!(%error, "client connection failed");
     }
 }
 
-async fn identify_and_serve(worker: &Rc<Worker>, mut arrival: Arrival) -> io::Result<()> {
+async fn identify_and_serve(worker: &Rc<Worker>, arrival: Arrival) -> io::Result<()> {
     let common = &worker.common;
-    let close_state = Arc::default();
-    let mut stream = Peeked::new(Socket::new(arrival.stream, Arc::clone(&close_state)));
+    let mut stream = Peeked::new(Socket::new(arrival.stream, Arc::clone(&arrival.slot.close_state)));
     let mut address = arrival.peer.to_canonical();
     let mut trusted = common.trusted.as_slice();
     if common.proxy_protocol.iter().any(|peers| peers.contains(address)) {
@@ -78,17 +76,17 @@ async fn identify_and_serve(worker: &Rc<Worker>, mut arrival: Arrival) -> io::Re
             None => trusted = &[],
         }
     }
-    if !arrival.slot.admit(address) {
+    let mode = arrival.entrance.port.borrow().mode;
+    let origin = Origin::new(address, mode == Mode::Tls, trusted);
+    if !arrival.slot.admit(&origin) {
         return Ok(());
     }
-    let mode = arrival.entrance.port.borrow().mode;
     let client = Client {
-        origin: Origin::new(address, mode == Mode::Tls, trusted),
+        origin,
         entrance: arrival.entrance,
         tls: None,
         slot: arrival.slot,
         activity: Activity::default(),
-        close_state,
     };
     match mode {
         Mode::Http => {
@@ -102,7 +100,8 @@ async fn identify_and_serve(worker: &Rc<Worker>, mut arrival: Arrival) -> io::Re
         Mode::Tls => Box::pin(serve_tls(worker, stream, client)).await,
         Mode::Tcp | Mode::Udp => {
             let port = client.entrance.port();
-            Box::pin(Relay::new(worker, &client, &port, port.listener("")).run(stream)).await
+            let relay = Relay::new(worker, &client, &port, port.listener(""));
+            Box::pin(relay.run(port, stream)).await
         }
     }
 }
@@ -123,17 +122,17 @@ async fn serve_tls(worker: &Rc<Worker>, mut stream: Peeked<Socket>, mut client: 
     let port = client.entrance.port();
     let (certificates, listener) = match port.responder(&name) {
         Some(Responder::Default(_, Some(certificate))) => (std::slice::from_ref(certificate), None),
-        Some(Responder::Default(_, None)) => return Relay::new(worker, &client, &port, None).run(stream).await,
+        Some(Responder::Default(_, None)) => return Relay::new(worker, &client, &port, None).run(port, stream).await,
         Some(Responder::Gateway(listener)) => (listener.certificates.as_slice(), Some(listener)),
         // The clients of a TLSRoute expect an unknown name to close the connection.
-        None if port.has_streams() => return Relay::new(worker, &client, &port, None).run(stream).await,
+        None if port.has_streams() => return Relay::new(worker, &client, &port, None).run(port, stream).await,
         None => (Default::default(), None),
     };
     let protocol = listener.map_or(ListenerProtocol::Https, |listener| listener.protocol);
     if protocol.is_stream() {
         let relay = Relay::new(worker, &client, &port, listener);
         if !protocol.terminates_tls() {
-            return relay.run(stream).await;
+            return relay.run(port, stream).await;
         }
         relay.check()?;
     }
@@ -141,10 +140,11 @@ async fn serve_tls(worker: &Rc<Worker>, mut stream: Peeked<Socket>, mut client: 
         return stream.write_all(UNRECOGNIZED_NAME).await;
     };
     stream.consume(length);
+    client.slot.grow(TLS_BYTES);
     let stream = handshake(worker, (hello, stream), certificate, listener).await?;
     if protocol.is_stream() {
         return Relay::new(worker, &client, &port, listener)
-            .run(Peeked::new(stream))
+            .run(port, Peeked::new(stream))
             .await;
     }
     let (_, session) = stream.get_ref();
@@ -208,12 +208,12 @@ where
         let (mut request, body) = request.into_parts();
         let is_last = is_last(&request.headers, &body);
         if is_last {
-            client.close_state.last_request();
+            client.slot.close_state.last_request();
         }
         async move {
             let response = request::handle(worker, deliveries.start(), &mut request, body).await;
             if is_last && response.body().body.is_buffered() {
-                client.close_state.last_response();
+                client.slot.close_state.last_response();
             }
             Ok::<Response<DeliveredBody>, Infallible>(response)
         }
@@ -255,6 +255,7 @@ where
     T: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     let limits = &worker.common.limits;
+    client.slot.grow(HTTP2_BYTES);
     let deliveries = Rc::new(Deliveries::new(&client));
     let service = service_fn(|request: Request<Incoming>| {
         let worker = Rc::clone(worker);
@@ -268,8 +269,8 @@ where
             .max_concurrent_streams(limits.streams)
             .max_send_buf_size(SEND_BUFFER_BYTES)
             .max_header_list_size(u32::try_from(limits.head_bytes).unwrap_or(u32::MAX))
-            .initial_stream_window_size(WINDOWS_BYTES.0)
-            .initial_connection_window_size(WINDOWS_BYTES.1)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .serve_connection(TokioIo::new(stream), service)
     );
     let activity = &client.activity;

@@ -22,6 +22,7 @@ use crate::budget::{Account, Exceeded, REQUEST_BYTES};
 use crate::client::{Client, InFlight};
 use crate::limits::{READ_BYTES_MAX, READ_BYTES_MIN, READ_BYTES_PER_SECOND_MIN};
 use crate::response_body::ServerBody;
+use crate::slots::Reservation;
 
 /// How often the responses of a connection are checked within the send timeout.
 const CHECKS_PER_TIMEOUT: u32 = 6;
@@ -30,12 +31,11 @@ const CHUNKS_MAX: usize = 16;
 /// The large buffers of a response: one is being written, one waits for that, and one is being filled.
 const LARGE_BUFFERS_BYTES: u64 = 3 * READ_BYTES_MAX as u64;
 
-/// A request from its arrival until its response has been written.
+/// A request from its arrival until its body has been forwarded and its response written, or until the end of an upgraded connection.
 pub(crate) struct Delivery {
     in_flight: InFlight,
-    /// The account of the namespace, once the request has been admitted.
-    namespace: OnceCell<Account>,
-    reserved_bytes: Cell<u64>,
+    /// Set once the request has been admitted.
+    reservation: OnceCell<Reservation>,
     /// The number of parts that hyper has not written completely.
     chunks: Cell<usize>,
     /// Wakes the body when it may hand over another part.
@@ -52,8 +52,7 @@ impl Delivery {
     fn new(client: &Rc<Client>) -> Self {
         Self {
             in_flight: InFlight::new(client),
-            namespace: OnceCell::new(),
-            reserved_bytes: Cell::new(0),
+            reservation: OnceCell::new(),
             chunks: Cell::new(0),
             waker: Cell::new(None),
             written_bytes: Cell::new(0),
@@ -68,35 +67,30 @@ impl Delivery {
 
     /// Reserves the memory of the request, unless that has been done.
     pub(crate) fn admit(&self, namespace: &Account, request: &Parts) -> Result<(), Exceeded> {
-        if self.namespace.get().is_none() {
+        if self.reservation.get().is_none() {
             // The head is copied for the replica.
             let bytes = REQUEST_BYTES + 2 * head_bytes(request);
-            self.client().usage(namespace).admit(bytes)?;
-            self.reserve(self.namespace.get_or_init(|| namespace.clone()), bytes);
+            let reservation = self.client().slot.reserve(namespace, bytes)?;
+            self.reservation.get_or_init(|| reservation);
         }
         Ok(())
     }
 
     /// Reserves the memory of large buffers, if there is plenty.
     fn reserve_large_buffers(&self) -> bool {
-        let Some(namespace) = self.namespace.get() else {
+        let Some(reservation) = self.reservation.get() else {
             return false;
         };
-        let can_spare = self.client().usage(namespace).can_spare(LARGE_BUFFERS_BYTES);
+        let can_spare = reservation.usage().can_spare(LARGE_BUFFERS_BYTES);
         if can_spare {
-            self.reserve(namespace, LARGE_BUFFERS_BYTES);
+            reservation.extend(LARGE_BUFFERS_BYTES);
         }
         can_spare
     }
 
-    fn reserve(&self, namespace: &Account, bytes: u64) {
-        self.client().slot.charge(namespace, bytes);
-        self.reserved_bytes.set(self.reserved_bytes.get() + bytes);
-    }
-
     fn is_excessive(&self) -> bool {
-        let namespace = self.namespace.get();
-        namespace.is_some_and(|namespace| self.client().usage(namespace).is_excessive())
+        let reservation = self.reservation.get();
+        reservation.is_some_and(|reservation| reservation.usage().is_excessive())
     }
 
     /// Notes that `period` has passed, and returns whether the response has expired.
@@ -126,14 +120,6 @@ impl Delivery {
     }
 }
 
-impl Drop for Delivery {
-    fn drop(&mut self) {
-        if let Some(namespace) = self.namespace.get() {
-            self.client().slot.release(namespace, self.reserved_bytes.get());
-        }
-    }
-}
-
 fn head_bytes(request: &Parts) -> u64 {
     let mut bytes = request.uri.path_and_query().map_or(0, |target| target.as_str().len());
     for (name, value) in &request.headers {
@@ -159,6 +145,7 @@ impl Deliveries {
 
     /// Adds a request that has just arrived.
     pub(crate) fn start(&self) -> Rc<Delivery> {
+        self.client.slot.mark_parsed();
         let delivery = Rc::new(Delivery::new(&self.client));
         let mut all = self.all.borrow_mut();
         if all.len() == all.capacity() {
@@ -174,7 +161,7 @@ impl Deliveries {
         loop {
             tokio::time::sleep(period).await;
             if !self.cancel_expired(period, timeout) {
-                self.client.close_state.abort();
+                self.client.slot.close_state.abort();
                 return io::Error::new(io::ErrorKind::TimedOut, "the client does not read its responses");
             }
         }

@@ -47,9 +47,8 @@ pub(crate) fn run(common: Arc<Shared>, position: Position, commands: mpsc::Recei
         Ok(runtime) => runtime,
         Err(error) => return tracing::error!(%error, "failed to start ingress worker"),
     };
-    let connections_max = common.limits.connections.div_ceil(position.count);
     let event_loop = EventLoop {
-        worker: Rc::new(Worker::new(common, connections_max)),
+        worker: Rc::new(Worker::new(common, position.count)),
         position,
         entrances: BTreeMap::new(),
     };
@@ -145,13 +144,15 @@ async fn accept(worker: Rc<Worker>, listener: Listener, entrance: Rc<Entrance>) 
         worker.slots.available().await;
         match listener.accept().await {
             Ok((stream, from)) => {
+                let slot = worker.slots.reserve();
                 let arrival = Arrival {
                     stream,
                     peer: from.ip(),
                     entrance: Rc::clone(&entrance),
-                    slot: worker.slots.reserve(),
+                    slot: Rc::clone(&slot),
                 };
-                spawn_local(connection::serve(Rc::clone(&worker), arrival));
+                let task = spawn_local(connection::serve(Rc::clone(&worker), arrival));
+                slot.start(task.abort_handle());
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept ingress connection");

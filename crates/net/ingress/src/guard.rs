@@ -4,6 +4,7 @@
 //! **Invariant:** a client can forge neither the headers that describe its request to that service, nor those that the service sets.
 
 use std::error::Error as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +26,6 @@ use crate::reply::text;
 use crate::response_body::ServerBody;
 use crate::rule::{Authentication, Rule};
 use crate::scope::Scope;
-use crate::table::Table;
 use crate::target::Target;
 use crate::worker::Worker;
 
@@ -83,7 +83,6 @@ pub(crate) struct Admission {
 /// A request and its rule.
 pub(crate) struct Guard<'a> {
     pub(crate) worker: &'a Worker,
-    pub(crate) table: &'a Table,
     pub(crate) scope: &'a Scope,
     pub(crate) rule: &'a Rule,
     /// The host in lower case, without a port.
@@ -171,8 +170,11 @@ impl Guard<'_> {
         let built = builder.uri(self.expand(&spec.url)).body(());
         let (parts, ()) = built.map_err(|_| ServiceError::Invalid)?.into_parts();
         let headers = self.headers(spec);
-        let Some(service) = service.map_or_else(|| self.routed_service(spec, &parts), |service| Ok(Some(service)))?
-        else {
+        let routed = match service {
+            Some(_) => None,
+            None => self.service_rule(spec, &parts)?,
+        };
+        let Some(service) = service.or_else(|| routed.as_ref().map(|rule| rule.backends.next())) else {
             let asking = tokio::time::timeout(SERVICE_TIMEOUT, self.ask_external(parts, headers));
             return asking.await.unwrap_or(Err(ServiceError::TimedOut));
         };
@@ -194,11 +196,11 @@ impl Guard<'_> {
         buffered(subrequest(self.worker, service, &request, SERVICE_TIMEOUT).await?).await
     }
 
-    /// Returns the backend for a URL that the ingress itself serves, or `None` for an external one.
+    /// Returns the rule for a URL that the ingress itself serves, or `None` for an external one.
     ///
     /// Only the rule's namespace counts, because another could claim the host of an external service. A rule for many hosts or for all
     /// paths of the request's host probably leads to an application, whose 200 would admit every client.
-    fn routed_service(&self, spec: &ForwardAuth, parts: &Parts) -> Result<Option<&Backend>, ServiceError> {
+    fn service_rule(&self, spec: &ForwardAuth, parts: &Parts) -> Result<Option<Arc<Rule>>, ServiceError> {
         let host = parts.uri.host().ok_or(ServiceError::Invalid)?.to_ascii_lowercase();
         let authority = spec.url.split(['/', '?']).nth(2).unwrap_or_default();
         let is_variable = authority.trim_end_matches("$request_uri").contains('$');
@@ -207,7 +209,8 @@ impl Guard<'_> {
             host: &host,
             path: parts.uri.path(),
         };
-        let found = self.table.find(self.scope, &target).filter(|rule| {
+        let table = self.worker.routing.table();
+        let found = table.find(self.scope, &target).filter(|rule| {
             let is_specific = match is_variable && host == self.host {
                 true => !rule.matches(&Target { path: "/", ..target }),
                 false => matches!(rule.spec.host, HostPattern::Exact(_)),
@@ -218,7 +221,7 @@ impl Guard<'_> {
             rule.refusal.is_none() && rule.authentication.is_none() && rule.spec.filters.rewrite_path.is_none()
         };
         match found {
-            Some(rule) if is_usable(rule) => Ok(Some(rule.backends.next())),
+            Some(rule) if is_usable(rule) => Ok(Some(Arc::clone(rule))),
             // A client must not choose the server that admits it.
             _ if is_variable => Err(ServiceError::Unrouted),
             _ => Ok(None),
@@ -230,7 +233,8 @@ impl Guard<'_> {
         mut parts: Parts,
         headers: Vec<(HeaderName, HeaderValue)>,
     ) -> Result<Response<Bytes>, ServiceError> {
-        let client = self.worker.external.get(self.table.snapshot().address_policy.as_ref());
+        let policy = self.worker.routing.table().snapshot().address_policy.clone();
+        let client = self.worker.external.get(policy.as_ref());
         let client = client.map_err(|_| ServiceError::Unreachable)?;
         parts.headers = HeaderMap::from_iter(headers);
         let uri = parts.uri.clone();

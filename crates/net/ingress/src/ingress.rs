@@ -159,7 +159,7 @@ impl Ingress {
         let mut waiting = Vec::new();
         {
             let mut state = self.state();
-            state.table = table;
+            state.table = table.clone();
             if state.workers.is_empty() {
                 if state.table.is_empty() {
                     return Ok(());
@@ -176,6 +176,9 @@ impl Ingress {
         }
         for applied in waiting {
             applied.await.map_err(|_| IngressError::WorkerExited)?;
+        }
+        for rule in table.replaced() {
+            rule.retire(&self.common.requests);
         }
         Ok(())
     }

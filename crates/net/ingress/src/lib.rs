@@ -42,6 +42,7 @@ mod headers;
 mod http1;
 mod index;
 mod ingress;
+mod intake;
 mod limits;
 mod listener;
 mod mirror;

@@ -5,13 +5,16 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use socket2::TcpKeepalive;
 
+use crate::budget::{CONNECTION_BYTES, REQUEST_BYTES};
+
 /// Limits of an ingress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
     /// Maximum concurrent connections across all workers. Further connections wait in the accept queue.
     pub connections: usize,
-    /// Maximum concurrent connections per client: an IPv4 address or an IPv6 /64 network. Further connections are closed.
+    /// Maximum concurrent connections per client: an IPv4 address or an IPv6 /64 network, unless it is a trusted proxy.
+    /// Further connections are closed.
     pub connections_per_client: usize,
     /// Timeout of a TLS handshake or request head. Also the idle timeout of client connections.
     pub head_timeout: Duration,
@@ -27,9 +30,11 @@ pub struct Limits {
     pub headers: usize,
     /// Maximum concurrent HTTP/2 streams per connection.
     pub streams: u32,
-    /// The memory for open requests and their buffered responses, of which each namespace and each client has a share. Further requests
-    /// get 503 and 429.
+    /// The memory for open requests with their buffered bodies, and for upgraded and relayed connections. Each namespace and each client
+    /// has a share. Further requests get 503 and 429.
     pub request_bytes: u64,
+    /// The memory for the connections without an admitted request. Beyond it, those of the clients with the most are closed.
+    pub idle_bytes: u64,
     /// The memory for compiled regular expressions. The rules for which it has no room answer 503.
     pub expression_bytes: u64,
     /// Maximum idle connections per replica and worker.
@@ -60,6 +65,7 @@ impl Default for Limits {
             headers: 100,
             streams: 200,
             request_bytes: 1 << 30,
+            idle_bytes: 256 << 20,
             expression_bytes: 512 << 20,
             idle_per_replica: 256,
             idle_timeout: Duration::from_millis(4_500),
@@ -72,17 +78,29 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Returns the limits with half of this memory for requests, and a quarter for regular expressions.
+    /// Returns the limits with half of this memory for requests, a quarter for regular expressions and an eighth for idle connections.
+    /// The number of connections grows with it, so that a flood reaches the budgets, which have shares, before it reaches that number.
     #[must_use]
     pub fn for_memory(&self, bytes: u64) -> Self {
+        let request_bytes = bytes / 2;
+        let idle_bytes = bytes / 8;
+        let affordable = usize::try_from(request_bytes / REQUEST_BYTES + idle_bytes / CONNECTION_BYTES);
         Self {
-            request_bytes: bytes / 2,
+            connections: self.connections.max(affordable.unwrap_or(usize::MAX)),
+            request_bytes,
+            idle_bytes,
             expression_bytes: bytes / 4,
             ..self.clone()
         }
     }
 }
 
+/// HTTP/2 flow control window of a client's stream.
+pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// HTTP/2 flow control window of a client's connection.
+pub const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
+/// What may be queued for an HTTP/2 stream before its next part is taken: one frame. Hyper's defaults are 400 KiB and 1 MiB.
+pub const SEND_BUFFER_BYTES: usize = 16 << 10;
 /// Listen backlog. The kernel caps it at `net.core.somaxconn` (4096).
 pub const BACKLOG: i32 = 4_096;
 /// Ends the idle streams of a client or a replica whose machine is gone, after two minutes. Go's servers take about as long.
@@ -120,6 +138,7 @@ pub const TRAILERS_MAX: usize = 100;
 pub const CHUNK_LINE_BYTES_MAX: usize = 4 << 10;
 /// Initial size of the read buffer for a replica, which an idle connection keeps.
 pub const READ_BYTES_MIN: usize = 8 << 10;
+const _: () = assert!(RESPONSE_HEAD_BYTES_MAX as u64 + READ_BYTES_MIN as u64 <= REQUEST_BYTES);
 /// Maximum size of that buffer, for a response that has the budget. Smaller buffers need more system calls; larger ones need more memory per slow client.
 pub const READ_BYTES_MAX: usize = 256 << 10;
 /// Maximum default number of threads, since the ingress shares the node with workloads.

@@ -14,6 +14,8 @@ use crate::budget::Account;
 #[derive(Clone, Default)]
 pub(crate) struct Namespaces {
     by_name: OrdMap<Name, Namespace>,
+    /// The accounts of the namespaces that had open requests when they lost their last rule. A new rule must not start a new share.
+    departed: OrdMap<Name, Account>,
     pub(crate) expression_bytes: u64,
     pub(crate) expression_bytes_max: Option<u64>,
 }
@@ -34,12 +36,10 @@ impl Namespaces {
         limit.saturating_sub(self.expression_bytes + own) / 2
     }
 
-    /// Returns the account of a namespace's requests, which is new unless the namespace has rules.
+    /// Returns the account of a namespace's requests, which is new unless the namespace has rules or requests.
     pub(crate) fn account(&self, name: &Name) -> Account {
-        let namespace = self.by_name.get(name);
-        namespace
-            .map(|namespace| namespace.requests.clone())
-            .unwrap_or_default()
+        let account = self.by_name.get(name).map(|namespace| &namespace.requests);
+        account.or_else(|| self.departed.get(name)).cloned().unwrap_or_default()
     }
 
     /// Counts a service or route.
@@ -64,6 +64,9 @@ impl Namespaces {
         self.expression_bytes -= expression_bytes;
         if namespace.owners == 0 {
             self.by_name.remove(name);
+            self.departed.insert(name.clone(), setting.account.clone());
+            let departed = std::mem::take(&mut self.departed).into_iter();
+            self.departed = departed.filter(|(_, account)| account.bytes() > 0).collect();
         }
     }
 }

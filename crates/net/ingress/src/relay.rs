@@ -16,6 +16,7 @@ use hyper::StatusCode;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::access_log::StreamEntry;
+use crate::budget::{Exceeded, REQUEST_BYTES};
 use crate::client::Client;
 use crate::context::Shared;
 use crate::limits::RELAY_BYTES;
@@ -23,6 +24,7 @@ use crate::port::{Listener, Mode, Port};
 use crate::routing::BackendHint;
 use crate::rule::Rule;
 use crate::scope::Scope;
+use crate::slots::Reservation;
 use crate::transport::Stream;
 use crate::upstream::{ConnectError, Lease, micros};
 use crate::worker::Worker;
@@ -40,6 +42,8 @@ pub(crate) enum RelayError {
     NoReplica,
     #[error("no replica is reachable: {0}")]
     Unreachable(ConnectError),
+    #[error(transparent)]
+    Exceeded(#[from] Exceeded),
     #[error(transparent)]
     Broken(#[from] io::Error),
 }
@@ -106,6 +110,8 @@ pub(crate) struct Relay<'a> {
     server_name: &'a str,
     /// Whether the bytes are the client's own TLS, to which the backend's TLS settings do not apply.
     is_passthrough: bool,
+    /// The connection counts as an open request once a rule has admitted it.
+    reservation: Option<Reservation>,
     record: StreamRecord,
 }
 
@@ -119,6 +125,7 @@ impl<'a> Relay<'a> {
             scope: port.scope(listener),
             server_name,
             is_passthrough: listener.is_none_or(|listener| listener.protocol == ListenerProtocol::TlsPassthrough),
+            reservation: None,
             record: StreamRecord::new(worker, port, client.origin.address, server_name),
         }
     }
@@ -137,8 +144,14 @@ impl<'a> Relay<'a> {
         }
     }
 
-    /// Relays the connection until both directions have ended.
-    pub(crate) async fn run(mut self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    /// Relays the connection until both directions have ended. It takes the caller's `port`, whose certificates a long connection must
+    /// not keep in memory.
+    pub(crate) async fn run(
+        mut self,
+        port: Arc<Port>,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        drop(port);
         let result = self.copy(&mut stream).await;
         self.record.finish(result.as_ref().err());
         result.map_err(io::Error::other)
@@ -156,7 +169,7 @@ impl<'a> Relay<'a> {
         self.record.entry.received_bytes = reader.transport().written_bytes.get();
         if copied.is_err() {
             writer.abort();
-            self.client.close_state.abort();
+            self.client.slot.close_state.abort();
         }
         copied?;
         Ok(())
@@ -184,6 +197,10 @@ impl<'a> Relay<'a> {
             let latency_us = (worker.clock)().saturating_sub(started_us);
             backend.stats.record_response(status.as_u16(), latency_us);
         };
+        if self.reservation.is_none() {
+            let reserved = self.client.slot.reserve(&rule.setting.account, REQUEST_BYTES);
+            self.reservation = Some(reserved.inspect_err(|_| count(StatusCode::SERVICE_UNAVAILABLE))?);
+        }
         let Some(pool) = worker.routing.pool(backend) else {
             count(StatusCode::INTERNAL_SERVER_ERROR);
             return Err(RelayError::NoBackend);

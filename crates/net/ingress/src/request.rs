@@ -4,7 +4,7 @@
 //! the request starts over with the new table. Filters therefore never modify the request itself.
 
 use std::fmt::Write as _;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -54,7 +54,12 @@ pub(crate) async fn handle(
             started_us: (worker.clock)(),
             ..RequestTrace::default()
         },
-        body: ClientBody::new(body, worker.common.limits.body_timeout, client),
+        body: ClientBody::new(
+            body,
+            worker.common.limits.body_timeout,
+            &client.slot,
+            Rc::<Delivery>::clone(&delivery),
+        ),
         upgrade,
         tried: Vec::new(),
         is_mirrored: false,
@@ -100,7 +105,7 @@ struct Progress {
 
 async fn route(
     worker: &Worker,
-    delivery: &Delivery,
+    delivery: &Rc<Delivery>,
     parts: &Parts,
     progress: &mut Progress,
 ) -> Result<Response<ServerBody>, TargetError> {
@@ -131,19 +136,22 @@ async fn route(
                 "this host needs another connection",
             ));
         }
-        let Some(rule) = table.route(&scope, &target)? else {
+        let Some(rule) = table.route(&scope, &target)?.cloned() else {
             return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
         };
         let matched = Matched {
             worker,
             client,
-            table: &table,
+            delivery,
+            table: Rc::downgrade(&table),
             scope: &scope,
-            rule,
+            rule: &rule,
             target: &target,
             request: &request,
         };
-        if let Err(exceeded) = delivery.admit(&rule.setting.account, parts) {
+        // A request may wait for long, and must then keep only its own rule in memory.
+        drop(table);
+        if let Err(exceeded) = matched.admit(progress) {
             return Ok(matched.own(too_many_requests(exceeded, parts.version), progress));
         }
         if let Some(mut response) = matched.respond(progress).await {
@@ -158,7 +166,7 @@ async fn route(
             }
             return Ok(response);
         }
-        progress.earlier_rule = Some(Arc::clone(rule));
+        progress.earlier_rule = Some(Arc::clone(&rule));
     }
 }
 
@@ -166,7 +174,9 @@ async fn route(
 struct Matched<'a> {
     worker: &'a Worker,
     client: &'a Rc<Client>,
-    table: &'a Rc<Table>,
+    delivery: &'a Rc<Delivery>,
+    /// Identifies the table in which the rule was found.
+    table: Weak<Table>,
     scope: &'a Scope,
     rule: &'a Arc<Rule>,
     target: &'a Target<'a>,
@@ -175,6 +185,15 @@ struct Matched<'a> {
 }
 
 impl Matched<'_> {
+    /// Reserves the memory of the request. One that starts over has its reservation, but would keep one more rule in memory.
+    fn admit(&self, progress: &Progress) -> Result<(), Exceeded> {
+        let namespace = &self.rule.setting.account;
+        if progress.earlier_rule.is_some() && self.client.slot.usage(namespace).is_exhausted() {
+            return Err(Exceeded::Namespace);
+        }
+        self.delivery.admit(namespace, self.request.parts)
+    }
+
     /// Takes the steps that [`gantry_model::spec::IngressRule`] lists. Returns `None` if the request must start over.
     async fn respond(&self, progress: &mut Progress) -> Option<Response<ServerBody>> {
         let spec = &self.rule.spec;
@@ -183,7 +202,6 @@ impl Matched<'_> {
         }
         let guard = Guard {
             worker: self.worker,
-            table: self.table,
             scope: self.scope,
             rule: self.rule,
             host: self.target.host,
@@ -292,7 +310,7 @@ impl Matched<'_> {
     fn is_current(&self) -> bool {
         let table = self.worker.routing.table();
         let found = || table.route(self.scope, self.target).ok().flatten();
-        Rc::ptr_eq(&table, self.table) || found().is_some_and(|rule| Arc::ptr_eq(rule, self.rule))
+        Rc::as_ptr(&table) == self.table.as_ptr() || found().is_some_and(|rule| Arc::ptr_eq(rule, self.rule))
     }
 
     /// Returns the backend that has the client's replica, or else the next one by weight.
@@ -319,7 +337,7 @@ impl Matched<'_> {
     fn count_for(&self, backend: &Backend, trace: &mut RequestTrace) {
         trace.stats = Some(Arc::clone(&backend.stats));
         if self.worker.common.log.is_some() {
-            trace.service = self.table.service_of(backend);
+            trace.service = self.worker.routing.table().service_of(backend);
         }
     }
 
@@ -380,7 +398,7 @@ impl Matched<'_> {
     ) -> Response<ServerBody> {
         let replica = forwarded.lease.replica();
         let mut response = if forwarded.response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let joined = upgrade.and_then(|upgrade| upgrade.join(self.client, forwarded, &forwarding.backend.stats));
+            let joined = upgrade.and_then(|upgrade| upgrade.join(self.delivery, forwarded, &forwarding.backend.stats));
             // The client did not request this upgrade.
             joined.unwrap_or_else(|| error_response(&ForwardError::Broken))
         } else {
@@ -434,7 +452,7 @@ impl UpgradeRequest {
     }
 
     /// Connects the client to a replica that has switched to a protocol that it was offered.
-    fn join(self, client: &Rc<Client>, handle: Forwarded, stats: &RouteStats) -> Option<Response<ServerBody>> {
+    fn join(self, delivery: &Rc<Delivery>, handle: Forwarded, stats: &RouteStats) -> Option<Response<ServerBody>> {
         let (mut head, ReplicaBody::Http1(reply)) = handle.response.into_parts() else {
             return None;
         };
@@ -449,7 +467,7 @@ impl UpgradeRequest {
         {
             return None;
         }
-        upgrade::join(Rc::clone(client), self.client, reply.into_stream()?, handle.lease);
+        upgrade::join(Rc::clone(delivery), self.client, reply.into_stream()?, handle.lease);
         stats.upgrades.fetch_add(1, Relaxed);
         head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         head.headers.entry(UPGRADE).or_insert(self.to);
@@ -467,10 +485,11 @@ fn redirection(status: u16, location: String) -> Response<ServerBody> {
 }
 
 fn too_many_requests(exceeded: Exceeded, version: Version) -> Response<ServerBody> {
-    let mut response = match exceeded {
-        Exceeded::Client => text(StatusCode::TOO_MANY_REQUESTS, "this client has too many open requests"),
-        Exceeded::Namespace => text(StatusCode::SERVICE_UNAVAILABLE, "this site has too many open requests"),
+    let status = match exceeded {
+        Exceeded::Client => StatusCode::TOO_MANY_REQUESTS,
+        Exceeded::Namespace => StatusCode::SERVICE_UNAVAILABLE,
     };
+    let mut response = text(status, &exceeded.to_string());
     // A client could leave the body unread, and keep the stream in memory outside the budget.
     if version == Version::HTTP_2 {
         *response.body_mut() = ServerBody::text(Bytes::new());

@@ -1,5 +1,6 @@
 //! The bodies of requests, with their size limit and idle timeout.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -12,8 +13,8 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Sleep;
 
-use crate::client::{Client, InFlight};
 use crate::grpc::Position;
+use crate::slots::{Backlog, Slot};
 
 /// How many frames a mirror may be behind the request that it copies.
 const COPY_QUEUE_LEN: usize = 256;
@@ -99,16 +100,19 @@ pub(crate) struct Streaming {
     /// Set for a gRPC call.
     position: Option<Position>,
     tees: Vec<Tee>,
-    _in_flight: InFlight,
+    backlog: Backlog,
+    /// An upload may continue after its response.
+    _request: Rc<dyn Any>,
 }
 
 impl ClientBody {
-    /// Wraps a body with an idle timeout.
-    pub(crate) fn new(inner: Incoming, idle_timeout: Duration, client: &Rc<Client>) -> Self {
+    /// Wraps a body with an idle timeout. Unless it is empty, it keeps `request` alive, and with that its reservation.
+    pub(crate) fn new(inner: Incoming, idle_timeout: Duration, slot: &Rc<Slot>, request: Rc<dyn Any>) -> Self {
         if inner.is_end_stream() {
             return Self::Empty;
         }
         Self::Streaming(Box::new(Streaming {
+            backlog: Backlog::new(slot, inner.size_hint().exact()),
             inner,
             left: u64::MAX,
             idle_timeout,
@@ -116,7 +120,7 @@ impl ClientBody {
             progress: Rc::default(),
             position: None,
             tees: Vec::new(),
-            _in_flight: InFlight::new(client),
+            _request: request,
         }))
     }
 
@@ -221,6 +225,7 @@ impl Streaming {
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
+            self.backlog.set_taken(None);
             ready!(self.poll_timeout(context));
             return Poll::Ready(Some(Err(self.fail(BodyError::TimedOut))));
         };
@@ -234,6 +239,7 @@ impl Streaming {
             }
         };
         let length = frame.data_ref().map_or(0, |data| data.len() as u64);
+        self.backlog.set_taken(Some(length));
         match self.left.checked_sub(length) {
             Some(left) => self.left = left,
             None => return Poll::Ready(Some(Err(self.fail(BodyError::TooLarge)))),

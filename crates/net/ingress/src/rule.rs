@@ -2,13 +2,14 @@
 //!
 //! **Invariant:** a rule that cannot be compiled keeps its requests and refuses them. They never reach a less specific rule.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use gantry_model::object::DataRecord;
 use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence, Protections};
 use hyper::StatusCode;
 
 use crate::backends::{Backend, Backends, Setting};
+use crate::budget::{Account, Charge};
 use crate::certificates::secret;
 use crate::filters::Filters;
 use crate::protection::Basic;
@@ -37,6 +38,8 @@ pub(crate) struct Rule {
     matcher: Option<Matcher>,
     /// What the node had of each secret.
     secrets: Vec<Option<Arc<DataRecord>>>,
+    /// Set once only requests keep the rule in memory.
+    charge: OnceLock<Charge>,
 }
 
 impl Rule {
@@ -83,6 +86,7 @@ impl Rule {
             authentication,
             matcher,
             secrets,
+            charge: OnceLock::new(),
         })
     }
 
@@ -100,6 +104,7 @@ impl Rule {
             authentication: None,
             matcher: None,
             secrets: Vec::new(),
+            charge: OnceLock::new(),
         })
     }
 
@@ -108,6 +113,17 @@ impl Rule {
         let matched = self.matcher.iter().flat_map(Matcher::expressions);
         let replaced = self.filters.iter().flat_map(|filters| filters.expressions());
         matched.chain(replaced).map(|expression| expression.size().0).sum()
+    }
+
+    /// Counts a rule that has left the table among the open requests of the `node` and of its namespace, until the last one drops it.
+    pub(crate) fn retire(&self, node: &Account) {
+        let spec_bytes = serde_json::to_vec(&self.spec).map_or(0, |json| json.len());
+        let values = self.secrets.iter().flatten().flat_map(|secret| secret.data.values());
+        let secret_bytes: usize = values.map(|value| value.0.len()).sum();
+        // Both are there as they were written, and compiled.
+        let bytes = self.expression_bytes() + 2 * (spec_bytes + secret_bytes) as u64;
+        self.charge
+            .get_or_init(|| Charge::new([node.clone(), self.setting.account.clone()], bytes));
     }
 
     /// Iterates over the reasons why the rule or one of its backends is not served.

@@ -11,7 +11,7 @@ use std::io::{self, IoSlice, Read};
 use std::net::{Shutdown, TcpStream as StdStream};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -38,15 +38,20 @@ enum Stream {
     Closed,
 }
 
-/// Notifies the socket of the end of the connection, bypassing hyper and TLS.
+/// The state that a socket shares with its connection, bypassing hyper and TLS.
 #[derive(Default)]
 pub(crate) struct CloseState {
     is_all_read: AtomicBool,
     is_last_write: AtomicBool,
     is_aborted: AtomicBool,
+    received_bytes: AtomicU64,
 }
 
 impl CloseState {
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received_bytes.load(Relaxed)
+    }
+
     /// Marks the last request. Further reads only detect a disconnect.
     pub(crate) fn last_request(&self) {
         self.is_all_read.store(true, Relaxed);
@@ -150,7 +155,11 @@ fn is_complete_request(first: &[u8]) -> bool {
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
         ready!(self.poll_receive(context, into))?;
+        // Only this thread writes it, so a locked addition is not needed.
+        let received_bytes = self.close_state.received_bytes() + (into.filled().len() - before) as u64;
+        self.close_state.received_bytes.store(received_bytes, Relaxed);
         if !std::mem::replace(&mut self.has_read, true) && !is_complete_request(into.filled()) {
             self.stream.raw()?.set_tcp_quickack(true)?;
         }

@@ -147,7 +147,7 @@ pub struct Report {
     pub problems: Vec<String>,
     /// Open client connections.
     pub connections: u64,
-    /// Connections rejected by a limit.
+    /// Connections rejected by a limit, or closed for lack of memory.
     pub rejected_connections: u64,
     /// Requests that matched no route, or that parsed but had an invalid target.
     pub unrouted: u64,

@@ -3,7 +3,7 @@
 //! A table is immutable. An update compiles only the rules that have changed, and shares everything else with its predecessor.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use gantry_model::assignment::{FrontendAssignment, RouteAssignment};
 use gantry_model::resource::Attachment;
@@ -11,7 +11,7 @@ use gantry_model::spec::{
     Conditions, HostPattern, HttpRequest, IngressRule, PathPattern, PlainRequest, Precedence, Protocol, RuleSource,
 };
 use gantry_model::{ServiceId, url_path};
-use imbl::{OrdMap, OrdSet};
+use imbl::{OrdMap, OrdSet, Vector};
 
 use crate::backends::{Backend, Setting};
 use crate::budget::Account;
@@ -40,6 +40,8 @@ pub struct Table {
     /// The owners with a rule for whose regular expressions there was no room.
     without_room: OrdSet<Owner>,
     namespaces: Namespaces,
+    /// The rules that its predecessor had and it has not.
+    replaced: Vector<Weak<Rule>>,
 }
 
 /// What has rules.
@@ -119,6 +121,7 @@ impl Table {
         let mut snapshot = self.snapshot.clone();
         snapshot.apply(delta);
         let mut table = self.clone();
+        table.replaced.clear();
         for owner in changed {
             table.update(owner, &snapshot);
         }
@@ -174,7 +177,12 @@ impl Table {
         if let Some(setting) = setting_of(&before) {
             self.namespaces.remove(setting, expression_bytes(&before));
         }
-        self.for_each_missing(&before, &after, Index::remove);
+        let mut replaced = Vector::new();
+        self.for_each_missing(&before, &after, |index, rule| {
+            index.remove(rule);
+            replaced.push_back(Arc::downgrade(rule));
+        });
+        self.replaced.append(replaced);
         self.for_each_missing(&after, &before, Index::insert);
 
         let rules = || after.iter().flat_map(|placement| &placement.rules);
@@ -203,7 +211,12 @@ impl Table {
     }
 
     /// Calls `change` for each rule of `placements` that `others` lack.
-    fn for_each_missing(&mut self, placements: &[Placement], others: &[Placement], change: fn(&mut Index, &Arc<Rule>)) {
+    fn for_each_missing(
+        &mut self,
+        placements: &[Placement],
+        others: &[Placement],
+        mut change: impl FnMut(&mut Index, &Arc<Rule>),
+    ) {
         for Placement { listener, rules } in placements {
             let other = others.iter().find(|other| other.listener == *listener);
             let indexes = match listener {
@@ -227,6 +240,11 @@ impl Table {
                 self.attached.remove(listener);
             }
         }
+    }
+
+    /// Iterates over the rules that this table has replaced, and that are still in memory.
+    pub(crate) fn replaced(&self) -> impl Iterator<Item = Arc<Rule>> {
+        self.replaced.iter().filter_map(Weak::upgrade)
     }
 
     /// Returns the configuration.

@@ -6,13 +6,13 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::client::Client;
+use crate::delivery::Delivery;
 use crate::upstream::Lease;
 
 /// Connects both ends once the client has switched protocols. The lease counts the connection as in flight on the
-/// replica.
+/// replica, and the delivery as an open request in the budgets.
 pub(crate) fn join(
-    client: Rc<Client>,
+    delivery: Rc<Delivery>,
     from_client: OnUpgrade,
     mut replica: impl AsyncRead + AsyncWrite + Unpin + 'static,
     lease: Lease,
@@ -20,7 +20,7 @@ pub(crate) fn join(
     tokio::task::spawn_local(async move {
         let joined = async {
             let switched = from_client.await.map_err(std::io::Error::other)?;
-            client.slot.upgraded();
+            delivery.client().slot.upgraded();
             tokio::io::copy_bidirectional(&mut TokioIo::new(switched), &mut replica).await
         };
         if let Err(error) = joined.await {

@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 
 use crate::backend_tls::BackendTls;
 use crate::http1::{Connection, ResponseBody};
-use crate::limits::{HANDSHAKE_TIMEOUT, TCP_KEEPALIVE};
+use crate::limits::{HANDSHAKE_TIMEOUT, SEND_BUFFER_BYTES, TCP_KEEPALIVE};
 use crate::request_body::ClientBody;
 use crate::transport::Stream;
 
@@ -178,6 +178,7 @@ impl Upstream {
         let (reader, writer) = self.open(within, Some(b"h2")).await?.split();
         let handshake = http2::Builder::new(LocalExecutor)
             .timer(TokioTimer::new())
+            .max_send_buf_size(SEND_BUFFER_BYTES)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(4 * WINDOW_BYTES)
             .handshake(TokioIo::new(tokio::io::join(reader, writer)))

@@ -25,10 +25,10 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(common: Arc<Shared>, connections_max: usize) -> Self {
+    pub(crate) fn new(common: Arc<Shared>, workers: usize) -> Self {
         let env = Arc::clone(&common.env);
         Self {
-            slots: Rc::new(Slots::new(Arc::clone(&common), connections_max)),
+            slots: Rc::new(Slots::new(Arc::clone(&common), workers)),
             common,
             routing: Routing::default(),
             external: ExternalClient::default(),

@@ -65,6 +65,27 @@ fn connections_follow_the_weights_and_an_invalid_backend_rejects_its_share() {
 }
 
 #[test]
+fn connections_count_as_requests_in_the_share_of_their_client() {
+    let mut fixture = Fixture::new(|config| config.limits.request_bytes = 1 << 20);
+    fixture.listen(5432, Tcp, "*");
+    let backend = tcp_backend(&mut fixture, b'a', 1);
+    fixture.route("*", vec![backend]);
+    fixture.apply();
+    let mut open = Vec::new();
+    let mut greetings = String::new();
+    for _ in 0..6 {
+        let mut stream = fixture.connect(5432);
+        greetings.push(greeting(&mut stream));
+        open.push(stream);
+    }
+    assert_eq!(greetings, "aaaa--");
+    drop(open);
+    until("the share is free again", || {
+        greeting(&mut fixture.connect(5432)) == 'a'
+    });
+}
+
+#[test]
 fn a_connection_outlives_its_route_ends_by_halves_and_is_logged() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("access.log");

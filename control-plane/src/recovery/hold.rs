@@ -4,6 +4,9 @@
 //! responds runs a replica that the state lacks, and the leased replicas of all other nodes must have stopped.
 //! **Invariant:** such a replica is stopped only after an admin has agreed. If services have local data, the same goes for skipping a node.
 //!
+//! The wait for leased replicas is computed from the revisions in the recovered state. It does not cover a silent node's replica that
+//! became leased, or got a longer grace period, only in the lost history.
+//!
 //! # Example
 //!
 //! A backup is restored, and the leader asks the nodes twice a second what they run.
@@ -13,7 +16,7 @@
 //! |---|---|
 //! | run what the state has, and no service has local data or a lease | ends at once |
 //! | run a replica that was created after the backup | lasts until `gantry cluster resume`, and then until that replica has stopped |
-//! | include one that does not respond | lasts for one lease; if a service has local data, until `gantry cluster resume` |
+//! | include one that does not respond | lasts for one lease; if a service has local data, also until `gantry cluster resume` |
 //! | include one that still has a session with a former server | lasts until that server is stopped, even after `resume` |
 //!
 //! If any service has leased replicas, the hold also lasts until those must have stopped everywhere, and `resume` does not shorten that.

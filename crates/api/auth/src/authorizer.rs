@@ -12,7 +12,8 @@
 //!
 //! Rules only add permissions: none denies, and their order is irrelevant. A binding to a missing role grants nothing. Three kinds of
 //! principals need no binding: [`GROUP_MASTERS`] may do everything, the cluster's own tasks have the role `edit` everywhere, and a
-//! Docker socket has a fixed role in its namespace.
+//! Docker socket has a fixed role in its namespace. No binding applies to a node or an anonymous caller, even if it names them
+//! ([`Principal::is`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,13 @@
-//! Which namespaces may use an image, which nodes may fetch it, and which tags only an administrator may change.
+//! Which namespaces may use an image, and which nodes may fetch it.
 //!
 //! A tag under `gantry.local/NAMESPACE/` is private to that namespace, and every other tag is shared. An image is available to the namespaces
 //! that have a tag of it or already use it.
 //!
 //! **Invariant:** knowing a digest grants nothing here. The nodes' stores keep that promise for what a namespace pulls or imports.
-//! **Invariant:** no shared tag changes the meaning of a name that a namespace has a private tag for.
-//! Out of scope: the permissions of callers, and the grants that nodes present to each other (`control-plane`).
+//! **Invariant:** no shared tag changes the meaning of a name that a namespace has a private tag for. The exception is a service with
+//! the pull policy `build`, whose name means exactly the tag that was built or pushed.
+//! Out of scope: the tags that only an administrator may change (`admission::policy::tags`); the permissions of callers, and the grants
+//! that nodes present to each other (`control-plane`).
 //!
 //! # Example
 //!
@@ -13,6 +15,7 @@
 //!
 //! - A service of `shop` names `web:v1`. [`resolve`] finds the private tag, even if a shared tag `web:v1` exists.
 //! - A service of `blog` names the image by its digest. `blog` sees no tag of it and has never used it, so [`check_use`] denies the write.
+//!   If the reference names a registry and the pull policy allows a pull, the write passes instead, and `blog` must pull the image itself.
 //! - The tag is removed while the service of `shop` uses the image. It remains [available](is_available) to `shop`, so that the service
 //!   can still be updated and rolled back.
 //! - A node asks for the image. It [may fetch](may_fetch) it if it runs a replica of that service, but not if it only runs `blog`, unless

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** data is removed only while no remaining service mounts it. A service that starts to mount it cancels the deletion,
 //! unless it is the volume of a deleted Kubernetes claim, on which no replica starts.
-//! Out of scope: calling the nodes (`control-plane`).
+//! Out of scope: calling the nodes (`control-plane`), and a recovery, which cancels all pending deletions (`moves::recovery`).
 //!
 //! # Example
 //!
@@ -30,7 +30,8 @@ use crate::writes::unchanged;
 /// The next step of a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The node is down or has not reported since a recovery, or replicas are still stopping.
+    /// The node is down, replicas are still stopping, or the volume is being renamed. A released volume also waits while a pod mounts
+    /// it, and for its node's first report since a recovery.
     Wait,
     /// The node must remove the data.
     Remove,

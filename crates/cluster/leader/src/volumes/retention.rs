@@ -12,7 +12,8 @@
 //! - never while beta or alpha is down or has not reported since a recovery, or while the volume is disputed;
 //! - never if beta has lost its copy, however old and large alpha's is. `gantry doctor` then reports it.
 //!
-//! A standby copy whose policy has ended does not wait for the retention period, as long as its original exists.
+//! A standby copy stays while a policy or a move uses it ([`Located::is_in_move`]). After that, it does not wait for the retention period,
+//! as long as its original exists.
 
 mod diagnosis;
 

@@ -1,11 +1,13 @@
 //! The Pod Security level of a namespace, and its changes.
 //!
-//! **Invariant:** only a privileged namespace has services or backup policies with host access. It stays privileged for as long as it has one.
-//! Out of scope: who its editors are (`gantry-auth`).
+//! **Invariant:** only a privileged namespace has services or backup policies with host access. It stays privileged for as long as it
+//! has one. The editors of a privileged namespace may add host access too.
+//! Out of scope: who its editors are (`gantry-auth`), the rule that an automatically raised namespace has none (`operations::editors` in
+//! `control-plane`), and concurrent writes (the parent module).
 //!
 //! # Example
 //!
-//! The namespace `tools` has no level, and an administrator deploys a service there that mounts `/var/log` of the node.
+//! The namespace `tools` has no level and no editors, and an administrator deploys a service there that mounts `/var/log` of the node.
 //!
 //! 1. [`raise_levels`] adds the level `privileged` to the same transaction, with an annotation that names the cause. Had a user set any
 //!    level, or isolated the namespace, nothing would be raised.
@@ -63,8 +65,8 @@ impl HostAccess {
     }
 }
 
-/// Makes each namespace without a level privileged if the decision gives one of its services or volumes host access, and adds a warning. Call it
-/// before [`super::check_write`], and only for a caller who may use host access.
+/// Makes each namespace without a level privileged if the decision gives one of its services or volumes host access, and adds a
+/// warning. Call it before [`super::check_write`], and only for a caller who may use host access.
 ///
 /// # Errors
 /// Fails if the settings of a namespace cannot be stored.
@@ -134,7 +136,8 @@ fn raise(state: &State, env: &dyn Env, namespace: &Name, cause: &str) -> Result<
     Ok(with_event(admitted.transaction, namespace, message))
 }
 
-/// Returns the transaction that undoes [`raise_levels`] for a namespace; `None` while it has host access.
+/// Returns the transaction that undoes [`raise_levels`] for a namespace; `None` while it has host access, or while
+/// `volume undelete` can bring back a backup policy that has.
 #[must_use]
 pub fn reset_level(state: &State, env: &dyn Env, stored: &Resource) -> Option<Transaction> {
     let namespace = &stored.metadata.name;

@@ -2,6 +2,7 @@
 //!
 //! A recovery loses the end of the cluster's history, but the disks keep what happened in it. A copy that the lost history may have
 //! changed is marked as *unverified*. This module only marks copies and stops replicas; the parent module chooses among the copies.
+//! Copies of every kind are marked. [`copies::of`] finds the record of one that the lost history has renamed.
 //!
 //! **Invariant:** a copy becomes unverified only in its node's first report since a recovery. A later report can keep the mark on that
 //! volume, but cannot pass it to another, so a node cannot put a volume in doubt at will.

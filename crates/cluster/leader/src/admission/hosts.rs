@@ -411,7 +411,7 @@ pub fn is_of(attachment: &Attachment, gateway: Claimant<'_>) -> bool {
     attachment.namespace == *gateway.namespace && attachment.gateway == *gateway.name
 }
 
-/// Returns the namespace of a ListenerSet's listener, whose name is `NAMESPACE/SET/NAME`.
+/// Returns the namespace of a ListenerSet's listener, whose name starts with `NAMESPACE/SET/NAME`.
 #[must_use]
 pub fn set_namespace(listener: &str) -> Option<&str> {
     listener.split_once('/').map(|(namespace, _)| namespace)

@@ -30,7 +30,7 @@ const VALUE_BYTES_MAX: usize = 4096;
 const COOKIE_BYTES_MAX: usize = 128;
 /// Maximum number of listeners of a gateway, and of attachments of a route.
 const LISTENERS_MAX: usize = 4096;
-/// Maximum length of a listener's name, in bytes. That of a listener set's listener consists of three Kubernetes names.
+/// Maximum length of a listener's name, in bytes. That of a listener set's listener consists of three Kubernetes names and a host.
 const LISTENER_NAME_BYTES_MAX: usize = 1024;
 
 /// The headers that delimit a message or apply to one connection (RFC 9110, 7.6.1). Changing one would allow request smuggling.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::approval;
 use super::condition::{ACCEPTED, CONFLICTED, Condition, Failure, PROGRAMMED, RESOLVED_REFS, Stamp};
 use super::reader::{Namespaces, Reader};
-use super::subject::{Document, Type, number, text_or};
+use super::subject::{Document, Subject, Type, number, text_or};
 use crate::acme;
 
 /// Maximum number of listeners of a Gateway with its sets.
@@ -50,6 +50,17 @@ pub(super) struct Candidate {
     ignored: Vec<String>,
 }
 
+/// Returns the name of a listener in the native gateway. A route keeps the hosts that it has on a listener of that name without another
+/// check, so the name of a set's listener includes its hostname: by changing that, an editor must not widen what was granted.
+fn native_name(owner: &Subject, listener: &Value) -> String {
+    let name = listener.text("name");
+    match listener.text("hostname") {
+        _ if owner.kind == Type::Gateway => name.to_string(),
+        "" => format!("{}/{}/{name}", owner.namespace, owner.name),
+        hostname => format!("{}/{}/{name}/{hostname}", owner.namespace, owner.name),
+    }
+}
+
 impl Candidate {
     /// Returns the listeners of the Gateway or ListenerSet that is being read.
     pub(super) fn all(reader: &mut Reader<'_>, document: &Document<'_>) -> Vec<Self> {
@@ -64,10 +75,7 @@ impl Candidate {
         let mut candidate = Self {
             section: Section {
                 name: name.to_string(),
-                native_name: match owner.kind == Type::Gateway {
-                    true => name.to_string(),
-                    false => format!("{}/{}/{name}", owner.namespace, owner.name),
-                },
+                native_name: native_name(owner, listener),
                 port: number(listener, "port").unwrap_or_default(),
                 host: HostPattern::Any,
                 kinds: Vec::new(),

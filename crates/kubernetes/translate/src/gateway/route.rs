@@ -291,7 +291,10 @@ fn claim_hosts(
             }
         }
     }
-    hosts.retain(|host| granted.contains(host) || !refused.values().flatten().any(|other| other == host));
+    // A host that matches no listener has not been checked, and would count as the route's own if a listener came to match it.
+    if !granted.is_empty() || !refused.is_empty() {
+        hosts.retain(|host| granted.contains(host));
+    }
     for (index, binding) in bindings.iter_mut().enumerate() {
         let (Ok(sections), Some(conflict)) = (&mut binding.sections, &binding.conflict) else {
             continue;

@@ -359,3 +359,25 @@ fn a_port_of_an_isolated_namespace_is_reserved_for_it() {
     set_gateway(&mut cluster, "listeners: [{name: own, port: 9003, protocol: TCP}]");
     assert!(!edge(&cluster).allows_node_ports);
 }
+
+#[test]
+fn widening_a_listener_grants_a_route_no_further_host() {
+    for hostnames in ["a.other.test, team.other.test", "'*.other.test'"] {
+        let mut cluster = public();
+        become_tenant(&mut cluster);
+        isolate(&mut cluster, &["team.other.test"]);
+        set_listeners(
+            &mut cluster,
+            "shop/a",
+            "{name: a, port: 8080, protocol: HTTP, hostname: a.other.test}",
+        );
+        let spec = format!("{{parentRefs: [{{kind: ListenerSet, name: a}}], hostnames: [{hostnames}]}}");
+        cluster.set_spec("HTTPRoute/shop/a", &spec);
+        assert_eq!(verdict(&cluster, "HTTPRoute/shop/a"), SERVED, "{hostnames}");
+
+        set_listeners(&mut cluster, "shop/a", "{name: a, port: 8080, protocol: HTTP}");
+        let rules = native_route(&cluster, "shop", "httproute_a").unwrap_or_default().rules;
+        let is_taken = rules.iter().any(|rule| rule.host.matches("team.other.test"));
+        assert!(!is_taken, "{hostnames}: {rules:?}");
+    }
+}

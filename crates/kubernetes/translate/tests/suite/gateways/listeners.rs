@@ -225,21 +225,24 @@ fn listener_sets_attach_where_they_are_allowed_and_the_older_one_keeps_a_host() 
         &format!("{shop}, {{name: tcp, port: 80, protocol: TCP}}"),
     );
     set_gateway(&mut cluster, &format!("listeners: [{HTTP}], {WITH_SETS}"));
-    assert_eq!(served(&cluster), ["http", "team/older/shop"]);
+    assert_eq!(served(&cluster), ["http", "team/older/shop/shop.test"]);
     assert_eq!(status(&cluster, "Gateway/edge")["attachedListenerSets"], 1);
     assert_eq!(
         status(&cluster, "ListenerSet/team/older")["listeners"][0]["attachedRoutes"],
         1
     );
     let route = native_route(&cluster, "team", "httproute_a").expect("it is attached");
-    assert_eq!(route.attachments[0].to_string(), "default/edge:team/older/shop");
+    assert_eq!(
+        route.attachments[0].to_string(),
+        "default/edge:team/older/shop/shop.test"
+    );
     assert_eq!(
         conditions(&status(&cluster, "ListenerSet/newer")),
         "Accepted=False/ListenersNotValid, Programmed=False/ListenersNotValid"
     );
 
     cluster.delete_custom("ListenerSet/team/older");
-    assert_eq!(served(&cluster), ["http", "default/newer/shop"]);
+    assert_eq!(served(&cluster), ["http", "default/newer/shop/shop.test"]);
     assert_eq!(native_route(&cluster, "team", "httproute_a"), None);
 }
 

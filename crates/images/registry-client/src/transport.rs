@@ -33,6 +33,8 @@ use crate::tls;
 
 /// A failed mirror is skipped for this long.
 const MIRROR_COOLDOWN: DurationMs = DurationMs(60_000);
+/// Maximum number of hosts whose clients are kept. A registry can redirect to any number of hosts.
+const CLIENTS_MAX: usize = 64;
 /// Maximum characters of a registry's error message that are shown.
 const MESSAGE_CHARS_MAX: usize = 300;
 
@@ -371,7 +373,12 @@ impl Transport {
             false => self.dialer.clone(),
         };
         let client = Fetcher::new(dialer, settings, self.options.timing.connect);
-        lock(&self.clients).insert(key, client.clone());
+        let mut clients = lock(&self.clients);
+        if clients.len() >= CLIENTS_MAX {
+            // This costs only idle connections.
+            clients.clear();
+        }
+        clients.insert(key, client.clone());
         Ok(client)
     }
 

@@ -21,7 +21,8 @@ use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response};
 use tokio::io::AsyncWrite;
 use tokio::net::{TcpStream, UnixStream};
-use tokio::task::JoinSet;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::{AbortHandle, JoinSet};
 
 use self::protocol::{
     ACCEPTED, CONNECTED, DATA, FAILED, LAST_DATA, NOT_TLS, PLAIN, REQUEST, RESPONSE, RESPONSE_WITHOUT_BODY, TLS, read,
@@ -32,6 +33,12 @@ use crate::{ConnectError, Dialer, Scheme, Target};
 
 /// How long an unused connection is kept. The requests of a transfer follow each other closely, and each connection holds a process.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum idle connections of this process. A server chooses the hosts that it redirects to, and could otherwise keep a worker for each.
+const IDLE_MAX: usize = 16;
+
+/// One permit for each idle connection, of whichever client.
+static IDLE_PERMITS: Semaphore = Semaphore::const_new(IDLE_MAX);
 
 /// A failed request.
 #[derive(Debug, thiserror::Error)]
@@ -256,32 +263,46 @@ impl Connection {
     }
 }
 
-/// Idle connections, each with the timer that removes it.
+/// A connection that waits for the next request.
+#[derive(Debug)]
+struct Idle {
+    connection: Connection,
+    /// Removes it from its pool.
+    timer: AbortHandle,
+    _permit: SemaphorePermit<'static>,
+}
+
 #[derive(Debug, Default)]
-struct Pool(Mutex<Vec<(Connection, tokio::task::AbortHandle)>>);
+struct Pool(Mutex<Vec<Idle>>);
 
 impl Pool {
     fn take(&self, target: &Target) -> Option<Connection> {
-        let mut idle = self.lock();
-        let index = idle.iter().rposition(|(connection, _)| connection.target == *target)?;
-        let (connection, timer) = idle.remove(index);
-        timer.abort();
-        Some(connection)
+        let mut pool = self.lock();
+        let index = pool.iter().rposition(|idle| idle.connection.target == *target)?;
+        let idle = pool.remove(index);
+        idle.timer.abort();
+        Some(idle.connection)
     }
 
+    /// Keeps the connection, or closes it if the process has enough idle ones.
     fn put(self: Arc<Self>, connection: Connection) {
+        let Ok(permit) = IDLE_PERMITS.try_acquire() else { return };
         let timer = tokio::spawn(Self::expire(Arc::downgrade(&self)));
-        self.lock().push((connection, timer.abort_handle()));
+        self.lock().push(Idle {
+            connection,
+            timer: timer.abort_handle(),
+            _permit: permit,
+        });
     }
 
     async fn expire(pool: Weak<Self>) {
         tokio::time::sleep(IDLE_TIMEOUT).await;
         if let Some(pool) = pool.upgrade() {
-            pool.lock().retain(|(_, timer)| timer.id() != tokio::task::id());
+            pool.lock().retain(|idle| idle.timer.id() != tokio::task::id());
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<(Connection, tokio::task::AbortHandle)>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<Idle>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -292,20 +313,35 @@ mod tests {
 
     use super::*;
 
+    fn connection_over(channel: UnixStream) -> Connection {
+        Connection {
+            target: Target::new(Scheme::Http, "registry.invalid", 80),
+            channel,
+            _process: None,
+            _task: JoinSet::new(),
+        }
+    }
+
+    #[tokio::test]
+    async fn all_clients_share_one_limit_on_idle_connections() {
+        let pools = Vec::from_iter((0..2 * IDLE_MAX).map(|_| Arc::new(Pool::default())));
+        for pool in &pools {
+            let (channel, _) = UnixStream::pair().expect("two sockets");
+            pool.clone().put(connection_over(channel));
+        }
+        assert_eq!(pools.iter().map(|pool| pool.lock().len()).sum::<usize>(), IDLE_MAX);
+        drop(pools);
+        assert_eq!(IDLE_PERMITS.available_permits(), IDLE_MAX);
+    }
+
     /// Reads the response of a worker that sends these bytes.
     async fn response_of(sent: &[u8]) -> io::Result<Vec<u8>> {
         let (mut channel, mut theirs) = UnixStream::pair()?;
         theirs.write_all(sent).await?;
         drop(theirs);
         exchange(&mut channel, worker::Upload::new(0).1).await?;
-        let connection = Connection {
-            target: Target::new(Scheme::Http, "registry.invalid", 80),
-            channel,
-            _process: None,
-            _task: JoinSet::new(),
-        };
         let mut body = FetchBody {
-            connection: Some(connection),
+            connection: Some(connection_over(channel)),
             pool: None,
         };
         let mut content = Vec::new();

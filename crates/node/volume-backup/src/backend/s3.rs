@@ -34,6 +34,18 @@ const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 /// Ends a listing that a faulty server continues forever. A page has up to 1,000 files.
 const PAGES_MAX: usize = 10_000;
 
+/// Maximum size of a response that is no file. A page of 1,000 keys with S3's maximum of 1,024 bytes has less than half of this.
+const PAGE_BYTES_MAX: u64 = 4 << 20;
+
+/// Returns how many files of a section are listed at most. The server may be an editor's, and each file takes 40 bytes of the agent's memory.
+const fn files_max(section: Section) -> usize {
+    match section {
+        Section::Keys | Section::Locks => 10_000,
+        Section::Snapshots | Section::Index => 200_000,
+        Section::Packs => 1_000_000,
+    }
+}
+
 pub struct Bucket {
     client: Fetcher,
     /// Runs the requests on the threads that send them. `None` once the bucket is dropped.
@@ -168,13 +180,17 @@ impl Bucket {
         }
         let range_bytes = request.range.as_ref().map_or(0, |range| range.end - range.start);
         let timeout = REQUEST_TIMEOUT + Duration::from_secs((range_bytes + body.len() as u64) / BYTES_PER_SECOND_MIN);
+        let bytes_max = match request.file {
+            Some(_) => FILE_BYTES_MAX.max(range_bytes),
+            None => PAGE_BYTES_MAX,
+        };
         // S3 requires the header also for an empty body.
         if builder.method_ref() == Some(&http::Method::PUT) {
             builder = builder.header("content-length", body.len());
         }
         let builder = builder.header("user-agent", "gantry");
         let request = builder.body(Bytes::copy_from_slice(body)).map_err(io::Error::other)?;
-        let exchange = self.exchange(request, FILE_BYTES_MAX.max(range_bytes));
+        let exchange = self.exchange(request, bytes_max);
         let runtime = self.runtime.as_ref().expect("only `drop` takes the runtime");
         let finished = runtime.block_on(async { tokio::time::timeout(timeout, exchange).await });
         finished.map_err(|_| io::Error::other(format!("timed out after {} s", timeout.as_secs())))?
@@ -314,6 +330,11 @@ impl Backend for Bucket {
             files.extend(
                 own.filter_map(|entry| Some((Id::parse(entry.key.rsplit('/').next()?)?, entry.size.unwrap_or(0)))),
             );
+            let limit = files_max(section);
+            if files.len() > limit {
+                let reason = format!("{prefix} has more than {limit} files: prune the repository, or use another");
+                return Err(self.failure(None, reason));
+            }
             token = page.next_continuation_token;
             if token.is_none() {
                 return Ok(files);

@@ -1,6 +1,9 @@
 //! Repositories on SeaweedFS, which verifies signatures. It runs in a private network namespace with only loopback.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gantry_dialer::Dialer;
 use gantry_volume_backup::{Credentials, Error, Location, Repository};
@@ -73,4 +76,40 @@ fn a_repository_on_s3_supports_all_operations() {
         fixture.repository.snapshots(None),
         Err(Error::Unreachable { .. })
     ));
+}
+
+/// Answers each listing with 1,000 keys and a continuation token, and any other request with a few bytes.
+fn serve_endless_listing(listener: &TcpListener, pages: &AtomicUsize) {
+    let key = format!("shop/keys/{}", "0".repeat(64));
+    let entry = format!(
+        "<Contents><Key>{key}</Key><LastModified>2026-01-01T00:00:00Z</LastModified><ETag>e</ETag><Size>1</Size></Contents>"
+    );
+    let page = format!(
+        "<ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{}\
+         <NextContinuationToken>more</NextContinuationToken></ListBucketResult>",
+        entry.repeat(1000)
+    );
+    for mut stream in listener.incoming().flatten() {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
+        let is_listing = head.contains("list-type");
+        let has_ended = is_listing && pages.fetch_add(1, Ordering::SeqCst) >= 20;
+        let body = if is_listing && !has_ended { &page } else { "config" };
+        let length = body.len();
+        let response = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
+        drop(stream.write_all(response.as_bytes()));
+    }
+}
+
+#[test]
+fn an_endless_listing_of_keys_is_refused_after_a_few_pages() {
+    static PAGES: AtomicUsize = AtomicUsize::new(0);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || serve_endless_listing(&listener, &PAGES));
+    let location = format!("s3:http://{address}/backups/shop").parse().unwrap();
+    let opened = Repository::open_or_create(&location, &credentials(), &Dialer::unrestricted());
+    let error = opened.map(drop).unwrap_err().to_string();
+    assert!(error.contains("has more than 10000 files"), "{error}");
+    assert_eq!(PAGES.load(Ordering::SeqCst), 11);
 }

@@ -111,7 +111,9 @@ impl Checker {
                     false => self.pods.disrupted_at = now,
                 }
             }
-            Some(Workload::StatefulSet) if is_stopped && after.desired_reason.is(StopCause::ScaledIn) => {
+            Some(Workload::StatefulSet)
+                if is_stopped && before.is_active() && after.desired_reason.is(StopCause::ScaledIn) =>
+            {
                 self.check_scale_in(now, after);
             }
             Some(Workload::Pod) if is_stopped && after.desired_reason.to_string().ends_with("is drained") => {

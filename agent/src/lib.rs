@@ -100,6 +100,8 @@ pub use gantry_ingress::process::run as serve_ingress;
 pub use gantry_worker::enable as enable_workers;
 pub use host::confinement::{confine_dns, confine_dns_broker, confine_ingress};
 pub use host::worker::run_worker;
+pub use moves::repository_process::job::run as run_repository_process;
+pub use moves::repository_process::protocol::JOB as REPOSITORY_JOB;
 pub use offline::{halt, mounts_below, run_dir_owner, set_servers};
 pub use session::membership::is_rejected;
 

@@ -76,6 +76,11 @@ impl Containers {
         (inner.shim.clone(), inner.layout.clone(), inner.cgroup_parent.clone())
     }
 
+    /// Returns the cgroup below which the agent creates its own.
+    pub(crate) fn cgroup_parent(&self) -> &str {
+        &self.inner.cgroup_parent
+    }
+
     /// Installs the shim, creates the driver for the containers of replicas, thaws what the previous agent has left frozen, and ends its
     /// builds.
     pub(crate) async fn open(config: &AgentConfig) -> Result<Self, ApiError> {

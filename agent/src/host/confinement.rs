@@ -153,7 +153,7 @@ fn filter_system_calls(capabilities: u64) -> nix::Result<()> {
     seccomp::load(&Vec::from_iter(filter.into_iter().map(seccomp::unpack)), ALL_THREADS)
 }
 
-/// Returns how much memory the ingress may use on this node, and how much the DNS servers.
+/// Returns how much memory the ingress may use on this node. The DNS servers get as much, and so do the backups.
 pub(crate) fn memory_limit() -> ByteSize {
     let memory = super::capacity::memory().unwrap_or_default();
     ByteSize(memory.0 / MEMORY_DIVISOR).max(MEMORY_LIMIT_MIN)

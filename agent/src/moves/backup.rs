@@ -4,9 +4,7 @@
 //! **Invariant:** retention removes only snapshots with the identity of the volume that has just been backed up, and none
 //! if they were taken under a later `keep` than the server knows, or while the server's clock disagrees with this one.
 
-use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,16 +12,15 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::api::BackupObstacle;
 use gantry_proto::internal::{BackUpVolumeReply, BackUpVolumeRequest, VolumeRepository};
 use gantry_rpc::task;
-use gantry_volume_backup::{BackupRequest, Error, Freeze, Keep, Repository, Snapshot};
+use gantry_volume_backup::{Error, Freeze, Keep, Snapshot};
 use gantry_volume_sync::Control;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use super::Moves;
-use super::repository::{
-    TAG_ALLOCATED, TAG_CHECKPOINT, TAG_IDENTITY, TAG_LABEL, check_name, identity_of, in_repository, to_proto,
-    volume_error, with_flag,
-};
+use super::repository::{check_name, in_repository, volume_error, with_flag};
+use super::repository_process::{BackupSource, IfMissing, RepositoryError, RepositoryProcess};
+use super::snapshot_tags::{TAG_ALLOCATED, TAG_CHECKPOINT, TAG_IDENTITY, TAG_LABEL, identity_of, to_proto};
 use crate::drivers::freezer::{Frozen, Scope};
 use crate::drivers::volumes::gate::Activity;
 use crate::drivers::volumes::metadata;
@@ -157,11 +154,10 @@ impl Moves {
         let mut reply = BackUpVolumeReply::default();
         let activity = self.begin_backup(name)?;
         turn.report_start();
-        let history = match self.history(target, Repository::open_or_create).await? {
-            Ok(history) => history,
+        let (repository, history) = match self.history(target, IfMissing::Create).await? {
+            Ok(opened) => opened,
             Err(obstacle) => return Ok(blocked(reply, obstacle)),
         };
-        let repository = history.repository;
         reply.repository_id = repository.id().to_string();
         if history.is_new_volume && !request.new_volume {
             return Ok(blocked(reply, BackupObstacle::NewVolume));
@@ -256,7 +252,7 @@ impl Moves {
 
     async fn save_snapshot(
         &self,
-        repository: &Arc<Repository>,
+        repository: &Arc<RepositoryProcess>,
         turn: &Turn,
         activity: Arc<Activity>,
         keep_tag: String,
@@ -352,13 +348,12 @@ fn later_keep_tag(snapshot: &Snapshot, request: &BackUpVolumeRequest) -> Option<
 }
 
 async fn apply_retention(
-    repository: Arc<Repository>,
+    repository: Arc<RepositoryProcess>,
     saved: &Snapshot,
     request: &BackUpVolumeRequest,
     before_jump: Option<Timestamp>,
 ) -> Result<(), ApiError> {
     let counts = request.keep.unwrap_or_default();
-    let series = saved.series.clone();
     let tag = format!("{TAG_IDENTITY}{}", identity_of(saved).unwrap_or_default());
     let mut keep = Keep {
         last: counts.last,
@@ -373,7 +368,7 @@ async fn apply_retention(
         return Ok(());
     }
     keep.also_as_of = before_jump.map(Timestamp::millis);
-    in_repository(&saved.series, move || repository.forget(&series, &tag, &keep).map(drop)).await
+    in_repository(&saved.series, move || repository.forget(tag, keep)).await
 }
 
 /// The users of a volume, as the thread of its backup sees them.
@@ -388,7 +383,12 @@ struct Writers {
 }
 
 impl Writers {
-    fn back_up(mut self, repository: &Repository, name: &str, keep_tag: String) -> Result<Snapshot, Error> {
+    fn back_up(
+        mut self,
+        repository: &RepositoryProcess,
+        name: &str,
+        keep_tag: String,
+    ) -> Result<Snapshot, RepositoryError> {
         let store = self.moves.store.clone();
         let activity = Arc::clone(&self.activity);
         let dir = store.volume(name);
@@ -398,7 +398,6 @@ impl Writers {
             path: dir.clone(),
             cause,
         };
-        let root = File::open(&data).map_err(|cause| failed("open", cause))?;
         let labels = metadata::labels(&dir).map_err(|cause| failed("read the labels of", cause))?;
         let labels = labels.iter().map(|(key, value)| format!("{TAG_LABEL}{key}={value}"));
         let usage = gantry_volume_sync::measure(&data, &Control::default()).ok();
@@ -409,17 +408,15 @@ impl Writers {
         let checkpoint = format!("{TAG_CHECKPOINT}{}:{}", lineage.step, lineage.checkpoint);
         // A full disk has no room for a directory. The backup then keeps its temporary data in memory.
         let scratch = store.create_scratch(name).unwrap_or_else(|_| dir.clone());
-        let request = BackupRequest {
-            series: name,
-            root: root.as_fd(),
+        let source = BackupSource {
+            root: &data,
             scratch: &scratch,
-            tags: &labels
+            tags: labels
                 .chain(allocated)
                 .chain([identity, checkpoint, keep_tag])
-                .collect::<Vec<_>>(),
-            cancel: &activity.is_cancelled,
+                .collect(),
         };
-        let saved = repository.backup(&request, &mut self);
+        let saved = repository.back_up(source, &mut self, &activity.is_cancelled);
         // A disk snapshot from during the backup has the first checkpoint, but lacks some of the data.
         if saved.is_ok() {
             metadata::raise_checkpoint(&dir);

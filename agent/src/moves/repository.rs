@@ -1,4 +1,4 @@
-//! Opens the repositories that servers name, and converts between their types and those of the API.
+//! Opens the repositories that servers name.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -6,56 +6,17 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gantry_dialer::Dialer;
-use gantry_model::volume_copy::Lineage;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::api::{BackupObstacle, VolumeSnapshot};
+use gantry_proto::api::BackupObstacle;
 use gantry_proto::internal::{SnapshotList, VolumeRepository};
-use gantry_volume_backup::{Credentials, Error, Location, Repository, Snapshot};
+use gantry_volume_backup::{Credentials, Error, Location};
 use tokio_util::sync::CancellationToken;
 
 use super::Moves;
+use super::repository_process::{History, IfMissing, Opening, RepositoryError, RepositoryProcess};
 use crate::drivers::volumes::metadata;
 use crate::host::on_own_thread;
 use crate::network::dialer;
-
-/// Tag with the space that the volume occupied, in bytes. The size of a snapshot includes holes.
-pub(super) const TAG_ALLOCATED: &str = "gantry.allocated=";
-
-/// Tag with one label of the volume, as `KEY=VALUE`.
-pub(super) const TAG_LABEL: &str = "gantry.label=";
-
-/// The prefix of the tag with the volume's identity.
-pub(super) const TAG_IDENTITY: &str = "gantry.identity=";
-
-/// The prefix of the tag with the step and the checkpoint of the volume's lineage, as `STEP:CHECKPOINT`.
-pub(super) const TAG_CHECKPOINT: &str = "gantry.checkpoint=";
-
-/// Returns whether a snapshot was taken of later data than a volume with this lineage has.
-fn is_later(snapshot: &Snapshot, lineage: &Lineage) -> bool {
-    let prefix = format!("{TAG_CHECKPOINT}{}:", lineage.step);
-    let checkpoint = snapshot.tags.iter().find_map(|tag| tag.strip_prefix(&prefix));
-    checkpoint.and_then(|text| text.parse::<u64>().ok()) > Some(lineage.checkpoint)
-}
-
-/// Returns the identity of the volume that a snapshot is of, unless another program has made it.
-pub(super) fn identity_of(snapshot: &Snapshot) -> Option<&str> {
-    snapshot.tags.iter().find_map(|tag| tag.strip_prefix(TAG_IDENTITY))
-}
-
-/// [`Repository::open`] or [`Repository::open_or_create`].
-type Open = fn(&Location, &Credentials, &Dialer) -> Result<Repository, Error>;
-
-/// A repository with the snapshots that have a volume's name.
-pub(super) struct History {
-    pub(super) repository: Arc<Repository>,
-    /// The latest snapshot of this very volume.
-    pub(super) latest: Option<Snapshot>,
-    /// Whether there are only snapshots of earlier volumes, whose data may exist nowhere else.
-    pub(super) is_new_volume: bool,
-    /// Whether the volume has been rolled back to before one of its snapshots.
-    pub(super) is_rolled_back: bool,
-}
 
 impl Moves {
     /// Serves `NodeAgent.ListSnapshots`. A repository that does not exist yet has none.
@@ -68,32 +29,28 @@ impl Moves {
     }
 
     async fn read_snapshots(&self, request: VolumeRepository) -> Result<SnapshotList, ApiError> {
-        let repository = match self.open_repository(&request, Repository::open).await {
+        let repository = match self.open_repository(&request, IfMissing::Fail).await {
             Err(error) if error.code == ErrorCode::NotFound && request.id.is_empty() => {
                 return Ok(SnapshotList::default());
             }
             opened => opened?,
         };
-        let series = request.volume.clone();
-        let found = in_repository(&request.volume, move || repository.snapshots(Some(&series))).await?;
-        let snapshots = found.iter().map(to_proto).collect();
-        Ok(SnapshotList { snapshots })
+        in_repository(&request.volume, move || repository.list()).await
     }
 
-    /// Opens the repository that the server expects, and compares its snapshots with the volume. `open` applies if none is expected.
+    /// Opens the repository that the server expects, and compares its snapshots with the volume. `if_missing` applies if none is expected.
     pub(super) async fn history(
         &self,
         request: &VolumeRepository,
-        open: Open,
-    ) -> Result<Result<History, BackupObstacle>, ApiError> {
+        if_missing: IfMissing,
+    ) -> Result<Result<(Arc<RepositoryProcess>, History), BackupObstacle>, ApiError> {
         let is_known = !request.id.is_empty();
-        let open: Open = if is_known { Repository::open } else { open };
-        let repository = match self.open_repository(request, open).await {
+        let if_missing = if is_known { IfMissing::Fail } else { if_missing };
+        let repository = match self.open_repository(request, if_missing).await {
             Err(error) if error.code == ErrorCode::NotFound => return Ok(Err(BackupObstacle::MissingRepository)),
             Ok(other) if is_known && other.id() != request.id => return Ok(Err(BackupObstacle::OtherRepository)),
             opened => opened?,
         };
-        let series = request.volume.clone();
         let dir = self.store.volume(&request.volume);
         let read = move || {
             let lineage = dir.exists().then(|| metadata::ensure_lineage(&dir)).transpose();
@@ -102,26 +59,23 @@ impl Moves {
                 path: dir,
                 cause,
             })?;
-            let own = lineage.as_ref().map(|lineage| lineage.uid.to_string());
-            let mut snapshots = repository.snapshots(Some(&series))?;
-            snapshots.retain(|snapshot| identity_of(snapshot).is_some());
-            let latest = snapshots
-                .iter()
-                .rfind(|snapshot| identity_of(snapshot) == own.as_deref());
-            Ok(History {
-                repository: Arc::new(repository),
-                latest: latest.cloned(),
-                is_new_volume: latest.is_none() && !snapshots.is_empty(),
-                is_rolled_back: lineage.is_some_and(|own| snapshots.iter().any(|snapshot| is_later(snapshot, &own))),
-            })
+            let history = repository.history(lineage)?;
+            Ok((Arc::new(repository), history))
         };
         in_repository(&request.volume, read).await.map(Ok)
     }
 
-    pub(super) async fn open_repository(&self, request: &VolumeRepository, open: Open) -> Result<Repository, ApiError> {
+    pub(super) async fn open_repository(
+        &self,
+        request: &VolumeRepository,
+        if_missing: IfMissing,
+    ) -> Result<RepositoryProcess, ApiError> {
         let name = &request.volume;
         check_name(name)?;
-        let location: Location = request.location.parse().map_err(|error| to_api_error(name, &error))?;
+        let location: Location = request
+            .location
+            .parse()
+            .map_err(|error: Error| to_api_error(name, error.into()))?;
         let given = request.credentials.clone().unwrap_or_default();
         let some = |text: String| (!text.is_empty()).then_some(text);
         let credentials = Credentials {
@@ -133,15 +87,23 @@ impl Moves {
         let data_dir = self.volumes.data_dir();
         let volume = self.store.volume(name);
         let excluded = [volume.join("_data"), volume, data_dir.join("volumes"), data_dir.into()];
-        let isolated = dialer::isolated(&self.dialer, &self.shared, &request.namespace);
-        let dialer = isolated.unwrap_or_else(|| self.dialer.clone());
+        let opening = Opening {
+            location: request.location.clone(),
+            credentials,
+            series: name.clone(),
+            if_missing,
+            isolation: dialer::isolation(&self.shared, &request.namespace),
+            cgroup_parent: self.replicas.cgroup_parent().to_string(),
+        };
+        let dialer = self.dialer.clone();
         let checked = move || match &location {
             Location::Directory(path) if is_within(path, &excluded) => Err(Error::Invalid {
                 what: "backup location",
                 value: location.to_string(),
                 expected: "a path without '..', outside the volume and the agent's data directory",
-            }),
-            Location::Directory(_) | Location::S3 { .. } => open(&location, &credentials, &dialer),
+            }
+            .into()),
+            Location::Directory(_) | Location::S3 { .. } => RepositoryProcess::open(&opening, dialer),
         };
         in_repository(name, checked).await
     }
@@ -173,13 +135,13 @@ fn is_within(path: &Path, directories: &[PathBuf]) -> bool {
 /// Runs an operation on a thread of its own, since it may take hours. A panic becomes an error.
 pub(super) async fn in_repository<T: Send + 'static>(
     volume: &str,
-    operation: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    operation: impl FnOnce() -> Result<T, RepositoryError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let outcome = on_own_thread("backup", operation).await.map_err(|error| {
         let reason = format!("failed to access the repository: {error}");
         volume_error(ErrorCode::Internal, volume, reason)
     })?;
-    outcome.map_err(|error| to_api_error(volume, &error))
+    outcome.map_err(|error| to_api_error(volume, error))
 }
 
 /// Awaits `work` to its end, and sets `flag` if it is cancelled before.
@@ -196,33 +158,8 @@ pub(super) fn volume_error(code: ErrorCode, volume: &str, reason: impl Into<Stri
     ApiError::new(code, format!("volume {volume}"), reason.into())
 }
 
-/// Only a server that cannot reach this node sees `Unavailable`, so that it does not mistake the repository for the node.
-fn to_api_error(volume: &str, error: &Error) -> ApiError {
-    let code = match error {
-        Error::Invalid { .. }
-        | Error::MissingCredential { .. }
-        | Error::WrongPassword { .. }
-        | Error::Denied { .. }
-        | Error::Refused { .. }
-        | Error::AmbiguousSnapshot { .. }
-        | Error::WrongContent { .. } => ErrorCode::Invalid,
-        Error::NoRepository { .. } | Error::NoSnapshot { .. } => ErrorCode::NotFound,
-        Error::Io { cause, .. } if cause.kind() == std::io::ErrorKind::StorageFull => ErrorCode::Exhausted,
-        _ => ErrorCode::Conflict,
-    };
-    volume_error(code, volume, error.to_string())
-}
-
-pub(super) fn to_proto(snapshot: &Snapshot) -> VolumeSnapshot {
-    VolumeSnapshot {
-        id: snapshot.id.clone(),
-        volume: snapshot.series.clone(),
-        taken_at_ms: snapshot.time,
-        files: snapshot.files,
-        size_bytes: snapshot.bytes,
-        added_bytes: snapshot.added_bytes,
-        volume_uid: identity_of(snapshot).unwrap_or_default().to_string(),
-    }
+fn to_api_error(volume: &str, error: RepositoryError) -> ApiError {
+    volume_error(error.code, volume, error.reason)
 }
 
 #[cfg(test)]

@@ -3,19 +3,19 @@
 //! **Invariant:** credentials stay in memory, and only until the copy is complete or the move has ended.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::fd::AsFd;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use gantry_model::volume_move::{CopyState, MOVE_VOLUMES_MAX, Transfer};
 use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, Timestamp};
-use gantry_proto::internal::{PrepareRestoreRequest, SnapshotList};
-use gantry_volume_backup::{Repository, Snapshot};
+use gantry_proto::internal::{PrepareRestoreRequest, SnapshotList, VolumeRepository};
+use gantry_volume_backup::Snapshot;
 use gantry_volume_sync::Usage;
 use tokio_util::sync::CancellationToken;
 
-use super::repository::{TAG_ALLOCATED, TAG_LABEL, identity_of, in_repository, to_proto, with_flag};
+use super::repository::{in_repository, with_flag};
+use super::repository_process::{IfMissing, RepositoryProcess};
+use super::snapshot_tags::{TAG_ALLOCATED, TAG_LABEL, identity_of, to_proto};
 use super::store::MoveStore;
 use super::{Moves, conflict};
 use crate::drivers::volumes::metadata;
@@ -26,11 +26,20 @@ const PREPARED_MAX: usize = 64;
 /// How long a prepared restore waits for its assignment.
 const ASSIGNMENT_WAIT_MAX: DurationMs = DurationMs::secs(300);
 
-/// The snapshots of a restore. The series of each is the name of its volume.
+/// The snapshots of a restore.
 #[derive(Clone)]
 pub(super) struct PreparedRestore {
     prepared_at: Timestamp,
-    snapshots: Vec<(Arc<Repository>, Snapshot)>,
+    snapshots: Vec<ChosenSnapshot>,
+}
+
+/// A snapshot that waits for its restore. Its repository is closed meanwhile, because an open one is a process.
+#[derive(Clone)]
+struct ChosenSnapshot {
+    source: VolumeRepository,
+    /// A digest of the snapshot, so the same one is found again.
+    id: String,
+    usage: Usage,
 }
 
 impl Moves {
@@ -42,22 +51,21 @@ impl Moves {
             return refused(ErrorCode::Invalid, format!("expected 1 to {MOVE_VOLUMES_MAX} volumes"));
         }
         let mut snapshots = Vec::new();
+        let mut found = Vec::new();
         for volume in request.volumes {
             let source = volume.repository.unwrap_or_default();
-            let name = source.volume.clone();
-            let namespace = source.namespace.clone();
-            let moves = self.clone();
-            let read = async move {
-                let repository = Arc::new(moves.open_repository(&source, Repository::open).await?);
-                let opened = Arc::clone(&repository);
-                let series = source.volume.clone();
-                let snapshot = in_repository(&source.volume, move || opened.find(&series, &volume.snapshot)).await?;
-                let series = source.volume;
-                Ok((repository, Snapshot { series, ..snapshot }))
-            };
-            snapshots.push(self.restore_readers.run(&namespace, &name, read).await?);
+            let read = self.clone().find_snapshot(source.clone(), volume.snapshot);
+            let (_, snapshot) = self
+                .restore_readers
+                .run(&source.namespace, &source.volume, read)
+                .await?;
+            found.push(to_proto(&snapshot));
+            snapshots.push(ChosenSnapshot {
+                source,
+                usage: usage(&snapshot),
+                id: snapshot.id,
+            });
         }
-        let found = snapshots.iter().map(|(_, snapshot)| to_proto(snapshot)).collect();
         let prepared_at = self.shared.clock.now();
         let mut restores = self.restores();
         if restores.len() >= PREPARED_MAX {
@@ -66,6 +74,16 @@ impl Moves {
         }
         restores.insert(id, PreparedRestore { prepared_at, snapshots });
         Ok(SnapshotList { snapshots: found })
+    }
+
+    async fn find_snapshot(
+        self,
+        source: VolumeRepository,
+        selector: String,
+    ) -> Result<(RepositoryProcess, Snapshot), ApiError> {
+        let repository = self.open_repository(&source, IfMissing::Fail).await?;
+        let find = move || repository.find(selector).map(|snapshot| (repository, snapshot));
+        in_repository(&source.volume, find).await
     }
 
     pub(super) fn restores(&self) -> MutexGuard<'_, BTreeMap<MoveId, PreparedRestore>> {
@@ -90,16 +108,16 @@ impl Moves {
         self.save(transfer, CopyState::Copying).await?;
         self.report(transfer, Some(CopyState::Copying), None);
         self.fetch_images(transfer, cancel).await?;
-        let names: Vec<String> = snapshots.iter().map(|(_, snapshot)| snapshot.series.clone()).collect();
+        let names: Vec<String> = snapshots.iter().map(|chosen| chosen.source.volume.clone()).collect();
         let prepare = move |store: &MoveStore, transfer: &Transfer| {
             store.remove_copies(transfer)?;
             store.prepare(transfer, &names)
         };
         self.on_disk(transfer, "create the copy", prepare).await?;
-        let sizes = snapshots.iter().map(|(_, snapshot)| usage(snapshot));
+        let sizes = snapshots.iter().map(|chosen| chosen.usage);
         self.check_space(transfer, sizes.collect(), cancel).await?;
-        for (repository, snapshot) in snapshots {
-            self.restore_volume(transfer, repository, snapshot, cancel).await?;
+        for chosen in snapshots {
+            self.restore_volume(transfer, chosen, cancel).await?;
         }
         let now = self.shared.clock.wall();
         let publish = move |store: &MoveStore, transfer: &Transfer| store.publish(transfer, now);
@@ -109,7 +127,7 @@ impl Moves {
         Ok(())
     }
 
-    fn prepared_snapshots(&self, transfer: &Transfer) -> Result<Vec<(Arc<Repository>, Snapshot)>, ApiError> {
+    fn prepared_snapshots(&self, transfer: &Transfer) -> Result<Vec<ChosenSnapshot>, ApiError> {
         let Some(PreparedRestore { snapshots, .. }) = self.restores().get(&transfer.id).cloned() else {
             let reason =
                 "the target's agent has restarted and lacks the repository's credentials: run the restore again";
@@ -117,11 +135,11 @@ impl Moves {
         };
         match snapshots
             .iter()
-            .find(|(_, snapshot)| !transfer.includes(&snapshot.series))
+            .find(|chosen| !transfer.includes(&chosen.source.volume))
         {
-            Some((_, snapshot)) => Err(conflict(
+            Some(chosen) => Err(conflict(
                 transfer,
-                format!("{} is not part of the restore", snapshot.series),
+                format!("{} is not part of the restore", chosen.source.volume),
             )),
             None => Ok(snapshots),
         }
@@ -130,26 +148,31 @@ impl Moves {
     async fn restore_volume(
         &self,
         transfer: &Transfer,
-        repository: Arc<Repository>,
-        snapshot: Snapshot,
+        chosen: ChosenSnapshot,
         cancel: &CancellationToken,
     ) -> Result<(), ApiError> {
-        let name = snapshot.series.clone();
+        let name = chosen.source.volume.clone();
+        let found = self.clone().find_snapshot(chosen.source, chosen.id).await;
+        let (repository, snapshot) = found.map_err(|error| not_restored(transfer, &name, &error))?;
         let labels = labels(&snapshot);
         let dir = self.store.staged(transfer, &name);
         let identity = identity_of(&snapshot).map(String::from);
         let create = move |_: &MoveStore, _: &Transfer| {
             metadata::write_restored(&dir, &labels, identity.as_deref())?;
             std::fs::create_dir(dir.join("_data"))?;
-            File::open(dir.join("_data"))
+            Ok(dir.join("_data"))
         };
         let data = self.on_disk(transfer, "create the copy", create).await?;
         let is_cancelled = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_cancelled);
-        let work = in_repository(&name, move || repository.restore(&snapshot, data.as_fd(), &flag));
+        let work = in_repository(&name, move || repository.restore(&snapshot, &data, &flag));
         let restored = with_flag(cancel, &is_cancelled, work).await;
-        restored.map_err(|error| conflict(transfer, format!("failed to restore {name}: {}", error.reason)))
+        restored.map_err(|error| not_restored(transfer, &name, &error))
     }
+}
+
+fn not_restored(transfer: &Transfer, volume: &str, error: &ApiError) -> ApiError {
+    conflict(transfer, format!("failed to restore {volume}: {}", error.reason))
 }
 
 fn tags<'a>(snapshot: &'a Snapshot, prefix: &'a str) -> impl Iterator<Item = &'a str> {

@@ -2,10 +2,9 @@
 //!
 //! **Invariant:** neither changes the volume, nor anything in the repository except for a lock.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::fd::AsFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -13,12 +12,13 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{BackupObstacle, SnapshotVerification};
 use gantry_proto::internal::{BackUpVolumeReply, CheckBackupsRequest, VolumeRepository};
 use gantry_rpc::task;
-use gantry_volume_backup::{Comparison, Coverage, Error, Repository, Snapshot};
+use gantry_volume_backup::{Comparison, Coverage, Error, Snapshot};
 use gantry_volume_sync::Usage;
 
 use super::Moves;
 use super::backup::{Turn, blocked};
 use super::repository::{in_repository, volume_error, with_flag};
+use super::repository_process::{IfMissing, RepositoryError, RepositoryProcess};
 use super::restore::usage;
 use super::store::MoveStore;
 use crate::drivers::volumes::gate::Activity;
@@ -48,32 +48,27 @@ impl Moves {
         coverage: Coverage,
     ) -> Result<BackUpVolumeReply, ApiError> {
         let mut reply = BackUpVolumeReply::default();
-        let history = match self.history(target, Repository::open).await? {
-            Ok(history) => history,
+        let (repository, history) = match self.history(target, IfMissing::Fail).await? {
+            Ok(opened) => opened,
             // The first backup creates it.
             Err(BackupObstacle::MissingRepository) if target.id.is_empty() => return Ok(reply),
             Err(obstacle) => return Ok(blocked(reply, obstacle)),
         };
-        reply.repository_id = history.repository.id().to_string();
+        reply.repository_id = repository.id().to_string();
         if history.is_new_volume {
             return Ok(blocked(reply, BackupObstacle::NewVolume));
         }
         let is_cancelled = Arc::new(AtomicBool::new(false));
-        let repository = history.repository;
-        let series = target.volume.clone();
         let flag = Arc::clone(&is_cancelled);
-        let check = move || match repository.check(&series, coverage, &flag) {
-            Err(damage @ Error::Damaged { .. }) => Ok(damage.to_string()),
-            result => result.map(|()| String::new()),
-        };
-        reply.damage = with_flag(&turn.cancel, &is_cancelled, in_repository(&target.volume, check)).await?;
+        let check = in_repository(&target.volume, move || repository.check(coverage, &flag));
+        reply.damage = with_flag(&turn.cancel, &is_cancelled, check).await?.unwrap_or_default();
         Ok(reply)
     }
 
     /// Restores a snapshot to a scratch directory, and compares that with the volume.
     pub(super) async fn verify(
         &self,
-        repository: &Arc<Repository>,
+        repository: &Arc<RepositoryProcess>,
         snapshot: &Snapshot,
         turn: &Turn,
         activity: Arc<Activity>,
@@ -103,25 +98,26 @@ impl Moves {
 
 fn restore_and_compare(
     store: &MoveStore,
-    repository: &Repository,
+    repository: &RepositoryProcess,
     snapshot: &Snapshot,
     cancel: &AtomicBool,
-) -> Result<Comparison, Error> {
+) -> Result<Comparison, RepositoryError> {
     let data = store.volume(&snapshot.series).join("_data");
-    let prepare = || -> io::Result<(File, File)> {
-        // The restored root gets the volume's permissions, so it is inside the private directory.
-        let copy = store.create_scratch(&snapshot.series)?.join("restored");
-        fs::create_dir(&copy)?;
-        check_space(&copy, snapshot)?;
-        Ok((File::open(&copy)?, File::open(&data)?))
-    };
-    let (restored, original) = prepare().map_err(|cause| Error::Io {
+    let restored = create_copy_directory(store, snapshot).map_err(|cause| Error::Io {
         action: "create a second copy of",
         path: data.clone(),
         cause,
     })?;
-    repository.restore(snapshot, restored.as_fd(), cancel)?;
-    repository.compare(snapshot, restored.as_fd(), original.as_fd(), cancel)
+    repository.restore(snapshot, &restored, cancel)?;
+    repository.compare(snapshot, &restored, &data, cancel)
+}
+
+fn create_copy_directory(store: &MoveStore, snapshot: &Snapshot) -> io::Result<PathBuf> {
+    // The restored root gets the volume's permissions, so it is inside the private directory.
+    let copy = store.create_scratch(&snapshot.series)?.join("restored");
+    fs::create_dir(&copy)?;
+    check_space(&copy, snapshot)?;
+    Ok(copy)
 }
 
 /// Fails if the copy would put the node under disk pressure.

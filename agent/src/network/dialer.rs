@@ -7,6 +7,7 @@ use std::sync::Arc;
 use gantry_datapath::LocalNetwork;
 use gantry_dialer::{AddressPolicy, Dialer};
 use gantry_model::Name;
+use gantry_model::resource::Isolation;
 use gantry_rpc::ServerPool;
 
 use crate::node::cluster_view::ClusterView;
@@ -19,9 +20,15 @@ pub(crate) fn restricted(shared: Arc<Shared>, servers: ServerPool, local_run_dir
 
 /// Returns the stricter dialer for what an isolated namespace makes the agent fetch, or `None` if `namespace` is not isolated.
 pub(crate) fn isolated(dialer: &Dialer, shared: &Shared, namespace: &str) -> Option<Dialer> {
+    let (namespace, isolation) = isolation(shared, namespace)?;
+    Some(dialer.isolated(&namespace, &isolation))
+}
+
+/// Returns the name and the settings of a namespace if it is isolated.
+pub(crate) fn isolation(shared: &Shared, namespace: &str) -> Option<(Name, Isolation)> {
     let namespace = Name::new(namespace).ok()?;
-    let view = shared.cluster_view.load();
-    Some(dialer.isolated(&namespace, view.isolation(&namespace)?))
+    let isolation = Isolation::clone(shared.cluster_view.load().isolation(&namespace)?);
+    Some((namespace, isolation))
 }
 
 /// Returns the addresses of the cluster and the exceptions; `None` until the node has its assignment.

@@ -114,9 +114,14 @@ impl Dialer {
     /// # Errors
     /// [`ConnectError::NoPolicy`], or if the machine's addresses cannot be listed.
     pub fn internal_networks(&self) -> Result<Vec<Ipv4Net>, ConnectError> {
-        let policy = self.policy.as_ref().and_then(|source| source());
-        let policy = policy.ok_or(ConnectError::NoPolicy)?;
+        let policy = self.policy().ok_or(ConnectError::NoPolicy)?;
         internal_networks(&policy, &members(&policy)?).map_err(ConnectError::Tcp)
+    }
+
+    /// Returns the current policy, or `None` if the dialer is unrestricted or has none yet.
+    #[must_use]
+    pub fn policy(&self) -> Option<AddressPolicy> {
+        self.policy.as_ref().and_then(|source| source())
     }
 
     /// Replaces the proxies of the environment.

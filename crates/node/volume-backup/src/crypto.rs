@@ -1,7 +1,5 @@
 //! restic's authenticated encryption (AES-256-CTR, then Poly1305-AES) and its key files.
 
-use std::sync::{Mutex, PoisonError};
-
 use aws_lc_rs::cipher::{AES_128, AES_256, Algorithm, EncryptingKey, EncryptionContext, UnboundCipherKey};
 use aws_lc_rs::{constant_time, hmac};
 use data_encoding::BASE64;
@@ -20,15 +18,6 @@ const SCRYPT_COST: (u64, u32, u32) = (1 << 15, 8, 3);
 const SCRYPT_MEMORY_BYTES_MAX: u128 = 128 << 20;
 const SCRYPT_WORK_BYTES_MAX: u128 = 4 << 30;
 const SCRYPT_FACTOR_MAX: u32 = 128;
-
-/// About a second of work, which is more than the key files of restic and of Gantry take.
-const SCRYPT_USUAL_WORK_BYTES_MAX: u128 = 512 << 20;
-
-/// Held while a key is derived, so that a process needs that memory only once.
-static DERIVING: Mutex<()> = Mutex::new(());
-
-/// The same for key files that take more work than [`SCRYPT_USUAL_WORK_BYTES_MAX`], so that they delay only each other.
-static DERIVING_COSTLY: Mutex<()> = Mutex::new(());
 
 /// A master key, or the key that a password yields.
 pub struct Key {
@@ -160,8 +149,6 @@ impl KeyFile {
         let parameters = scrypt::Params::new(log_n, self.r, self.p, 64).ok()?;
         let salt = BASE64.decode(self.salt.as_bytes()).ok()?;
         let mut key = [0; 64];
-        let lock = deriving_lock(memory_bytes * u128::from(self.p));
-        let _deriving = lock.lock().unwrap_or_else(PoisonError::into_inner);
         scrypt::scrypt(password.as_bytes(), &salt, &parameters, &mut key).ok()?;
         Key::from_parts(&key[..32], &key[32..48], &key[48..])
     }
@@ -175,23 +162,9 @@ impl KeyFile {
     }
 }
 
-fn deriving_lock(work_bytes: u128) -> &'static Mutex<()> {
-    match work_bytes <= SCRYPT_USUAL_WORK_BYTES_MAX {
-        true => &DERIVING,
-        false => &DERIVING_COSTLY,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_costly_derivation_does_not_block_a_usual_one() {
-        let _costly = deriving_lock(SCRYPT_WORK_BYTES_MAX).lock().unwrap();
-        let file = KeyFile::new(&Key::generate(), "password", String::new());
-        assert!(file.derive("password").is_some());
-    }
 
     #[test]
     fn any_change_or_truncation_is_detected() {

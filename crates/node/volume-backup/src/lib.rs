@@ -8,6 +8,8 @@
 //! with its ID before it is used.
 //! **Invariant:** frozen writers never wait for the repository.
 //!
+//! A hostile repository can take any amount of memory, so a daemon must use this crate in a process with a limit.
+//!
 //! Memory use does not depend on the size of a volume, but the format stores each directory as one blob, which is held
 //! in memory. The format is implemented here because `rustic_core` 0.13 holds the whole index in memory and cannot skip
 //! holes; `docs/design/crates.md` has the figures.
@@ -47,6 +49,7 @@ use std::sync::atomic::AtomicBool;
 
 use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
+use serde::{Deserialize, Serialize};
 
 pub use error::{Error, Result};
 pub use location::{Credentials, Location};
@@ -57,7 +60,7 @@ pub struct Repository {
 }
 
 /// A completed backup.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     /// 64 hexadecimal digits, of which restic shows the first 8.
     pub id: String,
@@ -110,7 +113,7 @@ pub trait Freeze {
 
 /// Which snapshots of a series to keep: the `last` ones, and the newest of each of the most recent hours, days, ISO
 /// weeks, months and years (in UTC) that have one. If all counts are 0, all snapshots are kept.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the fields are described together")]
 pub struct Keep {
     pub last: u32,
@@ -134,7 +137,7 @@ pub struct Forgotten {
 }
 
 /// How much file content [`Repository::check`] reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Coverage {
     /// Randomly chosen packs with about 2 % of it, but about 64 MiB at least.
     Sample,
@@ -143,7 +146,7 @@ pub enum Coverage {
 }
 
 /// The regular files of a snapshot, as [`Repository::compare`] has found them.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
     /// Those with the same content in the copy and in the volume.
     pub identical_files: u64,

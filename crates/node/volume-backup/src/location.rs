@@ -4,6 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::Error;
 
 /// The address of a repository in restic's syntax: `/DIRECTORY` or `s3:[http[s]://]HOST[:PORT]/BUCKET[/PREFIX]`.
@@ -89,7 +91,7 @@ impl fmt::Display for Location {
 }
 
 /// The secrets of a repository. `Debug` omits them.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     /// Encrypts the repository (`RESTIC_PASSWORD`). Must not be empty.
     pub password: String,

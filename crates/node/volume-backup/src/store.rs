@@ -88,6 +88,12 @@ impl Store {
                 expected: "1 or 2",
             });
         }
+        if Id::parse(&config.id).is_none() {
+            return Err(Error::damaged(
+                Name::Config,
+                "its ID does not have 64 hexadecimal digits",
+            ));
+        }
         Ok(Self {
             backend,
             key,

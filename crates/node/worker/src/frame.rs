@@ -10,7 +10,7 @@ use crate::failure;
 pub const HEADER_BYTES: usize = 5;
 
 /// The largest payload. The CA certificates of a distribution have about 200 KiB, and hyper accepts response heads of 408 KiB.
-const PAYLOAD_BYTES_MAX: usize = 4 << 20;
+pub const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 /// How much of a stream one frame carries. It fits into the default buffer of a socket.
 pub const CHUNK_BYTES: usize = 128 << 10;

@@ -1,7 +1,8 @@
 //! Workers: processes without privileges, in which an agent runs the parsers of TLS, HTTP and compressed data.
 //!
 //! A worker is this binary, run as `gantry worker JOB` with an empty environment. Its standard input is a socket to the agent, over which
-//! both sides send [`frame`]s. It confines itself before it reads any.
+//! both sides send [`frame`]s. It confines itself before it reads any. The process for a backup repository is started the same way, but
+//! keeps its privileges and its environment.
 //!
 //! **Invariant:** after [`enable`], a job runs in a worker or fails. Other processes, such as the CLI, run the same code themselves.
 //! **Invariant:** the agent trusts a worker no more than the server or the archive that the worker reads.
@@ -78,7 +79,23 @@ impl Worker {
     /// # Errors
     /// Fails with a [`failure`] if it cannot be started or confined.
     pub fn start(job: &str, connection: Option<OwnedFd>) -> io::Result<(Self, UnixStream)> {
-        let spawned = Self::spawn(job, connection);
+        let mut command = command_for(job);
+        command
+            .env_clear()
+            .stdout(connection.map_or_else(Stdio::null, Stdio::from));
+        Self::start_command(command)
+    }
+
+    /// Like [`Worker::start`], for a job that opens its own connections, and so needs the agent's variables for proxies and CAs.
+    ///
+    /// # Errors
+    /// As for [`Worker::start`].
+    pub fn start_with_environment(job: &str) -> io::Result<(Self, UnixStream)> {
+        Self::start_command(command_for(job))
+    }
+
+    fn start_command(command: Command) -> io::Result<(Self, UnixStream)> {
+        let spawned = Self::spawn(command);
         let (worker, channel) = spawned.map_err(|error| failure(format!("failed to start: {error}")))?;
         match frame::read(&channel)? {
             (CONFINED, _) => Ok((worker, channel)),
@@ -86,22 +103,26 @@ impl Worker {
         }
     }
 
-    fn spawn(job: &str, connection: Option<OwnedFd>) -> io::Result<(Self, UnixStream)> {
+    fn spawn(mut command: Command) -> io::Result<(Self, UnixStream)> {
         let parent = PARENT.get().ok_or(io::ErrorKind::Unsupported)?;
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_read_timeout(Some(TIMEOUT))?;
         ours.set_write_timeout(Some(TIMEOUT))?;
-        // This is the running binary, even if an upgrade has replaced its file.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("gantry").args(["worker", job]).env_clear();
-        command.stdin(OwnedFd::from(theirs)).stderr(Stdio::null());
-        command.stdout(connection.map_or_else(Stdio::null, Stdio::from));
+        command.stdin(OwnedFd::from(theirs));
         let (reply, spawned) = mpsc::sync_channel(1);
         // If the thread is gone, so is `reply`.
         drop(parent.send(Message::Spawn(Box::new(command), reply)));
         let child = spawned.recv().map_err(io::Error::other)??;
         Ok((Self(Some(child)), ours))
     }
+}
+
+fn command_for(job: &str) -> Command {
+    // This is the running binary, even if an upgrade has replaced its file.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("gantry").args(["worker", job]);
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command
 }
 
 impl Drop for Worker {

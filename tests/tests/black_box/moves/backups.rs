@@ -457,3 +457,55 @@ fn a_restored_cluster_removes_no_snapshot_by_an_older_retention() {
     site.back_up();
     assert_eq!(site.snapshots().unwrap().len(), 3);
 }
+
+/// Matches the processes that have a repository open.
+const REPOSITORY_PROCESS: &str = "gantry worker repository";
+
+/// Sets the limit of the memory cgroup of process `$1` to `$2` bytes, with cgroup v1 or v2.
+const SET_MEMORY_LIMIT: &str = r#"group=$(sed -n 's/^[0-9]*:memory://p' /proc/$1/cgroup)
+    if [ "$group" ]; then cd /sys/fs/cgroup/memory$group; echo 0 >memory.swappiness; echo $2 >memory.limit_in_bytes
+    else cd /sys/fs/cgroup$(sed -n 's/^0:://p' /proc/$1/cgroup); echo 0 >memory.swap.max || :; echo $2 >memory.max; fi"#;
+
+/// Returns a cluster whose backups wait in their hook, with the repository open, while the volume has the file `hold`.
+fn start_with_waiting_hook() -> Site {
+    let hook = r#"[sh, -c, "touch /data/in-backup; while [ -e /data/hold ]; do usleep 20000; done"]"#;
+    let site = Site::start(SHAPE, &MANIFEST.replace("[touch, /data/in-backup]", hook));
+    site.back_up();
+    site
+}
+
+/// Starts a backup, and returns its client and the ID of its repository process once it waits in the hook.
+fn start_held_backup(site: &Site) -> (std::process::Child, String) {
+    site.run("touch /data/hold");
+    let mut command = site.cluster.command("h1", &["volume", "backup", "shop_data"]);
+    let client = command.stderr(Stdio::piped()).spawn().expect("the client starts");
+    site.run("test -e /data/in-backup");
+    let pid = site.cluster.lab.exec("h2", &["pgrep", "-nfx", REPOSITORY_PROCESS]).ok();
+    (client, pid.trim().to_string())
+}
+
+#[test]
+fn a_repository_beyond_the_memory_limit_fails_only_its_own_requests() {
+    let site = start_with_waiting_hook();
+    let lab = &site.cluster.lab;
+    let (client, pid) = start_held_backup(&site);
+    lab.until_memory_is_limited("h2", &pid);
+    // A lower limit stands in for a larger repository.
+    let _ = lab.exec("h2", &["sh", "-ec", SET_MEMORY_LIMIT, "sh", &pid, "64M"]).ok();
+    let oversized = site.repository.join("snapshots").join("0".repeat(64));
+    fs::File::create(&oversized).unwrap().set_len(100 << 20).unwrap();
+    site.run("rm /data/hold");
+
+    let failed = CommandOutput::of(&client.wait_with_output().unwrap());
+    assert!(
+        failed.code != 0 && failed.err.contains("run out of memory"),
+        "{failed:?}"
+    );
+    fs::remove_file(oversized).unwrap();
+    let next = site.back_up();
+    assert_eq!(site.snapshots().unwrap().last(), Some(&next));
+    until("no repository is open", || {
+        let found = lab.exec("h2", &["pgrep", "-fx", REPOSITORY_PROCESS]);
+        (found.code != 0).then_some(()).ok_or(found.out)
+    });
+}

@@ -37,12 +37,12 @@ const PAGES_MAX: usize = 10_000;
 /// Maximum size of a response that is no file. A page of 1,000 keys with S3's maximum of 1,024 bytes has less than half of this.
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns how many files of a section are listed at most. The server may be an editor's, and each file takes 40 bytes of the agent's memory.
+/// Returns how many files of a section are listed at most. The server may be an editor's, and each file takes 40 bytes of memory.
 const fn files_max(section: Section) -> usize {
     match section {
         Section::Keys | Section::Locks => 10_000,
         Section::Snapshots | Section::Index => 200_000,
-        Section::Packs => 1_000_000,
+        Section::Packs => PAGES_MAX * 1000,
     }
 }
 
@@ -344,11 +344,20 @@ impl Backend for Bucket {
     }
 }
 
+/// Why a page of a listing is not usable.
+#[derive(Debug, thiserror::Error)]
+enum PageError {
+    #[error("the response is incomplete")]
+    Incomplete,
+    #[error(transparent)]
+    Malformed(#[from] instant_xml::Error),
+}
+
 /// Pruning deletes the data of a snapshot that is not listed, so a page that was cut off must not pass for a short one.
-fn parse_page(page: &[u8]) -> std::result::Result<ListObjectsV2Response, String> {
+fn parse_page(page: &[u8]) -> std::result::Result<ListObjectsV2Response, PageError> {
     let page = String::from_utf8_lossy(page);
     if !page.trim_end().ends_with("</ListBucketResult>") {
-        return Err("the response is incomplete".into());
+        return Err(PageError::Incomplete);
     }
-    ListObjectsV2::parse_response(&page).map_err(|error| error.to_string())
+    Ok(ListObjectsV2::parse_response(&page)?)
 }

@@ -32,6 +32,8 @@ pub(super) struct Section {
     pub(super) kinds: Vec<Type>,
     pub(super) namespaces: Namespaces,
     pub(super) terminates_tls: bool,
+    /// Whether the Gateway has left it out of the native gateway.
+    pub(super) is_refused: bool,
 }
 
 /// A listener as it is written, and what has become of it.
@@ -81,6 +83,7 @@ impl Candidate {
                 kinds: Vec::new(),
                 namespaces: Namespaces::None,
                 terminates_tls: false,
+                is_refused: false,
             },
             native: None,
             is_approved: approval::is_approved(document.stored, listener),
@@ -100,6 +103,10 @@ impl Candidate {
         let mut native = Listener::new(self.section.native_name.as_str(), self.section.port, protocol);
         if native.port == 0 || self.section.name.is_empty() {
             return Err(unsupported("a listener needs a name and a port".to_string()));
+        }
+        // The native names of a set's listeners have slashes. A CRD without its pattern must not let a listener pose as another.
+        if self.section.name.contains('/') {
+            return Err(unsupported("the name of a listener must not contain '/'".to_string()));
         }
         if !matches!(protocol, ListenerProtocol::Tcp | ListenerProtocol::Udp) {
             native.host = host_pattern(listener.text("hostname")).map_err(unsupported)?;

@@ -172,6 +172,9 @@ pub(super) fn resolve(
     parents.insert(subject.clone(), own);
     for parent in parents.values_mut() {
         parent.assigned.clone_from(&assigned);
+        for listener in &mut parent.listeners {
+            listener.section.is_refused = listener.native.is_none() || parent.unserved.is_some();
+        }
     }
     parents
 }

@@ -312,8 +312,12 @@ fn claim_hosts(
 fn attachments(bindings: &[Binding<'_>]) -> Vec<Attachment> {
     let mut attachments = BTreeSet::new();
     for binding in bindings {
-        let named = binding.attached().iter();
-        attachments.extend(named.filter_map(|section| attachment(binding.gateway, &section.native_name)));
+        for section in binding.attached() {
+            // Other namespaces can get the hosts of a set's refused listener. A stored attachment would count as an earlier grant.
+            if !section.is_refused || binding.parent.kind == Type::Gateway {
+                attachments.extend(attachment(binding.gateway, &section.native_name));
+            }
+        }
     }
     Vec::from_iter(attachments)
 }

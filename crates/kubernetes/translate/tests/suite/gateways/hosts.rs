@@ -381,3 +381,30 @@ fn widening_a_listener_grants_a_route_no_further_host() {
         assert!(!is_taken, "{hostnames}: {rules:?}");
     }
 }
+
+#[test]
+fn a_route_on_a_refused_listener_keeps_no_host_that_another_namespace_gets() {
+    let mut cluster = public();
+    become_tenant(&mut cluster);
+    // The Gateway uses this port for TLS.
+    set_listeners(&mut cluster, "shop/a", "{name: a, port: 8443, protocol: HTTP}");
+    let spec = "{parentRefs: [{kind: ListenerSet, name: a}], hostnames: [a.other.test]}";
+    cluster.set_spec("HTTPRoute/shop/a", spec);
+    assert_eq!(attach(&mut cluster, "team/a", "a.other.test"), SERVED);
+
+    set_listeners(&mut cluster, "shop/a", "{name: a, port: 8080, protocol: HTTP}");
+    assert_eq!(verdict(&cluster, "HTTPRoute/shop/a"), CONFLICT);
+    assert_eq!(native_route(&cluster, "shop", "httproute_a"), None);
+}
+
+#[test]
+fn a_listener_cannot_take_the_native_name_of_another() {
+    let mut cluster = public();
+    set_listeners(
+        &mut cluster,
+        "shop/a",
+        "{name: a/a.other.test, port: 8080, protocol: HTTP}",
+    );
+    let found = conditions(&status(&cluster, "ListenerSet/shop/a")["listeners"][0]);
+    assert!(found.starts_with("Accepted=False/UnsupportedValue"), "{found}");
+}

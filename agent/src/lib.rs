@@ -340,6 +340,7 @@ impl Agent {
             copies: Default::default(),
             execs: Default::default(),
             builder,
+            build_turns: grpc::build::turns(),
             diagnostics: grpc::Diagnostics {
                 node: member.id,
                 credentials,

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::FutureExt;
 use gantry_build::{Builder, BuilderConfig, Cancel};
 use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
@@ -24,6 +25,7 @@ use gantry_proto::internal::AdmitBuildRequest;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_rpc::status::{from_error, to_error};
 use gantry_rpc::task::{self, JoinSetExt};
+use gantry_rpc::turns::{Turn, Turns};
 use gantry_rpc::{Idempotency, ServerPool, WithLimits};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -46,6 +48,14 @@ const ADMISSION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10
 
 /// How often a build compares its limits with the node's assignments.
 const REVOCATION_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// Maximum number of builds of one namespace that run on a node at a time. Each holds threads, and can hold workers.
+const NAMESPACE_BUILDS_MAX: usize = 4;
+
+/// Returns the turns for the builds of a node.
+pub(crate) fn turns() -> Arc<Turns> {
+    Arc::new(Turns::per_user(NAMESPACE_BUILDS_MAX))
+}
 
 /// The agent's dependencies of the build executor.
 pub(crate) struct BuilderDeps<'a> {
@@ -107,18 +117,49 @@ pub(super) async fn open(
         service.builder.contents(&request),
         cancel.clone(),
     );
-    // This task keeps the response stream open while the client can send, so it must end with the build, even on a
-    // panic.
-    let mut receiving = JoinSet::new();
-    receiving.spawn_boxed(Arc::clone(&remote).receive(input));
     let service = service.clone();
     task::spawn(async move {
-        let last = build(&service, request, &remote, &cancel).await;
+        // Its task keeps the response stream open while the client can send, so it must end with the build, even on a panic.
+        let mut receiving = JoinSet::new();
+        let last = match wait_for_turn(&service, &request, &remote).await {
+            Ok(_turn) => {
+                receiving.spawn_boxed(Arc::clone(&remote).receive(input));
+                build(&service, request, &remote, &cancel).await
+            }
+            Err(error) => Err(error),
+        };
         // The client may have disconnected.
         drop(output.send(last.map_err(|error| from_error(&error))).await);
         receiving.abort_all();
     });
     Ok(ReceiverStream::new(responses))
+}
+
+/// Waits until the build's namespace may run another build, and shows that as a step. A build for no namespace needs no turn.
+async fn wait_for_turn(
+    service: &NodeService,
+    request: &BuildRequest,
+    remote: &RemoteClient,
+) -> Result<Option<Turn>, ApiError> {
+    let Some(namespace) = request.namespace() else {
+        return Ok(None);
+    };
+    let turns = &service.build_turns;
+    if let Some(turn) = turns.acquire(namespace.as_str()).now_or_never() {
+        return Ok(Some(turn));
+    }
+    let id = remote.next_step_id();
+    let title = format!("waiting: namespace {namespace} already runs {NAMESPACE_BUILDS_MAX} builds on this node");
+    remote.emit(BuildEvent::Step { id, title, line: None }).await;
+    remote.emit(BuildEvent::Started { id, at: System.now() }).await;
+    let turn = tokio::select! {
+        turn = turns.acquire(namespace.as_str()) => turn,
+        () = interrupted(service, remote) => return Err(ApiError::unavailable("build", "it was cancelled")),
+        error = revoked(service, request) => return Err(error),
+    };
+    let at = System.now();
+    remote.emit(BuildEvent::Done { id, at, cached: false }).await;
+    Ok(Some(turn))
 }
 
 /// Asks a server whether this node may build for a namespace, and within which limits.

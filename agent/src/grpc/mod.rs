@@ -95,6 +95,8 @@ pub(crate) struct NodeService {
     pub(crate) execs: exec::instances::Instances,
     /// The image builder.
     pub(crate) builder: Arc<gantry_build::Builder>,
+    /// The running builds of each namespace.
+    pub(crate) build_turns: Arc<gantry_rpc::turns::Turns>,
     pub(crate) diagnostics: Diagnostics,
     pub(crate) usage: Arc<Recorder>,
     /// The node name.

@@ -1,9 +1,12 @@
 //! Images, containers and Dockerfiles cannot reach the node or stop its agent. The tests use marker files only.
 
 use std::fs;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, SharedCluster, until};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 
 const NODE: &str = "h2";
 
@@ -400,5 +403,69 @@ fn a_remote_context_cannot_make_the_client_read_its_own_files() {
     });
     for name in ["dockerfile", "ignore"] {
         assert_refused(&build(name), "resolves outside the build context");
+    }
+}
+
+#[test]
+fn the_fifth_build_of_a_namespace_waits_and_says_why() {
+    let cluster = &Cluster::start(gantry_tests::ClusterSpec {
+        servers: 1,
+        agents: 1,
+        lease_s: 20,
+    });
+    cluster.import_busybox(&["busybox:v1"]);
+    let slow = "RUN sleep 777";
+    let mut running =
+        Vec::from_iter((0..4).map(|index| BackgroundBuild::start(cluster, &format!("team/slow{index}"), slow)));
+    for build in &running {
+        build.until_printed("FROM busybox");
+    }
+    let mut fifth = BackgroundBuild::start(cluster, "team/fifth", "ENV A=1");
+    fifth.until_printed("namespace team already runs 4 builds");
+    let mut other = BackgroundBuild::start(cluster, "other/app", "ENV A=1");
+    assert!(other.client.wait().unwrap().success());
+    assert!(fifth.client.try_wait().unwrap().is_none());
+
+    running.pop();
+    assert!(fifth.client.wait().unwrap().success());
+}
+
+/// A build whose client is killed when this is dropped.
+struct BackgroundBuild {
+    client: std::process::Child,
+    log: std::path::PathBuf,
+}
+
+impl BackgroundBuild {
+    fn start(cluster: &Cluster, repository: &str, instructions: &str) -> Self {
+        let context = cluster.dir().join(repository);
+        fs::create_dir_all(&context).expect("the context is created");
+        fs::write(context.join("Dockerfile"), format!("FROM busybox:v1\n{instructions}\n")).expect("Dockerfile");
+        let log = context.with_extension("log");
+        let tag = format!("gantry.local/{repository}");
+        let mut command = cluster.command(
+            "h1",
+            &["build", "--progress", "plain", "-t", &tag, &context.to_string_lossy()],
+        );
+        command.stderr(fs::File::create(&log).expect("the log is created"));
+        let client = command.process_group(0).spawn().expect("the build starts");
+        Self { client, log }
+    }
+
+    fn until_printed(&self, text: &str) {
+        gantry_tests::until(text, || {
+            let log = fs::read_to_string(&self.log).unwrap_or_default();
+            log.contains(text).then_some(()).ok_or(log)
+        });
+    }
+}
+
+impl Drop for BackgroundBuild {
+    fn drop(&mut self) {
+        if matches!(self.client.try_wait(), Ok(None)) {
+            // The client is a child of the process that has entered its host.
+            let _ = killpg(Pid::from_raw(self.client.id().cast_signed()), Signal::SIGKILL);
+            drop(self.client.wait());
+        }
     }
 }

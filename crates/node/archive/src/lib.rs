@@ -19,6 +19,8 @@ mod extract;
 pub mod limits;
 mod pack;
 mod tarball;
+#[cfg(target_os = "linux")]
+pub mod unchanged;
 pub mod xattr;
 
 #[cfg(target_os = "linux")]

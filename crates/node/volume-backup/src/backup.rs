@@ -7,7 +7,9 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
+use gantry_archive::unchanged::{Flush, SETTLE_TIME};
 use gantry_env::{Env, System};
 use jiff::Timestamp;
 use tempfile::TempDir;
@@ -23,7 +25,6 @@ use crate::pack::{Queue, Writer};
 use crate::scan::{self, Draft, LargeFiles, Scan};
 use crate::snapshot::{self, SnapshotFile, Summary};
 use crate::spool::Spool;
-use crate::stamp::Flush;
 use crate::store::Store;
 use crate::{BackupRequest, Error, Freeze, Result, Snapshot};
 
@@ -120,7 +121,7 @@ impl<'a> Backup<'a> {
 
     /// Uses a snapshot as the base of the first pass, unless it proves nothing or has lost its trees.
     fn start_from(&mut self, parent: SnapshotFile) -> Result<()> {
-        self.flush = parent.gantry_flush.filter(Flush::is_from_this_boot);
+        self.flush = parent.gantry_flush.filter(|flush| flush.applies_to(&self.root));
         let reader = &mut self.archiver.reader;
         let mut tree = Some(parent.tree);
         for name in self.request.series.split('/') {
@@ -170,7 +171,8 @@ impl<'a> Backup<'a> {
     }
 
     fn live_pass(&mut self, large_files: LargeFiles<'_>) -> Result<Option<PathBuf>> {
-        let flush = Flush::perform(&self.root);
+        let now = Duration::from_millis(System.now().0);
+        let flush = Flush::perform(&self.root, now.saturating_sub(SETTLE_TIME));
         let changed = self.pass(large_files, None)?;
         self.flush = flush;
         Ok(changed)

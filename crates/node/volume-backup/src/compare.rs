@@ -8,6 +8,7 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
+use gantry_archive::unchanged::Flush;
 use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, proc_path};
 use nix::fcntl::OFlag;
@@ -17,7 +18,6 @@ use crate::lock::check_cancel;
 use crate::node::{Kind, Node};
 use crate::pack::on_large_stack;
 use crate::reader::Reader;
-use crate::stamp::Flush;
 use crate::store::Store;
 use crate::{Comparison, Error, Result, Snapshot, metadata, restore, scan, snapshot};
 
@@ -35,7 +35,7 @@ pub fn run(
             reader,
             restored: scan::reopen(restored)?,
             volume: scan::reopen(volume)?,
-            flush: flush.filter(Flush::is_from_this_boot),
+            flush: flush.filter(|flush| flush.applies_to(volume)),
             cancel,
             result: Comparison::default(),
         };
@@ -123,7 +123,7 @@ impl Compare<'_> {
         let (Some(flush), Ok(status)) = (&self.flush, original.metadata()) else {
             return false;
         };
-        metadata::read(original, &status, path).is_ok_and(|current| flush.proves_unchanged(node, &current, &status))
+        metadata::read(original, &status, path).is_ok_and(|current| current.is_unchanged_since(node, flush))
     }
 }
 

@@ -38,7 +38,6 @@ mod retention;
 mod scan;
 mod snapshot;
 mod spool;
-mod stamp;
 mod store;
 mod table;
 

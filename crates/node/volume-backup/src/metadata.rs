@@ -14,8 +14,7 @@ use rustix::fs::{self, AtFlags, CWD, FileType, Mode, Timespec, Timestamps, Xattr
 use rustix::io::Errno;
 
 use crate::error::Context;
-use crate::node::{Attribute, Kind, Node, encode_mode, encode_time, escape};
-use crate::store::parse_time;
+use crate::node::{Attribute, Kind, Node, decode_time, encode_mode, encode_time, escape};
 use crate::{Error, Result};
 
 /// The most attribute data of one entry, in Base64.
@@ -96,10 +95,12 @@ pub fn decode(node: &Node, field: &str) -> Result<Vec<u8>> {
 }
 
 fn timespec(text: &str, path: &Path) -> Result<Timespec> {
-    let nanoseconds = parse_time(text, format_args!("entry {path:?}"))?.as_nanosecond();
+    let Some((seconds, nanoseconds)) = decode_time(text) else {
+        return Err(Error::damaged(format_args!("entry {path:?}"), "a time is invalid"));
+    };
     Ok(Timespec {
-        tv_sec: nanoseconds.div_euclid(1_000_000_000) as i64,
-        tv_nsec: nanoseconds.rem_euclid(1_000_000_000) as i64,
+        tv_sec: seconds,
+        tv_nsec: nanoseconds.into(),
     })
 }
 

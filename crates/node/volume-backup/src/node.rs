@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
+use gantry_archive::unchanged::{FileTime, Flush, Version};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -101,6 +102,25 @@ impl Node {
         special.fold(self.mode & 0o777, |mode, (unix, _)| mode | unix)
     }
 
+    /// Returns whether the entry provably has the content of `old`, which was read after `flush`.
+    pub fn is_unchanged_since(&self, old: &Self, flush: &Flush) -> bool {
+        match (old.version(), self.version()) {
+            (Some(read), Some(current)) => old.kind == self.kind && flush.proves_unchanged(read, current),
+            _ => false,
+        }
+    }
+
+    /// Returns `None` if a time is invalid.
+    fn version(&self) -> Option<Version> {
+        Some(Version {
+            device: self.device_id,
+            inode: self.inode,
+            size: self.size,
+            ctime: decode_time(&self.ctime)?,
+            mtime: decode_time(&self.mtime)?,
+        })
+    }
+
     pub fn damaged(&self, reason: &str) -> Error {
         Error::damaged(format_args!("entry {:?}", self.name), reason)
     }
@@ -125,6 +145,14 @@ pub fn encode_mode(kind: Kind, mode: u32) -> u32 {
 pub fn encode_time(seconds: i64, nanoseconds: i64) -> String {
     let time = Timestamp::new(seconds.max(SECONDS_MIN), nanoseconds.try_into().unwrap_or(0));
     time.unwrap_or(Timestamp::MAX).to_string()
+}
+
+/// The inverse of [`encode_time`].
+pub fn decode_time(text: &str) -> Option<FileTime> {
+    const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
+    let nanoseconds = text.parse::<Timestamp>().ok()?.as_nanosecond();
+    let seconds = nanoseconds.div_euclid(NANOSECONDS_PER_SECOND);
+    Some((seconds as i64, nanoseconds.rem_euclid(NANOSECONDS_PER_SECOND) as u32))
 }
 
 /// Returns the content of a Go string literal for `name`.

@@ -8,6 +8,7 @@ use std::fs::{File, Metadata};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use gantry_archive::unchanged::Flush;
 use gantry_sys::Errno;
 use gantry_sys::path::{Resolve, proc_path};
 use gantry_sys::tree::PATH_BYTES_MAX;
@@ -24,7 +25,6 @@ use crate::lock::check_cancel;
 use crate::node::{Kind, Node};
 use crate::pack::Queue;
 use crate::spool::{Extent, Spool};
-use crate::stamp::Flush;
 use crate::{Error, Result, metadata};
 
 /// Smaller files are read instead of cloned, which takes about as long.
@@ -101,7 +101,7 @@ impl Scan<'_, '_> {
             .unwrap_or_default();
         match draft.node.kind {
             Kind::Dir => draft.entries = Some(self.directory(entry, path, base)?),
-            Kind::File if self.is_unchanged(base.as_ref(), &draft.node, &status)? => {
+            Kind::File if self.is_unchanged(base.as_ref(), &draft.node)? => {
                 draft.node.content = base.and_then(|base| base.node.content);
             }
             Kind::File => {
@@ -153,10 +153,10 @@ impl Scan<'_, '_> {
         Ok(base)
     }
 
-    fn is_unchanged(&self, base: Option<&Draft>, node: &Node, status: &Metadata) -> Result<bool> {
+    fn is_unchanged(&self, base: Option<&Draft>, node: &Node) -> Result<bool> {
         let base = base
             .zip(self.base_flush)
-            .filter(|(base, flush)| flush.proves_unchanged(&base.node, node, status));
+            .filter(|(base, flush)| node.is_unchanged_since(&base.node, flush));
         let Some(chunks) = base.and_then(|(base, _)| base.node.content.as_ref()) else {
             return Ok(false);
         };

@@ -1,5 +1,6 @@
 //! Snapshot files, and their relation to series.
 
+use gantry_archive::unchanged::Flush;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,6 @@ use crate::location::is_relative_path;
 use crate::lock::Lock;
 use crate::node::Node;
 use crate::reader::Reader;
-use crate::stamp::Flush;
 use crate::store::{self, Store};
 use crate::{Error, Result, Snapshot};
 

@@ -70,12 +70,12 @@ impl Index {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
             result => result.context("read", &self.path)?,
         }
-        Ok(slot == Stamp::new(&source.0, copy).0)
+        Ok(slot == Stamp::new(&source.0, copy.version()).0)
     }
 
     /// Records a complete copy, or with `None` clears the slot of a copy that is about to be modified.
     pub fn record(&self, copy: &Status, source: Option<Stamp>) -> Result<()> {
-        let slot = source.map_or([0; 16], |source| Stamp::new(&source.0, copy).0);
+        let slot = source.map_or([0; 16], |source| Stamp::new(&source.0, copy.version()).0);
         let write = |offset| self.stamps.write_all_at(&slot, offset).context("write", &self.path);
         offset(copy).map_or(Ok(()), write)
     }

@@ -37,7 +37,7 @@ impl SendOptions {
         Self {
             pass,
             bytes_per_second_max: None,
-            settle_time: Duration::from_secs(2),
+            settle_time: gantry_archive::unchanged::SETTLE_TIME,
         }
     }
 }
@@ -81,7 +81,7 @@ impl<'a, S: Read + Write> Sender<'a, S> {
         System.fill_random(&mut key);
         connection.send(&Message::Start { version, pass, key })?;
         connection.flush()?;
-        let mut detector = ChangeDetector::new(tree)?;
+        let mut detector = ChangeDetector::new(tree);
         if pass == Pass::Live {
             detector.flush(tree, options.settle_time);
         }

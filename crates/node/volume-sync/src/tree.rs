@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use gantry_archive::unchanged::Version;
 use gantry_sys::path::proc_path;
 use gantry_sys::tree::PATH_BYTES_MAX;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, StatxFlags, makedev, open, openat2, statx};
@@ -140,12 +141,14 @@ impl Status {
     }
 
     /// Returns the fields that a modification or a replacement of the file changes.
-    pub fn version(&self) -> Vec<u8> {
-        let times = [self.ctime, self.mtime].map(|(seconds, nanos)| [seconds.cast_unsigned(), nanos.into()]);
-        let fields = [self.id.0, self.id.1, self.size]
-            .into_iter()
-            .chain(times.into_iter().flatten());
-        fields.flat_map(u64::to_le_bytes).collect()
+    pub const fn version(&self) -> Version {
+        Version {
+            device: self.id.0,
+            inode: self.id.1,
+            size: self.size,
+            ctime: self.ctime,
+            mtime: self.mtime,
+        }
     }
 
     /// Returns the size without holes, approximately.

@@ -1,9 +1,12 @@
 //! Limits the number of concurrent steps and prevents two steps from building the same layer.
+//!
+//! **Invariant:** a namespace can always run one step, because the steps of another may never end.
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 use gantry_dockerfile::Key;
+use gantry_model::Name;
 
 use crate::cancel::Cancel;
 use crate::error::Result;
@@ -11,13 +14,15 @@ use crate::error::Result;
 /// A semaphore for steps, combined with per-key locks.
 #[derive(Debug)]
 pub(crate) struct Permits {
+    steps_max: usize,
     state: Mutex<State>,
     changed: Condvar,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
-    free: usize,
+    /// The namespace of each running step; `None` for a shared image.
+    running: Vec<Option<Name>>,
     locked: BTreeSet<Key>,
 }
 
@@ -30,15 +35,16 @@ pub(crate) struct KeyGuard<'a> {
 
 /// A permit to execute one step.
 #[derive(Debug)]
-pub(crate) struct Permit<'a>(&'a Permits);
+pub(crate) struct Permit<'a> {
+    permits: &'a Permits,
+    namespace: Option<Name>,
+}
 
 impl Permits {
-    pub(crate) fn new(count: usize) -> Self {
+    pub(crate) fn new(steps_max: usize) -> Self {
         Self {
-            state: Mutex::new(State {
-                free: count.max(1),
-                locked: BTreeSet::new(),
-            }),
+            steps_max,
+            state: Mutex::default(),
             changed: Condvar::new(),
         }
     }
@@ -57,12 +63,15 @@ impl Permits {
     }
 
     /// Waits for a permit.
-    pub(crate) fn permit(&self, cancel: &Cancel) -> Result<Permit<'_>> {
+    pub(crate) fn permit(&self, namespace: Option<Name>, cancel: &Cancel) -> Result<Permit<'_>> {
         cancel.wait_for(&self.state, &self.changed, |state| {
-            state.free = state.free.checked_sub(1)?;
-            Some(())
+            let has_room = state.running.len() < self.steps_max || !state.running.contains(&namespace);
+            has_room.then(|| state.running.push(namespace.clone()))
         })?;
-        Ok(Permit(self))
+        Ok(Permit {
+            permits: self,
+            namespace,
+        })
     }
 }
 
@@ -76,6 +85,24 @@ impl Drop for KeyGuard<'_> {
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        self.0.change(|state| state.free += 1);
+        self.permits.change(|state| {
+            if let Some(index) = state.running.iter().position(|namespace| *namespace == self.namespace) {
+                state.running.swap_remove(index);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_steps_of_one_namespace_do_not_block_another() {
+        let permits = Permits::new(2);
+        let cancel = Cancel::new().unwrap();
+        let take = |namespace| permits.permit(Name::new(namespace).ok(), &cancel);
+        let _running = ["busy", "busy", "other"].map(|namespace| take(namespace).unwrap());
+        assert_eq!(permits.state.lock().unwrap().running.len(), 3);
     }
 }

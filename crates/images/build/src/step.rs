@@ -86,7 +86,7 @@ impl BuildJob<'_> {
                 cached: true,
             });
         }
-        let _permit = self.builder.permits.permit(self.cancel)?;
+        let _permit = self.builder.permits.permit(self.request.namespace(), self.cancel)?;
         let upper = self.execute(id, (stage, step), top, &workspace)?;
         let record = self.commit(key, step, top, &upper)?;
         if let Some(own) = linked {

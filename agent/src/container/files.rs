@@ -131,8 +131,11 @@ pub fn data(container: &ContainerSpec, available: &OrdMap<DataId, Arc<DataRecord
         let record = available
             .get(&id)
             .ok_or_else(|| failure("has not reached this node yet", true))?;
-        let selected = mount.files(&record.data).map_err(|reason| failure(&reason, false))?;
-        size.add_files(&selected).map_err(|reason| failure(&reason, false))?;
+        let selected = mount
+            .files(&record.data)
+            .map_err(|error| failure(&error.to_string(), false))?;
+        size.add_files(&selected)
+            .map_err(|error| failure(&error.to_string(), false))?;
         files.extend(selected.into_iter().map(|(target, content)| DataFile {
             target: target.into(),
             uid: mount.uid,

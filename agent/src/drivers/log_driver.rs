@@ -20,9 +20,9 @@ pub(super) fn plan(launch: &LaunchSpec) -> Result<Option<ForwardPlan>, LaunchFai
         retryable,
         exit_code: 125,
     };
-    let settings = driver.settings().map_err(|reason| failure(reason, false))?;
+    let settings = driver.settings().map_err(|error| failure(error.to_string(), false))?;
     let tag = expand_log_tag(&settings.tag, |field| tag_field(launch, field));
-    let tag = tag.map_err(|reason| failure(reason, false))?;
+    let tag = tag.map_err(|error| failure(error.to_string(), false))?;
     let (address, format) = match driver.kind {
         LogDriverKind::Journald => (
             ForwardAddress::Unix(JOURNAL_SOCKET.into()),

@@ -65,7 +65,9 @@ pub(super) async fn prepare_container(
     target: &Container,
 ) -> Result<LaunchSpec, PrepareError> {
     if let Some(runtime) = &item.spec.template.runtime {
-        runtime.check_handler().map_err(PrepareError::Blocked)?;
+        runtime
+            .check_handler()
+            .map_err(|error| PrepareError::Blocked(error.to_string()))?;
     }
     await_deleted_predecessor(shared, item).await;
     let id = item.spec.template.container_id(item.id, &target.name);

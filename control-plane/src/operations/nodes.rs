@@ -55,7 +55,7 @@ fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
     for label in &request.labels {
         match label.split_once('=') {
             Some((key, value)) if !key.is_empty() => {
-                check_label(key, value).map_err(|reason| ApiError::invalid(object.clone(), reason))?;
+                check_label(key, value).map_err(|error| ApiError::invalid(object.clone(), error.to_string()))?;
                 node.labels.insert(key.to_string(), value.to_string());
             }
             None if !label.is_empty() => {

@@ -119,7 +119,7 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
         return Err(ApiError::invalid(format!("volume '{name}'"), reason));
     }
     let device = VolumeDevice::from_options(&request.options.into_iter().collect())
-        .map_err(|(reason, hint)| ApiError::invalid(format!("volume {name}"), reason).hint(hint))?;
+        .map_err(|error| ApiError::invalid(format!("volume {name}"), error.to_string()).hint(error.hint()))?;
     let labels = request.labels.into_iter().collect();
     create_missing(service, name.clone(), labels, device).await?;
     let created = find(service, &name).await?;

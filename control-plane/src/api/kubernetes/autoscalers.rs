@@ -100,7 +100,8 @@ async fn evaluate(
         (object.text("apiVersion") == resource.api_version())
             .then(|| ((*resource).clone(), scale::of(resource, &object)))
     };
-    let found = polled_autoscalers::target_types(&state, autoscaler, types)?
+    let found = polled_autoscalers::target_types(&state, autoscaler, types)
+        .map_err(|error| error.to_string())?
         .iter()
         .find_map(find);
     let (resource, scale) = found.ok_or("the target does not exist or cannot be scaled")?;
@@ -108,7 +109,7 @@ async fn evaluate(
     for query in polled_autoscalers::queries(autoscaler, &scale, types) {
         responses.push(match query {
             Ok(query) => fetch(context, &state, namespace, query).boxed().await,
-            Err(why) => Err(why),
+            Err(why) => Err(why.to_string()),
         });
     }
     let now = context.env.monotonic();

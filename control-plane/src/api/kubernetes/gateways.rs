@@ -90,7 +90,7 @@ async fn step(context: &Context, term: u64, controller: &mut Controller, state: 
     let ports = context.server_ports();
     let decide = || {
         let step = || controller.step(&state, context.env.as_ref(), &ports);
-        contain(step).map_err(|why| ApiError::internal("", why))
+        contain(step).map_err(|panic| ApiError::internal("", panic.to_string()))
     };
     let transaction = context.isolation.run(Cost::High, decide).await?;
     if transaction.ops.is_empty() {

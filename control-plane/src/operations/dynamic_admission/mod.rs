@@ -312,7 +312,10 @@ impl<'a> Admission<'a> {
     /// response: a denial is always an error.
     async fn call(&self, client: &WebhookClient, review: &Review<'_>) -> Result<Option<Value>, Status> {
         let response = match webhook_client::post(self.context, client, review.document.to_string()).await {
-            Ok(body) => self.compute(|| review.read(&body)).await?,
+            Ok(body) => self
+                .compute(|| review.read(&body))
+                .await?
+                .map_err(|error| error.to_string()),
             Err(why) => Err(why),
         };
         match response {

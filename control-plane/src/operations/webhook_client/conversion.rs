@@ -72,7 +72,9 @@ impl Converter {
         );
         let body = post(context, &self.client, review.document.to_string()).await?;
         let read = context.isolation.run(Cost::High, || Ok(review.read(&body))).await;
-        let converted = read.map_err(|error| error.to_string())??;
+        let converted = read
+            .map_err(|error| error.to_string())?
+            .map_err(|error| error.to_string())?;
         for (object, mut converted) in objects.into_iter().zip(converted) {
             versions.prune(&mut converted);
             *object = converted;

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use gantry_env::{Env, FreshIds};
 use gantry_model::object::{Role, TokenRecord};
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp, TokenId};
+use gantry_model::{ApiError, DurationMs, ErrorCode, KeywordError, Timestamp, TokenId};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
@@ -38,7 +38,7 @@ pub enum TokenError {
     Parts(usize),
     /// Invalid role.
     #[error("the join token has an {0}")]
-    Role(String),
+    Role(KeywordError),
     /// A part has too few or too many characters.
     #[error("the {part} of the join token has {actual} characters instead of {expected}: it was not copied completely")]
     Length {

@@ -50,7 +50,8 @@ impl Pools {
         let requested = [("--replica-pool", replicas), ("--service-pool", services)];
         for (option, pool) in requested.iter().filter_map(|(option, pool)| Some((option, (*pool)?))) {
             check_unreserved(pool).map_err(|reason| {
-                ApiError::invalid(format!("{option} {pool}"), reason).hint("choose a private range, or omit the option")
+                ApiError::invalid(format!("{option} {pool}"), reason.to_string())
+                    .hint("choose a private range, or omit the option")
             })?;
             if let Some(route) = routes
                 .iter()

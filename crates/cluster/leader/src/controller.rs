@@ -648,7 +648,7 @@ impl Controller {
         }
         self.work.put_back(later.into_iter().chain(left));
         if let Err(reason) = contain(|| self.place(&unscheduled, transaction)) {
-            return self.abandon_pass(transaction, reason);
+            return self.abandon_pass(transaction, reason.to_string());
         }
         if let Some((service, ops_max)) = isolated {
             self.limit_isolated(service, ops_max, transaction);

@@ -162,7 +162,7 @@ impl Session {
                 delta.map_or(SessionUpdate::UpToDate, SessionUpdate::Delta)
             }
             Err(reason) => {
-                subscriptions.quarantine(self.node, &reason);
+                subscriptions.quarantine(self.node, &reason.to_string());
                 SessionUpdate::Quarantined
             }
         }

@@ -68,7 +68,9 @@ impl<'a> Allowance<'a> {
     /// Checks that one more replica of a spec is allowed.
     pub(crate) fn check(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
         for range in &self.ranges {
-            range.check(&spec.template).map_err(Refusal::Spec)?;
+            range
+                .check(&spec.template)
+                .map_err(|error| Refusal::Spec(error.to_string()))?;
         }
         for account in &self.quotas {
             check_specified(account.stored.metadata.name.as_str(), &account.quota, spec)?;

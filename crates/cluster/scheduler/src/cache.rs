@@ -91,7 +91,7 @@ impl SchedulerCache {
             match built {
                 Ok(cache) => return Self { omitted, ..cache },
                 Err(reason) => {
-                    let repeated = omitted.insert(current, reason);
+                    let repeated = omitted.insert(current, reason.to_string());
                     assert!(repeated.is_none(), "an omitted object is not read again");
                 }
             }

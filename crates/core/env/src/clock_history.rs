@@ -127,8 +127,9 @@ impl ClockHistoryFile {
     pub fn load(&self) -> io::Result<ClockHistory> {
         let history = match read_checksummed(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ClockHistory::default()),
-            Err(error) => Err(error.to_string()),
-            Ok(text) => ClockHistory::parse(&String::from_utf8_lossy(&text)).ok_or_else(|| "it is damaged".to_string()),
+            Err(error) => Err(error),
+            Ok(text) => ClockHistory::parse(&String::from_utf8_lossy(&text))
+                .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is damaged")),
         };
         history.map_err(|reason| io::Error::other(format!("failed to read {}: {reason}", self.path.display())))
     }

@@ -252,7 +252,15 @@ impl FromStr for ImageReference {
         if !is_registry(&registry) {
             return Err(error("the registry before the first '/' must be host or host:port"));
         }
-        check_repository(&repository).map_err(error)?;
+        if repository.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            return Err(error("the repository must be lower case"));
+        }
+        if !repository.split('/').all(is_repository_part) {
+            return Err(error(
+                "expected [registry/]name[:tag], \
+                 where name consists of a-z and 0-9 separated by '.', '_', '__', '-' or '/'",
+            ));
+        }
         if registry.len() + 1 + repository.len() > REPOSITORY_LENGTH_MAX {
             return Err(error("registry and repository together are longer than 255 characters"));
         }
@@ -322,19 +330,6 @@ fn is_registry(registry: &str) -> bool {
         None => host.split('.').all(label),
     };
     port_is_valid && host_is_valid
-}
-
-fn check_repository(repository: &str) -> Result<(), &'static str> {
-    if repository.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        return Err("the repository must be lower case");
-    }
-    if repository.split('/').all(is_repository_part) {
-        Ok(())
-    } else {
-        Err(
-            "expected [registry/]name[:tag], where name consists of a-z and 0-9 separated by '.', '_', '__', '-' or '/'",
-        )
-    }
 }
 
 /// `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`

@@ -2,14 +2,24 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Runs `operation` and turns a panic into its message. The caller discards whatever `operation` may have left half changed.
+/// A panic that [`contain`] has caught.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("internal error: {}", .payload.as_deref().unwrap_or("panic"))]
+pub struct Panic {
+    /// `None` if the payload was not a string.
+    payload: Option<String>,
+}
+
+/// Runs `operation` and turns a panic into an error. The caller discards whatever `operation` may have left half changed.
 ///
 /// # Errors
 /// When `operation` panics.
-pub fn contain<T>(operation: impl FnOnce() -> T) -> Result<T, String> {
+pub fn contain<T>(operation: impl FnOnce() -> T) -> Result<T, Panic> {
     catch_unwind(AssertUnwindSafe(operation)).map_err(|panic| {
         let literal = panic.downcast_ref::<&str>().copied();
         let message = literal.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        format!("internal error: {}", message.unwrap_or("panic"))
+        Panic {
+            payload: message.map(str::to_string),
+        }
     })
 }

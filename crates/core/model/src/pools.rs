@@ -32,13 +32,21 @@ const RESERVED: [(Ipv4Net, &str); 5] = [
     (Ipv4Net::aligned(Ipv4Addr::BROADCAST, 32), "broadcast"),
 ];
 
+/// The error for a pool that overlaps addresses with a special meaning.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("overlaps the {kind} range {range}")]
+pub struct ReservedRange {
+    range: Ipv4Net,
+    kind: &'static str,
+}
+
 /// Checks that a pool has no address with a special meaning.
 ///
 /// # Errors
 /// Names the range that the pool overlaps.
-pub fn check_unreserved(pool: Ipv4Net) -> Result<(), String> {
+pub fn check_unreserved(pool: Ipv4Net) -> Result<(), ReservedRange> {
     match RESERVED.iter().find(|(range, _)| range.overlaps(pool)) {
-        Some((range, kind)) => Err(format!("overlaps the {kind} range {range}")),
+        Some(&(range, kind)) => Err(ReservedRange { range, kind }),
         None => Ok(()),
     }
 }

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::KeywordError;
 use crate::bytes64::{decode, encode};
 
 /// The public WireGuard (Curve25519) key of a node, serialized as base64.
@@ -93,13 +94,13 @@ impl fmt::Display for Encryption {
 }
 
 impl FromStr for Encryption {
-    type Err = String;
+    type Err = KeywordError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, KeywordError> {
         let all = [Self::Auto, Self::CrossSubnet, Self::Always, Self::Never];
         all.into_iter()
             .find(|candidate| candidate.to_string() == text)
-            .ok_or_else(|| format!("invalid encryption mode '{text}': expected auto, cross-subnet, always or never"))
+            .ok_or_else(|| KeywordError::new("encryption mode", text, "auto, cross-subnet, always or never"))
     }
 }
 

@@ -2,13 +2,29 @@
 
 use crate::operation::GitSource;
 
+/// The error for an invalid query string of a Git URL.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GitUrlError {
+    /// There is no parameter with this name.
+    #[error("unknown Git URL parameter '{0}': expected ref, tag, branch, subdir or checksum")]
+    UnknownParameter(String),
+    /// A boolean parameter has another value.
+    #[error("invalid value {key}={value}: expected true or false")]
+    NotABoolean {
+        /// The name of the parameter.
+        key: String,
+        /// The value as written.
+        value: String,
+    },
+}
+
 impl GitSource {
     /// Parses a Git URL, or returns `None` if `text` is not one. Ambiguous names such as `github.com/owner/repo`, which
     /// could be paths, are accepted only by [`GitSource::parse_context`].
     ///
     /// # Errors
     /// Returns an error if the URL's query string is invalid.
-    pub fn parse(text: &str) -> Option<Result<Self, String>> {
+    pub fn parse(text: &str) -> Option<Result<Self, GitUrlError>> {
         let (before, fragment) = split_fragment(text);
         let (remote, query) = split_query(before);
         is_remote(remote).then(|| build(remote, query, fragment))
@@ -18,7 +34,7 @@ impl GitSource {
     ///
     /// # Errors
     /// See [`GitSource::parse`].
-    pub fn parse_context(text: &str) -> Option<Result<Self, String>> {
+    pub fn parse_context(text: &str) -> Option<Result<Self, GitUrlError>> {
         if let Some(rest) = text.strip_prefix("github.com/") {
             let (before, fragment) = split_fragment(rest);
             let (path, query) = split_query(before);
@@ -60,7 +76,7 @@ fn is_remote(remote: &str) -> bool {
             .is_some_and(|(host, path)| is_word(host) && !path.is_empty())
 }
 
-fn build(remote: &str, query: Option<&str>, fragment: Option<&str>) -> Result<GitSource, String> {
+fn build(remote: &str, query: Option<&str>, fragment: Option<&str>) -> Result<GitSource, GitUrlError> {
     let mut source = GitSource {
         remote: remote.to_string(),
         reference: None,
@@ -83,7 +99,10 @@ fn build(remote: &str, query: Option<&str>, fragment: Option<&str>) -> Result<Gi
         let boolean = || match value {
             "" | "1" | "true" => Ok(true),
             "0" | "false" => Ok(false),
-            _ => Err(format!("invalid value {key}={value}: expected true or false")),
+            _ => Err(GitUrlError::NotABoolean {
+                key: key.to_string(),
+                value: value.to_string(),
+            }),
         };
         match key {
             "ref" | "tag" | "branch" => source.reference = non_empty(value),
@@ -91,11 +110,7 @@ fn build(remote: &str, query: Option<&str>, fragment: Option<&str>) -> Result<Gi
             "checksum" | "commit" => source.checksum = non_empty(value),
             "keep-git-dir" => source.keep_git_dir = boolean()?,
             "submodules" => source.submodules = boolean()?,
-            _ => {
-                return Err(format!(
-                    "unknown Git URL parameter '{key}': expected ref, tag, branch, subdir or checksum"
-                ));
-            }
+            _ => return Err(GitUrlError::UnknownParameter(key.to_string())),
         }
     }
     Ok(source)

@@ -11,6 +11,26 @@ pub struct IgnoreRules {
     rules: Vec<Rule>,
 }
 
+/// What is wrong with a pattern of an ignore file.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PatternError {
+    /// The line has only a `!`.
+    #[error("a pattern must follow '!'")]
+    EmptyException,
+    /// The last backslash escapes nothing.
+    #[error("trailing '\\'")]
+    TrailingBackslash,
+    /// A character class has no end.
+    #[error("unclosed '['")]
+    UnclosedClass,
+    /// A character class has no members.
+    #[error("empty character class")]
+    EmptyClass,
+    /// A range has no end, or ends before it begins.
+    #[error("invalid character range")]
+    InvalidRange,
+}
+
 /// An ignore file parse error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IgnoreError {
@@ -25,7 +45,7 @@ pub enum IgnoreError {
         /// The pattern as written.
         pattern: String,
         /// Why the pattern is invalid.
-        reason: &'static str,
+        reason: PatternError,
     },
 }
 
@@ -145,13 +165,13 @@ impl IgnoreRules {
 }
 
 impl Rule {
-    fn parse(line: &str) -> Result<Self, &'static str> {
+    fn parse(line: &str) -> Result<Self, PatternError> {
         let (is_exception, pattern) = match line.strip_prefix('!') {
             Some(pattern) => (true, pattern.trim()),
             None => (false, line),
         };
         if pattern.is_empty() {
-            return Err("a pattern must follow '!'");
+            return Err(PatternError::EmptyException);
         }
         let cleaned = clean(pattern);
         Ok(Self {
@@ -243,7 +263,7 @@ fn clean(pattern: &str) -> String {
     }
 }
 
-fn tokens(pattern: &str) -> Result<Vec<Token>, &'static str> {
+fn tokens(pattern: &str) -> Result<Vec<Token>, PatternError> {
     let characters: Vec<char> = pattern.chars().collect();
     let mut tokens = Vec::new();
     let mut position = 0;
@@ -270,7 +290,7 @@ fn tokens(pattern: &str) -> Result<Vec<Token>, &'static str> {
             '?' => tokens.push(Token::AnyChar),
             '[' => tokens.push(class(&characters, &mut position)?),
             '\\' => {
-                let escaped = characters.get(position).ok_or("trailing '\\'")?;
+                let escaped = characters.get(position).ok_or(PatternError::TrailingBackslash)?;
                 tokens.push(Token::Literal(*escaped));
                 position += 1;
             }
@@ -281,10 +301,9 @@ fn tokens(pattern: &str) -> Result<Vec<Token>, &'static str> {
 }
 
 /// After `[`.
-fn class(characters: &[char], position: &mut usize) -> Result<Token, &'static str> {
-    let unclosed = "unclosed '['";
+fn class(characters: &[char], position: &mut usize) -> Result<Token, PatternError> {
     let mut next = || {
-        let character = characters.get(*position).copied().ok_or(unclosed);
+        let character = characters.get(*position).copied().ok_or(PatternError::UnclosedClass);
         *position += 1;
         character
     };
@@ -298,7 +317,7 @@ fn class(characters: &[char], position: &mut usize) -> Result<Token, &'static st
     loop {
         if low == ']' {
             return if ranges.is_empty() {
-                Err("empty character class")
+                Err(PatternError::EmptyClass)
             } else {
                 Ok(Token::Class { ranges, negated })
             };
@@ -314,7 +333,7 @@ fn class(characters: &[char], position: &mut usize) -> Result<Token, &'static st
                 high = next()?;
             }
             if high == ']' || high < low {
-                return Err("invalid character range");
+                return Err(PatternError::InvalidRange);
             }
             after = next()?;
         }

@@ -35,7 +35,8 @@ pub use config::Config;
 pub use diagnostic::{Diagnostic, Rule, Severity, Span};
 pub use expand::ExpandError;
 pub use gantry_image_spec::{Platform, PlatformError};
-pub use ignore::{IgnoreError, IgnoreRules};
+pub use git::GitUrlError;
+pub use ignore::{IgnoreError, IgnoreRules, PatternError};
 pub use key::Key;
 pub use lint::warnings_as_error;
 pub use operation::{

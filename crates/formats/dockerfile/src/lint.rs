@@ -50,15 +50,24 @@ impl Lints {
     }
 }
 
+/// The error for an invalid `check` directive.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CheckOptionError {
+    #[error("invalid check option '{0}': expected skip=RULE,RULE or error=true")]
+    MissingValue(String),
+    #[error("invalid check option error={0}: expected error=true or error=false")]
+    NotABoolean(String),
+    #[error("unknown check option '{0}': expected skip, error or experimental")]
+    Unknown(String),
+}
+
 impl CheckOptions {
     /// Parses options such as `skip=A,B;error=true;experimental=all`.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, CheckOptionError> {
         let mut options = Self::default();
         for part in text.split(';').map(str::trim).filter(|part| !part.is_empty()) {
             let Some((key, value)) = part.split_once('=') else {
-                return Err(format!(
-                    "invalid check option '{part}': expected skip=RULE,RULE or error=true"
-                ));
+                return Err(CheckOptionError::MissingValue(part.to_string()));
             };
             let value = value.trim();
             let rules = || value.split(',').filter_map(|name| Rule::named(name.trim())).collect();
@@ -70,17 +79,9 @@ impl CheckOptions {
                 "error" => match value.to_ascii_lowercase().as_str() {
                     "true" | "1" | "t" => options.error = true,
                     "false" | "0" | "f" => options.error = false,
-                    _ => {
-                        return Err(format!(
-                            "invalid check option error={value}: expected error=true or error=false"
-                        ));
-                    }
+                    _ => return Err(CheckOptionError::NotABoolean(value.to_string())),
                 },
-                other => {
-                    return Err(format!(
-                        "unknown check option '{other}': expected skip, error or experimental"
-                    ));
-                }
+                other => return Err(CheckOptionError::Unknown(other.to_string())),
             }
         }
         Ok(options)

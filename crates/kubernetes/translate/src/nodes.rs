@@ -15,7 +15,7 @@ use gantry_model::object::{
 };
 use gantry_model::resource::Kind;
 use gantry_model::spec::{Taint, TaintEffect};
-use gantry_model::{ByteSize, DurationMs, MilliCpu, ObjectRef, Timestamp};
+use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, ObjectRef, Timestamp};
 use gantry_state::{Change, Key, NewEvent, Object as Record, Op, State, Table, Transaction};
 use serde_json::{Value, json};
 
@@ -235,8 +235,17 @@ pub fn adopt_submitted(state: &State, now: Timestamp) -> Transaction {
     transaction
 }
 
+/// Why a node cannot have the settings of a submitted Node.
+#[derive(Debug, thiserror::Error)]
+enum AdoptionError {
+    #[error("{0}")]
+    Field(FieldError),
+    #[error(transparent)]
+    Metadata(ApiError),
+}
+
 /// Returns a node with the labels, annotations, taints and `unschedulable` of a submitted one, or why it cannot have them.
-fn adopted(node: &Node, submitted: &Value) -> Result<Node, String> {
+fn adopted(node: &Node, submitted: &Value) -> Result<Node, AdoptionError> {
     let mut node = node.clone();
     node.set_availability(Availability::Active);
     let old = render(&node);
@@ -252,9 +261,9 @@ fn adopted(node: &Node, submitted: &Value) -> Result<Node, String> {
         [old.items("spec.taints"), submitted.items("spec.taints")].concat(),
     );
     new.set("spec.unschedulable", submitted.is_true("spec.unschedulable"));
-    edit(&mut node, &old, &new).map_err(|error| error.to_string())?;
+    edit(&mut node, &old, &new).map_err(AdoptionError::Field)?;
     let valid = node.object_meta().validate();
-    valid.map_err(|found| found.into_error("metadata").to_string())?;
+    valid.map_err(|found| AdoptionError::Metadata(found.into_error("metadata")))?;
     Ok(node)
 }
 

@@ -62,23 +62,38 @@ pub(crate) fn show(pod: &mut Value, placement: &Placement) {
     pod.set("spec.preemptionPolicy", policy);
 }
 
+/// Why the priority of a new pod is rejected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PriorityError {
+    #[error("no PriorityClass with name {0} was found")]
+    UnknownClass(String),
+    #[error("{path} is {requested}, but must be omitted or be {derived}, as in the pod's PriorityClass")]
+    Conflict {
+        path: &'static str,
+        requested: String,
+        derived: String,
+    },
+}
+
 /// Gives a new pod the name, priority and preemption policy of its class, or returns why it is rejected.
-pub(crate) fn admit(state: &State, pod: &mut Value) -> Result<(), String> {
+pub(crate) fn admit(state: &State, pod: &mut Value) -> Result<(), PriorityError> {
     let name = pod.text("spec.priorityClassName");
     let mut placement = Placement::default();
     match class(state, name) {
         Some(class) => apply(&class, &mut placement),
         None if name.is_empty() => {}
-        None => return Err(format!("no PriorityClass with name {name} was found")),
+        None => return Err(PriorityError::UnknownClass(name.to_string())),
     }
     let requested = DERIVED_FIELDS.map(|path| pod.at(path).clone());
     show(pod, &placement);
     for (path, value) in DERIVED_FIELDS.into_iter().zip(requested) {
         let derived = pod.at(path);
         if !value.is_null() && value != *derived {
-            return Err(format!(
-                "{path} is {value}, but must be omitted or be {derived}, as in the pod's PriorityClass"
-            ));
+            return Err(PriorityError::Conflict {
+                path,
+                requested: value.to_string(),
+                derived: derived.to_string(),
+            });
         }
     }
     Ok(())

@@ -85,25 +85,42 @@ pub(crate) fn reserve_overhead(pod: &Value, spec: &mut ServiceSpec) {
     }
 }
 
+/// Why a pod cannot have its RuntimeClass.
+#[derive(Debug, thiserror::Error)]
+enum ClassError {
+    #[error("pod rejected: RuntimeClass {0:?} not found")]
+    NotFound(String),
+    #[error("pod rejected: spec.overhead must be omitted, or equal that of the pod's RuntimeClass")]
+    Overhead,
+    #[error("conflict: the RuntimeClass selects nodes with {key}={of_class}, and the pod those with {key}={of_pod}")]
+    NodeSelector {
+        key: String,
+        of_class: String,
+        of_pod: String,
+    },
+}
+
 /// Changes a `PodSpec` as the admission plugin `RuntimeClass` does, or returns why the pod is rejected.
-fn apply(state: &State, pod: &mut Value) -> Result<(), String> {
+fn apply(state: &State, pod: &mut Value) -> Result<(), ClassError> {
     let name = pod.text("runtimeClassName");
     let mut class = Value::Null;
     if !name.is_empty() {
         let found = document::read(state, KubeKind::RuntimeClass, "", name);
-        class = found.ok_or_else(|| format!("pod rejected: RuntimeClass {name:?} not found"))?;
+        class = found.ok_or_else(|| ClassError::NotFound(name.to_string()))?;
     }
     let overhead = class.at("overhead.podFixed");
     let is_equal = |name: &str| amount(name, &overhead[name]) == amount(name, &pod["overhead"][name]);
     if pod.has("overhead") && (overhead.is_null() || !is_equal("cpu") || !is_equal("memory")) {
-        return Err("pod rejected: spec.overhead must be omitted, or equal that of the pod's RuntimeClass".to_string());
+        return Err(ClassError::Overhead);
     }
     pod.set_or_omit("overhead", overhead.clone());
     for (key, value) in class.string_map("scheduling.nodeSelector") {
         if let Some(own) = pod["nodeSelector"][&key].as_str().filter(|own| *own != value) {
-            return Err(format!(
-                "conflict: the RuntimeClass selects nodes with {key}={value}, and the pod those with {key}={own}"
-            ));
+            return Err(ClassError::NodeSelector {
+                of_pod: own.to_string(),
+                of_class: value,
+                key,
+            });
         }
         pod["nodeSelector"][&key] = value.into();
     }

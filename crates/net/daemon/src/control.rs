@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::wire::{FAILED, READY, Request, Start};
+use crate::wire::{FAILED, READY, Rejection, Request, Start};
 
 /// Maximum request size. Ten thousand services with ten replicas each use a few hundredths of it.
 const REQUEST_BYTES_MAX: u64 = 1 << 30;
@@ -36,9 +36,11 @@ pub trait Service: Send + Sync + 'static {
     type Request: DeserializeOwned + Send;
     /// Its result.
     type Response: Serialize + Send;
+    /// Why a request fails. The agent receives it as a [`Rejection`].
+    type Error: std::error::Error + Send;
 
-    /// Handles a request from the agent. An error is the reason for rejecting it.
-    fn call(&self, request: Self::Request) -> impl Future<Output = Result<Self::Response, String>> + Send;
+    /// Handles a request from the agent.
+    fn call(&self, request: Self::Request) -> impl Future<Output = Result<Self::Response, Self::Error>> + Send;
 
     /// Returns duplicates of the listening sockets, for a successor.
     fn sockets(&self) -> Vec<OwnedFd>;
@@ -188,8 +190,8 @@ impl<S: Service> Endpoint<S> {
                 self.hand_over(&stream);
                 return Ok(());
             }
-            Ok(Request::Call(call)) => self.service.call(call).await,
-            Err(error) => Err(error.to_string()),
+            Ok(Request::Call(call)) => self.service.call(call).await.map_err(|error| Rejection::failed(&error)),
+            Err(error) => Err(Rejection::Undecodable(error.to_string())),
         };
         let response = serde_json::to_vec(&result)?;
         stream.write_all(&response).await

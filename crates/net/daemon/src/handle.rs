@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::ProcessError;
-use crate::wire::{FAILED, Identity, READY, Request, Start};
+use crate::wire::{FAILED, Identity, READY, Rejection, Request, Start};
 
 /// Timeout for the process to start or respond.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -123,7 +123,7 @@ impl<Config: Serialize + DeserializeOwned + PartialEq> Handle<Config> {
     /// Fails if the process does not respond within 10 s, or rejects the request.
     pub async fn call<Response: DeserializeOwned>(&self, request: impl Serialize) -> Result<Response, ProcessError> {
         let response = exchange(&self.launcher.socket, &Request::Call(request)).await;
-        let response: Result<Response, String> = response.map_err(|error| self.launcher.unreachable(error))?;
+        let response: Result<Response, Rejection> = response.map_err(|error| self.launcher.unreachable(error))?;
         response.map_err(|reason| ProcessError::Rejected {
             name: self.launcher.name,
             reason,

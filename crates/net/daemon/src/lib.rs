@@ -22,6 +22,7 @@ use std::path::PathBuf;
 
 pub use control::{Control, Service, report_start_failure};
 pub use handle::{Handle, Launcher};
+pub use wire::Rejection;
 
 /// An error in starting or controlling a process.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +50,7 @@ pub enum ProcessError {
     Rejected {
         /// What the process serves.
         name: &'static str,
-        /// Its message.
-        reason: String,
+        /// Its error.
+        reason: Rejection,
     },
 }

@@ -1,5 +1,6 @@
 //! The control protocol between the agent and a process: one request, a half-close, and one response.
 
+use std::error::Error;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -33,4 +34,22 @@ pub(crate) enum Request<Call> {
     HandOver,
     /// The response is the result of [`Service::call`](crate::Service::call).
     Call(Call),
+}
+
+/// Why a process has rejected a call. The causes are text, because I/O errors cannot be serialized.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum Rejection {
+    /// The process could not decode the request.
+    #[error("{0}")]
+    Undecodable(String),
+    /// The service has failed. Holds its error, followed by the sources of that error.
+    #[error("{}", .0.join(": "))]
+    Failed(Vec<String>),
+}
+
+impl Rejection {
+    pub(crate) fn failed(error: &dyn Error) -> Self {
+        let chain = std::iter::successors(Some(error), |&error| error.source());
+        Self::Failed(chain.map(ToString::to_string).collect())
+    }
 }

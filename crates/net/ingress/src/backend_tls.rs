@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use gantry_dialer::{AltNames, ServerVerifier};
-use gantry_model::DataId;
 use gantry_model::spec::{self, BackendTrust, SecretRef, SubjectAltName};
+use gantry_model::{DataId, Name};
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::crypto::aws_lc_rs;
@@ -21,11 +21,28 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::certificates::{Certificate, secret};
+use crate::certificates::{Certificate, LoadError, MissingSecret, secret};
 use crate::snapshot::IngressSnapshot;
 
 /// The size of a session cache with room for the tickets of one server name.
 const SESSIONS: usize = 8;
+
+/// Why the TLS settings of a backend are unusable. A [`Name`] is that of a secret.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackendTlsError {
+    #[error("invalid TLS server name '{0}' of a backend")]
+    ServerName(String),
+    #[error(transparent)]
+    ProtocolVersions(#[from] rustls::Error),
+    #[error("client certificate {0}: {1}")]
+    ClientCertificate(Name, LoadError),
+    #[error("the CA bundle of a backend has no valid certificate")]
+    EmptyBundle,
+    #[error("CA secret {0}: {1}")]
+    MissingCaSecret(Name, MissingSecret),
+    #[error("CA secret {0}: no valid certificate")]
+    EmptyCaSecret(Name),
+}
 
 /// The TLS settings of a backend.
 pub(crate) struct BackendTls {
@@ -39,18 +56,18 @@ impl BackendTls {
     /// Loads the settings. The backend's own client certificate replaces the gateway's.
     ///
     /// # Errors
-    /// Returns the reason if a name, a CA or the client certificate is unusable.
+    /// Fails if a name, a CA or the client certificate is unusable.
     pub(crate) fn new(
         spec: &spec::BackendTls,
         snapshot: &IngressSnapshot,
         gateway_certificate: Option<&SecretRef>,
-    ) -> Result<Arc<Self>, String> {
-        let server_name = spec.server_name.as_ref().map(|name| {
-            ServerName::try_from(name.clone()).map_err(|_| format!("invalid TLS server name '{name}' of a backend"))
-        });
+    ) -> Result<Arc<Self>, BackendTlsError> {
+        let server_name = spec
+            .server_name
+            .as_ref()
+            .map(|name| ServerName::try_from(name.clone()).map_err(|_| BackendTlsError::ServerName(name.clone())));
         let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
+            .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier(spec, snapshot)?));
         let identity = spec.client_certificate.as_ref().or(gateway_certificate);
@@ -58,7 +75,7 @@ impl BackendTls {
             None => builder.with_no_client_auth(),
             Some(identity) => {
                 let certificate = Certificate::load(snapshot, identity, None)
-                    .map_err(|reason| format!("client certificate {}: {reason}", identity.source))?;
+                    .map_err(|cause| BackendTlsError::ClientCertificate(identity.source.clone(), cause))?;
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certificate.key)))
             }
         };
@@ -83,19 +100,17 @@ impl BackendTls {
     }
 }
 
-fn verifier(spec: &spec::BackendTls, snapshot: &IngressSnapshot) -> Result<ServerVerifier, String> {
+fn verifier(spec: &spec::BackendTls, snapshot: &IngressSnapshot) -> Result<ServerVerifier, BackendTlsError> {
     let verifier = match &spec.trust {
         BackendTrust::System => ServerVerifier::system(),
         BackendTrust::Unverified => ServerVerifier::insecure(),
-        BackendTrust::Pem(pem) => {
-            ServerVerifier::of_bundle(pem.as_bytes()).ok_or("the CA bundle of a backend has no valid certificate")?
-        }
+        BackendTrust::Pem(pem) => ServerVerifier::of_bundle(pem.as_bytes()).ok_or(BackendTlsError::EmptyBundle)?,
         BackendTrust::Secret(reference) => {
-            let failed = |reason: String| format!("CA secret {}: {reason}", reference.source);
-            let record = secret(snapshot, reference).map_err(failed)?;
+            let record = secret(snapshot, reference)
+                .map_err(|cause| BackendTlsError::MissingCaSecret(reference.source.clone(), cause))?;
             let authority = record.data.get("ca.crt");
             let pem = authority.map_or_else(|| record.bundle(), |pem| pem.0.clone());
-            ServerVerifier::of_bundle(&pem).ok_or_else(|| failed("no valid certificate".to_string()))?
+            ServerVerifier::of_bundle(&pem).ok_or_else(|| BackendTlsError::EmptyCaSecret(reference.source.clone()))?
         }
     };
     let mut names = AltNames::default();

@@ -8,9 +8,9 @@ use gantry_model::assignment::{Endpoint, FrontendAssignment};
 use gantry_model::spec::{Protocol, RuleSource, SecretRef, UpstreamProtocol, WeightedBackend};
 use gantry_model::{ReplicaId, ServiceId};
 
-use crate::backend_tls::BackendTls;
+use crate::backend_tls::{BackendTls, BackendTlsError};
 use crate::budget::Account;
-use crate::edits::HeaderEdits;
+use crate::edits::{HeaderEdits, HeaderError};
 use crate::snapshot::{IngressSnapshot, external_name};
 use crate::stats::RouteStats;
 use crate::upstream::Address;
@@ -35,7 +35,7 @@ pub(crate) struct Backend {
     /// `None` if the reference is invalid.
     pub(crate) destination: Option<Arc<Destination>>,
     /// Why the node cannot use a valid reference.
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<Box<BackendTlsError>>,
     /// The `NAMESPACE/NAME` of the reference, or else of the route.
     pub(crate) name: String,
     pub(crate) weight: u32,
@@ -70,7 +70,7 @@ impl Backend {
         setting: &Setting,
         index: usize,
         snapshot: &IngressSnapshot,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, HeaderError> {
         let resolved = spec.target.as_ref().and_then(|target| target.resolved.as_ref());
         let found = match resolved {
             Some(resolved) if resolved.is_direct => Some((resolved.frontend, Port::Container(resolved.port))),
@@ -82,7 +82,7 @@ impl Backend {
         // A backend whose TLS is unusable fails only its own share.
         let (tls, error) = match spec.tls.as_deref().map(tls).transpose() {
             Ok(tls) => (tls, None),
-            Err(error) => (None, Some(error)),
+            Err(error) => (None, Some(Box::new(error))),
         };
         let destination = found.filter(|_| error.is_none()).map(|(frontend, port)| Destination {
             frontend,

@@ -39,6 +39,20 @@ pub enum CertificateError {
     Unusable(#[source] rustls::Error),
 }
 
+/// The error for a secret that is not in the snapshot.
+#[derive(Debug, thiserror::Error)]
+#[error("not available on this node")]
+pub(crate) struct MissingSecret;
+
+/// Why a certificate cannot be loaded from its secrets.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoadError {
+    #[error(transparent)]
+    Missing(#[from] MissingSecret),
+    #[error("{}", crate::with_source(.0))]
+    Invalid(CertificateError),
+}
+
 /// A certificate chain and its key.
 pub(crate) struct Certificate {
     pub(crate) key: Arc<CertifiedKey>,
@@ -56,8 +70,12 @@ impl Certificate {
         Ok(Self { key, names })
     }
 
-    /// Loads a certificate from its secret, which also has the key unless `key` is set. An error is the reason.
-    pub(crate) fn load(snapshot: &IngressSnapshot, chain: &SecretRef, key: Option<&SecretRef>) -> Result<Self, String> {
+    /// Loads a certificate from its secret, which also has the key unless `key` is set.
+    pub(crate) fn load(
+        snapshot: &IngressSnapshot,
+        chain: &SecretRef,
+        key: Option<&SecretRef>,
+    ) -> Result<Self, LoadError> {
         let pem = |reference: &SecretRef| {
             secret(snapshot, reference).map(|record| {
                 // A Kubernetes secret may also have `ca.crt`, which is not the start of the chain.
@@ -67,7 +85,7 @@ impl Certificate {
                 }
             })
         };
-        Self::parse(&pem(chain)?, &pem(key.unwrap_or(chain))?).map_err(|error| crate::with_source(&error))
+        Self::parse(&pem(chain)?, &pem(key.unwrap_or(chain))?).map_err(LoadError::Invalid)
     }
 
     /// Returns the best of a listener's certificates for a client: one that it supports, with its exact server name or else a
@@ -81,10 +99,13 @@ impl Certificate {
     }
 }
 
-/// Returns the content of a secret. An error is the reason.
-pub(crate) fn secret<'a>(snapshot: &'a IngressSnapshot, reference: &SecretRef) -> Result<&'a Arc<DataRecord>, String> {
+/// Returns the content of a secret.
+pub(crate) fn secret<'a>(
+    snapshot: &'a IngressSnapshot,
+    reference: &SecretRef,
+) -> Result<&'a Arc<DataRecord>, MissingSecret> {
     let record = reference.id.and_then(|id| snapshot.secrets.get(&id));
-    record.ok_or_else(|| "not available on this node".to_string())
+    record.ok_or(MissingSecret)
 }
 
 /// The versions of the secrets of a chain and its key.
@@ -184,7 +205,7 @@ impl Certificates {
         previous: &Self,
         snapshot: &IngressSnapshot,
         tls: &IngressTls,
-    ) -> Result<Option<Arc<Certificate>>, String> {
+    ) -> Result<Option<Arc<Certificate>>, LoadError> {
         if tls.acme.is_some() && tls.secret.id.is_none() {
             return Ok(None);
         }

@@ -4,6 +4,17 @@ use gantry_model::spec::HeaderChanges;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 
+/// The error for an invalid change of a header.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HeaderError {
+    #[error("invalid header name '{0}'")]
+    Name(String),
+    #[error("invalid value of the header {0}")]
+    Value(HeaderName),
+    #[error("the header {0} cannot be changed")]
+    Reserved(HeaderName),
+}
+
 /// Headers to remove, and headers to append afterwards.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HeaderEdits {
@@ -21,11 +32,11 @@ impl HeaderEdits {
     }
 
     /// Parses changes. Fails if one is invalid, or would write a header that only the ingress may write.
-    pub(crate) fn new(changes: &HeaderChanges) -> Result<Self, String> {
-        let name = |name: &str| HeaderName::try_from(name).map_err(|_| format!("invalid header name '{name}'"));
+    pub(crate) fn new(changes: &HeaderChanges) -> Result<Self, HeaderError> {
+        let name = |name: &str| HeaderName::try_from(name).map_err(|_| HeaderError::Name(name.to_string()));
         let field = |(text, value): &(String, String)| match (name(text)?, HeaderValue::try_from(value)) {
-            (name, _) if is_framing(name.as_str()) => Err(format!("the header {name} cannot be changed")),
-            (name, Err(_)) => Err(format!("invalid value of the header {name}")),
+            (name, _) if is_framing(name.as_str()) => Err(HeaderError::Reserved(name)),
+            (name, Err(_)) => Err(HeaderError::Value(name)),
             (name, Ok(value)) => Ok((name, value)),
         };
         let removed = changes.remove.iter().chain(changes.set.iter().map(|(name, _)| name));

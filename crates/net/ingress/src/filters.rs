@@ -2,13 +2,15 @@
 
 use std::borrow::Cow;
 
-use gantry_model::spec::{Expression, IngressRule, PathPattern, PathRewrite, RegexScope, Scheme, compile_regex};
+use gantry_model::spec::{
+    Expression, IngressRule, PathPattern, PathRewrite, RegexError, RegexScope, Scheme, compile_regex,
+};
 use gantry_model::url_path::{self, PathError};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::uri::Authority;
 
 use crate::backends::{Backend, Order, Setting};
-use crate::edits::HeaderEdits;
+use crate::edits::{HeaderEdits, HeaderError};
 use crate::headers::Outgoing;
 use crate::snapshot::IngressSnapshot;
 
@@ -38,6 +40,21 @@ impl Mirror {
     }
 }
 
+/// Why the filters of a rule cannot be compiled.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FilterError {
+    #[error("invalid path '{0}'")]
+    Path(String),
+    #[error("invalid host '{0}'")]
+    Host(String),
+    #[error("invalid value of the header Strict-Transport-Security")]
+    Hsts,
+    #[error(transparent)]
+    Header(#[from] HeaderError),
+    #[error(transparent)]
+    Regex(#[from] RegexError),
+}
+
 struct Rewrite {
     spec: PathRewrite,
     regex: Option<Expression>,
@@ -47,11 +64,11 @@ struct Rewrite {
 pub(crate) type PathAndQuery<'a> = (Cow<'a, str>, Option<&'a str>);
 
 impl Rewrite {
-    fn new(spec: &PathRewrite, previous: Option<&Filters>) -> Result<Self, String> {
+    fn new(spec: &PathRewrite, previous: Option<&Filters>) -> Result<Self, FilterError> {
         let (PathRewrite::Full(text) | PathRewrite::Prefix(text) | PathRewrite::Regex { replacement: text, .. }) = spec;
         // It becomes a part of the request line.
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(format!("invalid path '{text}'"));
+            return Err(FilterError::Path(text.clone()));
         }
         let regex = match spec {
             PathRewrite::Regex { pattern, .. } => Some(expression(pattern, previous)?),
@@ -82,10 +99,10 @@ impl Filters {
         index: usize,
         snapshot: &IngressSnapshot,
         previous: Option<&Self>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, FilterError> {
         let spec = &*rule.filters;
         if let Some(host) = &spec.rewrite_host {
-            Authority::try_from(host.as_str()).map_err(|_| format!("invalid host '{host}'"))?;
+            Authority::try_from(host.as_str()).map_err(|_| FilterError::Host(host.clone()))?;
         }
         let mut mirrors = Vec::new();
         for mirror in &spec.mirrors {
@@ -103,7 +120,7 @@ impl Filters {
         Ok(Self {
             request_headers: HeaderEdits::new(&spec.request_headers)?,
             response_headers: HeaderEdits::new(&spec.response_headers)?,
-            hsts: hsts.map_err(|_| "invalid value of the header Strict-Transport-Security")?,
+            hsts: hsts.map_err(|_| FilterError::Hsts)?,
             mirrors,
             rewrite: spec.rewrite_path.as_ref().map(rewrite).transpose()?,
             redirect_path: redirect_path.map(rewrite).transpose()?,
@@ -178,10 +195,10 @@ impl Filters {
 }
 
 /// Compiles an expression unless `previous` has it, so that a rule on many listeners has only one copy.
-fn expression(text: &str, previous: Option<&Filters>) -> Result<Expression, String> {
+fn expression(text: &str, previous: Option<&Filters>) -> Result<Expression, RegexError> {
     let mut known = previous.into_iter().flat_map(Filters::expressions);
     match known.find(|known| known.text() == text) {
         Some(known) => Ok(known.clone()),
-        None => compile_regex(text, RegexScope::Anywhere).map_err(|error| error.to_string()),
+        None => compile_regex(text, RegexScope::Anywhere),
     }
 }

@@ -19,6 +19,11 @@ pub(crate) enum ReplicaBody {
     Http2(Incoming),
 }
 
+/// The error that ends a body at the deadline of its route.
+#[derive(Debug, thiserror::Error)]
+#[error("the response exceeded the route's timeout")]
+struct RouteTimeout;
+
 /// The body of a response to the client, from a replica or generated locally.
 pub(crate) struct ServerBody {
     kind: Kind,
@@ -123,7 +128,7 @@ impl Body for ServerBody {
             && let Some(deadline) = &mut self.deadline
             && deadline.as_mut().poll(context).is_ready()
         {
-            return Poll::Ready(Some(Err("the response exceeded the route's timeout".into())));
+            return Poll::Ready(Some(Err(RouteTimeout.into())));
         }
         let frame = match &mut self.kind {
             Kind::Buffered(rest) => (!rest.is_empty()).then(|| Frame::data(std::mem::take(rest))),

@@ -2,21 +2,43 @@
 //!
 //! **Invariant:** a rule that cannot be compiled keeps its requests and refuses them. They never reach a less specific rule.
 
+use std::error::Error;
 use std::sync::{Arc, OnceLock};
 
 use gantry_model::object::DataRecord;
-use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence, Protections};
+use gantry_model::spec::{HttpRequest, IngressRule, Matcher, Precedence, Protections, RegexError};
 use hyper::StatusCode;
 
+use crate::backend_tls::BackendTlsError;
 use crate::backends::{Backend, Backends, Setting};
 use crate::budget::{Account, Charge};
 use crate::certificates::secret;
-use crate::filters::Filters;
-use crate::protection::Basic;
+use crate::edits::HeaderError;
+use crate::filters::{FilterError, Filters};
+use crate::protection::{Basic, BasicSettingsError};
 use crate::snapshot::IngressSnapshot;
 
-const NO_ROOM: &str = "its namespace has used up its share of this node's memory for regular expressions; use prefixes or exact values, \
-    delete unused rules of any namespace, or give the node more memory";
+/// Why a rule is not served.
+#[derive(Debug, thiserror::Error)]
+enum RuleError {
+    #[error(transparent)]
+    Matcher(#[from] RegexError),
+    #[error(transparent)]
+    Backend(#[from] HeaderError),
+    #[error(transparent)]
+    Filter(#[from] FilterError),
+    #[error(transparent)]
+    Basic(#[from] BasicSettingsError),
+    #[error("authentication service {0}: does not exist")]
+    MissingAuthenticationService(String),
+    #[error("authentication service {0}: {1}")]
+    AuthenticationServiceTls(String, Box<BackendTlsError>),
+    #[error(
+        "its namespace has used up its share of this node's memory for regular expressions; use prefixes or exact values, \
+         delete unused rules of any namespace, or give the node more memory"
+    )]
+    NoRoom,
+}
 
 /// A compiled rule.
 pub(crate) struct Rule {
@@ -28,7 +50,7 @@ pub(crate) struct Rule {
     /// Whether the node had no room for its regular expressions.
     pub(crate) lacks_room: bool,
     /// Why the rule could not be compiled.
-    error: Option<String>,
+    error: Option<Box<RuleError>>,
     pub(crate) backends: Backends,
     /// `None` if the rule has no filters.
     pub(crate) filters: Option<Box<Filters>>,
@@ -62,11 +84,11 @@ impl Rule {
         }
         let mut error = None;
         let matcher = previous.and_then(|previous| previous.matcher.clone());
-        let matcher = matcher.map_or_else(|| spec.matcher().map_err(|error| error.to_string()), Ok);
+        let matcher = matcher.map_or_else(|| spec.matcher(), Ok);
         let matcher = keep_error(matcher, &mut error);
         let backends = spec.backends.iter();
         let backends = backends.map(|backend| Backend::new(backend, setting, index, snapshot));
-        let backends: Vec<Backend> = keep_error(backends.collect(), &mut error).unwrap_or_default();
+        let backends = keep_error(backends.collect::<Result<Vec<_>, _>>(), &mut error).unwrap_or_default();
         let known = previous.and_then(|previous| previous.filters.as_deref());
         let filters = (!spec.filters.is_default()).then(|| Filters::new(spec, setting, index, snapshot, known));
         let filters = filters.and_then(|filters| keep_error(filters, &mut error));
@@ -98,7 +120,7 @@ impl Rule {
             precedence: spec.precedence(setting.source.clone(), index),
             refusal: Some(StatusCode::SERVICE_UNAVAILABLE),
             lacks_room: true,
-            error: Some(NO_ROOM.to_string()),
+            error: Some(Box::new(RuleError::NoRoom)),
             backends: Backends::new(Vec::new(), &setting.source, None),
             filters: None,
             authentication: None,
@@ -127,10 +149,12 @@ impl Rule {
     }
 
     /// Iterates over the reasons why the rule or one of its backends is not served.
-    pub(crate) fn errors(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn errors(&self) -> impl Iterator<Item = &dyn Error> {
         let mirrors = self.filters.iter().flat_map(|filters| &filters.mirrors);
         let backends = self.backends.all().iter().chain(mirrors.map(|mirror| &mirror.backend));
-        self.error.iter().chain(backends.flat_map(|backend| &backend.error))
+        let of_backends = backends.filter_map(|backend| backend.error.as_deref());
+        let own = self.error.iter().map(|error| error as &dyn Error);
+        own.chain(of_backends.map(|error| error as &dyn Error))
     }
 
     /// Returns whether a request for one of the rule's hosts matches.
@@ -161,7 +185,7 @@ impl Authentication {
         setting: &Setting,
         index: usize,
         snapshot: &IngressSnapshot,
-    ) -> Result<Option<Box<Self>>, String> {
+    ) -> Result<Option<Box<Self>>, RuleError> {
         if spec.basic.is_none() && spec.forward.is_none() {
             return Ok(None);
         }
@@ -174,14 +198,16 @@ impl Authentication {
         let service = service
             .map(|service| Backend::new(service, setting, index, snapshot))
             .transpose()?;
-        if let Some(service) = service.as_ref().filter(|service| service.destination.is_none()) {
-            let reason = service.error.as_deref().unwrap_or("does not exist");
-            return Err(format!("authentication service {}: {reason}", service.name));
+        match service {
+            Some(service) if service.destination.is_none() => Err(match service.error {
+                Some(cause) => RuleError::AuthenticationServiceTls(service.name, cause),
+                None => RuleError::MissingAuthenticationService(service.name),
+            }),
+            service => Ok(Some(Box::new(Self { basic, service }))),
         }
-        Ok(Some(Box::new(Self { basic, service })))
     }
 }
 
-fn keep_error<T>(result: Result<T, String>, error: &mut Option<String>) -> Option<T> {
-    result.map_err(|cause| *error = Some(cause)).ok()
+fn keep_error<T>(result: Result<T, impl Into<RuleError>>, error: &mut Option<Box<RuleError>>) -> Option<T> {
+    result.map_err(|cause| *error = Some(Box::new(cause.into()))).ok()
 }

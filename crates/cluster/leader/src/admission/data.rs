@@ -285,10 +285,13 @@ pub(super) fn check_mounts(builder: &TransactionBuilder<'_>) -> Result<(), ApiEr
                 let (reason, hint) = match entries.as_ref().map(|entries| mount.files(entries)) {
                     Some(Ok(files)) => match size.add_files(&files) {
                         Ok(()) => continue,
-                        Err(reason) => (reason, "mount it fewer times, or move large files into an image"),
+                        Err(reason) => (
+                            reason.to_string(),
+                            "mount it fewer times, or move large files into an image",
+                        ),
                     },
                     Some(Err(reason)) => (
-                        reason,
+                        reason.to_string(),
                         "select an existing key with x-gantry.key, or set x-gantry.directory",
                     ),
                     None => ("was deleted".to_string(), "apply a manifest with the wanted content"),

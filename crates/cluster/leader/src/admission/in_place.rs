@@ -46,7 +46,7 @@ pub fn change(state: &State, now: Timestamp, replica: &Replica, request: Request
         validate(replica, &resized)?;
         for range in limit_ranges(state, &replica.namespace) {
             let checked = range.check(&resized.template);
-            checked.map_err(|reason| ApiError::exhausted(replica.object(), reason))?;
+            checked.map_err(|error| ApiError::exhausted(replica.object(), error.to_string()))?;
         }
     }
     changes.deadline = request.deadline.or(changes.deadline);

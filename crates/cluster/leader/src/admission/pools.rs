@@ -95,7 +95,7 @@ fn check_floating(state: &State, taken: &[(Ipv4Net, String)], address: Ipv4Addr)
             .hint("choose addresses of the nodes' network that no machine has and no DHCP server assigns"))
     };
     if let Err(reason) = check_unreserved(Ipv4Net::new(address, 32)) {
-        return refusal(ErrorCode::Invalid, reason);
+        return refusal(ErrorCode::Invalid, reason.to_string());
     }
     if let Some((other, owner)) = taken.iter().find(|(other, _)| other.contains(address)) {
         return refusal(ErrorCode::Conflict, format!("overlaps {other} ({owner})"));
@@ -125,7 +125,8 @@ fn check_size(pool: Ipv4Net, prefix_max: u8) -> Result<(), ApiError> {
 }
 
 fn check_free(config: &ClusterConfig, state: &State, servers: &[Ipv4Addr], pool: Ipv4Net) -> Result<(), ApiError> {
-    check_unreserved(pool).map_err(|reason| error(ErrorCode::Invalid, pool, reason).hint("choose a private range"))?;
+    check_unreserved(pool)
+        .map_err(|reason| error(ErrorCode::Invalid, pool, reason.to_string()).hint("choose a private range"))?;
     let floating = config.floating_pool.iter();
     let floating = floating.map(|address| (Ipv4Net::new(*address, 32), "a floating address".to_string()));
     let routed = state.nodes().flat_map(|node| {

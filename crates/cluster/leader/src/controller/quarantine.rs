@@ -95,7 +95,7 @@ impl Quarantine {
             valid.map_err(|violations| format!("invalid spec: {violations}"))?;
             self.validated.insert(service.id, modified);
         }
-        let plan = contain(|| reconcile(view, service.id, ids))?;
+        let plan = contain(|| reconcile(view, service.id, ids)).map_err(|panic| panic.to_string())?;
         // A plan rejected by the very state it was computed from would be retried forever.
         match plan
             .require

@@ -72,6 +72,17 @@ pub struct TunnelRotation {
     pub since: Timestamp,
 }
 
+/// The error for timing settings with which a cluster cannot work.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TimingError {
+    /// The heartbeat interval is too short, or too long for the lease.
+    #[error("the heartbeat must be at least 50ms, and the lease at least two heartbeats")]
+    Heartbeat,
+    /// The election timeout is out of range.
+    #[error("the election timeout must be between {ELECTION_TIMEOUT_MIN} and {ELECTION_TIMEOUT_MAX}")]
+    ElectionTimeout,
+}
+
 /// Settings of the cluster, given at `cluster init`; see also [`ClusterConfig::changeable`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -170,14 +181,12 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// Returns the rule that they break.
-    pub fn check_timing(&self) -> Result<(), String> {
+    pub fn check_timing(&self) -> Result<(), TimingError> {
         if self.heartbeat.0 < 50 || self.lease.0 / 2 < self.heartbeat.0 {
-            return Err("the heartbeat must be at least 50ms, and the lease at least two heartbeats".to_string());
+            return Err(TimingError::Heartbeat);
         }
         if !(ELECTION_TIMEOUT_MIN..=ELECTION_TIMEOUT_MAX).contains(&self.election_timeout()) {
-            return Err(format!(
-                "the election timeout must be between {ELECTION_TIMEOUT_MIN} and {ELECTION_TIMEOUT_MAX}"
-            ));
+            return Err(TimingError::ElectionTimeout);
         }
         Ok(())
     }

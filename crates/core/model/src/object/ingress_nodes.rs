@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::{LABEL_INGRESS, Node};
+use crate::KeywordError;
 
 /// Which nodes run the ingress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,14 +41,14 @@ impl fmt::Display for IngressNodes {
 }
 
 impl FromStr for IngressNodes {
-    type Err = String;
+    type Err = KeywordError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, KeywordError> {
         match text {
             "auto" => Ok(Self::Auto),
             "all" => Ok(Self::All),
             "labeled" => Ok(Self::Labeled),
-            _ => Err(format!("invalid ingress nodes '{text}': expected auto, all or labeled")),
+            _ => Err(KeywordError::new("ingress nodes", text, "auto, all or labeled")),
         }
     }
 }

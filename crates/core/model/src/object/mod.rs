@@ -28,7 +28,9 @@ mod volume;
 pub use crate::resource::map_diff::{MapDiff, SingleReplica};
 pub use crate::resource::{CertificateStatus, ServiceNetwork};
 pub use crate::slot::Slot;
-pub use cluster::{ClusterConfig, ClusterRecord, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, TunnelRotation};
+pub use cluster::{
+    ClusterConfig, ClusterRecord, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, TimingError, TunnelRotation,
+};
 pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, NodeFault, PortConflict};
 pub use data::DataRecord;
 pub use identity::{IdentityRecord, Revocation, RevocationList};
@@ -37,7 +39,7 @@ pub use ingress_nodes::IngressNodes;
 pub use keys::{CaRotation, ClusterKeys, KeyPolicy, RootCertificate, UnlockKey};
 pub use node::{
     Availability, LABEL_CAPACITY, LABEL_INGRESS, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT,
-    LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE, Node, NodeFacts, NodeStatus, check_label, distinct_devices,
+    LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE, Node, NodeFacts, NodeLabelError, NodeStatus, check_label, distinct_devices,
 };
 pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};

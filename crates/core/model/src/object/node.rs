@@ -418,11 +418,20 @@ pub const LABEL_OVERCOMMIT: &str = "gantry.overcommit.";
 /// Maximum overcommit ratio.
 const OVERCOMMIT_MAX: MilliCpu = MilliCpu::cores(100);
 
+/// The error for an invalid value of a node label that the scheduler interprets.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid value '{value}' for {key}: {hint}")]
+pub struct NodeLabelError {
+    key: String,
+    value: String,
+    hint: &'static str,
+}
+
 /// Validates a node label that the scheduler interprets. All other labels are accepted.
 ///
 /// # Errors
-/// Returns a message if the value is invalid.
-pub fn check_label(key: &str, value: &str) -> Result<(), String> {
+/// Fails if the value is invalid.
+pub fn check_label(key: &str, value: &str) -> Result<(), NodeLabelError> {
     let valid = if key.starts_with(LABEL_TAINT) {
         taint(key, value).is_some()
     } else if let Some(kind) = key.strip_prefix(LABEL_RESERVED) {
@@ -454,7 +463,11 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
     } else {
         "expected an amount, such as 0.5 cores, 2g or 3"
     };
-    Err(format!("invalid value '{value}' for {key}: {hint}"))
+    Err(NodeLabelError {
+        key: key.to_string(),
+        value: value.to_string(),
+        hint,
+    })
 }
 
 /// Parses the amount of a generic resource: a size for `disk`, otherwise a number.

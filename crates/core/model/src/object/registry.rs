@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ByteSize, Digest, NodeId, Timestamp, TokenId};
+use crate::{ByteSize, Digest, KeywordError, NodeId, Timestamp, TokenId};
 
 /// An untagged manifest that was pushed to a repository by digest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,12 +70,12 @@ impl fmt::Display for RegistryAction {
 }
 
 impl FromStr for RegistryAction {
-    type Err = String;
+    type Err = KeywordError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, KeywordError> {
         let mut all = Self::ALL.into_iter();
         all.find(|action| action.as_str() == text)
-            .ok_or_else(|| format!("invalid registry action '{text}': expected pull, push or delete"))
+            .ok_or_else(|| KeywordError::new("registry action", text, "pull, push or delete"))
     }
 }
 

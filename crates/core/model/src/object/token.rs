@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::resource::UserRef;
-use crate::{Timestamp, TokenId};
+use crate::{KeywordError, Timestamp, TokenId};
 
 /// The role that a cluster certificate grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -45,13 +45,13 @@ impl fmt::Display for Role {
 }
 
 impl FromStr for Role {
-    type Err = String;
+    type Err = KeywordError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, KeywordError> {
         Self::ALL
             .into_iter()
             .find(|role| role.as_str() == text)
-            .ok_or_else(|| format!("invalid role '{text}': expected server, agent or admin"))
+            .ok_or_else(|| KeywordError::new("role", text, "server, agent or admin"))
     }
 }
 

@@ -1,5 +1,7 @@
 //! The defaults and bounds that a LimitRange sets for containers and replicas.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use super::compute::{Setting, format_amount};
@@ -40,7 +42,7 @@ impl ResourceRange {
     ///
     /// # Errors
     /// Returns the bound that is violated, in the words of kube-apiserver.
-    pub fn check(&self, template: &ReplicaTemplate) -> Result<(), String> {
+    pub fn check(&self, template: &ReplicaTemplate) -> Result<(), RangeViolation> {
         let resource = self.resource.as_str();
         if self.is_per_replica {
             return self.check_amounts("Pod", |setting| setting.of_replica(template, resource));
@@ -49,37 +51,77 @@ impl ResourceRange {
         containers.try_for_each(|container| self.check_amounts("Container", |setting| setting.of(container, resource)))
     }
 
-    fn check_amounts(&self, scope: &str, amount: impl Fn(Setting) -> u64) -> Result<(), String> {
-        let resource = self.resource.as_str();
+    fn check_amounts(&self, scope: &'static str, amount: impl Fn(Setting) -> u64) -> Result<(), RangeViolation> {
         let request = amount(Setting::Request);
         let limit = amount(Setting::Limit);
-        let show = |amount: u64| match amount {
-            0 => "not set".to_string(),
-            _ => format_amount(resource, amount),
+        let bound = match (self.min, self.max, self.ratio_permille_max) {
+            (Some(min), _, _) if request < min => Bound::RequestMin(min),
+            (_, Some(max), _) if limit == 0 || limit > max => Bound::LimitMax(max),
+            (_, Some(max), _) if request > max => Bound::RequestMax(max),
+            (_, _, Some(ratio)) if limit == 0 || u128::from(limit) * 1000 > u128::from(request) * u128::from(ratio) => {
+                Bound::RatioPermilleMax(ratio)
+            }
+            _ => return Ok(()),
         };
-        let violated = |title: &str, bound: u64, setting: &str, actual: u64| {
-            let bound = format_amount(resource, bound);
-            let actual = show(actual);
-            Err(format!(
-                "{title} {resource} usage per {scope} is {bound}, but {setting} is {actual}"
-            ))
+        Err(RangeViolation {
+            resource: self.resource.to_string(),
+            scope,
+            bound,
+            request,
+            limit,
+        })
+    }
+}
+
+/// The error for a container or replica whose resources are outside a [`ResourceRange`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub struct RangeViolation {
+    resource: String,
+    /// `Pod` or `Container`.
+    scope: &'static str,
+    bound: Bound,
+    request: u64,
+    limit: u64,
+}
+
+/// The bound that is violated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bound {
+    RequestMin(u64),
+    RequestMax(u64),
+    LimitMax(u64),
+    RatioPermilleMax(u64),
+}
+
+impl fmt::Display for RangeViolation {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { resource, scope, .. } = self;
+        let request = format_setting(resource, self.request);
+        let limit = format_setting(resource, self.limit);
+        let (title, bound, setting, actual) = match self.bound {
+            Bound::RequestMin(min) => ("minimum", min, "request", request),
+            Bound::RequestMax(max) => ("maximum", max, "request", request),
+            Bound::LimitMax(max) => ("maximum", max, "limit", limit),
+            Bound::RatioPermilleMax(permille) => {
+                let ratio = format!("{}.{:03}", permille / 1000, permille % 1000);
+                return write!(
+                    formatter,
+                    "{resource} max limit to request ratio per {scope} is {ratio}, \
+                     but request is {request} and limit is {limit}"
+                );
+            }
         };
-        match (self.min, self.max) {
-            (Some(min), _) if request < min => return violated("minimum", min, "request", request),
-            (_, Some(max)) if limit == 0 || limit > max => return violated("maximum", max, "limit", limit),
-            (_, Some(max)) if request > max => return violated("maximum", max, "request", request),
-            _ => {}
-        }
-        let exceeds = |ratio: &u64| limit == 0 || u128::from(limit) * 1000 > u128::from(request) * u128::from(*ratio);
-        let Some(ratio) = self.ratio_permille_max.filter(exceeds) else {
-            return Ok(());
-        };
-        Err(format!(
-            "{resource} max limit to request ratio per {scope} is {}.{:03}, but request is {} and limit is {}",
-            ratio / 1000,
-            ratio % 1000,
-            show(request),
-            show(limit)
-        ))
+        let bound = format_amount(resource, bound);
+        write!(
+            formatter,
+            "{title} {resource} usage per {scope} is {bound}, but {setting} is {actual}"
+        )
+    }
+}
+
+fn format_setting(resource: &str, amount: u64) -> String {
+    match amount {
+        0 => "not set".to_string(),
+        _ => format_amount(resource, amount),
     }
 }

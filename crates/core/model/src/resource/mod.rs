@@ -34,18 +34,18 @@ pub use frontend::{Attachment, FrontendNetwork, FrontendSpec, FrontendStatus, Li
 pub use gateway::{ClientValidation, GatewaySpec, GatewayStatus, Listener, ListenerProtocol};
 pub use generic::{FIELD_SETTINGS, GenericObject, GenericType};
 pub use isolation::{IsolatedNamespaces, Isolation};
-pub use limit_range::ResourceRange;
+pub use limit_range::{RangeViolation, ResourceRange};
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{
     ANNOTATION_PRIVILEGED_FOR, LABEL_NAMESPACE_NAME, NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota,
     image_namespace,
 };
 pub use network::{ClusterNetwork, NetworkStatus};
-pub use network_policy::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule};
+pub use network_policy::{NetworkPolicy, NetworkPolicyError, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule};
 pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Rule, Subject, WILDCARD};
 pub use reachability::{CertificateStatus, DnsRecord, ServiceNetwork};
 pub use resource_quota::{Measure, QuotaScope, ReplicaQuota, ScopeProperty};
-pub use selector::{LABEL_SERVICE, LabelSelector};
+pub use selector::{LABEL_SERVICE, LabelSelector, SelectorError};
 pub use traffic_policy::TrafficPolicy;
 pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};

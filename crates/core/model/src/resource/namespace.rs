@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::Isolation;
-use crate::{ByteSize, MilliCpu};
+use crate::{ByteSize, KeywordError, MilliCpu};
 
 /// The start of the image references that belong to a namespace, as in `gantry.local/team/web:v1`.
 pub const NAMESPACE_IMAGE_PREFIX: &str = "gantry.local/";
@@ -88,12 +88,12 @@ impl fmt::Display for PodSecurityLevel {
 }
 
 impl FromStr for PodSecurityLevel {
-    type Err = String;
+    type Err = KeywordError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, KeywordError> {
         [Self::Privileged, Self::Baseline, Self::Restricted]
             .into_iter()
             .find(|level| level.as_str() == text)
-            .ok_or_else(|| format!("invalid level '{text}': expected privileged, baseline or restricted"))
+            .ok_or_else(|| KeywordError::new("level", text, "privileged, baseline or restricted"))
     }
 }

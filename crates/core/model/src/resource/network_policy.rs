@@ -3,6 +3,7 @@
 
 mod document;
 
+pub use self::document::NetworkPolicyError;
 use super::LabelSelector;
 use crate::spec::{PolicyPeer, PolicyPorts, PolicyRule, Protocol};
 

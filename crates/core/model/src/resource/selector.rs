@@ -19,6 +19,35 @@ const REQUIREMENTS_MAX: usize = 64;
 /// The forms of a requirement, for errors.
 const FORMS: &str = "KEY=VALUE, KEY!=VALUE, KEY in (VALUES), KEY notin (VALUES), KEY or !KEY";
 
+/// The error for an invalid label selector, in the words of kube-apiserver.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SelectorError {
+    /// This text follows a key instead of an operator.
+    #[error("found '{0:.64}', expected: in, notin, =, ==, !=, gt, lt")]
+    ExpectedOperator(String),
+    /// This text follows `in` or `notin` instead of a set.
+    #[error("found '{0:.64}', expected: values in parentheses")]
+    ExpectedSet(String),
+    /// `In` or `NotIn` has no values.
+    #[error("for 'in', 'notin' operators, values set can't be empty")]
+    MissingValues,
+    /// `Exists` or `DoesNotExist` has values.
+    #[error("values set must be empty for exists and does not exist")]
+    UnexpectedValues,
+    /// An item of `matchExpressions` has this unknown operator.
+    #[error("{0:?} is not a valid label selector operator")]
+    UnknownOperator(String),
+    /// No label can have this key.
+    #[error("key: Invalid value: \"{0:.320}\": not a valid label key")]
+    Key(String),
+    /// No label can have this value.
+    #[error("values: Invalid value: \"{0:.64}\": not a valid label value")]
+    Value(String),
+    /// This operand of `>` or `<` is not an integer.
+    #[error("values: Invalid value: {0:?}: must be an integer")]
+    NotAnInteger(String),
+}
+
 /// Requirements on labels that must all hold. The default selects everything.
 ///
 /// ```
@@ -88,8 +117,8 @@ impl LabelSelector {
     /// Parses the text form, and accepts only the keys and values that Kubernetes does.
     ///
     /// # Errors
-    /// Returns the reason as kube-apiserver words it.
-    pub fn parse_strict(text: &str) -> Result<Self, String> {
+    /// Fails if a requirement is malformed, or has an invalid key or value.
+    pub fn parse_strict(text: &str) -> Result<Self, SelectorError> {
         let requirements = split_requirements(text).map(|term| Requirement::parse(term.trim())?.checked());
         requirements.collect::<Result<_, _>>().map(Self::of)
     }
@@ -97,8 +126,8 @@ impl LabelSelector {
     /// Reads an object with `matchLabels` and `matchExpressions`. An empty object selects everything, and null nothing.
     ///
     /// # Errors
-    /// Returns the reason if an operator, a key or a value is invalid.
-    pub fn from_json(selector: &Value) -> Result<Self, String> {
+    /// Fails if an operator, a key or a value is invalid.
+    pub fn from_json(selector: &Value) -> Result<Self, SelectorError> {
         if selector.is_null() {
             return Ok(Self::NOTHING);
         }
@@ -238,7 +267,7 @@ impl Requirement {
         }
     }
 
-    fn parse(term: &str) -> Result<Self, String> {
+    fn parse(term: &str) -> Result<Self, SelectorError> {
         if let Some(key) = term.strip_prefix('!') {
             return Ok(Self::new(key, Operator::DoesNotExist, []));
         }
@@ -258,13 +287,13 @@ impl Requirement {
             ("notin", Operator::NotIn),
         ];
         let split = |(symbol, operator): (&str, Operator)| Some((operator, rest.strip_prefix(symbol)?.trim_start()));
-        let unknown = || format!("found '{rest:.64}', expected: in, notin, =, ==, !=, gt, lt");
+        let unknown = || SelectorError::ExpectedOperator(rest.to_string());
         let (operator, operand) = symbols.into_iter().find_map(split).ok_or_else(unknown)?;
         if !matches!(operator, Operator::In | Operator::NotIn) {
             return Ok(Self::new(key, operator, [operand]));
         }
         let set = operand.strip_prefix('(').and_then(|set| set.strip_suffix(')'));
-        let set = set.ok_or_else(|| format!("found '{operand:.64}', expected: values in parentheses"))?;
+        let set = set.ok_or_else(|| SelectorError::ExpectedSet(operand.to_string()))?;
         Ok(Self::new(key, operator, set.split(',').map(str::trim)))
     }
 
@@ -272,40 +301,33 @@ impl Requirement {
         !self.key.is_empty() && !self.key.contains(['!', ' ', '='])
     }
 
-    fn from_json(expression: &Value) -> Result<Self, String> {
+    fn from_json(expression: &Value) -> Result<Self, SelectorError> {
         let values = expression["values"].as_array().map_or(&[][..], Vec::as_slice);
         let operator = match (text_of(&expression["operator"]), values.is_empty()) {
             ("In", false) => Operator::In,
             ("NotIn", false) => Operator::NotIn,
             ("Exists", true) => Operator::Exists,
             ("DoesNotExist", true) => Operator::DoesNotExist,
-            ("In" | "NotIn", true) => return Err("for 'in', 'notin' operators, values set can't be empty".into()),
-            ("Exists" | "DoesNotExist", false) => {
-                return Err("values set must be empty for exists and does not exist".into());
-            }
-            (other, _) => return Err(format!("{other:?} is not a valid label selector operator")),
+            ("In" | "NotIn", true) => return Err(SelectorError::MissingValues),
+            ("Exists" | "DoesNotExist", false) => return Err(SelectorError::UnexpectedValues),
+            (other, _) => return Err(SelectorError::UnknownOperator(other.to_string())),
         };
         Self::new(text_of(&expression["key"]), operator, values.iter().map(text_of)).checked()
     }
 
-    fn checked(self) -> Result<Self, String> {
+    fn checked(self) -> Result<Self, SelectorError> {
         let (prefix, name) = self.key.split_once('/').unwrap_or(("a", &self.key));
         let is_dns_label = |part: &str| is_word(part, |byte| !byte.is_ascii_uppercase() && byte != b'_');
         if name.is_empty() || !is_label_value(name) || prefix.len() > 253 || !prefix.split('.').all(is_dns_label) {
-            return Err(format!(
-                "key: Invalid value: \"{:.320}\": not a valid label key",
-                self.key
-            ));
+            return Err(SelectorError::Key(self.key.to_string()));
         }
         let is_ordering = matches!(self.operator, Operator::GreaterThan | Operator::LessThan);
         for value in &self.values {
             if !is_label_value(value) {
-                return Err(format!(
-                    "values: Invalid value: \"{value:.64}\": not a valid label value"
-                ));
+                return Err(SelectorError::Value(value.to_string()));
             }
             if is_ordering && value.parse::<i64>().is_err() {
-                return Err(format!("values: Invalid value: {value:?}: must be an integer"));
+                return Err(SelectorError::NotAnInteger(value.to_string()));
             }
         }
         Ok(self)
@@ -410,7 +432,10 @@ mod tests {
     fn only_the_strict_form_restricts_keys_and_values() {
         assert!(LabelSelector::parse("path=/a b").is_ok());
         let error = LabelSelector::parse_strict("path=/a b").expect_err("not a label value");
-        assert_eq!(error, "values: Invalid value: \"/a b\": not a valid label value");
+        assert_eq!(
+            error.to_string(),
+            "values: Invalid value: \"/a b\": not a valid label value"
+        );
     }
 
     #[test]

@@ -73,6 +73,13 @@ pub struct ScalingPolicy {
     pub period: DurationMs,
 }
 
+/// The error for an invalid [`ScaleTarget`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid target '{text}': expected a percentage such as 70% or an amount")]
+pub struct ScaleTargetError {
+    text: String,
+}
+
 /// The target average usage of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -131,11 +138,11 @@ impl<T: fmt::Display> fmt::Display for ScaleTarget<T> {
 }
 
 impl<T: FromStr> FromStr for ScaleTarget<T> {
-    type Err = String;
+    type Err = ScaleTargetError;
 
     /// `70%`, or an amount.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid target '{text}': expected a percentage such as 70% or an amount");
+    fn from_str(text: &str) -> Result<Self, ScaleTargetError> {
+        let invalid = || ScaleTargetError { text: text.to_string() };
         match text.strip_suffix('%') {
             Some(percent) => match percent.trim().parse() {
                 Ok(percent) if percent > 0 => Ok(Self::Percent(percent)),

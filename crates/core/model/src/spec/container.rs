@@ -335,6 +335,20 @@ pub struct User {
     pub group: Option<String>,
 }
 
+/// The error for an invalid `NAME=SOFT[:HARD]`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UlimitError {
+    /// The text has no `=`.
+    #[error("missing value")]
+    MissingValue,
+    /// This limit is neither a number from -1 nor `unlimited`.
+    #[error("invalid limit '{0}'")]
+    InvalidLimit(String),
+    /// The soft limit exceeds the hard limit.
+    #[error("the soft limit exceeds the hard limit")]
+    SoftExceedsHard,
+}
+
 /// A soft and a hard limit; −1 is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -349,19 +363,19 @@ impl Ulimit {
     /// Parses `NAME=SOFT[:HARD]`, the value of `--ulimit`.
     ///
     /// # Errors
-    /// Returns the reason if the text is invalid.
-    pub fn parse_named(text: &str) -> Result<(String, Self), String> {
-        let (name, limits) = text.split_once('=').ok_or("missing value")?;
+    /// Fails if the text is invalid.
+    pub fn parse_named(text: &str) -> Result<(String, Self), UlimitError> {
+        let (name, limits) = text.split_once('=').ok_or(UlimitError::MissingValue)?;
         let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
         let number = |part: &str| match part.parse::<i64>() {
             Ok(limit @ -1..) => Ok(limit),
             _ if part == "unlimited" => Ok(-1),
-            _ => Err(format!("invalid limit '{part}'")),
+            _ => Err(UlimitError::InvalidLimit(part.to_string())),
         };
         let soft = number(soft)?;
         let hard = number(hard)?;
         if hard != -1 && (soft == -1 || soft > hard) {
-            return Err("the soft limit exceeds the hard limit".to_string());
+            return Err(UlimitError::SoftExceedsHard);
         }
         Ok((name.to_string(), Self { soft, hard }))
     }

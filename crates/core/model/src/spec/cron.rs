@@ -90,12 +90,32 @@ pub struct CronSchedule {
     interval: Option<(DurationMs, Timestamp)>,
 }
 
+/// What is wrong with a schedule.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum CronErrorKind {
+    #[error("expected five fields: minute, hour, day of month, month, day of week")]
+    FieldCount,
+    #[error("{field} range '{range}' ends before it begins")]
+    ReversedRange { field: &'static str, range: String },
+    #[error("{field} has an invalid step '{step}'")]
+    Step { field: &'static str, step: String },
+    #[error("{field} '{value}' is not in the range {min} to {max}")]
+    OutOfRange {
+        field: &'static str,
+        value: String,
+        min: u32,
+        max: u32,
+    },
+    #[error("no month has such a day")]
+    ImpossibleDay,
+}
+
 /// The error for an invalid schedule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid schedule '{text}': {reason}")]
 pub struct CronError {
     text: String,
-    reason: String,
+    reason: CronErrorKind,
 }
 
 /// A schedule field: its name, its range, and the names of its values starting at the minimum.
@@ -202,7 +222,7 @@ fn members(mask: u64) -> impl Iterator<Item = u32> {
 }
 
 impl Field {
-    fn mask(&self, text: &str) -> Result<u64, String> {
+    fn mask(&self, text: &str) -> Result<u64, CronErrorKind> {
         let mut mask = 0;
         for part in text.split(',') {
             mask |= self.part(part)?;
@@ -211,7 +231,7 @@ impl Field {
     }
 
     /// `*`, `a`, `a-b`, each with `/step`.
-    fn part(&self, text: &str) -> Result<u64, String> {
+    fn part(&self, text: &str) -> Result<u64, CronErrorKind> {
         let (range, step) = match text.split_once('/') {
             None => (text, None),
             Some((range, step)) => (range, Some(self.step(step)?)),
@@ -224,20 +244,26 @@ impl Field {
             None => (self.value(range)?, self.value(range)?),
         };
         if first > last {
-            return Err(format!("{} range '{range}' ends before it begins", self.name));
+            return Err(CronErrorKind::ReversedRange {
+                field: self.name,
+                range: range.to_string(),
+            });
         }
         let values = (first..=last).step_by(step.unwrap_or(1) as usize);
         Ok(values.fold(0, |mask, value| mask | 1 << value))
     }
 
-    fn step(&self, text: &str) -> Result<u32, String> {
+    fn step(&self, text: &str) -> Result<u32, CronErrorKind> {
         match text.parse() {
             Ok(step) if step > 0 => Ok(step),
-            Ok(_) | Err(_) => Err(format!("{} has an invalid step '{text}'", self.name)),
+            Ok(_) | Err(_) => Err(CronErrorKind::Step {
+                field: self.name,
+                step: text.to_string(),
+            }),
         }
     }
 
-    fn value(&self, text: &str) -> Result<u32, String> {
+    fn value(&self, text: &str) -> Result<u32, CronErrorKind> {
         let word = self.names.iter().position(|word| word.eq_ignore_ascii_case(text));
         let word = word.and_then(|at| u32::try_from(at).ok()).map(|at| at + self.min);
         let digits = || {
@@ -246,11 +272,11 @@ impl Field {
         };
         let value = word.or_else(digits);
         let value = value.filter(|value| (self.min..=self.max).contains(value));
-        value.ok_or_else(|| {
-            format!(
-                "{} '{text}' is not in the range {} to {}",
-                self.name, self.min, self.max
-            )
+        value.ok_or_else(|| CronErrorKind::OutOfRange {
+            field: self.name,
+            value: text.to_string(),
+            min: self.min,
+            max: self.max,
         })
     }
 }
@@ -271,7 +297,7 @@ fn parse_interval(text: &str) -> Option<(DurationMs, Timestamp)> {
     Some((DurationMs(interval), Timestamp(millis(origin)?)))
 }
 
-fn parse_schedule(text: &str) -> Result<CronSchedule, String> {
+fn parse_schedule(text: &str) -> Result<CronSchedule, CronErrorKind> {
     let interval = parse_interval(text);
     if interval.is_some() || text == "@never" {
         return Ok(CronSchedule {
@@ -286,7 +312,7 @@ fn parse_schedule(text: &str) -> Result<CronSchedule, String> {
         .split_whitespace()
         .collect();
     let [minute, hour, day, month, weekday] = fields[..] else {
-        return Err("expected five fields: minute, hour, day of month, month, day of week".to_string());
+        return Err(CronErrorKind::FieldCount);
     };
     let is_any = |field: &str| field.starts_with('*') || field == "?";
     let weekdays = WEEKDAY.mask(weekday)?;
@@ -306,7 +332,7 @@ fn parse_schedule(text: &str) -> Result<CronSchedule, String> {
     let possible =
         |month: u32| schedule.matches_month(month) && members(schedule.days).any(|day| day <= max_days(month));
     if by_day_only && !(1..=12).any(possible) {
-        return Err("no month has such a day".to_string());
+        return Err(CronErrorKind::ImpossibleDay);
     }
     Ok(schedule)
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use regex_lite::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 
-use crate::ByteSize;
 use crate::boxed_or_default::static_default;
+use crate::{ByteSize, UnitError};
 
 /// The placeholders of the option `tag`, as in `{{.Name}}`.
 const TAG_FIELDS: [&str; 7] = [
@@ -31,6 +31,53 @@ const VALUE_BYTES_MAX: usize = 1024;
 /// The shim allocates the buffer outside the container's memory limit.
 const BUFFER_MAX: ByteSize = ByteSize::mib(64);
 
+/// The error for an unknown or invalid option of a log driver. A variant with a string holds the option's value.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LogOptionError {
+    /// This driver has no such option.
+    #[error("unknown option of the {} driver", .0.as_str())]
+    Unknown(LogDriverKind),
+    /// The option belongs to a driver, and none is set.
+    #[error("requires the driver journald or syslog")]
+    NoDriver,
+    /// The value is too long or has control characters.
+    #[error("expected at most {VALUE_BYTES_MAX} bytes, without control characters")]
+    UnsafeValue,
+    /// Invalid `cache-max-size`.
+    #[error(transparent)]
+    CacheSize(UnitError),
+    /// Invalid `cache-max-file`.
+    #[error("invalid file count '{0}'")]
+    FileCount(String),
+    /// `cache-disabled` is set.
+    #[error("the copy on the node cannot be disabled; limit it with cache-max-size")]
+    CacheDisabled,
+    /// Invalid `labels-regex` or `env-regex`.
+    #[error("invalid regular expression: {0}")]
+    Regex(regex_lite::Error),
+    /// Invalid `mode`.
+    #[error("invalid mode '{0}': expected blocking or non-blocking")]
+    Mode(String),
+    /// Invalid `max-buffer-size`.
+    #[error("invalid size '{0}': expected at most 64m")]
+    BufferSize(String),
+    /// Invalid `tag`.
+    #[error("invalid tag '{0}': expected only the fields {fields}", fields = TAG_FIELDS.join(", "))]
+    Tag(String),
+    /// Invalid `syslog-address`.
+    #[error("invalid address '{0}': expected udp://HOST[:PORT], tcp://HOST[:PORT] or unix:///PATH")]
+    Address(String),
+    /// Invalid `syslog-facility`.
+    #[error("invalid facility '{0}': expected a name such as daemon or local0, or 0 to 23")]
+    Facility(String),
+    /// Invalid `syslog-format`.
+    #[error("invalid format '{0}': expected rfc3164, rfc5424 or rfc5424micro")]
+    Format(String),
+    /// The option asks for TLS.
+    #[error("syslog over TLS is not supported; send to a syslog daemon on the node that forwards with TLS")]
+    Tls,
+}
+
 /// What the node does with the output of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -47,6 +94,14 @@ pub struct LogLimits {
 }
 
 static_default!(LogLimits);
+
+/// The first invalid option of a [`LogDriver`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("option '{key}': {cause}")]
+pub struct LogDriverError {
+    key: String,
+    cause: LogOptionError,
+}
 
 /// A log driver and its options, as the user wrote them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,21 +197,19 @@ impl LogLimits {
     /// Sets an option of the driver, or one of the `cache-` options with which Docker limits the copy on the node.
     ///
     /// # Errors
-    /// Returns the reason why the option is unknown or invalid.
-    pub fn set_driver_option(&mut self, key: &str, value: &str) -> Result<(), String> {
+    /// Fails if the option is unknown or invalid.
+    pub fn set_driver_option(&mut self, key: &str, value: &str) -> Result<(), LogOptionError> {
         match key {
-            "cache-max-size" => self.size_max = Some(value.parse().map_err(|error| format!("{error}"))?),
+            "cache-max-size" => self.size_max = Some(value.parse().map_err(LogOptionError::CacheSize)?),
             "cache-max-file" => {
                 let count = value.parse::<u32>().ok().filter(|count| *count > 0);
-                self.files_max = Some(count.ok_or_else(|| format!("invalid file count '{value}'"))?);
+                self.files_max = Some(count.ok_or_else(|| LogOptionError::FileCount(value.to_string()))?);
             }
-            "cache-disabled" if value != "false" => {
-                return Err("the copy on the node cannot be disabled; limit it with cache-max-size".to_string());
-            }
+            "cache-disabled" if value != "false" => return Err(LogOptionError::CacheDisabled),
             // Only `gantry logs` reads the files, so their format makes no difference.
             "cache-disabled" | "cache-compress" => {}
             _ => {
-                let driver = self.driver.as_mut().ok_or("requires the driver journald or syslog")?;
+                let driver = self.driver.as_mut().ok_or(LogOptionError::NoDriver)?;
                 LogDriverSettings::default().set(driver.kind, key, value)?;
                 driver.options.insert(key.to_string(), value.to_string());
             }
@@ -181,11 +234,14 @@ impl LogDriver {
     ///
     /// # Errors
     /// Returns the first invalid option and the reason.
-    pub fn settings(&self) -> Result<LogDriverSettings, String> {
+    pub fn settings(&self) -> Result<LogDriverSettings, LogDriverError> {
         let mut settings = LogDriverSettings::default();
         for (key, value) in &self.options {
             let set = settings.set(self.kind, key, value);
-            set.map_err(|reason| format!("option '{key}': {reason}"))?;
+            set.map_err(|cause| LogDriverError {
+                key: key.clone(),
+                cause,
+            })?;
         }
         Ok(settings)
     }
@@ -208,17 +264,15 @@ impl Default for LogDriverSettings {
 }
 
 impl LogDriverSettings {
-    fn set(&mut self, kind: LogDriverKind, key: &str, value: &str) -> Result<(), String> {
+    fn set(&mut self, kind: LogDriverKind, key: &str, value: &str) -> Result<(), LogOptionError> {
         if value.len() > VALUE_BYTES_MAX || value.contains(char::is_control) {
-            return Err(format!(
-                "expected at most {VALUE_BYTES_MAX} bytes, without control characters"
-            ));
+            return Err(LogOptionError::UnsafeValue);
         }
         let is_syslog = kind == LogDriverKind::Syslog;
         let names = || value.split(',').map(str::to_string).collect::<Vec<_>>();
         let pattern = || {
             let compiled = RegexBuilder::new(value).size_limit(PATTERN_BYTES_MAX).build();
-            compiled.map_err(|error| format!("invalid regular expression: {error}"))
+            compiled.map_err(LogOptionError::Regex)
         };
         match (key, value) {
             // As in Docker, an empty value selects the default.
@@ -230,16 +284,16 @@ impl LogDriverSettings {
             ("labels-regex", _) => self.labels.pattern = Some(pattern()?),
             ("env-regex", _) => self.environment.pattern = Some(pattern()?),
             ("mode", "blocking" | "non-blocking") => self.is_blocking = value == "blocking",
-            ("mode", _) => return Err(format!("invalid mode '{value}': expected blocking or non-blocking")),
+            ("mode", _) => return Err(LogOptionError::Mode(value.to_string())),
             ("max-buffer-size", _) => {
                 let size = value.parse::<ByteSize>().ok().filter(|size| size.0 <= BUFFER_MAX.0);
-                self.buffer = size.ok_or_else(|| format!("invalid size '{value}': expected at most 64m"))?;
+                self.buffer = size.ok_or_else(|| LogOptionError::BufferSize(value.to_string()))?;
             }
             ("syslog-address", _) if is_syslog => self.address = address(value)?,
             ("syslog-facility", _) if is_syslog => self.facility = facility(value)?,
             ("syslog-format", _) if is_syslog => self.format = format(value)?,
-            _ if is_syslog && key.starts_with("syslog-tls-") => return Err(NO_TLS.to_string()),
-            _ => return Err(format!("unknown option of the {} driver", kind.as_str())),
+            _ if is_syslog && key.starts_with("syslog-tls-") => return Err(LogOptionError::Tls),
+            _ => return Err(LogOptionError::Unknown(kind)),
         }
         Ok(())
     }
@@ -253,10 +307,8 @@ impl KeySelection {
     }
 }
 
-const NO_TLS: &str = "syslog over TLS is not supported; send to a syslog daemon on the node that forwards with TLS";
-
-fn address(text: &str) -> Result<SyslogAddress, String> {
-    let invalid = || format!("invalid address '{text}': expected udp://HOST[:PORT], tcp://HOST[:PORT] or unix:///PATH");
+fn address(text: &str) -> Result<SyslogAddress, LogOptionError> {
+    let invalid = || LogOptionError::Address(text.to_string());
     let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
     let with_port = || match rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(rest.to_string()),
@@ -267,34 +319,32 @@ fn address(text: &str) -> Result<SyslogAddress, String> {
         "unix" | "unixgram" if rest.starts_with('/') => Ok(SyslogAddress::Unix(rest.to_string())),
         "udp" => with_port().map(SyslogAddress::Udp),
         "tcp" => with_port().map(SyslogAddress::Tcp),
-        "tcp+tls" => Err(NO_TLS.to_string()),
+        "tcp+tls" => Err(LogOptionError::Tls),
         _ => Err(invalid()),
     }
 }
 
-fn facility(text: &str) -> Result<u8, String> {
+fn facility(text: &str) -> Result<u8, LogOptionError> {
     let mut all = (0_u8..).zip(FACILITIES);
     let found = all.find(|(number, name)| *name == text || number.to_string() == text);
     let found = found.map(|(number, _)| number);
-    found.ok_or_else(|| format!("invalid facility '{text}': expected a name such as daemon or local0, or 0 to 23"))
+    found.ok_or_else(|| LogOptionError::Facility(text.to_string()))
 }
 
-fn format(text: &str) -> Result<SyslogFormat, String> {
+fn format(text: &str) -> Result<SyslogFormat, LogOptionError> {
     match text {
         "rfc3164" => Ok(SyslogFormat::Rfc3164),
         "rfc5424" => Ok(SyslogFormat::Rfc5424),
         "rfc5424micro" => Ok(SyslogFormat::Rfc5424Micro),
-        _ => Err(format!(
-            "invalid format '{text}': expected rfc3164, rfc5424 or rfc5424micro"
-        )),
+        _ => Err(LogOptionError::Format(text.to_string())),
     }
 }
 
 /// Replaces each placeholder, such as `{{.Name}}`, by the value of its field.
 ///
 /// # Errors
-/// Returns the reason if the template has anything else in braces.
-pub fn expand_log_tag(template: &str, value: impl Fn(&str) -> String) -> Result<String, String> {
+/// Fails if the template has anything else in braces.
+pub fn expand_log_tag(template: &str, value: impl Fn(&str) -> String) -> Result<String, LogOptionError> {
     let mut parts = template.split("{{");
     let mut tag = parts.next().unwrap_or_default().to_string();
     for part in parts {
@@ -302,12 +352,7 @@ pub fn expand_log_tag(template: &str, value: impl Fn(&str) -> String) -> Result<
             let field = inner.trim().strip_prefix('.')?;
             TAG_FIELDS.contains(&field).then_some((field, rest))
         });
-        let (field, rest) = placeholder.ok_or_else(|| {
-            format!(
-                "invalid tag '{template}': expected only the fields {}",
-                TAG_FIELDS.join(", ")
-            )
-        })?;
+        let (field, rest) = placeholder.ok_or_else(|| LogOptionError::Tag(template.to_string()))?;
         tag.push_str(&value(field));
         tag.push_str(rest);
     }
@@ -318,10 +363,10 @@ pub fn expand_log_tag(template: &str, value: impl Fn(&str) -> String) -> Result<
 mod tests {
     use super::*;
 
-    fn settings(driver: &str, key: &str, value: &str) -> Result<LogDriverSettings, String> {
+    fn settings(driver: &str, key: &str, value: &str) -> Result<LogDriverSettings, LogOptionError> {
         let mut log = LogLimits::of_driver(driver).unwrap();
         log.set_driver_option(key, value)?;
-        log.driver.unwrap().settings()
+        log.driver.unwrap().settings().map_err(|error| error.cause)
     }
 
     #[test]

@@ -42,13 +42,17 @@ mod texts;
 mod volume_policy;
 
 pub use application::{Application, DataSpec, NetworkSpec, VolumeSpec};
-pub use autoscale::{Autoscale, ScaleTarget, ScalingBehavior, ScalingPolicy, ScalingRules, ScheduledBounds, Usage};
+pub use autoscale::{
+    Autoscale, ScaleTarget, ScaleTargetError, ScalingBehavior, ScalingPolicy, ScalingRules, ScheduledBounds, Usage,
+};
 pub use balance::Balance;
 pub use behavior::{Behavior, Semantics};
 pub use build::{BuildSecret, BuildSpec};
 pub use build_cache::{BuildCache, BuildCacheError};
 pub use confidential::{HIDDEN, LABEL_CONFIDENTIAL};
-pub use container::{ContainerSpec, DeviceSpec, DnsPolicy, NamespaceMode, Ulimit, User, UserNamespace, WritableLayer};
+pub use container::{
+    ContainerSpec, DeviceSpec, DnsPolicy, NamespaceMode, Ulimit, UlimitError, User, UserNamespace, WritableLayer,
+};
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
 pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
 pub use health::{HealthCheck, HealthTest};
@@ -70,11 +74,12 @@ pub use job::{
 pub use join::{Join, JoinKind, JoinSource};
 pub use local_data::{LocalKind, anonymous_prefix, anonymous_service_prefix, anonymous_volume, is_anonymous_volume};
 pub use log::{
-    KeySelection, LogDriver, LogDriverKind, LogDriverSettings, LogLimits, SyslogAddress, SyslogFormat, expand_log_tag,
+    KeySelection, LogDriver, LogDriverError, LogDriverKind, LogDriverSettings, LogLimits, LogOptionError,
+    SyslogAddress, SyslogFormat, expand_log_tag,
 };
 pub use mount::{
-    DataItems, DataKind, DataMount, HostPathType, Mount, MountKind, MountedSize, Propagation, SubmittedVolume,
-    TMPFS_HINT, UNUSED_TARGET_PREFIX, VOLUME_SLOT, VolumeDevice,
+    DataItems, DataKind, DataMount, DataMountError, HostPathType, Mount, MountKind, MountedSize, Propagation,
+    SubmittedVolume, TMPFS_HINT, TmpfsError, UNUSED_TARGET_PREFIX, VOLUME_SLOT, VolumeDevice, VolumeOptionError,
 };
 pub use placement::{
     Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread,
@@ -99,5 +104,7 @@ pub use rollout::{
 pub use service::{Dependency, DependencyCondition, EndpointMode, Mode, NetworkAttachment, ServiceSpec};
 pub use stateful::{StartOrder, Stateful};
 pub use taint::{Taint, TaintEffect, Toleration};
-pub use template::{Container, ReplicaTemplate, RuntimeClass, SharedMount, SharedVolume, TerminationMessage};
+pub use template::{
+    Container, ReplicaTemplate, RuntimeClass, SharedMount, SharedVolume, TerminationMessage, UnknownHandler,
+};
 pub use volume_policy::{BackupPolicy, Retention, STANDBY_INTERVAL_MIN, StandbyPolicy, VolumePolicy};

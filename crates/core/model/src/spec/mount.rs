@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ByteSize, Bytes64, DataId, Name};
+use crate::limits::{MOUNTED_BYTES_MAX, MOUNTED_FILES_MAX};
+use crate::{ByteSize, Bytes64, DataId, Name, UnitError};
 
 /// Placeholder for the slot in the names of per-slot volumes; the agent expands it.
 pub const VOLUME_SLOT: &str = "{{.Task.Slot}}";
@@ -32,6 +33,20 @@ pub struct Mount {
     /// The mount source.
     #[serde(flatten)]
     pub kind: MountKind,
+}
+
+/// The error for invalid tmpfs options.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TmpfsError {
+    /// Invalid `size`.
+    #[error(transparent)]
+    Size(#[from] UnitError),
+    /// This `mode` is invalid.
+    #[error("invalid file mode '{0}': expected octal digits")]
+    Mode(String),
+    /// This option is unknown, or has the wrong kind of value.
+    #[error("invalid tmpfs option '{0}'")]
+    InvalidOption(String),
 }
 
 /// The source of a mount.
@@ -138,6 +153,31 @@ pub enum HostPathType {
     BlockDevice,
 }
 
+/// The error for invalid driver options of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeOptionError {
+    /// The driver has no option with this name.
+    #[error("unknown volume option '{0}'")]
+    Unknown(String),
+    /// The other options require the one with this name.
+    #[error("missing volume option '{0}'")]
+    Missing(&'static str),
+}
+
+impl VolumeOptionError {
+    /// Returns how to correct the options.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Unknown(_) => "use type, device and o, as with Docker's `local` driver",
+            Self::Missing(_) => {
+                "use `type: nfs`, `device: ':/export'` and `o: addr=192.0.2.1`, \
+                 or `type: none`, `device: /directory` and `o: bind`"
+            }
+        }
+    }
+}
+
 /// A file system that is mounted as a volume: options `type`, `device` and `o` of Docker's `local` driver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -176,12 +216,11 @@ impl VolumeDevice {
     /// Parses a volume's driver options. Returns `None` for no options, which means a directory on the node.
     ///
     /// # Errors
-    /// Returns the reason and a hint if the options are invalid.
-    pub fn from_options(given: &BTreeMap<String, String>) -> Result<Option<Self>, (String, &'static str)> {
+    /// Fails if an option is unknown or missing.
+    pub fn from_options(given: &BTreeMap<String, String>) -> Result<Option<Self>, VolumeOptionError> {
         const KNOWN: [&str; 3] = ["type", "device", "o"];
         if let Some(name) = given.keys().find(|name| !KNOWN.contains(&name.as_str())) {
-            let hint = "use type, device and o, as with Docker's `local` driver";
-            return Err((format!("unknown volume option '{name}'"), hint));
+            return Err(VolumeOptionError::Unknown(name.clone()));
         }
         if given.is_empty() {
             return Ok(None);
@@ -189,10 +228,8 @@ impl VolumeDevice {
         let [kind, device, options] = KNOWN.map(|name| given.get(name).cloned().unwrap_or_default());
         let found = Self { kind, device, options };
         if found.device.is_empty() || found.kind.is_empty() && !found.is_bind() {
-            let hint = "use `type: nfs`, `device: ':/export'` and `o: addr=192.0.2.1`, or `type: none`, `device: /directory` \
-             and `o: bind`";
             let missing = if found.device.is_empty() { "device" } else { "type" };
-            return Err((format!("missing volume option '{missing}'"), hint));
+            return Err(VolumeOptionError::Missing(missing));
         }
         Ok(Some(found))
     }
@@ -277,8 +314,8 @@ impl MountKind {
     /// mount is read-only.
     ///
     /// # Errors
-    /// Returns a message for an invalid option; [`TMPFS_HINT`] is the matching hint.
-    pub fn tmpfs(text: &str) -> Result<(Self, bool), String> {
+    /// Fails for an invalid option; [`TMPFS_HINT`] is the matching hint.
+    pub fn tmpfs(text: &str) -> Result<(Self, bool), TmpfsError> {
         let mut size = None;
         let mut mode = None;
         let mut read_only = false;
@@ -287,7 +324,7 @@ impl MountKind {
             match option.split_once('=').unwrap_or((option, "")) {
                 // A percentage of the machine's memory, which only the node can resolve.
                 ("size", value) if value.ends_with('%') => options.push(option.to_string()),
-                ("size", value) => size = Some(value.parse::<ByteSize>().map_err(|error| error.to_string())?),
+                ("size", value) => size = Some(value.parse::<ByteSize>()?),
                 ("mode", value) => mode = Some(octal(value)?),
                 ("ro", "") => read_only = true,
                 ("rw", "") => read_only = false,
@@ -295,16 +332,16 @@ impl MountKind {
                 (key, value) if TMPFS_NUMERIC_OPTIONS.contains(&key) && value.parse::<u64>().is_ok() => {
                     options.push(option.to_string());
                 }
-                _ => return Err(format!("invalid tmpfs option '{option}'")),
+                _ => return Err(TmpfsError::InvalidOption(option.to_string())),
             }
         }
         Ok((Self::Tmpfs { size, mode, options }, read_only))
     }
 }
 
-fn octal(text: &str) -> Result<u32, String> {
+fn octal(text: &str) -> Result<u32, TmpfsError> {
     let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o7777);
-    mode.ok_or_else(|| format!("invalid file mode '{text}': expected octal digits"))
+    mode.ok_or_else(|| TmpfsError::Mode(text.to_string()))
 }
 
 /// Mount propagation (`mount_namespaces(7)`).
@@ -339,6 +376,23 @@ pub enum DataKind {
 impl DataKind {
     /// Maximum size of the values of a config or secret in bytes, as in Kubernetes. Helm stores a whole release in one secret.
     pub const BYTES_MAX: usize = 1 << 20;
+}
+
+/// Why a config or secret cannot be mounted. The message continues a sentence that begins with the object.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DataMountError {
+    /// The mount needs a single key, and the object has this many.
+    #[error("has {0} keys, and the mount selects none")]
+    NoKeySelected(usize),
+    /// The object lacks this key, which the mount selects.
+    #[error("has no key '{0}'")]
+    MissingKey(String),
+    /// The replica would mount too many files or bytes.
+    #[error(
+        "exceeds the limit of {} MiB in {MOUNTED_FILES_MAX} files for the mounted configs and secrets of a replica",
+        MOUNTED_BYTES_MAX >> 20
+    )]
+    TooLarge,
 }
 
 /// A config or secret mounted into a container as a file, or as a directory of files.
@@ -387,15 +441,18 @@ impl DataMount {
     /// Returns the path and content of each file.
     ///
     /// # Errors
-    /// Returns the reason if `entries` do not have the selected key.
-    pub fn files<'a>(&self, entries: &'a BTreeMap<String, Bytes64>) -> Result<Vec<(String, &'a Bytes64)>, String> {
+    /// Fails if `entries` do not have the selected key.
+    pub fn files<'a>(
+        &self,
+        entries: &'a BTreeMap<String, Bytes64>,
+    ) -> Result<Vec<(String, &'a Bytes64)>, DataMountError> {
         let file = |content: &'a Bytes64| (self.target.clone(), content);
         match &self.items {
             DataItems::Single if entries.len() == 1 => Ok(entries.values().map(file).collect()),
-            DataItems::Single => Err(format!("has {} keys, and the mount selects none", entries.len())),
+            DataItems::Single => Err(DataMountError::NoKeySelected(entries.len())),
             DataItems::Key(key) => match entries.get(key) {
                 Some(content) => Ok(vec![file(content)]),
-                None => Err(format!("has no key '{key}'")),
+                None => Err(DataMountError::MissingKey(key.clone())),
             },
             DataItems::Directory => {
                 let directory = self.target.trim_end_matches('/');
@@ -419,10 +476,8 @@ impl MountedSize {
     /// Adds the result of [`DataMount::files`].
     ///
     /// # Errors
-    /// Returns the reason if the total exceeds a limit.
-    pub fn add_files(&mut self, files: &[(String, &Bytes64)]) -> Result<(), String> {
-        use crate::limits::{MOUNTED_BYTES_MAX, MOUNTED_FILES_MAX};
-
+    /// Fails if the total exceeds a limit.
+    pub fn add_files(&mut self, files: &[(String, &Bytes64)]) -> Result<(), DataMountError> {
         self.files += files.len();
         self.bytes += files
             .iter()
@@ -431,10 +486,7 @@ impl MountedSize {
         if self.files <= MOUNTED_FILES_MAX && self.bytes <= MOUNTED_BYTES_MAX {
             return Ok(());
         }
-        Err(format!(
-            "exceeds the limit of {} MiB in {MOUNTED_FILES_MAX} files for the mounted configs and secrets of a replica",
-            MOUNTED_BYTES_MAX >> 20
-        ))
+        Err(DataMountError::TooLarge)
     }
 }
 

@@ -56,14 +56,19 @@ impl Default for EngineFields {
     }
 }
 
+/// The error for stored fields that select both engines, or neither.
+#[derive(Debug, thiserror::Error)]
+#[error("a rollout needs either `window` or `parallelism`")]
+struct AmbiguousEngine;
+
 impl TryFrom<EngineFields> for RolloutEngine {
-    type Error = &'static str;
+    type Error = AmbiguousEngine;
 
     fn try_from(fields: EngineFields) -> Result<Self, Self::Error> {
         let parallelism = match (fields.window, fields.parallelism) {
             (Some(limits), None) => return Ok(Self::Window(limits)),
             (None, Some(parallelism)) => parallelism,
-            _ => return Err("a rollout needs either `window` or `parallelism`"),
+            _ => return Err(AmbiguousEngine),
         };
         Ok(Self::Batches(UpdateConfig {
             parallelism,

@@ -63,6 +63,16 @@ pub struct ReplicaTemplate {
     pub resources: Option<Box<Resources>>,
 }
 
+/// The error for a [`RuntimeClass`] whose handler no node has.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "no runtime for {handler:?} is configured: the built-in one, which is no sandbox, has the names {}",
+    RuntimeClass::HANDLERS.join(", ")
+)]
+pub struct UnknownHandler {
+    handler: String,
+}
+
 /// A named choice of a container runtime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -81,15 +91,13 @@ impl RuntimeClass {
     ///
     /// # Errors
     /// Names the handlers that exist.
-    pub fn check_handler(&self) -> Result<(), String> {
+    pub fn check_handler(&self) -> Result<(), UnknownHandler> {
         if Self::HANDLERS.contains(&self.handler.as_str()) {
             return Ok(());
         }
-        Err(format!(
-            "no runtime for {:?} is configured: the built-in one, which is no sandbox, has the names {}",
-            self.handler,
-            Self::HANDLERS.join(", ")
-        ))
+        Err(UnknownHandler {
+            handler: self.handler.clone(),
+        })
     }
 }
 

@@ -68,7 +68,7 @@ pub(super) fn check_settings(at: Field<'_>, container: &ContainerSpec) {
     if let Some(driver) = &container.log.driver
         && let Err(reason) = driver.settings()
     {
-        at.key("log").key("driver").reject(reason);
+        at.key("log").key("driver").reject(reason.to_string());
     }
 }
 

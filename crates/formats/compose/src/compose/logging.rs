@@ -47,7 +47,7 @@ fn driver_options(at: &Cursor<'_>, log: &mut LogLimits) {
         if let Some(value) = text(entry)
             && let Err(reason) = log.set_driver_option(entry.key(), &value)
         {
-            entry.error_key(reason, None);
+            entry.error_key(reason.to_string(), None);
         }
     }
 }

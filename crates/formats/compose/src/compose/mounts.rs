@@ -5,7 +5,8 @@ use std::path::Path;
 
 use gantry_model::Name;
 use gantry_model::spec::{
-    ImageMount, Mount, MountKind, Propagation, ServiceSpec, TMPFS_HINT, VOLUME_SLOT, VolumeDevice, VolumeSpec,
+    ImageMount, Mount, MountKind, Propagation, ServiceSpec, TMPFS_HINT, VOLUME_SLOT, VolumeDevice, VolumeOptionError,
+    VolumeSpec,
 };
 use gantry_model::validate::{MountTargets, volume_subpath};
 
@@ -54,8 +55,8 @@ fn lacks_name(volume: &Cursor<'_>) -> bool {
     network::is_external(volume) && volume.node.get("name").is_some_and(|name| name.text() == Some(""))
 }
 
-/// Reads a filesystem to mount as the volume, as with Docker's `local` driver. Fails with a reason and a hint.
-fn device(options: &Cursor<'_>) -> Result<Option<VolumeDevice>, (String, &'static str)> {
+/// Reads a filesystem to mount as the volume, as with Docker's `local` driver.
+fn device(options: &Cursor<'_>) -> Result<Option<VolumeDevice>, VolumeOptionError> {
     let options = labels(options).unwrap_or_default().into_iter();
     VolumeDevice::from_options(&options.filter(|(_, value)| !value.is_empty()).collect())
 }
@@ -93,7 +94,7 @@ pub(crate) fn check_storage(root: &Cursor<'_>, services: &BTreeMap<Name, Service
                     "remove 'driver_opts' or 'external'",
                 ),
                 Ok(_) => {}
-                Err((reason, hint)) => options.error_with(reason, hint),
+                Err(error) => options.error_with(error.to_string(), error.hint()),
             }
         }
     }
@@ -478,7 +479,9 @@ fn tmpfs(at: &Cursor<'_>) -> Option<Mount> {
     let text = non_empty_text(at)?;
     let (target, options) = text.split_once(':').unwrap_or((&text, ""));
     let read = MountKind::tmpfs(options);
-    let (kind, read_only) = read.map_err(|reason| at.error_with(reason, TMPFS_HINT)).ok()?;
+    let (kind, read_only) = read
+        .map_err(|error| at.error_with(error.to_string(), TMPFS_HINT))
+        .ok()?;
     Some(Mount {
         target: target.to_string(),
         read_only,

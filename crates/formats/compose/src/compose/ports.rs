@@ -89,7 +89,7 @@ pub(super) fn short(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
     match split_short(text) {
         Ok((target, published, template)) => paired(at, target, published, &template),
         Err(reason) => {
-            at.error_with(reason, SHORT_HELP);
+            at.error_with(reason.to_string(), SHORT_HELP);
             None
         }
     }
@@ -104,19 +104,30 @@ fn skip_sctp(at: &Cursor<'_>, protocol: &str) -> bool {
     is_sctp
 }
 
-fn protocol(word: &str) -> Result<Protocol, String> {
+/// The invalid part of a port mapping.
+#[derive(Debug, thiserror::Error)]
+enum PortError {
+    #[error("unsupported protocol '{0}'")]
+    Protocol(String),
+    #[error("invalid port '{0}': expected {PORT_SYNTAX}")]
+    Range(String),
+    #[error("invalid IP address '{0}'")]
+    Address(String),
+}
+
+fn protocol(word: &str) -> Result<Protocol, PortError> {
     let known = PROTOCOLS.iter().find(|(known, _)| known.eq_ignore_ascii_case(word));
     match known {
         Some((_, protocol)) => Ok(*protocol),
         None if word.is_empty() => Ok(Protocol::Tcp),
-        None => Err(format!("unsupported protocol '{word}'")),
+        None => Err(PortError::Protocol(word.to_string())),
     }
 }
 
 type PortRange = RangeInclusive<u16>;
 
 /// Splits the short syntax into target ports, published ports and a template with the other fields.
-fn split_short(text: &str) -> Result<(PortRange, Option<PortRange>, PortSpec), String> {
+fn split_short(text: &str) -> Result<(PortRange, Option<PortRange>, PortSpec), PortError> {
     let (rest, word) = text.rsplit_once('/').unwrap_or((text, ""));
     let protocol = protocol(word)?;
     let (front, target) = match rest.rsplit_once(':') {
@@ -131,7 +142,7 @@ fn split_short(text: &str) -> Result<(PortRange, Option<PortRange>, PortSpec), S
             Err(_) => (None, front),
         },
     };
-    let bad_range = |text: &str| format!("invalid port '{text}': expected {PORT_SYNTAX}");
+    let bad_range = |text: &str| PortError::Range(text.to_string());
     let target = range(target).ok_or_else(|| bad_range(target))?;
     let published = match published {
         "" | "0" => None,
@@ -195,7 +206,7 @@ fn long(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
     let protocol = match at.get("protocol") {
         Some(given) if skip_sctp(&given, &scalar(&given)?.text) => return None,
         Some(given) => protocol(&scalar(&given)?.text)
-            .map_err(|reason| given.error_with(reason, "use tcp or udp"))
+            .map_err(|reason| given.error_with(reason.to_string(), "use tcp or udp"))
             .ok()?,
         None => Protocol::Tcp,
     };
@@ -253,10 +264,10 @@ fn range(text: &str) -> Option<PortRange> {
     (first <= last).then_some(first..=last)
 }
 
-fn address(text: &str) -> Result<IpAddr, String> {
+fn address(text: &str) -> Result<IpAddr, PortError> {
     let bare = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'))
         .unwrap_or(text);
-    bare.parse().map_err(|_| format!("invalid IP address '{text}'"))
+    bare.parse().map_err(|_| PortError::Address(text.to_string()))
 }

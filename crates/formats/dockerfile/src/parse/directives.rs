@@ -60,7 +60,8 @@ impl DirectiveReader {
                 };
             }
             "check" => {
-                self.directives.check = CheckOptions::parse(value).map_err(|reason| Diagnostic::error(span, reason))?;
+                self.directives.check =
+                    CheckOptions::parse(value).map_err(|error| Diagnostic::error(span, error.to_string()))?;
             }
             _ => {
                 self.directives.syntax = Some(Word {

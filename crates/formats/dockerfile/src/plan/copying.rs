@@ -113,7 +113,7 @@ impl Resolver<'_> {
         checksum: Option<&(Word, String)>,
     ) -> Result<AddSource, Diagnostic> {
         if let Some(git) = GitSource::parse(source) {
-            let mut git = git.map_err(|reason| Diagnostic::error(word.span, reason))?;
+            let mut git = git.map_err(|error| Diagnostic::error(word.span, error.to_string()))?;
             git.keep_git_dir = text.keep_git_dir.unwrap_or(git.keep_git_dir);
             if let Some((place, checksum)) = checksum {
                 if git.checksum.as_ref().is_some_and(|own| own != checksum) {

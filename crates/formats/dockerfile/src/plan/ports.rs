@@ -11,8 +11,19 @@ pub(crate) struct Ports {
     pub has_host: bool,
 }
 
+/// The invalid part of an `EXPOSE` argument.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PortError {
+    #[error("invalid protocol '{0}': expected tcp, udp or sctp")]
+    Protocol(String),
+    #[error("invalid port '{0}': expected a number up to 65535")]
+    Number(String),
+    #[error("invalid port range {0}: end is less than start")]
+    ReversedRange(String),
+}
+
 /// `[[ip:]host:]port[-port][/protocol]`.
-pub(crate) fn parse(text: &str) -> Result<Ports, String> {
+pub(crate) fn parse(text: &str) -> Result<Ports, PortError> {
     let (host, container) = text
         .rsplit_once(':')
         .map_or((None, text), |(host, container)| (Some(host), container));
@@ -20,18 +31,18 @@ pub(crate) fn parse(text: &str) -> Result<Ports, String> {
     let lower = protocol.to_ascii_lowercase();
     let protocol_known = if protocol.is_empty() { "tcp" } else { lower.as_str() };
     if !["tcp", "udp", "sctp"].contains(&protocol_known) {
-        return Err(format!("invalid protocol '{protocol}': expected tcp, udp or sctp"));
+        return Err(PortError::Protocol(protocol.to_string()));
     }
     let (first, last) = range.split_once('-').unwrap_or((range, range));
-    let number = |text: &str| -> Result<u16, String> {
+    let number = |text: &str| -> Result<u16, PortError> {
         let digits = !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit());
         let number = if digits { text.parse().ok() } else { None };
-        number.ok_or_else(|| format!("invalid port '{text}': expected a number up to 65535"))
+        number.ok_or_else(|| PortError::Number(text.to_string()))
     };
     let first = number(first)?;
     let last = number(last)?;
     if last < first {
-        return Err(format!("invalid port range {range}: end is less than start"));
+        return Err(PortError::ReversedRange(range.to_string()));
     }
     Ok(Ports {
         ports: (first..=last).map(|port| format!("{port}/{protocol_known}")).collect(),

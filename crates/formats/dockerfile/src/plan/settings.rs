@@ -178,7 +178,7 @@ impl Resolver<'_> {
             for text in self.expand_with(Lexer::new(self.escape()), word)?.words {
                 let found = ports::parse(&text).map_err(|reason| {
                     let help = "use EXPOSE 8080, EXPOSE 53/udp or EXPOSE 8000-8010".to_string();
-                    Diagnostic::error(word.span, reason).help(help)
+                    Diagnostic::error(word.span, reason.to_string()).help(help)
                 })?;
                 if found.odd_casing {
                     let message = format!("defined protocol '{text}' in EXPOSE instruction should be lowercase");

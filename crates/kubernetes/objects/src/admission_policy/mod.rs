@@ -2,6 +2,7 @@
 
 mod expressions;
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 pub(crate) use expressions::check_expressions;
 pub use expressions::type_checking;
 
-use crate::custom::Scope;
+use crate::custom::{ExpressionError, Scope};
 use crate::kind::KubeKind;
 use crate::webhook::{Action, Attributes, selects};
 use crate::{Json, ResourceType, Status};
@@ -85,11 +86,11 @@ impl BoundPolicy {
     }
 
     /// Adds its decision about a request to `verdict`. `parameters` is called only if it applies, and returns the values of `params`.
-    pub fn evaluate(
+    pub fn evaluate<E: Display>(
         &self,
         attributes: &Attributes<'_>,
         objects: Objects<'_>,
-        parameters: &dyn Fn() -> Result<Vec<Value>, String>,
+        parameters: &dyn Fn() -> Result<Vec<Value>, E>,
         verdict: &mut Verdict,
     ) {
         let Some(resource) = self.select(attributes, objects) else {
@@ -114,7 +115,7 @@ impl BoundPolicy {
                     violations
                 }
                 Ok(false) => Vec::new(),
-                Err(why) => Vec::from_iter(self.error(0, why)),
+                Err(why) => Vec::from_iter(self.error(0, &why)),
             };
             for violation in &violations {
                 self.act(attributes, &request, violation, verdict);
@@ -149,13 +150,13 @@ impl BoundPolicy {
                     reason: validation.text("reason"),
                     message: message_of(validation, scope),
                 }),
-                Err(why) => violations.extend(self.error(index, why)),
+                Err(why) => violations.extend(self.error(index, &why)),
             }
         }
         violations
     }
 
-    fn annotate(&self, scope: &mut Scope, verdict: &mut Verdict) -> Result<(), String> {
+    fn annotate(&self, scope: &mut Scope, verdict: &mut Verdict) -> Result<(), ExpressionError> {
         for annotation in self.policy.items("spec.auditAnnotations") {
             let value = scope.text(annotation.text("valueExpression"))?;
             if !value.is_empty() {
@@ -167,17 +168,17 @@ impl BoundPolicy {
     }
 
     /// Returns the violation for an expression that cannot be evaluated, unless the failure policy ignores that.
-    fn error(&self, index: usize, message: String) -> Option<Violation<'_>> {
-        (self.policy.text("spec.failurePolicy") != "Ignore").then_some(Violation {
+    fn error(&self, index: usize, why: &dyn Display) -> Option<Violation<'_>> {
+        (self.policy.text("spec.failurePolicy") != "Ignore").then(|| Violation {
             index,
             reason: "",
-            message,
+            message: why.to_string(),
         })
     }
 
     /// Applies the failure policy to an error in the configuration. The binding's actions do not apply to that.
-    fn fail(&self, attributes: &Attributes<'_>, request: &Value, why: &str, verdict: &mut Verdict) {
-        if let Some(violation) = self.error(0, why.to_string()) {
+    fn fail(&self, attributes: &Attributes<'_>, request: &Value, why: &dyn Display, verdict: &mut Verdict) {
+        if let Some(violation) = self.error(0, why) {
             self.deny(attributes, request, &violation, verdict);
         }
     }

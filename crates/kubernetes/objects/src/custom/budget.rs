@@ -11,7 +11,21 @@ const COST_MAX: usize = 10_000_000;
 const PATTERN_BYTES: [usize; 3] = [1 << 16, 1 << 19, 1 << 23];
 
 /// The error for an exhausted budget.
-pub(super) const EXHAUSTED: &str = "validation failed due to running out of cost budget";
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("validation failed due to running out of cost budget")]
+pub(crate) struct Exhausted;
+
+/// Why a pattern cannot be searched for.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PatternError {
+    /// The diagnostic of the regex parser.
+    #[error("{0}")]
+    Syntax(String),
+    #[error("the regular expression is too large")]
+    TooLarge,
+    #[error(transparent)]
+    Exhausted(#[from] Exhausted),
+}
 
 #[derive(Default)]
 pub(crate) struct Budget {
@@ -21,13 +35,9 @@ pub(crate) struct Budget {
 
 impl Budget {
     /// Once this has failed, it always fails.
-    pub(super) fn charge(&mut self, cost: usize) -> Result<(), String> {
+    pub(super) fn charge(&mut self, cost: usize) -> Result<(), Exhausted> {
         self.spent = self.spent.saturating_add(cost);
-        if self.is_exhausted() {
-            Err(EXHAUSTED.into())
-        } else {
-            Ok(())
-        }
+        if self.is_exhausted() { Err(Exhausted) } else { Ok(()) }
     }
 
     pub(super) fn is_exhausted(&self) -> bool {
@@ -35,7 +45,7 @@ impl Budget {
     }
 
     /// Compiles a pattern in Go's syntax, and charges for one search in `text`.
-    pub(super) fn pattern(&mut self, pattern: &str, text: &str) -> Result<Rc<Regex>, String> {
+    pub(super) fn pattern(&mut self, pattern: &str, text: &str) -> Result<Rc<Regex>, PatternError> {
         self.charge((text.len() / 16 + 1).saturating_mul(pattern.len() / 8 + 1))?;
         if let Some(compiled) = self.patterns.get(pattern) {
             return Ok(Rc::clone(compiled));
@@ -51,10 +61,14 @@ impl Budget {
             {
                 Ok(compiled) => return Ok(Rc::clone(self.patterns.entry(pattern.into()).or_insert(compiled))),
                 Err(regex::Error::CompiledTooBig(_)) => {}
-                Err(error) => return Err(error.to_string().lines().last().unwrap_or_default().into()),
+                Err(error) => {
+                    let diagnostic = error.to_string();
+                    let summary = diagnostic.lines().last().unwrap_or_default();
+                    return Err(PatternError::Syntax(summary.to_string()));
+                }
             }
         }
-        Err("the regular expression is too large".into())
+        Err(PatternError::TooLarge)
     }
 }
 

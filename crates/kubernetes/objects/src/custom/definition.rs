@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::budget::{Budget, EXHAUSTED};
+use super::budget::{Budget, Exhausted};
 use super::{conversion, join, property, structural};
 use crate::json::format_time;
 use crate::syntax::{is_identifier, is_subdomain};
@@ -361,7 +361,7 @@ fn check_schemas(versions: &[Value]) -> Vec<FieldError> {
             schema => errors.extend(structural::check(schema, &path, &mut budget)),
         }
         if budget.is_exhausted() {
-            return vec![FieldError::forbidden(path, EXHAUSTED)];
+            return vec![FieldError::forbidden(path, Exhausted)];
         }
     }
     errors

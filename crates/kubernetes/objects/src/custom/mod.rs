@@ -15,7 +15,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 pub(crate) use self::budget::Budget;
-pub use self::cel::AccessCheck;
+pub use self::cel::{AccessCheck, ExpressionError};
 pub(crate) use self::cel::{Scope, Type, check_condition, check_result, check_types};
 pub(crate) use definition::default_definition;
 pub use definition::{name_conflicts, prepare_definition};

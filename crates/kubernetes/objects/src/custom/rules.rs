@@ -6,7 +6,7 @@ use std::rc::Rc;
 use serde_json::Value;
 
 use super::budget::Budget;
-use super::cel::{self, Program};
+use super::cel::{self, CelError, Program};
 use super::{join, property};
 use crate::{FieldError, Json};
 
@@ -73,7 +73,8 @@ impl<'a> Rules<'a> {
         let mut inputs = None;
         let failed = |rule: &'a Value| {
             self.rule(site, rule, &mut inputs).unwrap_or_else(|error| {
-                let detail = format!("{error:.1024} evaluating rule: {:.1024}", rule.text("rule").trim());
+                let cause = error.to_string();
+                let detail = format!("{cause:.1024} evaluating rule: {:.1024}", rule.text("rule").trim());
                 Some(FieldError::invalid(site.field(), site.schema.at("type"), detail))
             })
         };
@@ -91,7 +92,7 @@ impl<'a> Rules<'a> {
         site: &Site<'a>,
         rule: &'a Value,
         inputs: &mut Option<cel::Inputs>,
-    ) -> Result<Option<FieldError>, String> {
+    ) -> Result<Option<FieldError>, CelError> {
         let program = self.program(rule.text("rule"))?;
         let old = site.old.filter(|old| !old.is_null());
         let is_optional = rule.is_true("optionalOldSelf");
@@ -124,7 +125,7 @@ impl<'a> Rules<'a> {
         )))
     }
 
-    fn program(&mut self, source: &'a str) -> Result<Rc<Program>, String> {
+    fn program(&mut self, source: &'a str) -> Result<Rc<Program>, CelError> {
         self.budget.charge(1 + source.len() / 64)?;
         if let Some(program) = self.programs.get(source) {
             return Ok(Rc::clone(program));
@@ -209,7 +210,7 @@ pub(super) fn check(
         .occurrences
         .or_else(|| cel::occurrences_max(schema, budget).ok())
         .unwrap_or(1);
-    let mut compile = |source: &str, result: &str| -> Result<(bool, u64), String> {
+    let mut compile = |source: &str, result: &str| -> Result<(bool, u64), CelError> {
         let program = Program::compile(source, budget)?;
         let cost = program.estimate(
             (schema, place.resource),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::budget::{Budget, EXHAUSTED};
+use super::budget::{Budget, Exhausted};
 use super::rules::{self, Site};
 use super::{entries, formats, join, property};
 use crate::normalize::{size, type_of};
@@ -50,7 +50,7 @@ pub(super) fn validate(
         errors.extend(rules::evaluate(&sites, budget).take(ERRORS_MAX));
     }
     if budget.is_exhausted() {
-        errors.insert(0, FieldError::invalid("<nil>", &Value::Null, EXHAUSTED));
+        errors.insert(0, FieldError::invalid("<nil>", &Value::Null, Exhausted));
     }
     errors
 }

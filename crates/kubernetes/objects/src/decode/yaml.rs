@@ -98,6 +98,29 @@ pub fn yaml_documents(text: &str) -> Result<Vec<Document>, YamlError> {
     .run(text)
 }
 
+/// Why well-formed YAML cannot become a JSON value.
+#[derive(Debug, thiserror::Error)]
+enum BuildError {
+    #[error("an anchor contains itself")]
+    RecursiveAnchor,
+    #[error("unexpected end of a collection")]
+    UnexpectedEnd,
+    #[error("a document has more than {VALUES_MAX} values")]
+    TooManyValues,
+    #[error("document contains excessive aliasing")]
+    TooManyAliases,
+    #[error("exceeded max depth of {DEPTH_MAX}")]
+    TooDeep,
+    #[error("a key must be a string, a number or a boolean")]
+    KeyType,
+    #[error("map merge requires map or sequence of maps as the value")]
+    MergeType,
+    #[error("!!binary value contains invalid base64 data")]
+    Base64,
+    #[error("{0:.8} cannot be represented in JSON")]
+    NotFinite(String),
+}
+
 #[derive(Default)]
 struct Builder {
     records_locations: bool,
@@ -132,12 +155,12 @@ impl Builder {
         for event in Parser::new_from_str_with_options(text.trim_start_matches('\u{feff}'), options) {
             let (event, span) = event.map_err(|error| located(*error.marker(), error.kind().to_string()))?;
             self.event(event, span.start)
-                .map_err(|message| located(span.start, message))?;
+                .map_err(|error| located(span.start, error.to_string()))?;
         }
         Ok(self.documents)
     }
 
-    fn event(&mut self, event: Event<'_>, at: Marker) -> Result<(), String> {
+    fn event(&mut self, event: Event<'_>, at: Marker) -> Result<(), BuildError> {
         match event {
             Event::Scalar {
                 value,
@@ -159,7 +182,7 @@ impl Builder {
                 self.add(scalar(&value, is_plain, tag.as_deref())?, anchor_id, at)
             }
             Event::Alias { anchor_id, .. } => {
-                let value = self.anchors.get(&anchor_id).ok_or("an anchor contains itself")?;
+                let value = self.anchors.get(&anchor_id).ok_or(BuildError::RecursiveAnchor)?;
                 check_depth(self.stack.len() + depth(value))?;
                 let value = copy(value, &mut self.copies)?;
                 self.record(at);
@@ -174,7 +197,7 @@ impl Builder {
                 at,
             ),
             Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
-                let mut frame = self.stack.pop().ok_or("unexpected end of a collection")?;
+                let mut frame = self.stack.pop().ok_or(BuildError::UnexpectedEnd)?;
                 if let Value::Object(fields) = &mut frame.value {
                     fields.append(&mut frame.merged);
                 }
@@ -184,7 +207,7 @@ impl Builder {
         }
     }
 
-    fn open(&mut self, value: Value, anchor: usize, at: Marker) -> Result<(), String> {
+    fn open(&mut self, value: Value, anchor: usize, at: Marker) -> Result<(), BuildError> {
         check_depth(self.stack.len() + 1)?;
         self.record(at);
         let key = None;
@@ -199,7 +222,7 @@ impl Builder {
     }
 
     /// Adds a complete value to the open collection.
-    fn add(&mut self, value: Value, anchor: usize, at: Marker) -> Result<(), String> {
+    fn add(&mut self, value: Value, anchor: usize, at: Marker) -> Result<(), BuildError> {
         let is_key = self.stack.last().is_some_and(Frame::expects_key);
         self.values = if self.stack.is_empty() {
             0
@@ -207,7 +230,7 @@ impl Builder {
             self.values + usize::from(!is_key)
         };
         if self.values > VALUES_MAX {
-            return Err(format!("a document has more than {VALUES_MAX} values"));
+            return Err(BuildError::TooManyValues);
         }
         if anchor != 0 {
             self.anchors.insert(anchor, copy(&value, &mut self.copies)?);
@@ -233,11 +256,11 @@ impl Builder {
         Ok(())
     }
 
-    fn set_key(&mut self, key: Value, at: Marker) -> Result<(), String> {
+    fn set_key(&mut self, key: Value, at: Marker) -> Result<(), BuildError> {
         let name = match key {
             Value::String(name) => name,
             Value::Bool(_) | Value::Number(_) => key.to_string(),
-            _ => return Err("a key must be a string, a number or a boolean".into()),
+            _ => return Err(BuildError::KeyType),
         };
         let frame = self.stack.last_mut().expect("a key is part of a map");
         let is_duplicate = frame.value.get(&name).is_some();
@@ -287,14 +310,14 @@ impl Frame {
     }
 
     /// As in go-yaml v2, merged fields override those before the `<<`, and the first of several maps takes precedence.
-    fn merge(&mut self, value: Value) -> Result<(), String> {
+    fn merge(&mut self, value: Value) -> Result<(), BuildError> {
         let maps = match value {
             Value::Array(maps) => maps,
             single => vec![single],
         };
         for map in maps.into_iter().rev() {
             let Value::Object(fields) = map else {
-                return Err("map merge requires map or sequence of maps as the value".into());
+                return Err(BuildError::MergeType);
             };
             self.merged.extend(fields);
         }
@@ -315,35 +338,35 @@ fn located(at: Marker, message: String) -> YamlError {
     }
 }
 
-fn copy(value: &Value, copies: &mut usize) -> Result<Value, String> {
+fn copy(value: &Value, copies: &mut usize) -> Result<Value, BuildError> {
     *copies += size(value);
     if *copies > COPIES_MAX {
-        return Err("document contains excessive aliasing".into());
+        return Err(BuildError::TooManyAliases);
     }
     Ok(value.clone())
 }
 
-fn check_depth(depth: usize) -> Result<(), String> {
+fn check_depth(depth: usize) -> Result<(), BuildError> {
     if depth > DEPTH_MAX {
-        return Err(format!("exceeded max depth of {DEPTH_MAX}"));
+        return Err(BuildError::TooDeep);
     }
     Ok(())
 }
 
-fn scalar(text: &str, is_plain: bool, tag: Option<&Tag>) -> Result<Value, String> {
+fn scalar(text: &str, is_plain: bool, tag: Option<&Tag>) -> Result<Value, BuildError> {
     let name = tag.map(|tag| tag.suffix_in_namespace("tag:yaml.org,2002:").unwrap_or_default());
     match name.as_deref() {
         None if is_plain => resolve(text),
         Some("int" | "float" | "bool" | "null") => resolve(text),
         Some("binary") => match BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")) {
             Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into()),
-            Err(_) => Err("!!binary value contains invalid base64 data".into()),
+            Err(_) => Err(BuildError::Base64),
         },
         _ => Ok(text.into()),
     }
 }
 
-fn resolve(text: &str) -> Result<Value, String> {
+fn resolve(text: &str) -> Result<Value, BuildError> {
     Ok(match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
         "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" | "true" | "True" | "TRUE" => true.into(),
@@ -353,7 +376,7 @@ fn resolve(text: &str) -> Result<Value, String> {
             ".inf" | ".Inf" | ".INF" | ".nan" | ".NaN" | ".NAN"
         ) =>
         {
-            return Err(format!("{text:.8} cannot be represented in JSON"));
+            return Err(BuildError::NotFinite(text.to_string()));
         }
         _ if text.starts_with(|first: char| first.is_ascii_digit() || "+-.".contains(first)) => {
             number(&text.replace('_', "")).unwrap_or_else(|| text.into())

@@ -232,7 +232,7 @@ fn check_config(schema: Schema<'_>, config: &Value, manager: &Manager) -> Result
     if config.has(entries::PATH) {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
-    typed::check(schema, config).map_err(|(path, message)| {
+    typed::check(schema, config).map_err(|error| {
         let namespace = config.text("metadata.namespace");
         let name = config.text("metadata.name");
         let (group, version) = crate::types::split_api_version(api_version);
@@ -240,7 +240,7 @@ fn check_config(schema: Schema<'_>, config: &Value, manager: &Manager) -> Result
         Status::new(
             500,
             "",
-            format!("failed to create typed patch object ({object}): {path}: {message}"),
+            format!("failed to create typed patch object ({object}): {error}"),
         )
     })
 }

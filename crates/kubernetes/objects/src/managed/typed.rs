@@ -71,21 +71,57 @@ fn parts<'a>(schema: Type<'a>, value: &'a Value) -> Vec<Part<'a>> {
 /// The values that have one step. There are several if a list has duplicate keys, which only server-side apply rejects.
 type Group<'a> = Vec<&'a Value>;
 
+/// How a value differs from its schema.
+#[derive(Debug, thiserror::Error)]
+enum Mismatch {
+    #[error("field not declared in schema")]
+    UndeclaredField,
+    #[error("element {index}: associative list with keys has an element that omits all key fields")]
+    MissingKeys { index: usize },
+    #[error("duplicate entries for key {0}")]
+    DuplicateKey(String),
+    #[error("expected {0}")]
+    Expected(&'static str),
+}
+
+/// The error for a value that does not fit the structure of its schema.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: {mismatch}")]
+pub(super) struct StructureError {
+    path: String,
+    mismatch: Mismatch,
+}
+
+impl StructureError {
+    /// Prepends a step to the path.
+    fn below(mut self, step: &str) -> Self {
+        self.path.insert_str(0, &describe_step(step));
+        self
+    }
+}
+
+impl From<Mismatch> for StructureError {
+    fn from(mismatch: Mismatch) -> Self {
+        Self {
+            path: String::new(),
+            mismatch,
+        }
+    }
+}
+
 /// Checks that an applied configuration fits the structure of the schema.
 ///
 /// # Errors
-/// Returns the path of the first problem and its description.
-pub(super) fn check(schema: Schema<'_>, value: &Value) -> Result<(), (String, String)> {
-    let invalid = |text: String| Err((String::new(), text));
-    let below = |step: &str, (path, text): (String, String)| (describe_step(step) + &path, text);
+/// Returns the first value that does not fit.
+pub(super) fn check(schema: Schema<'_>, value: &Value) -> Result<(), StructureError> {
     match (schema.shape(), value) {
         (Shape::Any, _) | (_, Value::Null) => Ok(()),
         (Shape::Object | Shape::Map, Value::Object(fields)) => fields.iter().try_for_each(|(name, value)| {
-            let undeclared = || invalid("field not declared in schema".into());
-            let outcome = schema
-                .field(name)
-                .map_or_else(undeclared, |schema| check(schema, value));
-            outcome.map_err(|error| below(&field_step(name), error))
+            let outcome = match schema.field(name) {
+                Some(schema) => check(schema, value),
+                None => Err(Mismatch::UndeclaredField.into()),
+            };
+            outcome.map_err(|error| error.below(&field_step(name)))
         }),
         (Shape::List, Value::Array(items)) => {
             let mut seen = BTreeSet::new();
@@ -97,26 +133,24 @@ pub(super) fn check(schema: Schema<'_>, value: &Value) -> Result<(), (String, St
                     format!("i:{index}")
                 };
                 if step == "k:{}" {
-                    return invalid(format!(
-                        "element {index}: associative list with keys has an element that omits all key fields"
-                    ));
+                    return Err(Mismatch::MissingKeys { index }.into());
                 }
                 if is_granular && !seen.insert(step.clone()) {
-                    return invalid(format!("duplicate entries for key {}", describe_step(&step)));
+                    return Err(Mismatch::DuplicateKey(describe_step(&step)).into());
                 }
                 let outcome = schema.items().map_or(Ok(()), |schema| check(schema, item));
-                outcome.map_err(|error| below(&step, error))
+                outcome.map_err(|error| error.below(&step))
             })
         }
-        (Shape::Object | Shape::Map, _) => invalid("expected map".into()),
-        (Shape::List, _) => invalid("expected list".into()),
-        (Shape::Scalar, Value::Array(_) | Value::Object(_)) => invalid("expected a scalar".into()),
+        (Shape::Object | Shape::Map, _) => Err(Mismatch::Expected("map").into()),
+        (Shape::List, _) => Err(Mismatch::Expected("list").into()),
+        (Shape::Scalar, Value::Array(_) | Value::Object(_)) => Err(Mismatch::Expected("a scalar").into()),
         (Shape::Scalar, _) => match schema.0.kind {
-            Kind::Leaf("string" | "bytes") if !value.is_string() => invalid("expected string".into()),
+            Kind::Leaf("string" | "bytes") if !value.is_string() => Err(Mismatch::Expected("string").into()),
             Kind::Leaf("int32" | "int64" | "double") if !value.is_number() => {
-                invalid("expected numeric (int or float)".into())
+                Err(Mismatch::Expected("numeric (int or float)").into())
             }
-            Kind::Leaf("bool") if !value.is_boolean() => invalid("expected boolean".into()),
+            Kind::Leaf("bool") if !value.is_boolean() => Err(Mismatch::Expected("boolean").into()),
             _ => Ok(()),
         },
     }

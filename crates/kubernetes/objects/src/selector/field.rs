@@ -31,6 +31,19 @@ pub struct FieldSelector {
     terms: Vec<Term>,
 }
 
+/// The error for an invalid term, in the words of kube-apiserver.
+#[derive(Debug, thiserror::Error)]
+enum TermError {
+    #[error("invalid selector: '{selector}'; can't understand '{term}'")]
+    Malformed { selector: String, term: String },
+    #[error("field label not supported: {0}")]
+    UnsupportedField(String),
+    #[error("invalid field selector: invalid escape sequence")]
+    InvalidEscape,
+    #[error("invalid field selector: unescaped character in value: =")]
+    UnescapedEquals,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Term {
     /// Paths separated by `|`, of which the first that exists counts.
@@ -54,7 +67,9 @@ impl FieldSelector {
         });
         let terms = terms.filter(|term| !term.is_empty());
         let terms: Result<_, _> = terms.map(|term| Term::parse(resource, text, term)).collect();
-        terms.map(|terms| Self { terms }).map_err(Status::bad_request)
+        terms
+            .map(|terms| Self { terms })
+            .map_err(|error| Status::bad_request(error.to_string()))
     }
 
     /// Returns whether an object is selected.
@@ -71,14 +86,17 @@ impl FieldSelector {
 }
 
 impl Term {
-    fn parse(resource: &ResourceType, selector: &str, term: &str) -> Result<Self, String> {
-        let malformed = || format!("invalid selector: '{selector}'; can't understand '{term}'");
+    fn parse(resource: &ResourceType, selector: &str, term: &str) -> Result<Self, TermError> {
+        let malformed = || TermError::Malformed {
+            selector: selector.to_string(),
+            term: term.to_string(),
+        };
         let (name, value) = term.split_once('=').ok_or_else(malformed)?;
         let (name, is_equal, value) = match name.strip_suffix('!') {
             Some(name) => (name, false, value),
             None => (name, true, value.strip_prefix('=').unwrap_or(value)),
         };
-        let unsupported = || format!("field label not supported: {name}");
+        let unsupported = || TermError::UnsupportedField(name.to_string());
         let (paths, if_missing) = selectable(resource, name).ok_or_else(unsupported)?;
         Ok(Self {
             paths: paths.to_string(),
@@ -123,14 +141,13 @@ fn selectable<'a>(resource: &ResourceType, name: &'a str) -> Option<(&'a str, &'
     })
 }
 
-fn unescape(value: &str) -> Result<String, String> {
+fn unescape(value: &str) -> Result<String, TermError> {
     let mut plain = String::new();
     let mut characters = value.chars();
     while let Some(character) = characters.next() {
         plain.push(match character {
-            '\\' => (characters.next().filter(|next| "\\,=".contains(*next)))
-                .ok_or("invalid field selector: invalid escape sequence")?,
-            '=' => return Err("invalid field selector: unescaped character in value: =".into()),
+            '\\' => (characters.next().filter(|next| "\\,=".contains(*next))).ok_or(TermError::InvalidEscape)?,
+            '=' => return Err(TermError::UnescapedEquals),
             other => other,
         });
     }

@@ -79,8 +79,8 @@ fn selects_template(spec: &Field<'_>, selector: &Value) {
 fn has_selector(spec: &Field<'_>) {
     let selector = spec.get("selector");
     selector.required_if(true, "");
-    if let Err(message) = LabelSelector::from_json(&selector) {
-        selector.invalid(&message);
+    if let Err(error) = LabelSelector::from_json(&selector) {
+        selector.invalid(&error.to_string());
     }
 }
 

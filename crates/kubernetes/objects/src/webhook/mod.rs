@@ -9,9 +9,9 @@ use serde_json::Value;
 
 pub use matching::Action;
 pub(crate) use matching::selects;
-pub use review::{Response, Review};
+pub use review::{Response, ResponseError, Review};
 
-use crate::custom::{AccessCheck, Scope};
+use crate::custom::{AccessCheck, ExpressionError, Scope};
 use crate::kind::KubeKind;
 use crate::{FieldError, Json, ResourceType, custom};
 
@@ -146,7 +146,7 @@ impl Webhook {
     }
 
     /// Evaluates the match conditions on the `request` of a review.
-    fn conditions_hold(&self, request: &Value, authorizer: &AccessCheck) -> Result<bool, String> {
+    fn conditions_hold(&self, request: &Value, authorizer: &AccessCheck) -> Result<bool, ExpressionError> {
         match self.spec.items("matchConditions") {
             [] => Ok(true),
             conditions => Scope::of_request(request, authorizer).all_hold(conditions),

@@ -5,7 +5,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use super::{Attributes, Operation, Webhook, selects};
-use crate::custom::conversion;
+use crate::custom::{ExpressionError, conversion};
 use crate::kind::KubeKind;
 use crate::normalize::normalize;
 use crate::schema::Schemas;
@@ -22,6 +22,36 @@ const REASONS: [&str; 7] = [
     "Invalid",
     "NotFound",
 ];
+
+/// Why a body is not the response of an admission webhook to a [`Review`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ResponseError {
+    /// The body is not JSON.
+    #[error(transparent)]
+    Undecodable(Status),
+    /// The review has no `response`.
+    #[error("webhook response was absent")]
+    Absent,
+    /// A field does not repeat that of the request.
+    #[error("expected {field}=\"{expected}\", got \"{found:.64}\"")]
+    Mismatch {
+        /// The path of the field.
+        field: &'static str,
+        /// The value in the request.
+        expected: String,
+        /// The value in the response.
+        found: String,
+    },
+    /// The patch is not declared as a JSON patch.
+    #[error("a patch requires response.patchType=\"JSONPatch\"")]
+    PatchType,
+    /// The patch is not base64.
+    #[error("response.patch: {0}")]
+    PatchEncoding(base64::DecodeError),
+    /// A validating webhook has returned a patch.
+    #[error("validating webhook may not return response.patch")]
+    UnexpectedPatch,
+}
 
 /// One call of a webhook.
 #[derive(Debug)]
@@ -56,7 +86,7 @@ impl<'a> Review<'a> {
         old: &Value,
         new: &Value,
         uid: &str,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, ExpressionError> {
         let resource = webhook.matching_type(&attributes.action());
         let Some(resource) = resource.filter(|_| selects(&webhook.spec, attributes, old, new)) else {
             return Ok(None);
@@ -88,11 +118,11 @@ impl<'a> Review<'a> {
     ///
     /// # Errors
     /// Fails if it is not a response to this call. The failure policy applies to that.
-    pub fn read(&self, body: &[u8]) -> Result<Response, String> {
-        let review = decode::json(body).map_err(|status| status.message)?.value;
+    pub fn read(&self, body: &[u8]) -> Result<Response, ResponseError> {
+        let review = decode::json(body).map_err(ResponseError::Undecodable)?.value;
         let response = review.at("response");
         if !response.is_object() {
-            return Err("webhook response was absent".into());
+            return Err(ResponseError::Absent);
         }
         // Version v1beta1 requires none of these.
         if self.document["apiVersion"] == "admission.k8s.io/v1" {
@@ -104,17 +134,21 @@ impl<'a> Review<'a> {
                 let found = review.text(field);
                 let expected = self.document.text(sent);
                 if found != expected {
-                    return Err(format!("expected {field}=\"{expected}\", got \"{found:.64}\""));
+                    return Err(ResponseError::Mismatch {
+                        field,
+                        expected: expected.to_string(),
+                        found: found.to_string(),
+                    });
                 }
             }
             if !response.text("patch").is_empty() && response.text("patchType") != "JSONPatch" {
-                return Err("a patch requires response.patchType=\"JSONPatch\"".into());
+                return Err(ResponseError::PatchType);
             }
         }
         let patch = BASE64_STANDARD.decode(response.text("patch"));
-        let patch = patch.map_err(|error| format!("response.patch: {error}"))?;
+        let patch = patch.map_err(ResponseError::PatchEncoding)?;
         if !patch.is_empty() && !self.webhook.is_mutating {
-            return Err("validating webhook may not return response.patch".into());
+            return Err(ResponseError::UnexpectedPatch);
         }
         let verdict = if response.is_true("allowed") {
             self.patched(&patch).map_err(|status| {

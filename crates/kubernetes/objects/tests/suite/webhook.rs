@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use gantry_kube_objects::custom::AccessCheck;
-use gantry_kube_objects::webhook::{Attributes, MUTATING, Operation, Response, Review, Webhook};
+use gantry_kube_objects::custom::{AccessCheck, ExpressionError};
+use gantry_kube_objects::webhook::{Attributes, MUTATING, Operation, Response, ResponseError, Review, Webhook};
 use gantry_kube_objects::{Json, KubeKind, ResourceType, defaults, patch, validate};
 use serde_json::{Value, json};
 
@@ -47,7 +47,7 @@ fn review<T>(
     changes: &Value,
     resource: &ResourceType,
     then: impl FnOnce(Review<'_>) -> T,
-) -> Result<Option<T>, String> {
+) -> Result<Option<T>, ExpressionError> {
     let webhook = Webhook::all_of(&configuration(changes)).next().expect("one webhook");
     let attributes = creation(resource);
     let metadata = json!({"name": "web", "labels": {"app": "web"}});
@@ -55,12 +55,13 @@ fn review<T>(
     Ok(Review::new(&webhook, &attributes, &Value::Null, &object, "u")?.map(then))
 }
 
-fn respond(response: &Value) -> Result<Response, String> {
+fn respond(response: &Value) -> Result<Response, ResponseError> {
     let body =
         json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}).to_string();
     review(&json!({}), ResourceType::named(KubeKind::Deployment), |review| {
         review.read(body.as_bytes())
-    })?
+    })
+    .expect("it has no conditions")
     .expect("it matches")
 }
 

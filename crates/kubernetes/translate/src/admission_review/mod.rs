@@ -8,5 +8,5 @@ mod parameters;
 mod requests;
 
 pub use authorizer::is_authorized;
-pub use parameters::parameters;
+pub use parameters::{ParameterError, parameters};
 pub use requests::{Effects, Request, Restored, amend, controller_of};

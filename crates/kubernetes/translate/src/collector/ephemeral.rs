@@ -4,6 +4,7 @@
 
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
+use gantry_model::ApiError;
 use gantry_model::claim_volumes::{EphemeralClaim, resource_of, volume_of_resource};
 use gantry_model::object::Replica;
 use gantry_model::resource::{Kind, Resource, Spec};
@@ -72,6 +73,15 @@ fn remove(write: &mut Write<'_>, stored: &Resource, ask: &dyn Fn(Check) -> Verdi
     document::delete(write, resource, &claim, &DeleteOptions::default()).ok()
 }
 
+/// Why the claim of an ephemeral volume cannot be created.
+#[derive(Debug, thiserror::Error)]
+enum ClaimError {
+    #[error(transparent)]
+    Rejected(Status),
+    #[error(transparent)]
+    OverLimit(ApiError),
+}
+
 /// Adds a missing claim to the batch, or an event with the reason why that fails.
 fn create(state: &State, batch: &mut Batch<'_>, (replica, spec): (&Replica, &ServiceSpec), claim: &EphemeralClaim<'_>) {
     let Some(key) = resource_of(&claim.volume).filter(|key| state.resource(key).is_none()) else {
@@ -102,11 +112,11 @@ fn create(state: &State, batch: &mut Batch<'_>, (replica, spec): (&Replica, &Ser
         new.set_or_omit(path, from_string_map(&template.string_map(path)));
     }
     let mut trial = Write::new(batch.write.state(), batch.write.env, batch.write.principal, &[]);
-    let stored = store(&mut trial, replica, &new).map_err(|status| status.message);
+    let stored = store(&mut trial, replica, &new).map_err(ClaimError::Rejected);
     let step = trial.finish().0;
     let checked = stored.and_then(|()| {
         let limited = verbs::check_limits(batch.write.state(), &mut step.clone());
-        limited.map_err(|error| error.to_string())
+        limited.map_err(ClaimError::OverLimit)
     });
     batch.add(|write| match checked {
         Ok(()) => write.add(step).ok(),

@@ -3,6 +3,7 @@
 //! **Invariant:** merging keeps the entries of others and the order of all, so that two controllers do not rewrite each other's status.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
@@ -39,8 +40,8 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    pub(super) fn new(reason: &'static str, message: impl AsRef<str>) -> Self {
-        let message = truncate(message.as_ref(), MESSAGE_BYTES_MAX).to_string();
+    pub(super) fn new(reason: &'static str, message: impl Display) -> Self {
+        let message = truncate(&message.to_string(), MESSAGE_BYTES_MAX).to_string();
         Self { reason, message }
     }
 }

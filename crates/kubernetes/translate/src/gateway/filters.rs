@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::backends::Backends;
 use super::condition::Failure;
+use super::rule_error::RuleError;
 use super::subject::{Type, number};
 
 /// How long a browser may cache a preflight response if the filter does not specify it.
@@ -24,8 +25,12 @@ pub(super) fn empty_rule(kind: Type) -> IngressRule {
     }
 }
 
-/// Translates a rule apart from its matches. Fails with a message if the ingress cannot carry it out.
-pub(super) fn translate(kind: Type, written: &Value, backends: &mut Backends<'_, '_>) -> Result<IngressRule, String> {
+/// Translates a rule apart from its matches. Fails if the ingress cannot carry it out.
+pub(super) fn translate(
+    kind: Type,
+    written: &Value,
+    backends: &mut Backends<'_, '_>,
+) -> Result<IngressRule, RuleError> {
     let mut rule = empty_rule(kind);
     for reference in written.items("backendRefs") {
         let mut backend = backends.resolve(reference);
@@ -33,7 +38,7 @@ pub(super) fn translate(kind: Type, written: &Value, backends: &mut Backends<'_,
             match filter.text("type") {
                 "RequestHeaderModifier" => *backend.request_headers = headers(filter.at("requestHeaderModifier")),
                 "ResponseHeaderModifier" => *backend.response_headers = headers(filter.at("responseHeaderModifier")),
-                other => return Err(format!("a backend can only have header filters, not {other}")),
+                other => return Err(RuleError::BackendFilter(other.to_string())),
             }
         }
         rule.backends.push(backend);
@@ -52,7 +57,7 @@ pub(super) fn translate(kind: Type, written: &Value, backends: &mut Backends<'_,
     Ok(rule)
 }
 
-fn add(filters: &mut Filters, filter: &Value, backends: &mut Backends<'_, '_>) -> Result<(), String> {
+fn add(filters: &mut Filters, filter: &Value, backends: &mut Backends<'_, '_>) -> Result<(), RuleError> {
     let text = |object: &Value, path: &str| object.at(path).as_str().map(str::to_string);
     match filter.text("type") {
         "RequestHeaderModifier" => {
@@ -70,7 +75,7 @@ fn add(filters: &mut Filters, filter: &Value, backends: &mut Backends<'_, '_>) -
                     "" => None,
                     "http" => Some(Scheme::Http),
                     "https" => Some(Scheme::Https),
-                    other => return Err(format!("unsupported scheme {other:?}")),
+                    other => return Err(RuleError::Scheme(other.to_string())),
                 },
                 host: text(redirect, "hostname"),
                 port: number(redirect, "port"),
@@ -85,11 +90,11 @@ fn add(filters: &mut Filters, filter: &Value, backends: &mut Backends<'_, '_>) -
         "RequestMirror" => filters.mirrors.extend(mirror(filter.at("requestMirror"), backends)),
         "CORS" => filters.cors = Some(cors(filter.at("cors"))),
         "ExtensionRef" => {
-            let message = format!("unsupported filter of the kind {:?}", filter.text("extensionRef.kind"));
-            backends.unresolved.get_or_insert(Failure::new("InvalidKind", &message));
-            return Err(message);
+            let error = RuleError::ExtensionKind(filter.text("extensionRef.kind").to_string());
+            backends.unresolved.get_or_insert(Failure::new("InvalidKind", &error));
+            return Err(error);
         }
-        other => return Err(format!("unsupported filter {other:?}")),
+        other => return Err(RuleError::Filter(other.to_string())),
     }
     Ok(())
 }
@@ -106,13 +111,13 @@ fn headers(modifier: &Value) -> HeaderChanges {
     HeaderChanges { remove, set, add }
 }
 
-fn path(modifier: &Value) -> Result<Option<PathRewrite>, String> {
+fn path(modifier: &Value) -> Result<Option<PathRewrite>, RuleError> {
     let text = |field: &str| modifier.text(field).to_string();
     match modifier.text("type") {
         "" => Ok(None),
         "ReplaceFullPath" => Ok(Some(PathRewrite::Full(text("replaceFullPath")))),
         "ReplacePrefixMatch" => Ok(Some(PathRewrite::Prefix(text("replacePrefixMatch")))),
-        other => Err(format!("unsupported path modifier {other:?}")),
+        other => Err(RuleError::PathModifier(other.to_string())),
     }
 }
 
@@ -139,10 +144,10 @@ fn cors(written: &Value) -> Cors {
     }
 }
 
-fn duration(written: &Value) -> Result<Option<DurationMs>, String> {
+fn duration(written: &Value) -> Result<Option<DurationMs>, RuleError> {
     let Some(text) = written.as_str() else { return Ok(None) };
     let millis = go_duration::parse(text).and_then(|duration| u64::try_from(duration.as_millis()).ok());
     millis
         .map(|millis| Some(DurationMs(millis)))
-        .ok_or_else(|| format!("invalid timeout {text:?}"))
+        .ok_or_else(|| RuleError::Timeout(text.to_string()))
 }

@@ -154,8 +154,8 @@ impl Candidate {
             .retain(|path| !acme::KEYS.iter().any(|key| *path == format!("tls.options[{key}]")));
         let subject = reader.subject;
         let issued = match acme::certificate(options, host) {
-            Ok(_) if subject.kind != Type::Gateway => Err("only the listeners of a Gateway can use ACME".to_string()),
-            Ok(tls) if tls.dns_secret().is_none() => Err(format!("a listener needs {}", acme::DNS_SECRET)),
+            Ok(_) if subject.kind != Type::Gateway => Err(acme::AcmeError::NotAGateway),
+            Ok(tls) if tls.dns_secret().is_none() => Err(acme::AcmeError::ListenerWithoutDns),
             issued => issued,
         };
         match issued {

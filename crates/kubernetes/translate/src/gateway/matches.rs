@@ -7,10 +7,11 @@ use gantry_model::spec::{Conditions, IngressRule, PathPattern, RegexScope, Value
 use serde_json::Value;
 
 use super::filters::empty_rule;
+use super::rule_error::RuleError;
 use super::subject::{Type, text_or};
 
-/// Returns a rule without backends for a match; null matches everything. Fails with a message if the ingress cannot evaluate it.
-pub(super) fn translate(kind: Type, written: &Value) -> Result<IngressRule, String> {
+/// Returns a rule without backends for a match; null matches everything. Fails if the ingress cannot evaluate it.
+pub(super) fn translate(kind: Type, written: &Value) -> Result<IngressRule, RuleError> {
     let (path, method) = match kind == Type::GrpcRoute {
         true => (grpc_path(written.at("method"))?, None),
         false => (http_path(written.at("path"))?, written.at("method").as_str()),
@@ -25,22 +26,22 @@ pub(super) fn translate(kind: Type, written: &Value) -> Result<IngressRule, Stri
         conditions: conditions.into(),
         ..empty_rule(kind)
     };
-    rule.matcher().map_err(|error| error.to_string())?;
+    rule.matcher()?;
     Ok(rule)
 }
 
-fn http_path(path: &Value) -> Result<PathPattern, String> {
+fn http_path(path: &Value) -> Result<PathPattern, RuleError> {
     let value = text_or(path, "value", "/");
     match text_or(path, "type", "PathPrefix") {
         "RegularExpression" => Ok(PathPattern::Regex(value.to_string(), RegexScope::Whole)),
         "PathPrefix" => literal("", value),
         "Exact" => literal("=", value),
-        other => Err(unsupported(other)),
+        other => Err(RuleError::MatchType(other.to_string())),
     }
 }
 
 /// A call's path is `/SERVICE/METHOD`.
-fn grpc_path(method: &Value) -> Result<PathPattern, String> {
+fn grpc_path(method: &Value) -> Result<PathPattern, RuleError> {
     let service = method.text("service");
     let name = method.text("method");
     let regex = |service: &str| {
@@ -56,18 +57,18 @@ fn grpc_path(method: &Value) -> Result<PathPattern, String> {
         // The API allows only letters, digits and underscores in the name.
         ("Exact", "") => Ok(regex("")),
         ("Exact", service) => literal("=", &format!("/{service}/{name}")),
-        (other, _) => Err(unsupported(other)),
+        (other, _) => Err(RuleError::MatchType(other.to_string())),
     }
 }
 
-fn literal(mark: &str, path: &str) -> Result<PathPattern, String> {
+fn literal(mark: &str, path: &str) -> Result<PathPattern, RuleError> {
     let parsed = format!("{mark}{path}").parse::<PathPattern>().ok();
     let valid = parsed.filter(|_| path.starts_with('/'));
-    valid.ok_or_else(|| format!("no request can have the path {path:?}"))
+    valid.ok_or_else(|| RuleError::Path(path.to_string()))
 }
 
 /// Of entries with equivalent names, the first counts.
-fn values(written: &[Value], normalize: fn(&str) -> String) -> Result<Vec<ValueMatch>, String> {
+fn values(written: &[Value], normalize: fn(&str) -> String) -> Result<Vec<ValueMatch>, RuleError> {
     let mut names = BTreeSet::new();
     let mut matches = Vec::new();
     for entry in written {
@@ -75,7 +76,7 @@ fn values(written: &[Value], normalize: fn(&str) -> String) -> Result<Vec<ValueM
         let is_regex = match text_or(entry, "type", "Exact") {
             "Exact" => false,
             "RegularExpression" => true,
-            other => return Err(unsupported(other)),
+            other => return Err(RuleError::MatchType(other.to_string())),
         };
         if names.insert(name.clone()) {
             let value = entry.text("value").to_string();
@@ -84,8 +85,4 @@ fn values(written: &[Value], normalize: fn(&str) -> String) -> Result<Vec<ValueM
     }
     matches.sort();
     Ok(matches)
-}
-
-fn unsupported(name: &str) -> String {
-    format!("unsupported type of match {name:?}")
 }

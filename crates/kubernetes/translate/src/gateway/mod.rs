@@ -24,6 +24,7 @@ mod parent;
 mod policy;
 mod reader;
 mod route;
+mod rule_error;
 mod rules;
 mod subject;
 mod unattached;

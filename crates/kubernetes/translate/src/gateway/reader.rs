@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gantry_kube_objects::Json;
 use gantry_model::limits::STRING_BYTES_MAX;
-use gantry_model::resource::{GATEWAY_API_GROUP, Isolation, Kind, LabelSelector, Resource, ResourceKey};
+use gantry_model::resource::{GATEWAY_API_GROUP, Isolation, Kind, LabelSelector, Resource, ResourceKey, SelectorError};
 use gantry_model::spec::SecretRef;
 use gantry_model::{Name, ServiceId, Text};
 use gantry_pki::{Validity, certificates_der, private_key_der};
@@ -53,7 +53,7 @@ pub(super) enum Namespaces {
 
 impl Namespaces {
     /// Reads the `namespaces` of `allowedRoutes` or `allowedListeners`. Fails if the selector is invalid.
-    pub(super) fn of(owner: &Subject, namespaces: &Value, default: &str) -> Result<Self, String> {
+    pub(super) fn of(owner: &Subject, namespaces: &Value, default: &str) -> Result<Self, SelectorError> {
         Ok(match text_or(namespaces, "from", default) {
             "All" => Self::All,
             "Same" => Self::Only(owner.namespace.clone()),
@@ -134,7 +134,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the secret with a certificate and its key. `reason` is that of a failure, unless the reference is not permitted.
     pub(super) fn certificate(&mut self, reference: &Value, reason: &'static str) -> Result<SecretRef, Failure> {
-        let kind = core_kind(reference, "Secret", &["Secret"]).map_err(|message| Failure::new(reason, message))?;
+        let kind = core_kind(reference, "Secret", &["Secret"]).map_err(|error| Failure::new(reason, error))?;
         let key = self.target(reference, kind)?;
         let invalid = |why: &str| Failure::new(reason, format!("Secret {}/{} {why}", key.namespace, key.name));
         let secret = self.resource(ResourceKey::new(Kind::Secret, &key.namespace, &key.name));
@@ -165,7 +165,7 @@ impl<'a> Reader<'a> {
 
     fn authority(&mut self, reference: &Value, kind_reason: &'static str, room: usize) -> Result<String, Failure> {
         let kind = core_kind(reference, "ConfigMap", &["ConfigMap", "Secret"]);
-        let kind = kind.map_err(|message| Failure::new(kind_reason, message))?;
+        let kind = kind.map_err(|error| Failure::new(kind_reason, error))?;
         let key = self.target(reference, kind)?;
         let invalid = |why: &str| {
             let message = format!("{kind} {}/{} {why}", key.namespace, key.name);
@@ -192,16 +192,31 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns the kind of a reference. Fails with a message unless it is one of `supported` in the core group.
-pub(super) fn core_kind<'a>(reference: &'a Value, default: &'a str, supported: &[&str]) -> Result<&'a str, String> {
+/// The error for a reference to an object of the wrong kind.
+#[derive(Debug, thiserror::Error)]
+#[error("{name} has the unsupported kind {kind:?} of group {group:?}: refer to a {}", .supported.join(" or "))]
+pub(super) struct UnsupportedKind {
+    name: String,
+    kind: String,
+    group: String,
+    supported: &'static [&'static str],
+}
+
+/// Returns the kind of a reference. Fails unless it is one of `supported` in the core group.
+pub(super) fn core_kind<'a>(
+    reference: &'a Value,
+    default: &'a str,
+    supported: &'static [&'static str],
+) -> Result<&'a str, UnsupportedKind> {
     let kind = text_or(reference, "kind", default);
     match reference.text("group") {
         "" if supported.contains(&kind) => Ok(kind),
-        group => Err(format!(
-            "{} has the unsupported kind {kind:?} of group {group:?}: refer to a {}",
-            reference.text("name"),
-            supported.join(" or ")
-        )),
+        group => Err(UnsupportedKind {
+            name: reference.text("name").to_string(),
+            kind: kind.to_string(),
+            group: group.to_string(),
+            supported,
+        }),
     }
 }
 

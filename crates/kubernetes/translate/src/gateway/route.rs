@@ -20,6 +20,7 @@ use super::listener::Section;
 use super::parent::Parent;
 use super::policy::Policies;
 use super::reader::{Input, Reader};
+use super::rule_error::RuleError;
 use super::rules::Rules;
 use super::subject::{Document, Subject, Type, number};
 use crate::ObjectKey;
@@ -182,7 +183,7 @@ pub(super) fn hosts(kind: Type, spec: &Value) -> Result<Vec<HostPattern>, Failur
     if written.is_empty() || matches!(kind, Type::TcpRoute | Type::UdpRoute) {
         return Ok(vec![HostPattern::Any]);
     }
-    let hosts: Result<BTreeSet<HostPattern>, String> = written.iter().map(|name| host_pattern(name)).collect();
+    let hosts: Result<BTreeSet<HostPattern>, _> = written.iter().map(|name| host_pattern(name)).collect();
     hosts
         .map(Vec::from_iter)
         .map_err(|why| Failure::new(UNSUPPORTED_VALUE, why))
@@ -340,16 +341,10 @@ fn derive(subject: &Subject, route: &Document<'_>, attachments: Vec<Attachment>,
 }
 
 /// Checks rules in a route of their own, so that an invalid one does not affect the others.
-fn validate(subject: &Subject, route: &Document<'_>, rules: &[IngressRule]) -> Result<(), String> {
+fn validate(subject: &Subject, route: &Document<'_>, rules: &[IngressRule]) -> Result<(), RuleError> {
     let attachments = Vec::from_iter(attachment(subject, "any"));
     let checked = derive(subject, route, attachments, rules.to_vec()).validate();
-    checked.map_err(|violations| {
-        let first = violations.all().first();
-        first.map_or_else(String::new, |violation| match violation.hint {
-            Some(hint) => format!("{}: {hint}", violation.reason),
-            None => violation.reason.clone(),
-        })
-    })
+    checked.map_err(RuleError::Invalid)
 }
 
 /// Writes the status of a route. Without `route`, it only removes the entries of this controller.

@@ -8,6 +8,7 @@ use gantry_model::spec::{FixedResponse, HostPattern, IngressRule};
 use serde_json::Value;
 
 use super::backends::Backends;
+use super::rule_error::RuleError;
 use super::subject::Type;
 use super::{filters, matches};
 
@@ -21,7 +22,7 @@ const REASON_BYTES_MAX: usize = 256;
 const IGNORED_FIELDS: [&str; 2] = ["retry", "sessionPersistence"];
 
 /// Checks native rules as admission will.
-pub(super) type Validate<'a> = &'a dyn Fn(&[IngressRule]) -> Result<(), String>;
+pub(super) type Validate<'a> = &'a dyn Fn(&[IngressRule]) -> Result<(), RuleError>;
 
 /// The translated rules of a route.
 #[derive(Default)]
@@ -66,7 +67,7 @@ impl Rules {
                 }
                 Err(why) => {
                     rules.dropped.push(format!("spec.rules[{index}]: {why}"));
-                    checked(refusal(kind, &why)).unwrap_or_default()
+                    checked(refusal(kind, &why.to_string())).unwrap_or_default()
                 }
             };
             for rule in native {
@@ -101,12 +102,10 @@ impl Rules {
     }
 
     /// Counts the copies of a rule against the route's size before they are made.
-    fn reserve(&mut self, action: IngressRule, copies: usize) -> Result<IngressRule, String> {
+    fn reserve(&mut self, action: IngressRule, copies: usize) -> Result<IngressRule, RuleError> {
         let bytes = self.bytes + copies * serde_json::to_vec(&action).map_or(0, |json| json.len());
         if bytes > ACTIONS_BYTES_MAX {
-            return Err(
-                "the route exceeds 1 MiB with a copy of each rule per hostname and match: split it".to_string(),
-            );
+            return Err(RuleError::RouteTooLarge);
         }
         self.bytes = bytes;
         Ok(action)

@@ -11,7 +11,7 @@ impl Handler for NetworkPolicies {
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let Put { resource, new, .. } = put;
         let name = new.text("metadata.name");
-        let invalid = |reason: String| Status::invalid(resource, name, &[FieldError::forbidden("spec", reason)]);
+        let invalid = |reason| Status::invalid(resource, name, &[FieldError::forbidden("spec", reason)]);
         // Admission limits the size, and so the cost of parsing.
         document::put(write, resource, new)?;
         NetworkPolicy::parse(new.to_string().as_bytes()).map_err(invalid)?;

@@ -7,6 +7,7 @@ use gantry_env::FreshIds;
 use gantry_kube_objects::{FieldError, Json, KubeKind, ResourceType, Status};
 use gantry_leader::admission::addresses::pending_reason;
 use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::net::Ipv4Net;
 use gantry_model::pools;
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, Spec};
 use gantry_model::spec::{Balance, EndpointMode, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortSpec, Protocol};
@@ -162,6 +163,21 @@ fn check(service: &Value) -> Result<(), FieldError> {
     Ok(())
 }
 
+/// Why a Service cannot have a node port.
+#[derive(Debug, thiserror::Error)]
+enum NodePortError {
+    #[error("provided port is already allocated")]
+    Allocated,
+    #[error("provided port is not in the valid range. The range of valid ports is {PORT_AUTO_MIN}-{PORT_AUTO_MAX}")]
+    OutOfRange,
+    #[error("all node ports are allocated")]
+    Exhausted,
+    #[error(
+        "the isolated namespace has no free port: a cluster admin adds ports with `gantry namespace update --add-port`"
+    )]
+    NamespaceExhausted,
+}
+
 /// An isolated namespace gets the ports that it has been given instead of those of Kubernetes' range.
 fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, namespace: &str, spec: &mut Value) -> Result<(), FieldError> {
     let namespace = gantry_model::Name::new(namespace).ok();
@@ -192,8 +208,7 @@ fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, namespace: &str, spec:
             let ranges = given.ports.iter().filter(|range| range.protocol == protocol);
             let mut candidates = ranges.flat_map(|range| range.first..=range.last);
             let free = candidates.find(|candidate| is_free(protocol, *candidate) && used.insert(*candidate));
-            let exhausted = "the isolated namespace has no free port: a cluster admin adds ports with `gantry namespace update --add-port`";
-            free.map(Some).ok_or_else(|| exhausted.to_string())
+            free.map(Some).ok_or(NodePortError::NamespaceExhausted)
         }
         Some(0) | None => {
             // From a random start, so that concurrent writes rarely conflict and a later request for a low port succeeds.
@@ -201,29 +216,26 @@ fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, namespace: &str, spec:
             let is_common = |port: &u16| !others.iter().any(|other| other.has_port(protocol, *port));
             let mut candidates = (start..=PORT_AUTO_MAX).chain(PORT_AUTO_MIN..start).filter(is_common);
             let free = candidates.find(|candidate| is_free(protocol, *candidate) && used.insert(*candidate));
-            free.map(Some).ok_or_else(|| "all node ports are allocated".to_string())
+            free.map(Some).ok_or(NodePortError::Exhausted)
         }
         Some(_) => {
             match number(requested).filter(|port| given.is_some() || (PORT_AUTO_MIN..=PORT_AUTO_MAX).contains(port)) {
                 Some(port) if is_free(protocol, port) => Ok(None),
-                Some(_) => Err("provided port is already allocated".to_string()),
-                None => Err(format!(
-                    "provided port is not in the valid range. The range of valid ports is {PORT_AUTO_MIN}-{PORT_AUTO_MAX}"
-                )),
+                Some(_) => Err(NodePortError::Allocated),
+                None => Err(NodePortError::OutOfRange),
             }
         }
     };
     for (index, port) in spec.items_mut("ports").iter_mut().enumerate() {
         let protocol = protocol_of(port).unwrap_or(Protocol::Tcp);
-        let invalid =
-            |why: String| FieldError::invalid(format!("spec.ports[{index}].nodePort"), &port["nodePort"], why);
+        let invalid = |why| FieldError::invalid(format!("spec.ports[{index}].nodePort"), &port["nodePort"], why);
         if let Some(chosen) = allocate(&port["nodePort"], protocol, is_automatic).map_err(invalid)? {
             port.set("nodePort", chosen);
         }
     }
     let is_checked = spec["type"] == "LoadBalancer" && spec["externalTrafficPolicy"] == "Local";
     let requested = &spec[HEALTH_CHECK_PORT];
-    let invalid = |why: String| FieldError::invalid(format!("spec.{HEALTH_CHECK_PORT}"), requested, why);
+    let invalid = |why| FieldError::invalid(format!("spec.{HEALTH_CHECK_PORT}"), requested, why);
     if let Some(chosen) = allocate(requested, Protocol::Tcp, is_checked).map_err(invalid)? {
         spec.set(HEALTH_CHECK_PORT, chosen);
     }
@@ -316,31 +328,38 @@ fn allocate_address(
     Ok(())
 }
 
-fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String> {
-    let service_pools = &state
-        .cluster()
-        .ok_or("the cluster is not initialized")?
-        .config
-        .service_pools;
+/// Why a Service cannot have the cluster IP that it requests.
+#[derive(Debug, thiserror::Error)]
+enum AddressError {
+    #[error("the cluster is not initialized")]
+    Uninitialized,
+    #[error("the provided IP is not in the valid range. The range of valid IPs is {}", pools::list(.0))]
+    OutOfRange(Vec<Ipv4Net>),
+    #[error("provided IP is already allocated")]
+    Allocated,
+    #[error("its ServiceCIDR {0:?} is being deleted")]
+    RangeDeleted(String),
+}
+
+fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), AddressError> {
+    let service_pools = &state.cluster().ok_or(AddressError::Uninitialized)?.config.service_pools;
     let address = text
         .parse::<Ipv4Addr>()
         .ok()
         .filter(|address| pools::containing(service_pools, *address).is_some_and(|pool| *address != pool.base()));
-    let range = pools::list(service_pools);
-    let address = address
-        .ok_or_else(|| format!("the provided IP is not in the valid range. The range of valid IPs is {range}"))?;
+    let address = address.ok_or_else(|| AddressError::OutOfRange(service_pools.clone()))?;
     let own = part.stored(state).map(|stored| stored.metadata.uid.0);
     if state
         .claimants_of_vip(address.into())
         .any(|holder| Some(holder.id.0) != own)
         || (own.is_none() && document::read(state, KubeKind::IPAddress, "", text).is_some())
     {
-        return Err("provided IP is already allocated".to_string());
+        return Err(AddressError::Allocated);
     }
     if state.claimants_of_vip(address.into()).next().is_none()
         && let Some(name) = super::service_cidrs::deleted_for(state, address)
     {
-        return Err(format!("its ServiceCIDR {name:?} is being deleted"));
+        return Err(AddressError::RangeDeleted(name));
     }
     Ok(())
 }

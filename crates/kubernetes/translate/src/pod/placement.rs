@@ -228,7 +228,7 @@ impl Rules<'_> {
         let mut namespaces: Vec<Name> = listed.filter_map(|name| Name::new(name).ok()).collect();
         let namespace_selector = match LabelSelector::from_json(term.at("namespaceSelector")) {
             Ok(selector) => (!selector.is_nothing()).then(|| selector.to_string()),
-            Err(why) => return self.reject(path, term, &why),
+            Err(why) => return self.reject(path, term, &why.to_string()),
         };
         if namespace_selector.is_none() && namespaces.iter().all(|namespace| namespace == self.input.namespace) {
             namespaces.clear();
@@ -237,7 +237,7 @@ impl Rules<'_> {
             Ok(selector) if !selector.is_nothing() => selector.to_string(),
             Ok(_) if rule != ServiceAffinityRule::Affinity => return,
             Ok(_) => return self.match_no_node(path),
-            Err(why) => return self.reject(path, term, &why),
+            Err(why) => return self.reject(path, term, &why.to_string()),
         };
         let within = Some(attribute(term.text("topologyKey"))).filter(|key| *key != ConstraintKey::Hostname);
         self.placement.label_affinity.push(LabelAffinity {
@@ -273,7 +273,7 @@ impl Rules<'_> {
                     continue;
                 }
                 Ok(selector) => selector.to_string(),
-                Err(why) => return self.reject(path, constraint, &why),
+                Err(why) => return self.reject(path, constraint, &why.to_string()),
             };
             let number = |key| super::number::<u32>(constraint, key).unwrap_or(1);
             let is_required = constraint.text("whenUnsatisfiable") == "DoNotSchedule";

@@ -14,6 +14,17 @@ use super::{Translation, absolute, number, optional_text, seconds};
 const PROBE_AGENT: &str = "kube-probe/1.34";
 const HOOK_AGENT: &str = "kube-lifecycle/1.34";
 
+/// The error for a probe or hook that names a port that its container does not declare.
+#[derive(Debug, thiserror::Error)]
+#[error("the container has no port named {name:?}")]
+struct UnknownPort {
+    name: String,
+}
+
+fn failing_probe(error: UnknownPort) -> ProbeAction {
+    ProbeAction::Fail(error.to_string())
+}
+
 impl Translation<'_> {
     pub(super) fn probes(&mut self, path: &str, container: &Value) -> Probes {
         let mut probe = |key: &str| self.probe(&format!("{path}.{key}"), container.at(key), container);
@@ -44,11 +55,11 @@ impl Translation<'_> {
             ProbeAction::Exec(self.command(path, probe, container)?)
         } else if probe.has("httpGet") {
             let request = self.request(path, probe.at("httpGet"), container, PROBE_AGENT);
-            request.map_or_else(ProbeAction::Fail, ProbeAction::Http)
+            request.map_or_else(failing_probe, ProbeAction::Http)
         } else if probe.has("tcpSocket") {
             let port = self.port(&format!("{path}.tcpSocket"), probe.at("tcpSocket"), container);
             let host = optional_text(probe, "tcpSocket.host");
-            port.map_or_else(ProbeAction::Fail, |port| ProbeAction::Tcp { host, port })
+            port.map_or_else(failing_probe, |port| ProbeAction::Tcp { host, port })
         } else {
             ProbeAction::Grpc {
                 port: number(probe, "grpc.port")?,
@@ -103,7 +114,7 @@ impl Translation<'_> {
                     ignores_status: true,
                     ..request
                 }),
-                Err(reason) => Hook::Fail(reason),
+                Err(error) => Hook::Fail(error.to_string()),
             })
         } else if hook.has("tcpSocket") {
             Some(Hook::Fail("a hook does not support tcpSocket".to_string()))
@@ -112,7 +123,7 @@ impl Translation<'_> {
         }
     }
 
-    fn request(&mut self, path: &str, request: &Value, container: &Value, agent: &str) -> Result<HttpGet, String> {
+    fn request(&mut self, path: &str, request: &Value, container: &Value, agent: &str) -> Result<HttpGet, UnknownPort> {
         let header = |header: &Value| (header.text("name").to_string(), header.text("value").to_string());
         let encode = |byte: u8| match byte.is_ascii_graphic() {
             true => char::from(byte).to_string(),
@@ -134,16 +145,18 @@ impl Translation<'_> {
     }
 
     /// Resolves the `port` of an action: a number, or the name of a port of the same container.
-    fn port(&mut self, path: &str, action: &Value, container: &Value) -> Result<u16, String> {
+    fn port(&mut self, path: &str, action: &Value, container: &Value) -> Result<u16, UnknownPort> {
         let named = || {
             let name = action.at("port").as_str()?;
             let declared = container.items("ports").iter().find(|port| port.text("name") == name);
             declared.map_or_else(|| name.parse().ok(), |port| number(port, "containerPort"))
         };
         number(action, "port").or_else(named).ok_or_else(|| {
-            let reason = format!("the container has no port named {:?}", action.text("port"));
-            self.warn(&format!("{path}.port"), &reason);
-            reason
+            let error = UnknownPort {
+                name: action.text("port").to_string(),
+            };
+            self.warn(&format!("{path}.port"), &error);
+            error
         })
     }
 }

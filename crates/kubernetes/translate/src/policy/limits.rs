@@ -105,17 +105,26 @@ pub(crate) fn keep_defaults(template: &Value, admitted: &ServiceSpec, spec: &mut
     }
 }
 
+/// The error for a claim whose size is outside a LimitRange.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClaimSizeError {
+    #[error("minimum storage usage per PersistentVolumeClaim is {min}, but request is {size}")]
+    TooSmall { min: Quantity, size: Quantity },
+    #[error("maximum storage usage per PersistentVolumeClaim is {max}, but request is {size}")]
+    TooLarge { max: Quantity, size: Quantity },
+}
+
 /// Checks the size of a claim.
-pub(crate) fn limit_claim(state: &State, namespace: &str, claim: &Value) -> Result<(), String> {
+pub(crate) fn limit_claim(state: &State, namespace: &str, claim: &Value) -> Result<(), ClaimSizeError> {
     let size = Quantity::from_json(claim.at("spec.resources.requests.storage")).unwrap_or_default();
     for item in items(state, namespace, "PersistentVolumeClaim") {
         let min = Quantity::from_json(item.at("min.storage")).filter(|min| size < *min);
         let max = Quantity::from_json(item.at("max.storage")).filter(|max| size > *max);
-        let violated = min.map(|min| ("minimum", min)).or(max.map(|max| ("maximum", max)));
-        if let Some((title, bound)) = violated {
-            return Err(format!(
-                "{title} storage usage per PersistentVolumeClaim is {bound}, but request is {size}"
-            ));
+        if let Some(min) = min {
+            return Err(ClaimSizeError::TooSmall { min, size });
+        }
+        if let Some(max) = max {
+            return Err(ClaimSizeError::TooLarge { max, size });
         }
     }
     Ok(())

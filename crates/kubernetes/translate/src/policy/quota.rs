@@ -182,7 +182,9 @@ fn check_service(state: &State, service: &Service) -> Result<(), Refusal> {
         return Ok(());
     }
     for range in limit_ranges(state, &service.namespace) {
-        range.check(&spec.template).map_err(Refusal::Spec)?;
+        range
+            .check(&spec.template)
+            .map_err(|error| Refusal::Spec(error.to_string()))?;
     }
     let mut quotas = replica_quotas(state, &service.namespace);
     quotas.try_for_each(|(stored, quota)| check_specified(stored.metadata.name.as_str(), &quota, spec))

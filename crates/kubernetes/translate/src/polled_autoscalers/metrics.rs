@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::selector::LabelSelector;
-use gantry_kube_objects::{Json, KubeKind, ResourceType};
+use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
 use gantry_model::spec::ScalingBehavior;
@@ -31,6 +31,21 @@ pub enum MetricQuery {
     },
 }
 
+/// Why the values of a metric call for no count.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MetricError {
+    #[error("the metrics API returned no values")]
+    NoValues,
+    #[error("it has no target value")]
+    NoTargetValue,
+    #[error("the selector of the target matches no pods")]
+    NoPods,
+    #[error("there are no values for any ready pod")]
+    NoReadyPodValues,
+    #[error("missing request for {0}")]
+    MissingRequest(String),
+}
+
 /// What an autoscaler scales.
 pub(super) struct Target<'a> {
     pub state: &'a State,
@@ -42,14 +57,38 @@ pub(super) struct Target<'a> {
     pub behavior: Option<&'a ScalingBehavior>,
 }
 
+/// Why a metric cannot be requested.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum QueryError {
+    /// The target's `Scale` has no selector.
+    #[error("the scale of the target has no selector")]
+    NoTargetSelector,
+    /// The selector of the target's `Scale` is invalid.
+    #[error(transparent)]
+    TargetSelector(Status),
+    /// The selector of the metric is invalid.
+    #[error("its selector is invalid")]
+    MetricSelector,
+    /// This name is not a single segment of a path.
+    #[error("invalid name {0:?}")]
+    UnsafeName(String),
+    /// The described object has this kind, which is not served.
+    #[error("the kind {0:?} is not served")]
+    UnknownKind(String),
+}
+
 /// Returns the request for an item of `spec.metrics`. `selector` is that of the target's pods, and `types` has all served types.
-pub(super) fn query(metric: &Value, selector: &LabelSelector, types: &[ResourceType]) -> Result<MetricQuery, String> {
+pub(super) fn query(
+    metric: &Value,
+    selector: &LabelSelector,
+    types: &[ResourceType],
+) -> Result<MetricQuery, QueryError> {
     let source = metric.at(source_field(metric));
     let name = source.text("metric.name").to_string();
     let own_selector = match source.at("metric.selector") {
         Value::Null => String::new(),
         own => LabelSelector::from_json(own)
-            .map_err(|_| "its selector is invalid")?
+            .map_err(|_| QueryError::MetricSelector)?
             .to_string(),
     };
     let (group, segments, parameters) = match metric.text("type") {
@@ -76,7 +115,7 @@ pub(super) fn query(metric: &Value, selector: &LabelSelector, types: &[ResourceT
     // The request is privileged, so it must not leave the namespace.
     let is_unsafe = |segment: &&String| matches!(segment.as_str(), "" | "." | "..") || segment.contains(['/', '%']);
     if let Some(segment) = segments.iter().find(is_unsafe) {
-        return Err(format!("invalid name {segment:?}"));
+        return Err(QueryError::UnsafeName(segment.clone()));
     }
     Ok(MetricQuery::Remote {
         group,
@@ -85,12 +124,12 @@ pub(super) fn query(metric: &Value, selector: &LabelSelector, types: &[ResourceT
     })
 }
 
-fn object_path(object: &Value, metric: String, types: &[ResourceType]) -> Result<Vec<String>, String> {
+fn object_path(object: &Value, metric: String, types: &[ResourceType]) -> Result<Vec<String>, QueryError> {
     if object.kind() == KubeKind::Namespace {
         return Ok(vec!["metrics".to_string(), metric]);
     }
     let resource = types.iter().find(|resource| refers_to(object, resource));
-    let resource = resource.ok_or_else(|| format!("the kind {:?} is not served", object.text("kind")))?;
+    let resource = resource.ok_or_else(|| QueryError::UnknownKind(object.text("kind").to_string()))?;
     Ok(vec![
         resource.qualified_plural(),
         object.text("name").to_string(),
@@ -100,12 +139,12 @@ fn object_path(object: &Value, metric: String, types: &[ResourceType]) -> Result
 
 impl Target<'_> {
     /// Returns the count that a metric calls for, and its item of `status.currentMetrics`. `list` is the response to its query.
-    pub(super) fn recommend(&self, metric: &Value, list: &Value) -> Result<(u32, Value), String> {
+    pub(super) fn recommend(&self, metric: &Value, list: &Value) -> Result<(u32, Value), MetricError> {
         let field = source_field(metric);
         let source = metric.at(field);
         let items = list.items("items");
         let (count, current) = match metric.text("type") {
-            "Object" | "External" if items.is_empty() => return Err("the metrics API returned no values".to_string()),
+            "Object" | "External" if items.is_empty() => return Err(MetricError::NoValues),
             "Object" | "External" => {
                 let values = items.iter().filter_map(|item| milli(item.at("value")));
                 self.by_total(source, values.fold(0, u64::saturating_add))?
@@ -132,7 +171,7 @@ impl Target<'_> {
     }
 
     /// Compares a value of the whole workload with its target.
-    fn by_total(&self, source: &Value, total: u64) -> Result<(u32, Value), String> {
+    fn by_total(&self, source: &Value, total: u64) -> Result<(u32, Value), MetricError> {
         let scaled = |goal: u64, count: u64| match is_within_tolerance(self.behavior, total, goal) {
             true => self.desired,
             false => u32::try_from(count).unwrap_or(u32::MAX),
@@ -143,9 +182,9 @@ impl Target<'_> {
             return Ok((count, json!({"averageValue": quantity(total.div_ceil(actual))})));
         }
         let goal = milli(source.at("target.value")).filter(|goal| *goal > 0);
-        let goal = goal.ok_or("it has no target value")?;
+        let goal = goal.ok_or(MetricError::NoTargetValue)?;
         if self.replicas.is_empty() {
-            return Err("the selector of the target matches no pods".to_string());
+            return Err(MetricError::NoPods);
         }
         let ready = self.replicas.iter().filter(|replica| replica.is_ready()).count() as u64;
         let count = scaled(goal, total.saturating_mul(ready).div_ceil(goal));
@@ -153,7 +192,7 @@ impl Target<'_> {
     }
 
     /// Compares the average of the values of the pods, which are given by name, with its target.
-    fn by_pods(&self, source: &Value, values: &BTreeMap<&str, u64>) -> Result<(u32, Value), String> {
+    fn by_pods(&self, source: &Value, values: &BTreeMap<&str, u64>) -> Result<(u32, Value), MetricError> {
         // What a pod uses while it starts does not reflect the load.
         let is_cpu = source.text("name") == "cpu";
         let has_started = |replica: &&Replica| match is_cpu {
@@ -165,7 +204,7 @@ impl Target<'_> {
         let samples: Vec<u64> = started.iter().filter_map(value).collect();
         let total = samples.iter().copied().fold(0, u64::saturating_add);
         let average = total.checked_div(samples.len() as u64);
-        let average = average.ok_or("there are no values for any ready pod")?;
+        let average = average.ok_or(MetricError::NoReadyPodValues)?;
         let mut current = json!({"averageValue": quantity(average)});
         let goal = match source.at("target.averageUtilization").as_u64() {
             Some(percent) => {
@@ -178,11 +217,11 @@ impl Target<'_> {
         };
         let others = (started.len() - samples.len(), self.replicas.len() - started.len());
         let found = count_for_average(self.behavior, self.desired, goal, &samples, others);
-        Ok((found.ok_or("it has no target value")?.0, current))
+        Ok((found.ok_or(MetricError::NoTargetValue)?.0, current))
     }
 
     /// Returns the average request of some replicas, in thousandths. It is never 0.
-    fn average_request(&self, source: &Value, replicas: &[&Replica]) -> Result<u64, String> {
+    fn average_request(&self, source: &Value, replicas: &[&Replica]) -> Result<u64, MetricError> {
         let name = source.text("name");
         let factor = if name == "cpu" { 1 } else { 1000 };
         let request = |replica: &&Replica| {
@@ -192,7 +231,7 @@ impl Target<'_> {
         let requests: Option<Vec<u64>> = replicas.iter().map(request).collect();
         let total = requests.map(|requests| requests.into_iter().fold(0, u64::saturating_add));
         let average = total.and_then(|total| total.checked_div(replicas.len() as u64));
-        average.ok_or_else(|| format!("missing request for {name}"))
+        average.ok_or_else(|| MetricError::MissingRequest(name.to_string()))
     }
 }
 

@@ -5,6 +5,8 @@
 
 mod metrics;
 
+use std::fmt::Display;
+
 use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
@@ -16,8 +18,8 @@ use gantry_reconcile::ScaleHistory;
 use gantry_state::{State, Transaction};
 use serde_json::{Value, json};
 
-pub use self::metrics::MetricQuery;
 use self::metrics::Target;
+pub use self::metrics::{MetricQuery, QueryError};
 use crate::events::Events;
 use crate::policy::autoscaler::{KIND, behavior, bounds, is_polled, refers_to, service_of, source_field, target_of};
 use crate::policy::{active, count};
@@ -45,6 +47,17 @@ pub fn all(state: &State) -> Vec<Value> {
     autoscalers
 }
 
+/// Why an autoscaler must leave its target alone.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TargetError {
+    /// The autoscaler with this name takes precedence.
+    #[error("the HorizontalPodAutoscaler {0:?} has the same target")]
+    AlreadyScaled(String),
+    /// The target has its own autoscaling settings.
+    #[error("the target is a Gantry service, so set x-gantry.autoscale in its Compose file")]
+    NativeService,
+}
+
 /// Returns the versions of the type of an autoscaler's target, among all served `types`.
 ///
 /// # Errors
@@ -53,15 +66,15 @@ pub fn target_types<'a>(
     state: &State,
     autoscaler: &Value,
     types: &'a [ResourceType],
-) -> Result<Vec<&'a ResourceType>, String> {
+) -> Result<Vec<&'a ResourceType>, TargetError> {
     let others = active(state, KIND, autoscaler.text("metadata.namespace"));
     let first = others.iter().find(|other| target_of(other) == target_of(autoscaler));
     let first = first.map_or("", |first| first.text("metadata.name"));
     if first != autoscaler.text("metadata.name") {
-        return Err(format!("the HorizontalPodAutoscaler {first:?} has the same target"));
+        return Err(TargetError::AlreadyScaled(first.to_string()));
     }
     if service_of(state, autoscaler).is_some_and(|service| service.managing_owner().is_none()) {
-        return Err("the target is a Gantry service, so set x-gantry.autoscale in its Compose file".to_string());
+        return Err(TargetError::NativeService);
     }
     let reference = autoscaler.at("spec.scaleTargetRef");
     let is_target = |resource: &&ResourceType| {
@@ -72,15 +85,15 @@ pub fn target_types<'a>(
 
 /// Returns the request for each item of `spec.metrics`, given the `Scale` of the target.
 #[must_use]
-pub fn queries(autoscaler: &Value, scale: &Value, types: &[ResourceType]) -> Vec<Result<MetricQuery, String>> {
+pub fn queries(autoscaler: &Value, scale: &Value, types: &[ResourceType]) -> Vec<Result<MetricQuery, QueryError>> {
     let query = |metric| metrics::query(metric, &selector(scale)?, types);
     autoscaler.items("spec.metrics").iter().map(query).collect()
 }
 
-fn selector(scale: &Value) -> Result<LabelSelector, String> {
+fn selector(scale: &Value) -> Result<LabelSelector, QueryError> {
     match scale.text("status.selector") {
-        "" => Err("the scale of the target has no selector".to_string()),
-        text => parse_labels(text).map_err(|status| status.message),
+        "" => Err(QueryError::NoTargetSelector),
+        text => parse_labels(text).map_err(QueryError::TargetSelector),
     }
 }
 
@@ -115,7 +128,7 @@ impl Evaluation {
     pub fn of(
         state: &State,
         (autoscaler, scale): (&Value, &Value),
-        responses: &[Result<Value, String>],
+        responses: &[Result<Value, impl Display>],
         history: &mut ScaleHistory,
         now: DurationMs,
     ) -> Self {
@@ -167,7 +180,7 @@ impl Evaluation {
         &mut self,
         target: &Target<'_>,
         metrics: &[Value],
-        responses: &[Result<Value, String>],
+        responses: &[Result<Value, impl Display>],
     ) -> Option<u32> {
         let mut highest: Option<(u32, String)> = None;
         let mut failure = None;
@@ -176,18 +189,18 @@ impl Evaluation {
             let kind = metric.text("type");
             let name = source.at("metric.name").as_str().unwrap_or_else(|| source.text("name"));
             let title = format!("{kind} metric {name}");
-            let response = response.as_ref().map_err(String::clone);
-            match response.and_then(|list| target.recommend(metric, list)) {
-                Ok((wanted, status)) => {
+            let why = match response.as_ref().map(|list| target.recommend(metric, list)) {
+                Ok(Ok((wanted, status))) => {
                     self.metrics.push(status);
                     highest = highest.max(Some((wanted, title)));
+                    continue;
                 }
-                Err(why) => {
-                    self.metrics.push(json!({"type": ""}));
-                    let message = format!("failed to get the {title}: {why:.512}");
-                    failure.get_or_insert((format!("FailedGet{kind}Metric"), message));
-                }
-            }
+                Ok(Err(error)) => error.to_string(),
+                Err(error) => error.to_string(),
+            };
+            self.metrics.push(json!({"type": ""}));
+            let message = format!("failed to get the {title}: {why:.512}");
+            failure.get_or_insert((format!("FailedGet{kind}Metric"), message));
         }
         let highest = highest.filter(|(wanted, _)| failure.is_none() || *wanted >= self.current);
         let Some((wanted, title)) = highest else {

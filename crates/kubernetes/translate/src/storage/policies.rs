@@ -103,9 +103,22 @@ pub(crate) fn authorize(
     Ok(())
 }
 
+/// What a backup would use that the caller has no access to.
+#[derive(Debug, thiserror::Error)]
+enum BackupDenial {
+    #[error("User {user:?} cannot create pods/exec, and therefore cannot configure the hooks of a backup")]
+    Hooks { user: String },
+    #[error("User {user:?} cannot create pods, and therefore cannot configure a backup")]
+    Data { user: String },
+    #[error("its backup refers to secrets {secret:?}, which User {user:?} cannot get")]
+    Secret { user: String, secret: String },
+    #[error("a backup to the host path {0:?} requires the Pod Security level privileged: use S3")]
+    HostPath(String),
+}
+
 /// A backup reads the data, runs commands in the pods that mount it, and sends credentials to its repository. An empty `namespace`
 /// stands for all.
-fn check_backup(write: &Write<'_>, namespace: &str, settings: &Settings) -> Result<(), String> {
+fn check_backup(write: &Write<'_>, namespace: &str, settings: &Settings) -> Result<(), BackupDenial> {
     let user = &write.principal.name;
     let authorizer = Authorizer::new(write.state().rbac());
     let may_create = |resource: &str| {
@@ -117,24 +130,21 @@ fn check_backup(write: &Write<'_>, namespace: &str, settings: &Settings) -> Resu
     };
     let has_hook = settings.get("backup-before").is_some() || settings.get("backup-after").is_some();
     if has_hook && !may_create("pods/exec") {
-        return Err(format!(
-            "User {user:?} cannot create pods/exec, and therefore cannot configure the hooks of a backup"
-        ));
+        return Err(BackupDenial::Hooks { user: user.to_string() });
     }
     let Some(to) = settings.get("backup-to") else {
         return Ok(());
     };
     if !may_create("pods") {
-        return Err(format!(
-            "User {user:?} cannot create pods, and therefore cannot configure a backup"
-        ));
+        return Err(BackupDenial::Data { user: user.to_string() });
     }
     if let Some(secret) = settings.get("backup-secret")
         && !data::may_get(write, namespace, DataKind::Secret, secret)
     {
-        return Err(format!(
-            "its backup refers to secrets {secret:?}, which User {user:?} cannot get"
-        ));
+        return Err(BackupDenial::Secret {
+            user: user.to_string(),
+            secret: secret.to_string(),
+        });
     }
     let host_access = Attributes::new(verb::USE, resource::HOST_ACCESS, Scope::Cluster);
     let level = Name::new(namespace)
@@ -145,9 +155,7 @@ fn check_backup(write: &Write<'_>, namespace: &str, settings: &Settings) -> Resu
         None => authorizer.allows(write.principal, &host_access),
     };
     if to.starts_with('/') && !may_use_host {
-        return Err(format!(
-            "a backup to the host path {to:?} requires the Pod Security level privileged: use S3"
-        ));
+        return Err(BackupDenial::HostPath(to.to_string()));
     }
     Ok(())
 }

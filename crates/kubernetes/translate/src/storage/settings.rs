@@ -1,13 +1,14 @@
 //! Parses the `gantry.io/` annotations of a claim, or the parameters of a class, into the policy of a volume.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::str::FromStr;
+use std::str::{FromStr, ParseBoolError};
 
 use gantry_kube_objects::{FieldError, Json};
-use gantry_model::spec::{BackupPolicy, Mount, MountKind, Retention, ServiceSpec, StandbyPolicy, VolumePolicy};
+use gantry_model::spec::{
+    BackupPolicy, CronError, Mount, MountKind, Retention, ServiceSpec, StandbyPolicy, VolumePolicy,
+};
 use gantry_model::validate::{Segment, Violation};
-use gantry_model::{ByteSize, DurationMs, Name};
+use gantry_model::{ByteSize, DurationMs, Name, NameError, UnitError};
 use serde_json::Value;
 
 const PREFIX: &str = "gantry.io/";
@@ -26,8 +27,41 @@ const KEYS: [(&str, &str); 10] = [
     ("standby-max-age", "promote_max_age"),
 ];
 
-/// An invalid setting: its key without the prefix, and the reason.
-type Invalid = (String, String);
+/// What is wrong with a setting.
+#[derive(Debug, thiserror::Error)]
+enum SettingError {
+    #[error("unknown key: expected one of {}", KEYS.map(|(key, _)| key).join(", "))]
+    UnknownKey,
+    #[error("{PREFIX}{0} needs it")]
+    RequiredBy(String),
+    #[error(transparent)]
+    Boolean(#[from] ParseBoolError),
+    #[error(transparent)]
+    Duration(#[from] UnitError),
+    #[error(transparent)]
+    Schedule(#[from] CronError),
+    #[error(transparent)]
+    SecretName(#[from] NameError),
+    #[error("name a Secret with the key RESTIC_PASSWORD")]
+    NoSecret,
+    #[error("expected a number, or a list such as last=3,hourly=24,daily=7,weekly=4,monthly=12,yearly=2")]
+    Retention,
+    #[error("expected manual or auto")]
+    Promotion,
+    #[error("automatic promotion needs it")]
+    NoMaxAge,
+    #[error("applies only if standby-promote is auto")]
+    UnusedMaxAge,
+    #[error("{}", .0.reason)]
+    Violation(Violation),
+}
+
+/// An invalid setting.
+struct Invalid {
+    /// The key without the prefix.
+    key: String,
+    reason: SettingError,
+}
 
 /// The settings of one claim or class, by key without the prefix. An empty value counts as unset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -68,7 +102,7 @@ impl Settings {
 
     /// Returns the valid policy for a claim of this size, unless nothing is set. `path` is that of the map, for errors.
     pub(super) fn policy(&self, path: &str, volume: &Name, size: ByteSize) -> Result<Option<VolumePolicy>, FieldError> {
-        self.parse(volume, size).map_err(|(key, reason)| {
+        self.parse(volume, size).map_err(|Invalid { key, reason }| {
             let field = format!("{path}[{PREFIX}{key}]");
             match self.get(&key) {
                 Some(value) => FieldError::invalid(field, &value.into(), reason),
@@ -80,10 +114,7 @@ impl Settings {
     fn parse(&self, volume: &Name, size: ByteSize) -> Result<Option<VolumePolicy>, Invalid> {
         let known = KEYS.map(|(key, _)| key);
         if let Some(key) = self.0.keys().find(|key| !known.contains(&key.as_str())) {
-            return Err(invalid(
-                key,
-                format_args!("unknown key: expected one of {}", known.join(", ")),
-            ));
+            return Err(invalid(key, SettingError::UnknownKey));
         }
         let policy = VolumePolicy {
             volume: volume.clone(),
@@ -97,7 +128,7 @@ impl Settings {
         validate(&policy).map(|()| Some(policy))
     }
 
-    fn parsed<T: FromStr<Err: Display>>(&self, key: &str) -> Result<Option<T>, Invalid> {
+    fn parsed<T: FromStr<Err: Into<SettingError>>>(&self, key: &str) -> Result<Option<T>, Invalid> {
         let value = self.get(key).map(str::parse).transpose();
         value.map_err(|error| invalid(key, error))
     }
@@ -105,9 +136,7 @@ impl Settings {
     /// Returns the value that enables a group. It may be empty, which disables what a class has set.
     fn main_value(&self, group: &'static str, key: &str) -> Result<Option<&str>, Invalid> {
         match self.group(group).next() {
-            Some((other, _)) if !self.0.contains_key(key) => {
-                Err(invalid(key, format_args!("{PREFIX}{other} needs it")))
-            }
+            Some((other, _)) if !self.0.contains_key(key) => Err(invalid(key, SettingError::RequiredBy(other.clone()))),
             Some(_) | None => Ok(self.get(key)),
         }
     }
@@ -116,16 +145,15 @@ impl Settings {
         let Some(to) = self.main_value("backup-", "backup-to")? else {
             return Ok(None);
         };
-        let missing = || invalid("backup-secret", "name a Secret with the key RESTIC_PASSWORD");
+        let missing = || invalid("backup-secret", SettingError::NoSecret);
         let secret = Name::long(self.get("backup-secret").ok_or_else(missing)?);
         let keep = self.get("backup-keep").map_or(Some(Retention::default()), retention);
-        let expected = "expected a number, or a list such as last=3,hourly=24,daily=7,weekly=4,monthly=12,yearly=2";
         let command = |key| Some(["/bin/sh", "-c", self.get(key)?].map(String::from).to_vec());
         Ok(Some(BackupPolicy {
             to: to.to_string(),
             secret: secret.map_err(|error| invalid("backup-secret", error))?,
             schedule: self.parsed("backup-schedule")?,
-            keep: keep.ok_or_else(|| invalid("backup-keep", expected))?,
+            keep: keep.ok_or_else(|| invalid("backup-keep", SettingError::Retention))?,
             before: command("backup-before").unwrap_or_default(),
             after: command("backup-after").unwrap_or_default(),
         }))
@@ -139,15 +167,18 @@ impl Settings {
         let promote_max_age: Option<DurationMs> = self.parsed("standby-max-age")?;
         match (self.get("standby-promote").unwrap_or("manual"), promote_max_age) {
             ("manual", None) | ("auto", Some(_)) => Ok(Some(StandbyPolicy { every, promote_max_age })),
-            ("manual", Some(_)) => Err(invalid("standby-max-age", "applies only if standby-promote is auto")),
-            ("auto", None) => Err(invalid("standby-max-age", "automatic promotion needs it")),
-            _ => Err(invalid("standby-promote", "expected manual or auto")),
+            ("manual", Some(_)) => Err(invalid("standby-max-age", SettingError::UnusedMaxAge)),
+            ("auto", None) => Err(invalid("standby-max-age", SettingError::NoMaxAge)),
+            _ => Err(invalid("standby-promote", SettingError::Promotion)),
         }
     }
 }
 
-fn invalid(key: &str, reason: impl Display) -> Invalid {
-    (key.to_string(), reason.to_string())
+fn invalid(key: &str, reason: impl Into<SettingError>) -> Invalid {
+    Invalid {
+        key: key.to_string(),
+        reason: reason.into(),
+    }
 }
 
 fn retention(text: &str) -> Option<Retention> {
@@ -193,7 +224,7 @@ fn validate(policy: &VolumePolicy) -> Result<(), Invalid> {
         let (key, _) = KEYS
             .iter()
             .find(|(_, field)| top == "volume_policies" && field == last)?;
-        Some(invalid(key, &violation.reason))
+        Some(invalid(key, SettingError::Violation(violation.clone())))
     };
     violations.all().iter().find_map(of_setting).map_or(Ok(()), Err)
 }

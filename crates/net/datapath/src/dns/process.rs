@@ -6,6 +6,7 @@
 //! has exited.
 //! **Invariant:** the process is confined before it reads a query.
 
+use std::convert::Infallible;
 use std::error::Error;
 use std::fs::File;
 use std::io;
@@ -122,8 +123,9 @@ struct ZoneUpdates {
 impl Service for ZoneUpdates {
     type Request = ZoneUpdate;
     type Response = ();
+    type Error = Infallible;
 
-    async fn call(&self, update: ZoneUpdate) -> Result<(), String> {
+    async fn call(&self, update: ZoneUpdate) -> Result<(), Infallible> {
         let (mut zone, delta) = match update {
             ZoneUpdate::Replace(delta) => (Zone::default(), delta),
             ZoneUpdate::Change(delta) => (Zone::clone(&self.zone.load()), delta),

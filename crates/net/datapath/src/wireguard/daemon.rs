@@ -49,8 +49,17 @@ pub(super) enum Request {
     Stop,
 }
 
-/// The peers that have completed a handshake, or an error message.
-pub(super) type Response = Result<BTreeSet<TunnelKey>, String>;
+/// The peers that have completed a handshake. Only [`Request::Init`] can fail.
+pub(super) type Response = Result<BTreeSet<TunnelKey>, OpenError>;
+
+/// The error of a daemon that cannot open its transport.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("failed to open the TUN device and UDP port {port}: {cause}")]
+pub(super) struct OpenError {
+    port: u16,
+    /// The text of the I/O error, which cannot be serialized itself.
+    cause: String,
+}
 
 /// Runs the tunnel daemon of a userspace WireGuard link. Call this in a process started with
 /// [`Config::tunnel_daemon_args`](crate::Config::tunnel_daemon_args).
@@ -68,11 +77,11 @@ pub async fn run_tunnel_daemon() -> io::Result<()> {
     };
     let transport = Transport::open(&link, port);
     let opened = transport.as_ref().map(|_| BTreeSet::new());
-    reply(
-        agent,
-        opened.map_err(|error| format!("failed to open the TUN device and UDP port {port}: {error}")),
-    )
-    .await;
+    let response = opened.map_err(|error| OpenError {
+        port,
+        cause: error.to_string(),
+    });
+    reply(agent, response).await;
     let agent = serve(transport?, Sessions::new(secret), &listener, path).await?;
     reply(agent, Ok(BTreeSet::new())).await;
     Ok(())

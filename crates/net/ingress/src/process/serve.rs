@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::NAME;
 use super::wire::{Request, Response};
 use crate::certificates::Certificates;
-use crate::ingress::{Config, Ingress};
+use crate::ingress::{Config, Ingress, IngressError};
 use crate::snapshot::SnapshotDelta;
 use crate::table::Table;
 use crate::with_source;
@@ -56,8 +56,9 @@ struct Server {
 impl Service for Server {
     type Request = Request;
     type Response = Response;
+    type Error = IngressError;
 
-    async fn call(&self, request: Request) -> Result<Response, String> {
+    async fn call(&self, request: Request) -> Result<Response, IngressError> {
         match request {
             Request::Change(change) => self.apply_delta(*change).await,
             Request::Report => Ok(Response::Report(Box::new(self.ingress.report()))),
@@ -75,18 +76,14 @@ impl Service for Server {
 }
 
 impl Server {
-    async fn apply_delta(&self, change: SnapshotDelta) -> Result<Response, String> {
+    async fn apply_delta(&self, change: SnapshotDelta) -> Result<Response, IngressError> {
         let mut current = self.certificates.lock().await;
         let table = self.ingress.table().updated(change);
         let (certificates, mut problems) = current.updated(table.snapshot());
         current.clone_from(&certificates);
-        match self.ingress.apply(table, certificates).await {
-            Ok(()) => {
-                problems.extend(self.ingress.problems());
-                Ok(Response::Changed(problems))
-            }
-            Err(error) => Err(with_source(&error)),
-        }
+        self.ingress.apply(table, certificates).await?;
+        problems.extend(self.ingress.problems());
+        Ok(Response::Changed(problems))
     }
 
     /// Waits until the last connection has closed. There is no deadline, because streams may last for days.

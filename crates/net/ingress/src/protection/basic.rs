@@ -12,14 +12,15 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use gantry_env::Env;
+use gantry_model::Name;
 use gantry_model::spec::BasicAuth;
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use tokio::sync::Semaphore;
 
-use super::htpasswd::{self, Hash};
+use super::htpasswd::{self, Hash, HtpasswdError};
 use super::rate::client_key;
-use crate::certificates::secret;
+use crate::certificates::{MissingSecret, secret};
 use crate::edits::HeaderEdits;
 use crate::snapshot::IngressSnapshot;
 
@@ -41,6 +42,21 @@ pub(crate) enum BasicError {
     Overloaded,
 }
 
+/// Why the basic authentication of a rule cannot be enforced.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BasicSettingsError {
+    #[error("secret {0} for basic authentication: {1}")]
+    MissingSecret(Name, MissingSecret),
+    #[error("secret {0} for basic authentication: {1}")]
+    InvalidSecret(Name, HtpasswdError),
+    #[error("the list of users for basic authentication: {0}")]
+    Users(HtpasswdError),
+    #[error("invalid realm")]
+    Realm,
+    #[error("invalid header for the user's name")]
+    UserHeader,
+}
+
 /// The users of a rule.
 pub(crate) struct Basic {
     users: BTreeMap<String, Hash>,
@@ -51,25 +67,26 @@ pub(crate) struct Basic {
 }
 
 impl Basic {
-    pub(crate) fn new(spec: &BasicAuth, snapshot: &IngressSnapshot) -> Result<Self, String> {
+    pub(crate) fn new(spec: &BasicAuth, snapshot: &IngressSnapshot) -> Result<Self, BasicSettingsError> {
         let mut users = BTreeMap::new();
         if let Some(reference) = &spec.secret {
-            let text = secret(snapshot, reference).map(|record| htpasswd::text_of(record));
-            let parsed = text.and_then(|text| htpasswd::parse(&text).map_err(|error| error.to_string()));
-            users =
-                parsed.map_err(|reason| format!("secret {} for basic authentication: {reason}", reference.source))?;
+            let name = &reference.source;
+            let record =
+                secret(snapshot, reference).map_err(|cause| BasicSettingsError::MissingSecret(name.clone(), cause))?;
+            let parsed = htpasswd::parse(&htpasswd::text_of(record));
+            users = parsed.map_err(|cause| BasicSettingsError::InvalidSecret(name.clone(), cause))?;
         }
         if !spec.users.is_empty() || users.is_empty() {
             let parsed = htpasswd::parse(&spec.users.join("\n"));
-            users.extend(parsed.map_err(|error| format!("the list of users for basic authentication: {error}"))?);
+            users.extend(parsed.map_err(BasicSettingsError::Users)?);
         }
         let realm = spec.realm.replace('\\', r"\\").replace('"', "\\\"");
         let challenge = HeaderValue::try_from(format!("Basic realm=\"{realm}\""));
         let user_header = spec.user_header.as_deref().map(HeaderName::try_from).transpose();
         Ok(Self {
             users,
-            challenge: challenge.map_err(|_| "invalid realm")?,
-            user_header: user_header.map_err(|_| "invalid header for the user's name")?,
+            challenge: challenge.map_err(|_| BasicSettingsError::Realm)?,
+            user_header: user_header.map_err(|_| BasicSettingsError::UserHeader)?,
             strips_authorization: spec.strips_authorization,
         })
     }

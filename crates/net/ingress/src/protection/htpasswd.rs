@@ -21,7 +21,7 @@ const CRYPT_DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefgh
 
 /// The reason why a list of users is unusable.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum HtpasswdError {
+pub(crate) enum HtpasswdError {
     #[error("it has no users: add one with `htpasswd -nB USER`")]
     Empty,
     #[error("line {0} is not USER:HASH with a bcrypt, apr1 or {{SHA}} hash: create it with `htpasswd -nB USER`")]

@@ -13,7 +13,7 @@ use gantry_model::net::Cidr;
 use gantry_model::spec::{Protections, RateLimit, RuleSource};
 
 use self::basic::Verifier;
-pub(crate) use self::basic::{Basic, BasicError};
+pub(crate) use self::basic::{Basic, BasicError, BasicSettingsError};
 use self::rate::Buckets;
 
 /// Returns whether the address lists admit a client.

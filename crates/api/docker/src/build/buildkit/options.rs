@@ -131,7 +131,7 @@ impl Options {
             }
             ("ulimit", _) => {
                 let limits: Result<_, _> = list(value).map(Ulimit::parse_named).collect();
-                spec.ulimits = limits.map_err(invalid)?;
+                spec.ulimits = limits.map_err(|error| invalid(error.to_string()))?;
             }
             ("add-hosts", _) => {
                 for host in list(value) {

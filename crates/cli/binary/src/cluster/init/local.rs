@@ -74,7 +74,7 @@ fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
         lease: args.lease,
         ..ClusterConfig::default()
     };
-    errors.extend(timing.check_timing().err());
+    errors.extend(timing.check_timing().err().map(|error| error.to_string()));
     if args.certificate_lifetime < DurationMs::secs(3600) {
         errors.push("the certificate lifetime must be at least one hour".to_string());
     }

@@ -116,7 +116,7 @@ impl Contexts {
     /// Resolves a context to a local directory, fetching it if necessary.
     fn locate(&mut self, what: &str, value: &str) -> Result<PathBuf, ApiError> {
         if let Some(source) = GitSource::parse_context(value).filter(|_| !Path::new(value).is_dir()) {
-            let mut source = source.map_err(|reason| ApiError::invalid(format!("{what} {value}"), reason))?;
+            let mut source = source.map_err(|error| ApiError::invalid(format!("{what} {value}"), error.to_string()))?;
             source.keep_git_dir |= self.keeps_git_dir;
             let location = TempDir::new()?;
             let path = repository::clone(&source, &location)?;

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule};
 use crate::net::Ipv4Net;
-use crate::resource::{GenericType, Kind, LabelSelector, ResourceKey};
+use crate::resource::{GenericType, Kind, LabelSelector, ResourceKey, SelectorError};
 use crate::spec::{PolicyPeer, PolicyPorts, Protocol};
 
 /// Maximum number of combinations of an address range or selector and a port. Each takes at most one packet rule.
@@ -70,6 +70,23 @@ struct IpBlock {
     except: Vec<String>,
 }
 
+/// The error for a NetworkPolicy object that cannot be enforced.
+#[derive(Debug, thiserror::Error)]
+pub enum NetworkPolicyError {
+    /// The document does not have the structure of a NetworkPolicy.
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+    /// A pod or namespace selector is invalid.
+    #[error(transparent)]
+    Selector(#[from] SelectorError),
+    /// An `ipBlock` has this invalid CIDR.
+    #[error("invalid CIDR '{0:.64}'")]
+    Cidr(String),
+    /// The policy needs too many packet rules.
+    #[error("has more than {COMBINATIONS_MAX} combinations of a peer or address range and a port")]
+    TooLarge,
+}
+
 impl NetworkPolicy {
     /// Returns the first possible key of a namespace's policies.
     #[must_use]
@@ -92,9 +109,9 @@ impl NetworkPolicy {
     /// Parses a NetworkPolicy object.
     ///
     /// # Errors
-    /// Fails with the reason if it is malformed or needs too many packet rules.
-    pub fn parse(json: &[u8]) -> Result<Self, String> {
-        let Document { spec } = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    /// Fails if it is malformed or needs too many packet rules.
+    pub fn parse(json: &[u8]) -> Result<Self, NetworkPolicyError> {
+        let Document { spec } = serde_json::from_slice(json)?;
         let is_restricted = |direction: &str, by_default: bool| match spec.policy_types.as_slice() {
             [] => by_default,
             types => types.iter().any(|listed| listed == direction),
@@ -112,13 +129,13 @@ impl NetworkPolicy {
             egress: has_egress.then(|| rules(spec.egress)).transpose()?,
         };
         if policy.combinations() > COMBINATIONS_MAX {
-            return Err(too_large());
+            return Err(NetworkPolicyError::TooLarge);
         }
         Ok(policy)
     }
 }
 
-fn rules(written: Vec<Rule>) -> Result<Vec<NetworkPolicyRule>, String> {
+fn rules(written: Vec<Rule>) -> Result<Vec<NetworkPolicyRule>, NetworkPolicyError> {
     let mut rules = Vec::new();
     for rule in written {
         let allows_all_peers = rule.peers.is_empty();
@@ -134,16 +151,12 @@ fn rules(written: Vec<Rule>) -> Result<Vec<NetworkPolicyRule>, String> {
     Ok(rules)
 }
 
-fn selector(object: Map<String, Value>) -> Result<LabelSelector, String> {
+fn selector(object: Map<String, Value>) -> Result<LabelSelector, SelectorError> {
     LabelSelector::from_json(&Value::Object(object))
 }
 
-fn too_large() -> String {
-    format!("has more than {COMBINATIONS_MAX} combinations of a peer or address range and a port")
-}
-
 impl Peer {
-    fn into_peers(self) -> Result<Vec<NetworkPolicyPeer>, String> {
+    fn into_peers(self) -> Result<Vec<NetworkPolicyPeer>, NetworkPolicyError> {
         if let Some(block) = self.ip_block {
             let nets = block.nets()?.into_iter().map(PolicyPeer::Net);
             return Ok(nets.map(NetworkPolicyPeer::Fixed).collect());
@@ -178,25 +191,25 @@ impl Port {
 
 impl IpBlock {
     /// Returns disjoint networks with the addresses of the block; none for IPv6, which pods do not have.
-    fn nets(&self) -> Result<Vec<Ipv4Net>, String> {
+    fn nets(&self) -> Result<Vec<Ipv4Net>, NetworkPolicyError> {
         let mut nets: Vec<Ipv4Net> = parse_cidr(&self.cidr)?.into_iter().collect();
         for text in &self.except {
             let Some(hole) = parse_cidr(text)? else { continue };
             nets = nets.into_iter().flat_map(|net| subtract(net, hole)).collect();
             if nets.len().max(self.except.len()) > COMBINATIONS_MAX {
-                return Err(too_large());
+                return Err(NetworkPolicyError::TooLarge);
             }
         }
         Ok(nets)
     }
 }
 
-fn parse_cidr(text: &str) -> Result<Option<Ipv4Net>, String> {
+fn parse_cidr(text: &str) -> Result<Option<Ipv4Net>, NetworkPolicyError> {
     let (address, prefix) = text.split_once('/').unwrap_or_default();
     match (address.parse::<Ipv4Addr>(), prefix.parse::<u8>()) {
         (Ok(address), Ok(prefix @ 0..=32)) => Ok(Some(Ipv4Net::new(address, prefix))),
         _ if address.parse::<Ipv6Addr>().is_ok() => Ok(None),
-        _ => Err(format!("invalid CIDR '{text:.64}'")),
+        _ => Err(NetworkPolicyError::Cidr(text.to_string())),
     }
 }
 
@@ -244,7 +257,7 @@ mod tests {
             NetworkPolicy::parse(serde_json::json!({"spec": {"ingress": [rule]}}).to_string().as_bytes())
         };
         assert!(policy(32).is_ok());
-        assert_eq!(policy(33), Err(too_large()));
+        assert!(matches!(policy(33), Err(NetworkPolicyError::TooLarge)));
     }
 
     #[test]

@@ -22,12 +22,24 @@ const OVERHEAD_BYTES: usize = 6 << 10;
 /// Maximum number of groups of an expression for a replacement. A search takes memory for each of them in each state.
 const GROUPS_MAX: usize = 64;
 
+/// What is wrong with a regular expression.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum RegexErrorKind {
+    /// The diagnostic of the regex parser.
+    #[error("{0}")]
+    Syntax(String),
+    #[error("compiled regex exceeds size limit of {limit} bytes")]
+    TooLarge { limit: usize },
+    #[error("has more than {GROUPS_MAX} groups; write (?:...) for those that the replacement does not use")]
+    TooManyGroups,
+}
+
 /// The error for an invalid regular expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid regular expression '{text}': {cause}")]
 pub struct RegexError {
     text: String,
-    cause: String,
+    cause: RegexErrorKind,
 }
 
 /// The part of a text that a regular expression must match.
@@ -74,9 +86,7 @@ pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexE
     };
     let regex = build(&source, scope, dfa_bytes).map_err(invalid)?;
     if regex.captures_len() > GROUPS_MAX + 1 {
-        return Err(invalid(format!(
-            "has more than {GROUPS_MAX} groups; write (?:...) for those that the replacement does not use"
-        )));
+        return Err(invalid(RegexErrorKind::TooManyGroups));
     }
     Ok(Expression(Arc::new(Compiled {
         text: text.to_string(),
@@ -87,7 +97,7 @@ pub fn compile_regex(text: &str, scope: RegexScope) -> Result<Expression, RegexE
     })))
 }
 
-fn build(source: &str, scope: RegexScope, dfa_bytes: usize) -> Result<Regex, String> {
+fn build(source: &str, scope: RegexScope, dfa_bytes: usize) -> Result<Regex, RegexErrorKind> {
     let syntax = syntax::Config::new()
         .unicode(false)
         .utf8(false)
@@ -110,16 +120,16 @@ fn build(source: &str, scope: RegexScope, dfa_bytes: usize) -> Result<Regex, Str
     built.map_err(|error| cause(&error))
 }
 
-fn cause(error: &BuildError) -> String {
+fn cause(error: &BuildError) -> RegexErrorKind {
     if let Some(limit) = error.size_limit() {
-        return format!("compiled regex exceeds size limit of {limit} bytes");
+        return RegexErrorKind::TooLarge { limit };
     }
     let message = error
         .syntax_error()
         .map_or_else(|| error.to_string(), ToString::to_string);
     // The preceding lines of a syntax error repeat the expression.
     let last = message.lines().last().unwrap_or_default();
-    last.trim_start_matches("error: ").trim_end_matches('.').to_lowercase()
+    RegexErrorKind::Syntax(last.trim_start_matches("error: ").trim_end_matches('.').to_lowercase())
 }
 
 impl Expression {

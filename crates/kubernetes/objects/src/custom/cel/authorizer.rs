@@ -119,7 +119,7 @@ pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Opti
         }
         ("check", [verb], None) => {
             if let Err(error) = budget.charge(CHECK_COST) {
-                return Some(Err(error));
+                return Some(Err(error.into()));
             }
             let mut kinds = ["nonResourceAttributes", "resourceAttributes"].into_iter();
             let kind = kinds.find(|kind| access.spec.has(kind))?;

@@ -9,6 +9,7 @@ use cel::common::ast::{
 use serde_json::{Value as JsonValue, json};
 
 use super::cost::{self, Estimate, LIST_COST, MAP_COST, Origin};
+use super::error::{CelError, TypeError};
 use super::evaluate::bound_variables;
 use super::types::Type;
 use super::{Outcome, unescape};
@@ -54,7 +55,7 @@ impl<'a> Checker<'a, '_> {
             Expr::List(list) => self.list(list),
             Expr::Map(map) => self.map(map),
             Expr::Comprehension(fold) => self.fold(fold),
-            Expr::Struct(_) | Expr::Unspecified => Err("unsupported expression".into()),
+            Expr::Struct(_) | Expr::Unspecified => Err(CelError::Unsupported),
         }
     }
 
@@ -110,12 +111,9 @@ impl<'a> Checker<'a, '_> {
             }
             _ => result_of(name, &kinds),
         };
-        let kind = kind.ok_or_else(|| {
-            let listed: Vec<String> = kinds.iter().map(ToString::to_string).collect();
-            format!(
-                "found no matching overload for '{name}' applied to '({:.256})'",
-                listed.join(", ")
-            )
+        let kind = kind.ok_or_else(|| TypeError::NoOverload {
+            function: name.to_string(),
+            arguments: kinds.iter().map(ToString::to_string).collect(),
         })?;
         let spent = arguments
             .iter()
@@ -178,7 +176,7 @@ impl<'a> Checker<'a, '_> {
             let element = self.check(element)?;
             let kind = if is_optional { element.kind.item() } else { element.kind };
             let unified = all.kind.unify(&kind).or(self.allows_mixed_lists.then_some(Type::DYN));
-            all.kind = unified.ok_or_else(|| format!("expected type '{}' but found '{kind}'", all.kind))?;
+            all.kind = unified.ok_or_else(|| mismatch(&all.kind, &kind))?;
             all.cost = all.cost.saturating_add(element.cost);
             all.size = all.size.max(element.size);
         }
@@ -195,11 +193,7 @@ impl<'a> Checker<'a, '_> {
                 Estimate::at(Type::Named(key), 1, origin, self.budget)?
             }
             other if other.name() == "dyn" => Estimate::new(other.clone(), 1),
-            other => {
-                return Err(format!(
-                    "expression of type '{other}' cannot be range of a comprehension"
-                ));
-            }
+            other => return Err(TypeError::NotIterable(other.to_string()).into()),
         };
         let item = self.item(&range, 1)?;
         Ok([range, key, item])
@@ -236,7 +230,7 @@ impl<'a> Checker<'a, '_> {
     fn binding_macro(&mut self, call: &CallExpr) -> Outcome<Estimate<'a>> {
         let name = call.func_name.as_str();
         let names = bound_variables(call);
-        let target = call.target.as_deref().ok_or("a macro needs a target")?;
+        let target = call.target.as_deref().ok_or(CelError::MacroWithoutTarget)?;
         let body = &call.args[call.args.len() - 1];
         let outer = self.variables.len();
         if let [variable] = names[..] {
@@ -265,7 +259,7 @@ impl<'a> Checker<'a, '_> {
         let is_transform = name.starts_with("transform");
         let condition = if is_transform { filter.as_ref() } else { Some(&body) };
         if let Some(condition) = condition.filter(|condition| !condition.kind.may_be("bool")) {
-            return Err(format!("expected type 'bool' but found '{}'", condition.kind));
+            return Err(mismatch(&Type::BOOL, &condition.kind).into());
         }
         let (kind, fixed, each) = match name {
             "all" => (Type::BOOL, 1, 3),
@@ -291,6 +285,13 @@ impl<'a> Checker<'a, '_> {
             result.item_size = Some(body.size);
         }
         Ok(result)
+    }
+}
+
+fn mismatch(expected: &Type<'_>, found: &Type<'_>) -> TypeError {
+    TypeError::Mismatch {
+        expected: expected.to_string(),
+        found: found.to_string(),
     }
 }
 

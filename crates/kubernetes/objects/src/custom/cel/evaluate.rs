@@ -7,6 +7,7 @@ use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, ListExpr, M
 use cel::objects::Key;
 use cel::{IdedExpr, Value};
 
+use super::error::CelError;
 use super::library::{self, as_optional, no_overload};
 use super::objects::Object;
 use super::objects::optional;
@@ -39,12 +40,13 @@ impl<'a> Evaluator<'a> {
         self.budget.charge(1)?;
         match &expression.expr {
             Expr::Literal(literal) => {
-                let value = Value::try_from(&*literal.to_val()).map_err(|error| error.to_string())?;
+                let value =
+                    Value::try_from(&*literal.to_val()).map_err(|error| CelError::Execution(error.to_string()))?;
                 library::weigh(&value, 0, self.budget).map(|_| value)
             }
             Expr::Ident(name) => match self.variables.iter().rfind(|(variable, _)| variable == name) {
                 Some((_, value)) => Ok(value.clone()),
-                None if name == "oldSelf" => Err("no such attribute: oldSelf".into()),
+                None if name == "oldSelf" => Err(CelError::NoOldSelf),
                 None => Ok(Object::Type(name.clone()).into()),
             },
             Expr::Select(select) => {
@@ -59,7 +61,7 @@ impl<'a> Evaluator<'a> {
             Expr::List(list) => self.list(list),
             Expr::Map(map) => self.map(map),
             Expr::Comprehension(fold) => self.fold(fold),
-            Expr::Struct(_) | Expr::Unspecified => Err("unsupported expression".into()),
+            Expr::Struct(_) | Expr::Unspecified => Err(CelError::Unsupported),
         }
     }
 
@@ -115,8 +117,8 @@ impl<'a> Evaluator<'a> {
                 Some(Object::Failure(error)) => Err(error.clone()),
                 _ => Ok(value),
             },
-            (None, Value::String(name)) => Err(format!("no such key: {name:.256}")),
-            (None, _) => Err("index out of bounds".into()),
+            (None, Value::String(name)) => Err(CelError::NoSuchKey(format!("{name:.256}"))),
+            (None, _) => Err(CelError::IndexOutOfBounds),
         }
     }
 
@@ -215,7 +217,7 @@ impl<'a> Evaluator<'a> {
             // The steps of `all` and `exists` are independent of each other, which lets a later item absorb an error.
             Value::Bool(neutral) => decide(
                 !neutral,
-                items.map(|item| Ok(step(&initial, item)? == Value::Bool(true))),
+                items.map(|item| step(&initial, item).map(|value| value == Value::Bool(true))),
             )?,
             // Each step appends to an empty list, so that the list is not copied for every item.
             Value::List(_) => {
@@ -276,7 +278,7 @@ impl<'a> Evaluator<'a> {
 }
 
 /// Returns `decisive` if any operand has that value, even if another one fails.
-pub(super) fn decide(decisive: bool, operands: impl Iterator<Item = Outcome<bool>>) -> Outcome {
+pub(super) fn decide<E>(decisive: bool, operands: impl Iterator<Item = Result<bool, E>>) -> Result<Value, E> {
     let mut result = Ok(Value::Bool(!decisive));
     for operand in operands {
         match operand {

@@ -7,6 +7,7 @@ use cel::common::ast::{CallExpr, Expr, operators};
 use cel::objects::{Key, OptionalValue};
 use cel::{Context, Env, IdedExpr, Value, extensions};
 
+use super::error::CelError;
 use super::objects::{self, Object, optional};
 use super::{Outcome, authorizer, guarded};
 use crate::custom::budget::Budget;
@@ -95,7 +96,7 @@ fn constant_time(name: &str, arguments: &[Value]) -> Option<Value> {
 /// Charges for a value and returns the amount. Shared parts count each time, so this stops when the budget is exhausted.
 pub(super) fn weigh(value: &Value, depth: usize, budget: &mut Budget) -> Outcome<usize> {
     if depth > VALUE_DEPTH_MAX {
-        return Err("a value is nested too deeply".into());
+        return Err(CelError::ValueTooDeep);
     }
     let own = 1 + match value {
         Value::String(text) => text.len() / 16,
@@ -140,7 +141,7 @@ fn search(name: &str, text: &str, pattern: &str, rest: &[Value], budget: &mut Bu
     // Each search may read the rest of the text.
     let found = compiled.find_iter(text).take(limit);
     let found = found.map(|found| budget.charge(4 + text.len() / 16).map(|()| Value::from(found.as_str())));
-    Ok(found.collect::<Outcome<Vec<_>>>()?.into())
+    Ok(found.collect::<Result<Vec<_>, _>>()?.into())
 }
 
 fn list_function(name: &str, items: &[Value], rest: &[Value]) -> Option<Outcome> {
@@ -165,13 +166,13 @@ fn list_function(name: &str, items: &[Value], rest: &[Value]) -> Option<Outcome>
             } else {
                 Ordering::Greater
             });
-            return Some(found.cloned().ok_or_else(|| format!("{name} called on empty list")));
+            return Some(found.cloned().ok_or_else(|| CelError::EmptyList(name.to_string())));
         }
         ("sum", []) => {
             let (first, rest) = items.split_first().unwrap_or((&Value::Int(0), &[]));
             let add = |sum: Value, item: &Value| match sum {
                 Value::String(_) | Value::Bytes(_) | Value::List(_) => Err(no_overload(name)),
-                _ => guarded(|| (sum + item.clone()).map_err(|error| error.to_string())),
+                _ => guarded(|| (sum + item.clone()).map_err(|error| CelError::Execution(error.to_string()))),
             };
             return Some(rest.iter().try_fold(first.clone(), add));
         }
@@ -200,7 +201,7 @@ pub(super) fn standard(name: &str, is_member: bool, arguments: &[Value]) -> Outc
         }));
         context
             .resolve(&call)
-            .map_err(|error| format!("{:.256}", error.to_string()))
+            .map_err(|error| CelError::Execution(format!("{:.256}", error.to_string())))
     })
 }
 
@@ -230,9 +231,9 @@ pub(super) fn as_optional(value: &Value) -> Option<Option<&Value>> {
 }
 
 pub(super) fn key(value: &Value) -> Outcome<Key> {
-    value.clone().try_into().map_err(|_| "unsupported key type".into())
+    value.clone().try_into().map_err(|_| CelError::KeyType)
 }
 
-pub(super) fn no_overload(name: &str) -> String {
-    format!("no such overload for {name}")
+pub(super) fn no_overload(name: &str) -> CelError {
+    CelError::NoOverload(name.to_string())
 }

@@ -7,6 +7,7 @@
 mod authorizer;
 mod check;
 mod cost;
+mod error;
 mod evaluate;
 mod library;
 mod objects;
@@ -26,6 +27,8 @@ use serde_json::Value as JsonValue;
 pub use self::authorizer::AccessCheck;
 use self::check::Checker;
 pub(super) use self::cost::occurrences_max;
+pub(super) use self::error::CelError;
+pub use self::scope::ExpressionError;
 pub(crate) use self::scope::Scope;
 pub(crate) use self::types::Type;
 use super::budget::Budget;
@@ -52,7 +55,7 @@ const TYPE_NAMES: [&str; 10] = [
     "uint",
 ];
 
-type Outcome<T = Value> = Result<T, String>;
+type Outcome<T = Value> = Result<T, CelError>;
 
 /// A compiled expression.
 pub(super) struct Program {
@@ -93,18 +96,15 @@ impl Program {
     fn condition(source: &str, variables: &[&str], budget: &mut Budget) -> Outcome<Self> {
         budget.charge(source.len() * 4)?;
         if source.bytes().filter(u8::is_ascii_punctuation).count() + source.matches("in").count() > OPERATORS_MAX {
-            return Err("the expression is too long".into());
+            return Err(CelError::TooLong);
         }
         let parser = PrattParser::new()
             .max_recursion_depth(NESTING_MAX)
             .enable_optional_syntax(true);
         let parsed = guarded(|| Ok(parser.enable_ident_escape_syntax(true).parse(source)))?;
         let mut root = parsed.map_err(|failed| {
-            failed
-                .errors
-                .first()
-                .map(|first| format!("{:.256}", first.msg))
-                .unwrap_or_default()
+            let diagnostic = failed.errors.first().map(|first| format!("{:.256}", first.msg));
+            CelError::Syntax(diagnostic.unwrap_or_default())
         })?;
 
         let mut resolver = Resolver {
@@ -154,7 +154,7 @@ impl Program {
     pub(super) fn test(&self, inputs: &Inputs, budget: &mut Budget) -> Outcome<bool> {
         match self.run(inputs, budget)? {
             Value::Bool(holds) => Ok(holds),
-            _ => Err("cel expression must evaluate to a bool".into()),
+            _ => Err(CelError::RuleNotBool),
         }
     }
 
@@ -222,7 +222,7 @@ fn type_of<'a>(source: &str, variables: &[(&str, Type<'a>)], budget: &mut Budget
 
 /// Calls into the `cel` crate. A panic there must not take the server down, because the input comes from a client.
 fn guarded<T>(call: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
-    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| Err("internal error".into()))
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or(Err(CelError::Panic))
 }
 
 /// Converts JSON to the CEL type that its schema specifies. A null field is absent.
@@ -241,7 +241,7 @@ fn convert(schema: &JsonValue, value: &JsonValue, budget: &mut Budget) -> Outcom
             (Some(integer), ..) => Value::Int(integer),
         },
         JsonValue::String(text) => match schema.text("format") {
-            "byte" => BASE64_STANDARD.decode(text).map_err(|error| error.to_string())?.into(),
+            "byte" => BASE64_STANDARD.decode(text)?.into(),
             "date" => library::standard("timestamp", false, &[format!("{text}T00:00:00Z").into()])?,
             "date-time" => library::standard("timestamp", false, &[text.as_str().into()])?,
             "duration" => library::standard("duration", false, &[text.as_str().into()])?,
@@ -274,12 +274,12 @@ impl Resolver<'_> {
     fn resolve(&mut self, expression: &mut IdedExpr, depth: usize) -> Outcome<()> {
         let depth = Some(depth + 1)
             .filter(|depth| *depth <= DEPTH_MAX)
-            .ok_or("the expression is nested too deeply")?;
+            .ok_or(CelError::TooDeep)?;
         match &mut expression.expr {
             Expr::Literal(_) => {}
             Expr::Ident(name) if self.locals.contains(name) || TYPE_NAMES.contains(&name.as_str()) => {}
             Expr::Ident(name) if self.variables.contains(&name.as_str()) => self.uses_old_self |= name == "oldSelf",
-            Expr::Ident(name) => return Err(format!("undeclared reference to '{name:.64}'")),
+            Expr::Ident(name) => return Err(CelError::Undeclared(name.clone())),
             Expr::Select(select) => {
                 select.field = unescape(&select.field);
                 self.resolve(&mut select.operand, depth)?;
@@ -307,7 +307,7 @@ impl Resolver<'_> {
                     depth,
                 )?;
             }
-            Expr::Struct(_) | Expr::Unspecified => return Err("messages cannot be constructed".into()),
+            Expr::Struct(_) | Expr::Unspecified => return Err(CelError::MessageLiteral),
         }
         Ok(())
     }
@@ -325,7 +325,7 @@ impl Resolver<'_> {
         }
         let bound = evaluate::bound_variables(call);
         if bound.is_empty() && !library::is_known(&call.func_name) {
-            return Err(format!("undeclared reference to '{:.64}'", call.func_name));
+            return Err(CelError::Undeclared(call.func_name.clone()));
         }
         self.scoped(bound.into_iter().map(String::from).collect(), &mut call.args, depth)
     }

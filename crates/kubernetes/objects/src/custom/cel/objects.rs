@@ -10,6 +10,7 @@ use percent_encoding::percent_decode_str;
 use semver::{BuildMetadata, Version};
 
 use super::Outcome;
+use super::error::CelError;
 use crate::custom::formats;
 use crate::quantity::Quantity;
 use crate::syntax;
@@ -31,7 +32,7 @@ pub(super) enum Object {
     /// The name of the function that returned it.
     Format(String),
     /// The error of a policy's variable, which is raised where the variable is used.
-    Failure(String),
+    Failure(CelError),
 }
 
 impl Object {
@@ -149,7 +150,10 @@ fn parse(name: &str, text: &Arc<String>) -> Option<Outcome> {
         _ if name.starts_with("is") => Ok(Value::Bool(parsed.is_some())),
         Some(Object::Address(address)) if name == "ip.isCanonical" => Ok(Value::Bool(address.to_string() == **text)),
         Some(object) => Ok(object.into()),
-        None => Err(format!("\"{text:.64}\" is not a valid argument of {name}")),
+        None => Err(CelError::InvalidArgument {
+            function: name.into(),
+            argument: format!("{text:.64}").into(),
+        }),
     })
 }
 

@@ -6,11 +6,20 @@ use cel::Value;
 use serde_json::Value as JsonValue;
 
 use super::authorizer::{self, AccessCheck};
+use super::error::CelError;
 use super::evaluate::{Evaluator, decide};
 use super::objects::Object;
 use super::{Outcome, Program, convert};
 use crate::Json;
 use crate::custom::budget::Budget;
+
+/// The error for an expression of a webhook or policy that cannot be evaluated.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("expression '{expression}' resulted in error: {cause}")]
+pub struct ExpressionError {
+    expression: String,
+    cause: CelError,
+}
 
 /// Named values, and the budget that all expressions on them share.
 #[derive(Default)]
@@ -48,7 +57,11 @@ impl Scope {
             let name = definition.text("name");
             self.values.push(("variables", defined.clone().into()));
             let value = self.evaluate(definition.text("expression")).unwrap_or_else(|error| {
-                Object::Failure(format!("composited variable {name:?} fails to evaluate: {error:.1024}")).into()
+                let failure = CelError::Variable {
+                    name: name.into(),
+                    cause: format!("{:.1024}", error.to_string()).into(),
+                };
+                Object::Failure(failure).into()
             });
             self.values.pop();
             defined.insert(name.to_string(), value);
@@ -57,26 +70,26 @@ impl Scope {
     }
 
     /// Evaluates a condition.
-    pub(crate) fn test(&mut self, source: &str) -> Outcome<bool> {
+    pub(crate) fn test(&mut self, source: &str) -> Result<bool, ExpressionError> {
         match self.evaluate(source) {
             Ok(Value::Bool(holds)) => Ok(holds),
-            Ok(_) => Err(failure(source, "must evaluate to bool")),
-            Err(error) => Err(failure(source, &error)),
+            Ok(_) => Err(failure(source, CelError::ConditionNotBool)),
+            Err(error) => Err(failure(source, error)),
         }
     }
 
     /// Evaluates an expression whose value is a string. Null is the empty string.
-    pub(crate) fn text(&mut self, source: &str) -> Outcome<String> {
+    pub(crate) fn text(&mut self, source: &str) -> Result<String, ExpressionError> {
         match self.evaluate(source) {
             Ok(Value::String(text)) => Ok(text.trim().to_string()),
             Ok(Value::Null) => Ok(String::new()),
-            Ok(_) => Err(failure(source, "must evaluate to string or null")),
-            Err(error) => Err(failure(source, &error)),
+            Ok(_) => Err(failure(source, CelError::NotStringOrNull)),
+            Err(error) => Err(failure(source, error)),
         }
     }
 
     /// Returns whether all match conditions are true. One that is false outweighs another that fails.
-    pub(crate) fn all_hold(&mut self, conditions: &[JsonValue]) -> Outcome<bool> {
+    pub(crate) fn all_hold(&mut self, conditions: &[JsonValue]) -> Result<bool, ExpressionError> {
         let results = conditions
             .iter()
             .map(|condition| self.test(condition.text("expression")));
@@ -94,6 +107,9 @@ impl Scope {
     }
 }
 
-fn failure(source: &str, error: &str) -> String {
-    format!("expression '{source:.256}' resulted in error: {error}")
+fn failure(source: &str, cause: CelError) -> ExpressionError {
+    ExpressionError {
+        expression: format!("{source:.256}"),
+        cause,
+    }
 }

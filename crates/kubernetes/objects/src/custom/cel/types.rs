@@ -5,6 +5,7 @@ use std::fmt;
 use serde_json::Value as JsonValue;
 
 use super::Outcome;
+use super::error::TypeError;
 use crate::Json;
 use crate::schema::{Kind, Schema};
 
@@ -143,9 +144,11 @@ impl<'a> Type<'a> {
         if matches!(self, Self::Named("")) || self.name() == name {
             return Ok(());
         }
-        Err(format!(
-            "cel expression must evaluate to a {name}, but has the type {self}"
-        ))
+        let error = TypeError::WrongResult {
+            expected: name.to_string(),
+            found: self.to_string(),
+        };
+        Err(error.into())
     }
 
     /// Returns the type of its items, its values or its content.
@@ -193,9 +196,9 @@ impl<'a> Type<'a> {
                 }
             }
             Self::Metadata => matches!(name, "name" | "generateName").then_some(Self::Named("string")),
-            Self::Named(_) | Self::List(_) => return Err(format!("type '{self}' does not support field selection")),
+            Self::Named(_) | Self::List(_) => return Err(TypeError::NoFields(self.to_string()).into()),
         };
-        found.ok_or_else(|| format!("undefined field '{name:.64}'"))
+        found.ok_or_else(|| TypeError::UndefinedField(name.to_string()).into())
     }
 
     /// Returns the result of a function that is not generic; `None` if no overload matches.

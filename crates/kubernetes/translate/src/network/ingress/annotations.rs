@@ -7,8 +7,8 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use gantry_kube_objects::{FieldError, Json};
-use gantry_model::Name;
 use gantry_model::spec::SecretRef;
+use gantry_model::{Name, NameError};
 use serde_json::Value;
 
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -82,26 +82,27 @@ impl<'a> Annotations<'a> {
     }
 
     pub(super) fn flag(&mut self, name: &str) -> Result<Option<bool>, FieldError> {
-        self.read(name, |text| boolean(text).ok_or("must be true or false"))
+        self.read(name, |text| boolean(text).ok_or(ValueError::NotABoolean))
     }
 
     /// Reads a number, which may have the unit of seconds.
     pub(super) fn number<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, FieldError> {
         self.read(name, |text| {
             let digits = text.strip_suffix('s').unwrap_or(text);
-            digits.parse().map_err(|_| "must be a number that is not negative")
+            digits.parse().map_err(|_| ValueError::NotANumber)
         })
     }
 
     /// Reads a list with commas.
     pub(super) fn list<T: FromStr<Err: Display>>(&mut self, name: &str) -> Result<Option<Vec<T>>, FieldError> {
-        self.read(name, |text| {
+        let list = self.read(name, |text| {
             let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
-            match items.map(str::parse).collect::<Result<Vec<T>, _>>() {
-                Ok(items) if items.is_empty() => Err("must list at least one value".to_string()),
-                parsed => parsed.map_err(|error| error.to_string()),
-            }
-        })
+            items.map(str::parse).collect::<Result<Vec<T>, _>>()
+        })?;
+        if list.as_ref().is_some_and(Vec::is_empty) {
+            return Err(self.invalid(name, ValueError::EmptyList));
+        }
+        Ok(list)
     }
 
     /// Reads `NAME` or `NAMESPACE/NAME`.
@@ -109,9 +110,11 @@ impl<'a> Annotations<'a> {
         let own = self.namespace();
         self.read(name, |text| match text.split_once('/').unwrap_or((own, text)) {
             (namespace, name) if namespace == own => {
-                Name::new(name).map(SecretRef::new).map_err(|error| error.to_string())
+                Name::new(name).map(SecretRef::new).map_err(ValueError::SecretName)
             }
-            _ => Err(format!("must be a Secret of namespace {own}: copy it there")),
+            _ => Err(ValueError::ForeignSecret {
+                own_namespace: own.to_string(),
+            }),
         })
     }
 
@@ -164,8 +167,37 @@ pub(super) fn boolean(text: &str) -> Option<bool> {
     }
 }
 
+/// The error for an invalid value of an annotation.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ValueError {
+    #[error("the variable ${0} is not supported here")]
+    UnsupportedVariable(String),
+    #[error("must be an HTTP or HTTPS URL")]
+    NotAUrl,
+    #[error("must start with /")]
+    RelativePath,
+    #[error("must be a size such as 8m, or 0 for no limit")]
+    NotASize,
+    #[error("must be true or false")]
+    NotABoolean,
+    #[error("must be a number that is not negative")]
+    NotANumber,
+    #[error("must list at least one value")]
+    EmptyList,
+    #[error(transparent)]
+    SecretName(NameError),
+    #[error("must be a Secret of namespace {own_namespace}: copy it there")]
+    ForeignSecret { own_namespace: String },
+    #[error("only basic is supported")]
+    AuthenticationType,
+    #[error("must be cookie")]
+    AffinityType,
+    #[error("must be HTTP, HTTPS, GRPC or GRPCS")]
+    BackendProtocol,
+}
+
 /// Replaces each variable of nginx, `$name`, `${name}` or `$1`, by what `replace` returns for its name.
-pub(super) fn expand(text: &str, replace: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+pub(super) fn expand(text: &str, replace: impl Fn(&str) -> Option<String>) -> Result<String, ValueError> {
     let mut pieces = text.split('$');
     let mut expanded = pieces.next().unwrap_or_default().to_string();
     for piece in pieces {
@@ -175,7 +207,7 @@ pub(super) fn expand(text: &str, replace: impl Fn(&str) -> Option<String>) -> Re
         };
         let braced = piece.strip_prefix('{').and_then(|inner| inner.split_once('}'));
         let (name, rest) = braced.unwrap_or_else(|| piece.split_at(length.unwrap_or(piece.len())));
-        expanded += &replace(name).ok_or_else(|| format!("the variable ${name} is not supported here"))?;
+        expanded += &replace(name).ok_or_else(|| ValueError::UnsupportedVariable(name.to_string()))?;
         expanded += rest;
     }
     Ok(expanded)

@@ -9,7 +9,7 @@ use gantry_model::spec::{
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
 
-use super::annotations::{Annotations, canonical, expand};
+use super::annotations::{Annotations, ValueError, canonical, expand};
 
 /// The variables that the ingress replaces in the URLs of forward authentication.
 const VARIABLES: [&str; 6] = [
@@ -98,7 +98,7 @@ fn rate_limits(annotations: &mut Annotations<'_>) -> Result<Vec<RateLimit>, Fiel
 fn basic(annotations: &mut Annotations<'_>) -> Result<Option<BasicAuth>, FieldError> {
     let is_requested = annotations.read("auth-type", |text| match text {
         "basic" => Ok(()),
-        _ => Err("only basic is supported"),
+        _ => Err(ValueError::AuthenticationType),
     })?;
     // The ingress recognizes both layouts of the Secret.
     annotations.text("auth-secret-type");
@@ -131,7 +131,7 @@ fn forward(annotations: &mut Annotations<'_>) -> Result<Option<ForwardAuth>, Fie
     }))
 }
 
-fn url_template(text: &str) -> Result<String, String> {
+fn url_template(text: &str) -> Result<String, ValueError> {
     let variable = |name: &str| {
         VARIABLES
             .contains(&canonical(name))
@@ -140,7 +140,7 @@ fn url_template(text: &str) -> Result<String, String> {
     let url = expand(text, variable)?;
     match url.split_once("://") {
         Some(("http" | "https" | "$scheme", _)) => Ok(url),
-        _ => Err("must be an HTTP or HTTPS URL".to_string()),
+        _ => Err(ValueError::NotAUrl),
     }
 }
 

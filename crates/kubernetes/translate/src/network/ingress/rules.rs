@@ -8,8 +8,8 @@ use gantry_kube_objects::{FieldError, Json, KubeKind};
 use gantry_model::Name;
 use gantry_model::cluster_network::is_cluster_name;
 use gantry_model::spec::{
-    BackendRef, HostPattern, IngressRule, IngressTls, PathPattern, PathRewrite, Protocol, RegexScope, SecretRef,
-    UpstreamProtocol, UrlRedirect, WeightedBackend, compile_regex,
+    BackendRef, HostPattern, IngressRule, IngressTls, PathPattern, PathRewrite, Protocol, RegexError, RegexScope,
+    SecretRef, UpstreamProtocol, UrlRedirect, WeightedBackend, compile_regex,
 };
 use gantry_state::State;
 use serde_json::Value;
@@ -76,6 +76,18 @@ fn h2c_ports(state: &State, key: &ObjectKey) -> BTreeSet<u16> {
     let ports = submitted.items("spec.ports").iter();
     let h2c = ports.filter(|port| matches!(port.text("appProtocol"), "kubernetes.io/h2c" | "grpc"));
     h2c.filter_map(|port| number(&port["port"])).collect()
+}
+
+/// The error for an invalid path of an Ingress.
+#[derive(Debug, thiserror::Error)]
+enum PathError {
+    #[error(transparent)]
+    Regex(RegexError),
+    #[error(
+        "must be the path of a URL: percent-encode other characters, \
+         or use pathType ImplementationSpecific for a regular expression"
+    )]
+    NotAUrlPath,
 }
 
 struct Translation<'a> {
@@ -195,13 +207,13 @@ impl Translation<'_> {
         Ok(())
     }
 
-    fn pattern(&self, path: &Value, is_regex: bool) -> Result<PathPattern, String> {
+    fn pattern(&self, path: &Value, is_regex: bool) -> Result<PathPattern, PathError> {
         let text = path.text("path");
         let has_operator = text.contains(REGEX_OPERATORS);
         let directory = text.strip_suffix("/*").filter(|start| !start.contains(REGEX_OPERATORS));
         let regex = |text: &str, scope: RegexScope| match compile_regex(text, scope) {
             Ok(_) => Ok(PathPattern::Regex(text.to_string(), scope)),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(PathError::Regex(error)),
         };
         let literal = match (path.text("pathType"), directory) {
             ("Exact", _) if !(is_regex && has_operator) => format!("={text}"),
@@ -216,10 +228,7 @@ impl Translation<'_> {
             }
             _ => text.to_string(),
         };
-        literal.parse().map_err(|_| {
-            "must be the path of a URL: percent-encode other characters, or use pathType ImplementationSpecific for a regular expression"
-                .to_string()
-        })
+        literal.parse().map_err(|_| PathError::NotAUrlPath)
     }
 
     fn add_app_root(&mut self, host: &HostPattern) -> Result<(), FieldError> {
@@ -340,8 +349,7 @@ impl Translation<'_> {
         let annotations = self.ingress.at("metadata.annotations");
         let unnamed = listing.filter(|(index, _)| entries[*index].text("secretName").is_empty());
         if let Some((index, listed)) = unnamed.filter(|_| acme::is_requested(annotations)) {
-            let invalid =
-                |why: String| FieldError::invalid(format!("spec.tls[{index}].hosts"), &entries[*index]["hosts"], why);
+            let invalid = |why| FieldError::invalid(format!("spec.tls[{index}].hosts"), &entries[*index]["hosts"], why);
             return acme::certificate(annotations, listed).map(Some).map_err(invalid);
         }
         let listing = listing.map(|(index, _)| *index);

@@ -8,7 +8,7 @@ use gantry_model::spec::{
 use gantry_model::{ByteSize, DurationMs};
 use serde_json::Value;
 
-use super::annotations::{Annotations, canonical, expand};
+use super::annotations::{Annotations, ValueError, canonical, expand};
 use super::protections;
 use crate::network::ingress_class::{NGINX, named_class};
 
@@ -73,7 +73,7 @@ impl Settings {
             })?,
             app_root: annotations.read("app-root", |text| match text.starts_with('/') {
                 true => literal(text),
-                false => Err("must start with /".to_string()),
+                false => Err(ValueError::RelativePath),
             })?,
             aliases: annotations.list("server-alias")?.unwrap_or_default(),
             protocol,
@@ -83,7 +83,7 @@ impl Settings {
     }
 }
 
-fn literal(text: &str) -> Result<String, String> {
+fn literal(text: &str) -> Result<String, ValueError> {
     expand(text, |_| None)
 }
 
@@ -109,13 +109,11 @@ fn seconds(annotations: &mut Annotations<'_>, name: &str) -> Result<Option<Durat
 }
 
 /// Parses a size of nginx, whose units are powers of 1024.
-fn size(text: &str) -> Result<ByteSize, &'static str> {
+fn size(text: &str) -> Result<ByteSize, ValueError> {
     let lower = text.to_ascii_lowercase();
     let mut units = [("k", 10), ("m", 20), ("g", 30), ("", 0)].into_iter();
     let bytes = units.find_map(|(unit, shift)| lower.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes
-        .map(ByteSize)
-        .ok_or("must be a size such as 8m, or 0 for no limit")
+    bytes.map(ByteSize).ok_or(ValueError::NotASize)
 }
 
 fn filters(annotations: &mut Annotations<'_>) -> Result<Filters, FieldError> {
@@ -188,7 +186,7 @@ fn cors(annotations: &mut Annotations<'_>) -> Result<Option<Cors>, FieldError> {
 }
 
 fn affinity(annotations: &mut Annotations<'_>) -> Result<Option<StickyCookie>, FieldError> {
-    let check = |text: &str| (text == "cookie").then_some(()).ok_or("must be cookie");
+    let check = |text: &str| (text == "cookie").then_some(()).ok_or(ValueError::AffinityType);
     if annotations.read("affinity", check)?.is_none() {
         return Ok(None);
     }
@@ -217,7 +215,7 @@ fn backend_protocol(annotations: &mut Annotations<'_>) -> Result<(Option<Upstrea
         "HTTPS" => Ok((Some(UpstreamProtocol::Http), true)),
         "GRPC" => Ok((Some(UpstreamProtocol::H2c), false)),
         "GRPCS" => Ok((Some(UpstreamProtocol::H2c), true)),
-        _ => Err("must be HTTP, HTTPS, GRPC or GRPCS"),
+        _ => Err(ValueError::BackendProtocol),
     })?;
     Ok(named.unwrap_or((None, is_secure)))
 }

@@ -1,15 +1,15 @@
 //! Applies Traefik's middlewares to a rule. Any service of the project may define them, even one whose profile is inactive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
+use std::num::ParseIntError;
 use std::str::FromStr;
 
-use gantry_model::net::Cidr;
+use gantry_model::net::{Cidr, CidrError};
 use gantry_model::spec::{
     BackendTrust, BasicAuth, Cors, Filters, ForwardAuth, HeaderChanges, INGRESS_RETRIES_MAX, IngressRule, PathRewrite,
     RateLimit, SecretRef, UrlRedirect,
 };
-use gantry_model::{ByteSize, DurationMs, Name};
+use gantry_model::{ByteSize, DurationMs, Name, UnitError};
 
 use super::super::protections::service_of_url;
 use super::label::Label;
@@ -41,6 +41,39 @@ const RESPONSE_HEADERS: [(&str, &str, Option<&str>); 9] = [
 
 /// The labels below `traefik.http.middlewares.NAME`.
 type Definition = BTreeMap<String, String>;
+
+/// Why a middleware cannot be applied to a route.
+#[derive(Debug, thiserror::Error)]
+enum MiddlewareError {
+    #[error("no service of the project defines it")]
+    Undefined,
+    #[error("services define it differently")]
+    Ambiguous,
+    #[error("the ingress has no equivalent of {0}")]
+    Unsupported(String),
+    #[error("a route can have only one {0}")]
+    Repeated(String),
+    #[error("{kind}.{name} is missing")]
+    MissingOption { kind: String, name: &'static str },
+    #[error("{name}: {cause}")]
+    Number { name: &'static str, cause: ParseIntError },
+    #[error(transparent)]
+    SourceRange(#[from] CidrError),
+    #[error(transparent)]
+    Period(#[from] UnitError),
+    #[error("usersfile must be /run/secrets/NAME, with a top-level secret of that name")]
+    UsersFile,
+    #[error("the ingress authenticates before it changes the path, so list it first")]
+    AuthenticationAfterRewrite,
+    #[error("address must be a URL")]
+    Address,
+    #[error("'{0}' is no service of the project")]
+    UnknownService(String),
+    #[error("the scheme must be https")]
+    Scheme,
+    #[error("a route can change its path only once, or strip and then add a prefix")]
+    RepeatedRewrite,
+}
 
 /// The different definitions of each middleware.
 #[derive(Default)]
@@ -81,9 +114,9 @@ impl Middlewares {
             let definitions: Vec<&Definition> = self.0.get(&name).into_iter().flatten().collect();
             let applied = match definitions[..] {
                 [] if name.is_empty() => continue,
-                [] => Err("no service of the project defines it".to_string()),
+                [] => Err(MiddlewareError::Undefined),
                 [definition] => chain.apply(definition.clone()),
-                _ => Err("services define it differently".to_string()),
+                _ => Err(MiddlewareError::Ambiguous),
             };
             match applied {
                 Ok(ignored) if ignored.is_empty() => {}
@@ -121,18 +154,20 @@ impl Options {
         self.unread.remove(&format!("{}.{name}", self.kind))
     }
 
-    fn required(&mut self, name: &str) -> Result<String, String> {
-        self.text(name)
-            .ok_or_else(|| format!("{}.{name} is missing", self.kind))
+    fn required(&mut self, name: &'static str) -> Result<String, MiddlewareError> {
+        self.text(name).ok_or_else(|| MiddlewareError::MissingOption {
+            kind: self.kind.clone(),
+            name,
+        })
     }
 
     fn is_true(&mut self, name: &str) -> bool {
         self.text(name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
     }
 
-    fn parsed<T: FromStr<Err: Display>>(&mut self, name: &str) -> Result<Option<T>, String> {
+    fn parsed<T: FromStr<Err = ParseIntError>>(&mut self, name: &'static str) -> Result<Option<T>, MiddlewareError> {
         let parsed = self.text(name).map(|text| text.parse::<T>()).transpose();
-        parsed.map_err(|error| format!("{name}: {error}"))
+        parsed.map_err(|cause| MiddlewareError::Number { name, cause })
     }
 
     fn list(&mut self, name: &str) -> Vec<String> {
@@ -163,7 +198,7 @@ struct Chain<'a, 'c> {
 
 impl Chain<'_, '_> {
     /// Applies a middleware, and returns the options that have no effect.
-    fn apply(&mut self, unread: Definition) -> Result<Vec<String>, String> {
+    fn apply(&mut self, unread: Definition) -> Result<Vec<String>, MiddlewareError> {
         let kind = unread.keys().find_map(|key| key.split('.').next());
         let kind = kind.unwrap_or_default().to_string();
         let mut options = Options {
@@ -178,19 +213,18 @@ impl Chain<'_, '_> {
             is_protection || *key == "headers.allowedhosts" || key.split('.').next() != Some(kind.as_str())
         };
         match options.unread.keys().find(restricts) {
-            Some(key) => Err(format!("the ingress has no equivalent of {key}")),
+            Some(key) => Err(MiddlewareError::Unsupported(key.clone())),
             None => Ok(options.unread.into_keys().collect()),
         }
     }
 
     /// Applies a middleware if it is a protection, and returns whether it is.
-    fn protect(&mut self, options: &mut Options) -> Result<bool, String> {
+    fn protect(&mut self, options: &mut Options) -> Result<bool, MiddlewareError> {
         let is_repeated = match options.kind.as_str() {
             "ipallowlist" | "ipwhitelist" => {
                 let ranges = options.required("sourcerange")?;
                 let ranges: Result<Vec<_>, _> = ranges.split(',').map(|range| range.trim().parse::<Cidr>()).collect();
-                let ranges = ranges.map_err(|error| error.to_string())?;
-                !std::mem::replace(&mut self.rule.protections.allow, ranges).is_empty()
+                !std::mem::replace(&mut self.rule.protections.allow, ranges?).is_empty()
             }
             "ratelimit" => {
                 self.rule.protections.rate_limits.extend(rate_limit(options)?);
@@ -207,16 +241,16 @@ impl Chain<'_, '_> {
             _ => return Ok(false),
         };
         match is_repeated {
-            true => Err(format!("a route can have only one {}", options.kind)),
+            true => Err(MiddlewareError::Repeated(options.kind.clone())),
             false => Ok(true),
         }
     }
 
-    fn basic(&self, options: &mut Options) -> Result<BasicAuth, String> {
+    fn basic(&self, options: &mut Options) -> Result<BasicAuth, MiddlewareError> {
         let secret = options.text("usersfile").map(|path| {
             let name = path.strip_prefix("/run/secrets/").and_then(|name| Name::new(name).ok());
             let declared = name.filter(|name| self.context.secrets.contains(name));
-            declared.ok_or("usersfile must be /run/secrets/NAME, with a top-level secret of that name")
+            declared.ok_or(MiddlewareError::UsersFile)
         });
         let secret = secret.transpose()?;
         let used = secret.iter().map(|name| (data::Kind::Secret, name.clone()));
@@ -230,16 +264,16 @@ impl Chain<'_, '_> {
         })
     }
 
-    fn forward(&self, options: &mut Options) -> Result<ForwardAuth, String> {
+    fn forward(&self, options: &mut Options) -> Result<ForwardAuth, MiddlewareError> {
         if self.rule.filters.rewrite_path.is_some() {
-            return Err("the ingress authenticates before it changes the path, so list it first".to_string());
+            return Err(MiddlewareError::AuthenticationAfterRewrite);
         }
         let url = options.required("address")?;
-        let (_, rest) = url.split_once("://").ok_or("address must be a URL")?;
+        let (_, rest) = url.split_once("://").ok_or(MiddlewareError::Address)?;
         let host = rest.split(['/', '?', ':']).next().unwrap_or_default();
         let mut backend = service_of_url(&url, self.context);
         if backend.is_none() && !host.contains(['.', '[']) {
-            return Err(format!("'{host}' is no service of the project"));
+            return Err(MiddlewareError::UnknownService(host.to_string()));
         }
         if let Some(backend) = &mut backend
             && options.is_true("tls.insecureskipverify")
@@ -261,13 +295,13 @@ impl Chain<'_, '_> {
         })
     }
 
-    fn filter(&mut self, options: &mut Options) -> Result<(), String> {
+    fn filter(&mut self, options: &mut Options) -> Result<(), MiddlewareError> {
         match options.kind.as_str() {
             "chain" => self.pending.extend(options.list("middlewares").into_iter().rev()),
             "headers" => headers(options, self.rule)?,
             "redirectscheme" => {
                 if options.required("scheme")? != "https" {
-                    return Err("the scheme must be https".to_string());
+                    return Err(MiddlewareError::Scheme);
                 }
                 let is_permanent = options.is_true("permanent");
                 options.unread.retain(|_, port| port != "443");
@@ -305,12 +339,12 @@ impl Chain<'_, '_> {
                 options.unread.retain(|key, _| !key.starts_with("errors."));
             }
             kind if HARMLESS.contains(&kind) => {}
-            kind => return Err(format!("the ingress has no equivalent of {kind}")),
+            kind => return Err(MiddlewareError::Unsupported(kind.to_string())),
         }
         Ok(())
     }
 
-    fn rewrite(&mut self, options: &mut Options) -> Result<(), String> {
+    fn rewrite(&mut self, options: &mut Options) -> Result<(), MiddlewareError> {
         const STRIP_END: &str = ")?/?";
         let regex = |pattern: String, replacement: String| PathRewrite::Regex { pattern, replacement };
         let strip = |prefixes: &[String]| regex(format!("^({}{STRIP_END}", prefixes.join("|")), "/".to_string());
@@ -325,9 +359,7 @@ impl Chain<'_, '_> {
                 filters.forwards_prefix = false;
                 PathRewrite::Full(options.required("path")?)
             }
-            (_, Some(_)) => {
-                return Err("a route can change its path only once, or strip and then add a prefix".to_string());
-            }
+            (_, Some(_)) => return Err(MiddlewareError::RepeatedRewrite),
             ("stripprefix", None) => {
                 let prefixes = options.list("prefixes");
                 filters.forwards_prefix = true;
@@ -349,11 +381,11 @@ fn require_https(filters: &mut Filters, is_permanent: bool) {
     filters.has_legacy_get_statuses = true;
 }
 
-fn rate_limit(options: &mut Options) -> Result<Option<RateLimit>, String> {
+fn rate_limit(options: &mut Options) -> Result<Option<RateLimit>, MiddlewareError> {
     let period = match options.text("period") {
         Some(text) => match text.parse::<u32>() {
             Ok(seconds) => DurationMs::secs(seconds.into()),
-            Err(_) => text.parse::<DurationMs>().map_err(|error| error.to_string())?,
+            Err(_) => text.parse::<DurationMs>()?,
         },
         None => DurationMs::secs(1),
     };
@@ -377,7 +409,7 @@ fn set(changes: &mut HeaderChanges, name: &str, value: &str) {
     }
 }
 
-fn headers(options: &mut Options, rule: &mut IngressRule) -> Result<(), String> {
+fn headers(options: &mut Options, rule: &mut IngressRule) -> Result<(), MiddlewareError> {
     let filters = &mut *rule.filters;
     for (name, value) in options.map("customrequestheaders") {
         match name.as_str() {

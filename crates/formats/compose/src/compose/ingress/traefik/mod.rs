@@ -225,7 +225,7 @@ impl Project<'_, '_> {
             router.first.reject("its router has no rule", "add a rule");
             return None;
         };
-        let matches = rule::parse(label.value).inspect_err(|reason| label.reject(reason, "change the rule"));
+        let matches = rule::parse(label.value).inspect_err(|error| label.reject(&error.to_string(), "change the rule"));
         let mut template = IngressRule::new(HostPattern::Any, PathPattern::all(), None);
         if router.service.is_none_or(|service| service.value != "noop@internal") {
             let backend = router.backend(label, backends)?;

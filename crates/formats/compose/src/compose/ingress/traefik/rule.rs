@@ -14,7 +14,22 @@ pub(super) struct Match {
     pub(super) conditions: Conditions,
 }
 
-type Parsed = Result<Vec<Match>, String>;
+/// Why the ingress cannot express a rule.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RuleError {
+    #[error("invalid syntax before '{rest}'")]
+    Syntax { rest: String },
+    #[error("the ingress has no negation")]
+    Negation,
+    #[error("it has more than {ALTERNATIVES_MAX} alternatives")]
+    TooManyAlternatives,
+    #[error("&& joins two matchers of the {0}")]
+    RepeatedMatcher(&'static str),
+    #[error("the ingress cannot match {name}(`{value}`)")]
+    UnsupportedMatcher { name: String, value: String },
+}
+
+type Parsed = Result<Vec<Match>, RuleError>;
 
 /// Returns the alternatives of a rule, or the reason why the ingress cannot express it.
 pub(super) fn parse(rule: &str) -> Parsed {
@@ -47,8 +62,10 @@ impl<'a> Parser<'a> {
         rest.is_some()
     }
 
-    fn syntax_error(&self) -> String {
-        format!("invalid syntax before '{}'", self.rest.trim())
+    fn syntax_error(&self) -> RuleError {
+        RuleError::Syntax {
+            rest: self.rest.trim().to_string(),
+        }
     }
 
     fn any(&mut self, depth: usize) -> Parsed {
@@ -75,7 +92,7 @@ impl<'a> Parser<'a> {
 
     fn term(&mut self, depth: usize) -> Parsed {
         if self.take("!") {
-            return Err("the ingress has no negation".to_string());
+            return Err(RuleError::Negation);
         }
         let alternatives = if depth < DEPTH_MAX && self.take("(") {
             self.any(depth + 1)?
@@ -95,7 +112,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn string(&mut self) -> Result<&'a str, String> {
+    fn string(&mut self) -> Result<&'a str, RuleError> {
         let quote = ["`", "\""].into_iter().find(|quote| self.take(quote));
         let parts = quote.and_then(|quote| self.rest.split_once(quote));
         // Escapes have a meaning only between double quotes.
@@ -106,15 +123,15 @@ impl<'a> Parser<'a> {
     }
 }
 
-fn check_count(count: usize) -> Result<(), String> {
+fn check_count(count: usize) -> Result<(), RuleError> {
     match count <= ALTERNATIVES_MAX {
         true => Ok(()),
-        false => Err(format!("it has more than {ALTERNATIVES_MAX} alternatives")),
+        false => Err(RuleError::TooManyAlternatives),
     }
 }
 
 impl Match {
-    fn and(&self, other: &Self) -> Result<Self, String> {
+    fn and(&self, other: &Self) -> Result<Self, RuleError> {
         let mut both = self.clone();
         both.host = only(self.host.as_ref(), other.host.as_ref(), "host")?;
         both.path = only(self.path.as_ref(), other.path.as_ref(), "path")?;
@@ -126,9 +143,9 @@ impl Match {
     }
 }
 
-fn only<T: Clone>(first: Option<&T>, second: Option<&T>, what: &str) -> Result<Option<T>, String> {
+fn only<T: Clone>(first: Option<&T>, second: Option<&T>, what: &'static str) -> Result<Option<T>, RuleError> {
     match first.and(second) {
-        Some(_) => Err(format!("&& joins two matchers of the {what}")),
+        Some(_) => Err(RuleError::RepeatedMatcher(what)),
         None => Ok(first.or(second).cloned()),
     }
 }
@@ -165,8 +182,11 @@ fn matcher(name: &str, values: &[&str]) -> Parsed {
 }
 
 /// Reads one of the values of a matcher that accepts any of them.
-fn simple_matcher(name: &str, value: &str) -> Result<Match, String> {
-    let invalid = || format!("the ingress cannot match {name}(`{value}`)");
+fn simple_matcher(name: &str, value: &str) -> Result<Match, RuleError> {
+    let invalid = || RuleError::UnsupportedMatcher {
+        name: name.to_string(),
+        value: value.to_string(),
+    };
     let is_path = value.starts_with('/') && !value.contains('{');
     let start = |expression: String| Some(PathPattern::Regex(expression, RegexScope::Start));
     let mut found = Match::default();

@@ -52,7 +52,8 @@ impl Process {
                 if kind == HookKind::PreStop {
                     self.runtime.interrupt_freeze(id);
                 }
-                let error = probe::run_hooks(self.target(), &hooks).await.err();
+                let result = probe::run_hooks(self.target(), &hooks).await;
+                let error = result.err().map(|error| error.to_string());
                 return Some(ContainerEvent::HooksFinished { attempt, kind, error });
             }
             Operation::Signal { signal, thaw } => self.signal(signal.unwrap_or(self.stop_signal), thaw).await,

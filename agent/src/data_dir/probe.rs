@@ -40,7 +40,15 @@ pub(crate) struct WriteProbe {
 struct Running {
     /// On the monotonic clock.
     deadline: DurationMs,
-    outcome: BoxFuture<'static, std::io::Result<Result<(), String>>>,
+    outcome: BoxFuture<'static, std::io::Result<Result<(), WriteError>>>,
+}
+
+/// A directory that cannot be written.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to write to {dir}: {source}")]
+struct WriteError {
+    dir: PathBuf,
+    source: std::io::Error,
 }
 
 impl WriteProbe {
@@ -78,11 +86,11 @@ impl WriteProbe {
         };
         *running = None;
         // A node that cannot create a thread has PID pressure, which is no fault of its disk.
-        outcome.ok()?.err()
+        outcome.ok()?.err().map(|error| error.to_string())
     }
 }
 
-fn probe(data_dir: &Path, depth: Depth) -> Result<(), String> {
+fn probe(data_dir: &Path, depth: Depth) -> Result<(), WriteError> {
     let own_device = device(data_dir);
     let subdirectories = MOUNT_POINTS.into_iter().map(|name| data_dir.join(name));
     let mounted = subdirectories.filter(|dir| device(dir).is_some_and(|device| Some(device) != own_device));
@@ -92,7 +100,7 @@ fn probe(data_dir: &Path, depth: Depth) -> Result<(), String> {
             continue;
         }
         let written = write_atomic(&path, b"probe\n", WriteOptions::PRIVATE);
-        written.map_err(|error| format!("failed to write to {}: {error}", dir.display()))?;
+        written.map_err(|source| WriteError { dir, source })?;
     }
     Ok(())
 }

@@ -564,7 +564,7 @@ impl Images for NodeImages {
         ready.map_err(|error| failure(reference, error))
     }
 
-    async fn pull_at_start(&self, replica: ReplicaId, container: &Container) -> Result<String, String> {
+    async fn pull_at_start(&self, replica: ReplicaId, container: &Container) -> Result<String, ApiError> {
         let call = |channel: tonic::transport::Channel| {
             let request = internal::PullAtStartRequest {
                 replica_id: replica.to_string(),
@@ -574,10 +574,9 @@ impl Images for NodeImages {
             async move { SessionClient::new(channel).with_limits().pull_at_start(request).await }
         };
         loop {
-            let reply = self.servers.call(Idempotency::Idempotent, &call).await;
-            let reply = reply.map_err(|error| error.reason)?;
+            let reply = self.servers.call(Idempotency::Idempotent, &call).await?;
             if !reply.error.is_empty() {
-                return Err(reply.error);
+                return Err(ApiError::unavailable(&container.spec.image, reply.error));
             }
             if !reply.digest.is_empty() {
                 return Ok(reply.digest);

@@ -29,7 +29,7 @@ pub(super) fn plan(launch: &LaunchSpec) -> Result<Option<ForwardPlan>, LaunchFai
             journal(launch, &settings, &tag),
         ),
         LogDriverKind::Syslog => (
-            resolve(&settings.address).map_err(|reason| failure(reason, true))?,
+            resolve(&settings.address).map_err(|error| failure(error.to_string(), true))?,
             syslog(&settings, &tag),
         ),
     };
@@ -62,11 +62,25 @@ fn tag_field(launch: &LaunchSpec, field: &str) -> String {
     }
 }
 
-fn resolve(address: &SyslogAddress) -> Result<ForwardAddress, String> {
-    let first = |host: &str| -> Result<SocketAddr, String> {
+/// Why the address of a syslog server is unknown.
+#[derive(Debug, thiserror::Error)]
+enum ResolveError {
+    #[error("failed to resolve {host} on the node: {source}")]
+    Lookup { host: String, source: std::io::Error },
+    #[error("{host} has no address")]
+    NoAddress { host: String },
+}
+
+fn resolve(address: &SyslogAddress) -> Result<ForwardAddress, ResolveError> {
+    let first = |host: &str| -> Result<SocketAddr, ResolveError> {
         let found = host.to_socket_addrs();
-        let mut found = found.map_err(|error| format!("failed to resolve {host} on the node: {error}"))?;
-        found.next().ok_or_else(|| format!("{host} has no address"))
+        let mut found = found.map_err(|source| ResolveError::Lookup {
+            host: host.to_string(),
+            source,
+        })?;
+        found
+            .next()
+            .ok_or_else(|| ResolveError::NoAddress { host: host.to_string() })
     };
     Ok(match address {
         SyslogAddress::Unix(path) => ForwardAddress::Unix(path.into()),

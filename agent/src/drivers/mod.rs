@@ -363,8 +363,11 @@ pub trait Images: Send + Sync + 'static {
     async fn ensure(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure>;
 
     /// Returns the digest that the tag of a container means now, or why that image cannot be had.
-    async fn pull_at_start(&self, _replica: ReplicaId, _container: &Container) -> Result<String, String> {
-        Err("the node cannot pull images".to_string())
+    async fn pull_at_start(&self, _replica: ReplicaId, container: &Container) -> Result<String, ApiError> {
+        Err(ApiError::unavailable(
+            &container.spec.image,
+            "the node cannot pull images",
+        ))
     }
 }
 

@@ -293,7 +293,7 @@ impl LocalVolumes {
             .iter()
             .filter(|target| !covered.contains(&normalize(target)))
         {
-            checks::image_volume(target).map_err(permanent_failure)?;
+            checks::image_volume(target)?;
             ready.push(ReadyMount {
                 target: target.clone(),
                 read_only: false,
@@ -338,7 +338,7 @@ impl LocalVolumes {
                     None => (self.anonymous_of(owner, &mount.target)?, None),
                 };
                 let subpath = subpath.as_deref().map(|subpath| checks::subpath(&root, subpath));
-                let subpath = subpath.transpose().map_err(permanent_failure)?;
+                let subpath = subpath.transpose()?;
                 let no_copy = *no_copy || subpath.is_some();
                 Ok(ReadySource::Volume {
                     path: root,

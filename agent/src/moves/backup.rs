@@ -246,7 +246,7 @@ impl Moves {
         if !dir.join("_data").exists() {
             return Err(volume_error(ErrorCode::NotFound, name, "has no data on its node"));
         }
-        self.check_plain(name).map_err(refused)?;
+        self.check_plain(name).map_err(|error| refused(error.to_string()))?;
         Ok(activity)
     }
 

@@ -34,6 +34,13 @@ const SEAL_POLL_INTERVAL: DurationMs = DurationMs(100);
 /// Number of such checks before sealing fails.
 const SEAL_POLLS_MAX: u32 = 100;
 
+/// A volume that is not a directory of its own on the file system of the volumes.
+#[derive(Debug, thiserror::Error)]
+#[error("volume {name} has driver options, or is a mount point or a symbolic link")]
+pub(super) struct NotPlain {
+    name: String,
+}
+
 /// A request of the target.
 #[derive(Clone)]
 pub(super) struct Access {
@@ -82,12 +89,10 @@ impl Moves {
         Ok(())
     }
 
-    /// Fails with the reason unless the volume is a directory of its own on the file system of the volumes.
-    pub(super) fn check_plain(&self, name: &str) -> Result<(), String> {
+    /// Fails unless the volume is a directory of its own on the file system of the volumes.
+    pub(super) fn check_plain(&self, name: &str) -> Result<(), NotPlain> {
         match metadata::has_device(&self.store.volume(name)) || !self.store.is_plain(name).unwrap_or(false) {
-            true => Err(format!(
-                "volume {name} has driver options, or is a mount point or a symbolic link"
-            )),
+            true => Err(NotPlain { name: name.to_string() }),
             false => Ok(()),
         }
     }
@@ -96,7 +101,9 @@ impl Moves {
     async fn plain_volumes(&self, transfer: &Transfer) -> Result<Vec<String>, ApiError> {
         let names = self.on_disk(transfer, "list the volumes", MoveStore::existing).await?;
         let checked = names.iter().try_for_each(|name| self.check_plain(name));
-        checked.map(|()| names).map_err(|reason| conflict(transfer, reason))
+        checked
+            .map(|()| names)
+            .map_err(|error| conflict(transfer, error.to_string()))
     }
 
     /// Fails if a volume cannot move. Returns the replicas that use the volumes and have not terminated.

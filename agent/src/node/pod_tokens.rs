@@ -47,13 +47,18 @@ pub struct PodTokens {
 #[derive(Clone)]
 pub(crate) struct Token {
     /// The latest token, or why there has been none.
-    pub(crate) content: Result<Bytes64, String>,
+    pub(crate) content: Result<Bytes64, TokenError>,
     renew_at: Timestamp,
     /// The delay after the last request if that has to be repeated, or else zero.
     retry_delay: DurationMs,
     /// The pod's CA certificates at the last request. A rotation of the CA ends the tokens that the old root has signed.
     ca_certificate: String,
 }
+
+/// A failed request for a token.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("failed to get a service account token: {}: {}", .0.object, .0.reason)]
+pub(crate) struct TokenError(ApiError);
 
 impl PodTokens {
     /// Creates an empty set.
@@ -99,7 +104,7 @@ impl PodTokens {
                 && error.code == ErrorCode::NotFound
                 && previous.is_some_and(|token| token.retry_delay == DurationMs::ZERO)
             {
-                outbox.warn(item.id, describe(error));
+                outbox.warn(item.id, TokenError(error.clone()).to_string());
             }
             let token = Token::after(previous, reply, clock.now(), &assigned.ca_certificate);
             tokens.insert(projection.clone(), token);
@@ -156,7 +161,7 @@ impl Token {
         let content = match (reply, previous.map(|token| &token.content)) {
             (Ok(reply), _) => Ok(Bytes64(reply.token.into_bytes())),
             (Err(_), Some(Ok(kept))) => Ok(kept.clone()),
-            (Err(error), Some(Err(_)) | None) => Err(describe(&error)),
+            (Err(error), Some(Err(_)) | None) => Err(TokenError(error)),
         };
         Self {
             content,
@@ -169,13 +174,6 @@ impl Token {
     fn is_due(&self, now: Timestamp, ca_certificate: &str) -> bool {
         now >= self.renew_at || self.ca_certificate != ca_certificate
     }
-}
-
-fn describe(error: &ApiError) -> String {
-    format!(
-        "failed to get a service account token: {}: {}",
-        error.object, error.reason
-    )
 }
 
 #[cfg(test)]
@@ -194,7 +192,14 @@ mod tests {
     fn a_token_is_kept_through_an_outage_and_replaced_after_a_rotation() {
         let outage = || Err(ApiError::unavailable("server", "is unreachable"));
         let missing = Token::after(None, outage(), Timestamp(0), "old");
-        assert!(missing.content.as_ref().unwrap_err().contains("is unreachable"));
+        assert!(
+            missing
+                .content
+                .as_ref()
+                .unwrap_err()
+                .to_string()
+                .contains("is unreachable")
+        );
 
         let mut token = Token::after(Some(&missing), Ok(issued("first", "old")), Timestamp(0), "old");
         assert!(!token.is_due(Timestamp(59_999), "old") && token.is_due(Timestamp(60_000), "old"));

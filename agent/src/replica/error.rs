@@ -12,6 +12,13 @@ pub(super) enum PrepareError {
     Unmounted(String),
 }
 
+impl PrepareError {
+    /// Returns the error that makes the container wait until the cause is gone.
+    pub(super) fn blocked(cause: impl std::error::Error) -> Self {
+        Self::Blocked(cause.to_string())
+    }
+}
+
 impl From<Failure> for PrepareError {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)

@@ -65,9 +65,7 @@ pub(super) async fn prepare_container(
     target: &Container,
 ) -> Result<LaunchSpec, PrepareError> {
     if let Some(runtime) = &item.spec.template.runtime {
-        runtime
-            .check_handler()
-            .map_err(|error| PrepareError::Blocked(error.to_string()))?;
+        runtime.check_handler().map_err(PrepareError::blocked)?;
     }
     await_deleted_predecessor(shared, item).await;
     let id = item.spec.template.container_id(item.id, &target.name);
@@ -93,7 +91,7 @@ pub(super) async fn prepare_container(
         image,
         mut mounts,
     } = content(shared, item, target, &node).await?;
-    seccomp::load(Path::new(seccomp::PROFILES), &mut container).map_err(PrepareError::Blocked)?;
+    seccomp::load(Path::new(seccomp::PROFILES), &mut container).map_err(PrepareError::blocked)?;
     container
         .oom_score_adj
         .get_or_insert_with(|| oom_score_adj(&target.resources));
@@ -224,11 +222,11 @@ async fn prepare_content(
     project_files::require_file_sources(&mut container, &image);
     let missing = project_files::missing_sources(&container);
     container.mounts.extend(shared_mounts);
-    resolve_user(&mut container, &image.config.user).map_err(PrepareError::Blocked)?;
+    resolve_user(&mut container, &image.config.user).map_err(PrepareError::blocked)?;
     // Fetching the image may have taken long, so the variables come from the newest assignments.
     Values::current(shared, item)
         .resolve(&mut container)
-        .map_err(PrepareError::Blocked)?;
+        .map_err(PrepareError::blocked)?;
     let mut others = mount_images(shared, &container).await?;
     others.extend(sockets);
     for join in target.joins.iter() {

@@ -25,7 +25,7 @@ use gantry_lifecycle::{
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
 use gantry_model::spec::{ContainerSpec, Resources, RestartCondition};
-use gantry_model::{ReplicaId, Timestamp};
+use gantry_model::{ApiError, ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
 use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::{Mutex, broadcast, watch};
@@ -121,8 +121,8 @@ enum Outcome {
     /// With the spec that names the container's new image.
     Fetched(usize, Box<ContainerSpec>),
     /// With the image and what its tag means now.
-    Pulled(usize, String, Result<String, String>),
-    Resized(usize, Attempt, Result<Box<Resources>, String>),
+    Pulled(usize, String, Result<String, ApiError>),
+    Resized(usize, Attempt, Result<Box<Resources>, in_place::ResizeError>),
     /// With the lower total memory limit, and whether the replica uses less.
     Capped(gantry_model::ByteSize, bool),
     ResizeDue,

@@ -14,10 +14,21 @@ use tokio_rustls::TlsConnector;
 /// Concurrent calls of one webhook. Further ones wait, within their timeout.
 const CALLS_MAX: usize = 32;
 
+/// Why a `caBundle` yields no TLS configuration.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum TrustError {
+    #[error("caBundle: {0}")]
+    Encoding(#[from] base64::DecodeError),
+    #[error("caBundle has no valid certificate")]
+    NoCertificate,
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+}
+
 /// A webhook with what its calls share.
 pub struct WebhookClient {
     pub webhook: Webhook,
-    pub connector: OnceLock<Result<TlsConnector, String>>,
+    pub connector: OnceLock<Result<TlsConnector, TrustError>>,
     pub calls: Semaphore,
 }
 

@@ -36,7 +36,7 @@ use gantry_state::State;
 use tokio::sync::watch;
 
 use self::admission_rules::AdmissionRules;
-pub use self::admission_rules::{Rules, WebhookClient};
+pub use self::admission_rules::{Rules, TrustError, WebhookClient};
 use self::audit::PendingAudit;
 use self::comparisons::Comparisons;
 pub use self::instruments::Instruments;

@@ -200,7 +200,7 @@ impl AcmeOrder<'_> {
         let key_authorization = challenge.key_authorization();
         if let Some(provider) = provider {
             let planned = provider.record(&self.due.host, key_authorization.dns_value()).await;
-            let planned = planned.map_err(|reason| self.error(&reason))?;
+            let planned = planned.map_err(|error| self.error(&error.to_string()))?;
             self.create_dns_record(provider, record.insert(planned)).await?;
         } else {
             let key_authorization = (challenge.token.as_str(), key_authorization.as_str());
@@ -227,8 +227,11 @@ impl AcmeOrder<'_> {
         let store = |state: &_| certificate::set_dns_record(state, env, self.due, Some(record.clone()));
         self.context.commit_unchecked(store).await?;
         let created = provider.change(Change::Create, record, env.now()).await;
-        created.map_err(|reason| self.error(&reason))?;
-        provider.wait_for(record).await.map_err(|reason| self.error(&reason))
+        created.map_err(|error| self.error(&error.to_string()))?;
+        provider
+            .wait_for(record)
+            .await
+            .map_err(|error| self.error(&error.to_string()))
     }
 
     /// Deletes a TXT record. A record that stays is harmless, so a failure does not fail the order.
@@ -238,8 +241,8 @@ impl AcmeOrder<'_> {
         let deletion = async {
             let provider = self.dns_provider(&record.secret)?;
             let deleted = tokio::time::timeout(ORDER_TIMEOUT, provider.change(Change::Delete, record, env.now())).await;
-            let deleted = deleted.unwrap_or_else(|_| Err("timed out".to_string()));
-            deleted.map_err(|reason| self.error(&reason))?;
+            let deleted = deleted.map_err(|_| self.error("timed out"))?;
+            deleted.map_err(|error| self.error(&error.to_string()))?;
             let store = |state: &_| certificate::set_dns_record(state, env, self.due, None);
             self.context.commit_unchecked(store).await.map(drop)
         };

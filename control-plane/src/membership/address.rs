@@ -10,7 +10,7 @@ use futures::future::join_all;
 use gantry_model::{ApiError, ServerId};
 use gantry_proto::internal::raft_client::RaftClient;
 use gantry_proto::internal::{AnnounceReply, AnnounceRequest};
-use gantry_raft::{Member, Members};
+use gantry_raft::{ChangeError, Member, Members};
 use gantry_rpc::Remote;
 use tonic::{Code, Response, Status};
 
@@ -37,6 +37,24 @@ pub async fn announce(context: &Context, config: &ServerConfig) -> ApiError {
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
+}
+
+/// Why a new address is not recorded.
+#[derive(Debug, thiserror::Error)]
+enum AnnounceError {
+    #[error("{}", describe_failures(.0))]
+    Rejected(Vec<(ServerId, Status)>),
+    #[error("there is no leader")]
+    NoLeader,
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+}
+
+fn describe_failures(failures: &[(ServerId, Status)]) -> String {
+    let texts = failures
+        .iter()
+        .map(|(server, status)| format!("server {server}: {}", status.message()));
+    texts.collect::<Vec<_>>().join("; ")
 }
 
 struct Announcer<'a> {
@@ -70,8 +88,9 @@ impl Announcer<'_> {
         };
         match recorded {
             Ok(()) => tracing::info!(from = stored, to = address, "recorded this server's new address"),
-            Err(reason) if reason == self.last_warning => {}
-            Err(reason) => {
+            Err(error) if error.to_string() == self.last_warning => {}
+            Err(error) => {
+                let reason = error.to_string();
                 tracing::warn!(
                     reason,
                     "failed to change this server's address from {stored} to {address}; retrying. Check --advertise and the \
@@ -108,7 +127,7 @@ impl Announcer<'_> {
     }
 
     /// Announces the address to the servers that have not accepted it. Fails with the reason if there are some and none accepts it.
-    async fn inform(&mut self, members: &Members, address: &str) -> Result<(), String> {
+    async fn inform(&mut self, members: &Members, address: &str) -> Result<(), AnnounceError> {
         let context = self.context;
         let is_pending = |member: &&Member| member.id != context.server && !self.informed.contains(&member.id);
         let pending: Vec<&Member> = members.servers.iter().filter(is_pending).collect();
@@ -125,17 +144,13 @@ impl Announcer<'_> {
             } else {
                 self.informed.insert(member.id);
             }
-            failures.extend(
-                reply
-                    .err()
-                    .map(|status| format!("server {}: {}", member.id, status.message())),
-            );
+            failures.extend(reply.err().map(|status| (member.id, status)));
         }
         if is_any_missing {
             self.discover(members, address).await;
         }
         if !pending.is_empty() && failures.len() == pending.len() {
-            return Err(failures.join("; "));
+            return Err(AnnounceError::Rejected(failures));
         }
         Ok(())
     }
@@ -164,11 +179,11 @@ impl Announcer<'_> {
         }
     }
 
-    async fn record(&self, address: &str) -> Result<(), String> {
+    async fn record(&self, address: &str) -> Result<(), AnnounceError> {
         let adding = self.context.raft.add_server(self.context.server, address.to_string());
         let added = tokio::time::timeout(TIMEOUT, adding).await;
-        let added = added.map_err(|_| "there is no leader".to_string())?;
-        added.map_err(|error| error.to_string())
+        let added = added.map_err(|_| AnnounceError::NoLeader)?;
+        Ok(added?)
     }
 }
 

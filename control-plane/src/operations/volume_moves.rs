@@ -204,7 +204,7 @@ pub fn preview(state: &State, nodes: &[NodeId]) -> (Vec<api::PlannedVolumeMove>,
         });
         match target {
             Ok(target) => entry.target = node_name(state, target),
-            Err(reason) => entry.reason = reason,
+            Err(error) => entry.reason = error.to_string(),
         }
         planned.push(entry);
     }

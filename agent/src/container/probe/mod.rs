@@ -3,6 +3,7 @@
 //! **Invariant:** a connection from the node's network leads to the replica's own address, unless the spec names a host, which Pod
 //! Security forbids.
 
+mod error;
 mod protocols;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,6 +17,7 @@ use gantry_runtime::ExecSpec;
 use tokio::net::{TcpSocket, TcpStream};
 use url::Url;
 
+use self::error::{ActionError, ProbeError};
 use crate::drivers::Runtime;
 use crate::limits::{HOOK_TIMEOUT, PROBE_OUTPUT_MAX};
 
@@ -75,35 +77,35 @@ pub(crate) async fn run_probe(target: Target<'_>, action: &ProbeAction, timeout:
             return result.unwrap_or_else(|error| (NOT_EXECUTED, error.reason));
         }
         ProbeAction::Http(request) => target.get(request, timeout).await,
-        ProbeAction::Fail(reason) => Err(reason.clone()),
+        ProbeAction::Fail(reason) => Err(ActionError::Declared { reason: reason.clone() }),
         ProbeAction::Tcp { host, port } => {
             let result = within(timeout, target.connect(host.as_deref(), *port)).await;
             result
                 .map(|_| String::new())
-                .map_err(|reason| format!("TCP port {port}: {reason}"))
+                .map_err(|source| ActionError::Tcp { port: *port, source })
         }
         ProbeAction::Grpc { port, service } => {
             let check = async { protocols::grpc(target.connect(None, *port).await?, service).await };
             let result = within(timeout, check).await;
             result
                 .map(|()| String::new())
-                .map_err(|reason| format!("gRPC port {port}: {reason}"))
+                .map_err(|source| ActionError::Grpc { port: *port, source })
         }
     };
     match result {
         Ok(warning) => (0, truncate(&warning, PROBE_OUTPUT_MAX).to_string()),
-        Err(reason) => (1, truncate(&reason, PROBE_OUTPUT_MAX).to_string()),
+        Err(error) => (1, truncate(&error.to_string(), PROBE_OUTPUT_MAX).to_string()),
     }
 }
 
 /// Runs hooks in order until one fails, and returns the reason for that. A command outlives a dropped future, but not
 /// its container.
-pub(crate) async fn run_hooks(target: Target<'_>, hooks: &[Hook]) -> Result<(), String> {
+pub(crate) async fn run_hooks(target: Target<'_>, hooks: &[Hook]) -> Result<(), ActionError> {
     for hook in hooks {
         match hook {
             Hook::Exec(command) => target.execute(command).await?,
             Hook::Http(request) => target.get(request, HOOK_TIMEOUT).await.map(drop)?,
-            Hook::Fail(reason) => return Err(reason.clone()),
+            Hook::Fail(reason) => return Err(ActionError::Declared { reason: reason.clone() }),
             Hook::Sleep(duration) => tokio::time::sleep(duration.to_std()).await,
         }
     }
@@ -111,25 +113,28 @@ pub(crate) async fn run_hooks(target: Target<'_>, hooks: &[Hook]) -> Result<(), 
 }
 
 impl Target<'_> {
-    async fn connect(self, host: Option<&str>, port: u16) -> Result<TcpStream, String> {
+    async fn connect(self, host: Option<&str>, port: u16) -> Result<TcpStream, ProbeError> {
         let peer = match host {
             Some(host) => resolve(host, port).await?,
             None => (self.route.address, port).into(),
         };
         let socket = match self.route.is_from_node {
-            true => TcpSocket::new_v4().map_err(|error| error.to_string())?,
-            false => self.runtime.socket(self.id).await.map_err(|error| error.reason)?,
+            true => TcpSocket::new_v4()?,
+            false => self.runtime.socket(self.id).await.map_err(ProbeError::Socket)?,
         };
-        socket.connect(peer).await.map_err(|error| error.to_string())
+        Ok(socket.connect(peer).await?)
     }
 
     /// Returns a warning, which is usually empty.
-    async fn get(self, request: &HttpGet, timeout: DurationMs) -> Result<String, String> {
+    async fn get(self, request: &HttpGet, timeout: DurationMs) -> Result<String, ActionError> {
         let result = within(timeout, self.follow(request.clone())).await;
-        result.map_err(|reason| format!("{request}: {reason}"))
+        result.map_err(|source| ActionError::Http {
+            request: Box::new(request.clone()),
+            source,
+        })
     }
 
-    async fn follow(self, mut request: HttpGet) -> Result<String, String> {
+    async fn follow(self, mut request: HttpGet) -> Result<String, ProbeError> {
         let host = request.host.clone().unwrap_or_else(|| self.route.address.to_string());
         for _ in 0..REQUESTS_MAX {
             let stream = self.connect(request.host.as_deref(), request.port).await?;
@@ -142,10 +147,10 @@ impl Target<'_> {
                 None => return Ok(format!("did not follow the redirect to {location}")),
             }
         }
-        Err(format!("stopped after {REQUESTS_MAX} redirects"))
+        Err(ProbeError::TooManyRedirects)
     }
 
-    async fn execute(self, hook: &ExecHook) -> Result<(), String> {
+    async fn execute(self, hook: &ExecHook) -> Result<(), ActionError> {
         let spec = ExecSpec {
             args: hook.command.clone(),
             env: hook
@@ -165,21 +170,34 @@ impl Target<'_> {
         match self.runtime.exec(self.id, spec, HOOK_TIMEOUT).await {
             Ok((0, _)) => Ok(()),
             Ok((status, output)) => match output.trim() {
-                "" => Err(format!("{program} exited with code {status}")),
-                output => Err(format!("{program} exited with code {status}: {output}")),
+                "" => Err(ActionError::Exited {
+                    program: program.to_string(),
+                    status,
+                }),
+                output => Err(ActionError::ExitedWithOutput {
+                    program: program.to_string(),
+                    status,
+                    output: output.to_string(),
+                }),
             },
-            Err(error) => Err(format!("{program}: {}", error.reason)),
+            Err(error) => Err(ActionError::Exec {
+                program: program.to_string(),
+                source: Box::new(error),
+            }),
         }
     }
 }
 
 /// Resolves a name as the node does.
-async fn resolve(host: &str, port: u16) -> Result<SocketAddr, String> {
+async fn resolve(host: &str, port: u16) -> Result<SocketAddr, ProbeError> {
     let found = tokio::net::lookup_host((host, port)).await;
-    let mut addresses = found.map_err(|error| format!("failed to resolve {host}: {error}"))?;
+    let mut addresses = found.map_err(|source| ProbeError::Resolve {
+        host: host.to_string(),
+        source,
+    })?;
     addresses
         .find(SocketAddr::is_ipv4)
-        .ok_or_else(|| format!("{host} has no IPv4 address"))
+        .ok_or_else(|| ProbeError::NoAddress { host: host.to_string() })
 }
 
 /// Returns the request that follows a redirect from `host`, unless that leads to another host.
@@ -198,10 +216,10 @@ fn redirected(request: &HttpGet, host: &str, location: &str) -> Option<HttpGet> 
     })
 }
 
-async fn within<T>(timeout: DurationMs, action: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn within<T>(timeout: DurationMs, action: impl Future<Output = Result<T, ProbeError>>) -> Result<T, ProbeError> {
     // Boxed, because the TLS and HTTP states would enlarge the future of every worker.
     let result = tokio::time::timeout(timeout.to_std(), Box::pin(action)).await;
-    result.unwrap_or_else(|_| Err(format!("timed out after {timeout}")))
+    result.unwrap_or(Err(ProbeError::Timeout { timeout }))
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The HTTP and gRPC clients of probes. Each uses one connection for one request; the caller bounds the time.
 
-use std::fmt::Display;
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -23,40 +22,39 @@ use tonic::{Code, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
+use super::error::ProbeError;
+
 /// Bytes of a response body that are read, as in Kubernetes.
 const BODY_BYTES_MAX: usize = 10 << 10;
 
 /// Length of the prefix of a gRPC message: a compression flag and the length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
-fn reason(error: impl Display) -> String {
-    error.to_string()
-}
-
 /// Sends the request and checks the status. Returns the location of a redirect.
-pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<Option<String>, String> {
-    let peer = stream.peer_addr().map_err(reason)?;
+pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<Option<String>, ProbeError> {
+    let peer = stream.peer_addr()?;
     let (status, location) = if request.tls {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .map_err(reason)?
+            .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
             .with_no_client_auth();
         let stream = TlsConnector::from(Arc::new(config)).connect(peer.ip().into(), stream);
-        get(stream.await.map_err(reason)?, peer, request).await?
+        get(stream.await?, peer, request).await?
     } else {
         get(stream, peer, request).await?
     };
     if status.is_success() || status.is_redirection() || request.ignores_status {
         Ok(location.filter(|_| status.is_redirection()))
     } else {
-        Err(format!("status {}", status.as_u16()))
+        Err(ProbeError::HttpStatus {
+            status: status.as_u16(),
+        })
     }
 }
 
-async fn get<S>(stream: S, peer: SocketAddr, request: &HttpGet) -> Result<(StatusCode, Option<String>), String>
+async fn get<S>(stream: S, peer: SocketAddr, request: &HttpGet) -> Result<(StatusCode, Option<String>), ProbeError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -78,10 +76,10 @@ where
     for (name, value) in &request.headers {
         builder = builder.header(name.as_str(), value.as_str());
     }
-    let request = builder.body(Empty::<Bytes>::new()).map_err(reason)?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(reason)?;
+    let request = builder.body(Empty::<Bytes>::new())?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let _connection = AbortOnDropHandle::new(task::spawn(connection));
-    let response = sender.send_request(request).await.map_err(reason)?;
+    let response = sender.send_request(request).await?;
     let status = response.status();
     let location = response.headers().get(hyper::header::LOCATION);
     let location = location.and_then(|value| value.to_str().ok()).map(str::to_string);
@@ -100,34 +98,41 @@ impl Drop for ShutdownOnDrop {
 }
 
 /// Calls `grpc.health.v1.Health/Check` and checks that the service is serving.
-pub(super) async fn grpc(stream: TcpStream, service: &str) -> Result<(), String> {
-    let peer = stream.peer_addr().map_err(reason)?;
-    let _shutdown = ShutdownOnDrop(stream.as_fd().try_clone_to_owned().map_err(reason)?.into());
+pub(super) async fn grpc(stream: TcpStream, service: &str) -> Result<(), ProbeError> {
+    let peer = stream.peer_addr()?;
+    let _shutdown = ShutdownOnDrop(stream.as_fd().try_clone_to_owned()?.into());
     let service = service.to_string();
     let message = HealthCheckRequest { service }.encode_to_vec();
-    let length = u32::try_from(message.len()).map_err(reason)?.to_be_bytes();
+    let length = u32::try_from(message.len())?.to_be_bytes();
     let body = Bytes::from([&[0][..], &length[..], &message[..]].concat());
     let request = Request::post(format!("http://{peer}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
-        .body(Full::new(body))
-        .map_err(reason)?;
+        .body(Full::new(body))?;
     let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await.map_err(reason)?;
+    let (mut sender, connection) = handshake.await?;
     let _connection = AbortOnDropHandle::new(task::spawn(connection));
-    let (head, body) = sender.send_request(request).await.map_err(reason)?.into_parts();
-    let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(reason)?;
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(ProbeError::Body)?;
     // An error without a message has its status in the headers.
     match Status::from_header_map(body.trailers().unwrap_or(&head.headers)) {
         Some(status) if status.code() == Code::Ok => {}
-        Some(status) => return Err(format!("status {:?}: {}", status.code(), status.message())),
-        None => return Err("the response has no gRPC status".to_string()),
+        Some(status) => {
+            return Err(ProbeError::GrpcStatus {
+                code: status.code(),
+                message: status.message().to_string(),
+            });
+        }
+        None => return Err(ProbeError::NoGrpcStatus),
     }
     let body = body.to_bytes();
-    let response = HealthCheckResponse::decode(body.get(GRPC_PREFIX_BYTES..).unwrap_or_default()).map_err(reason)?;
+    let response = HealthCheckResponse::decode(body.get(GRPC_PREFIX_BYTES..).unwrap_or_default())?;
     match response.status() {
         ServingStatus::Serving => Ok(()),
-        other => Err(format!("status {}", other.as_str_name())),
+        other => Err(ProbeError::NotServing { status: other }),
     }
 }
 
@@ -166,7 +171,7 @@ mod tests {
             };
             let stream = TcpStream::connect(address).await.expect("connected");
             let (head, result) = tokio::join!(server, http(stream, &request));
-            assert_eq!(result, expected);
+            assert_eq!(result.map_err(|error| error.to_string()), expected);
             assert!(head.starts_with("GET /ready?a=1 HTTP/1.1\r\n"), "{head}");
             assert!(
                 head.contains("host: shop\r\n") && head.matches("host:").count() == 1,
@@ -188,8 +193,8 @@ mod tests {
             router.serve_with_incoming(TcpListenerStream::new(listener)),
         ));
         let check = async |service: &str| grpc(TcpStream::connect(address).await.expect("connected"), service).await;
-        assert_eq!(check("").await, Ok(()));
-        assert_eq!(check("db").await, Err("status NOT_SERVING".to_string()));
-        assert!(check("other").await.is_err_and(|reason| reason.contains("NotFound")));
+        check("").await.expect("serving");
+        assert_eq!(check("db").await.unwrap_err().to_string(), "status NOT_SERVING");
+        assert!(check("other").await.unwrap_err().to_string().contains("NotFound"));
     }
 }

@@ -19,6 +19,15 @@ use serde::Deserialize;
 /// Spec directories, in increasing order of precedence.
 const SPEC_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
+/// Why a file is not a valid CDI spec.
+#[derive(Debug, thiserror::Error)]
+enum SpecError {
+    #[error(transparent)]
+    Json(serde_json::Error),
+    #[error(transparent)]
+    Yaml(yaml::YamlError),
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Specification {
@@ -142,12 +151,11 @@ fn read(dir: &Path, unreadable: &mut Vec<String>) -> Vec<Specification> {
         let extension = path.extension().and_then(|extension| extension.to_str());
         let Ok(text) = fs::read_to_string(&path) else { continue };
         let value = match extension {
-            Some("json") => serde_json::from_str(&text).map_err(|error| error.to_string()),
-            Some("yaml" | "yml") => yaml::parse(&text),
+            Some("json") => serde_json::from_str(&text).map_err(SpecError::Json),
+            Some("yaml" | "yml") => yaml::parse(&text).map_err(SpecError::Yaml),
             _ => continue,
         };
-        let parsed =
-            value.and_then(|value| serde_json::from_value::<Specification>(value).map_err(|error| error.to_string()));
+        let parsed = value.and_then(|value| serde_json::from_value::<Specification>(value).map_err(SpecError::Json));
         match parsed {
             Ok(specification) => found.push(specification),
             Err(error) => unreadable.push(format!("{} ({error})", path.display())),

@@ -7,23 +7,36 @@ use serde_json::{Map, Number, Value};
 /// Maximum nesting depth. CDI specs have six levels.
 const DEPTH_MAX: usize = 32;
 
+/// Why a document cannot be converted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum YamlError {
+    #[error(transparent)]
+    Syntax(#[from] granit_parser::ScanError),
+    #[error("unsupported alias at line {line}")]
+    Alias { line: usize },
+    #[error("nesting too deep at line {line}")]
+    TooDeep { line: usize },
+    #[error("non-string key at line {line}")]
+    NonStringKey { line: usize },
+}
+
 enum Open {
     List(Vec<Value>),
     Map(Map<String, Value>, Option<String>),
 }
 
 /// Parses the first document in `text`.
-pub(super) fn parse(text: &str) -> Result<Value, String> {
+pub(super) fn parse(text: &str) -> Result<Value, YamlError> {
     let mut open: Vec<Open> = Vec::new();
     for event in Parser::new_from_str(text) {
-        let (event, span) = event.map_err(|error| error.to_string())?;
-        let invalid = |what: &str| format!("{what} at line {}", span.start.line());
+        let (event, span) = event?;
+        let line = span.start.line();
         let done = match event {
             Event::DocumentEnd { .. } | Event::StreamEnd { .. } => return Ok(Value::Null),
-            Event::Alias { .. } => return Err(invalid("unsupported alias")),
+            Event::Alias { .. } => return Err(YamlError::Alias { line }),
             Event::Scalar { value, style, .. } => Some(scalar(&value, matches!(style, ScalarStyle::Plain { .. }))),
             Event::SequenceStart { .. } | Event::MappingStart { .. } if open.len() >= DEPTH_MAX => {
-                return Err(invalid("nesting too deep"));
+                return Err(YamlError::TooDeep { line });
             }
             Event::SequenceStart { .. } => {
                 open.push(Open::List(Vec::new()));
@@ -45,7 +58,7 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
             Some(Open::List(items)) => items.push(value),
             Some(Open::Map(entries, key)) => match key.take() {
                 Some(key) => drop(entries.insert(key, value)),
-                None => *key = Some(text_of(&value).ok_or_else(|| invalid("non-string key"))?),
+                None => *key = Some(text_of(&value).ok_or(YamlError::NonStringKey { line })?),
             },
         }
     }

@@ -15,7 +15,7 @@ pub(super) fn source(source: &Path, create: bool) -> Result<PathBuf, Failure> {
             source.display()
         )));
     }
-    checks::docker_socket(source).map_err(permanent_failure)?;
+    checks::docker_socket(source)?;
     match fs::metadata(source) {
         Ok(_) => Ok(source.to_path_buf()),
         Err(error) if error.kind() == io::ErrorKind::NotFound && create => ensure_dir(source.to_path_buf()),

@@ -9,6 +9,19 @@ use serde_json::{Map, Value};
 /// The instructions that only affect the image config.
 const SUPPORTED: &str = "CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, ONBUILD, STOPSIGNAL, USER, VOLUME or WORKDIR";
 
+/// Why the instruction of a change is invalid.
+#[derive(Debug, thiserror::Error)]
+enum ChangeError {
+    #[error("missing value")]
+    MissingValue,
+    #[error("unsupported instruction {name}")]
+    UnsupportedInstruction { name: String },
+    #[error("invalid argument '{word}': expected KEY=VALUE")]
+    InvalidPair { word: String },
+    #[error("unterminated quote")]
+    UnterminatedQuote,
+}
+
 /// Applies a container's settings to an image config.
 pub(super) fn container(config: &mut RuntimeConfig, container: &ContainerSpec) {
     if let Some(entrypoint) = &container.entrypoint {
@@ -100,8 +113,8 @@ pub(super) fn apply_all(config: &mut RuntimeConfig, changes: &[String]) -> Resul
 
 /// Applies one instruction.
 fn apply(config: &mut RuntimeConfig, change: &str) -> Result<(), ApiError> {
-    let invalid = |reason: String| {
-        ApiError::invalid(format!("change '{change}'"), reason).hint(format!("use one of {SUPPORTED}"))
+    let invalid = |error: ChangeError| {
+        ApiError::invalid(format!("change '{change}'"), error.to_string()).hint(format!("use one of {SUPPORTED}"))
     };
     let (word, rest) = change
         .trim()
@@ -109,7 +122,7 @@ fn apply(config: &mut RuntimeConfig, change: &str) -> Result<(), ApiError> {
         .unwrap_or((change.trim(), ""));
     let rest = rest.trim();
     if rest.is_empty() {
-        return Err(invalid("missing value".to_string()));
+        return Err(invalid(ChangeError::MissingValue));
     }
     match word.to_ascii_uppercase().as_str() {
         "CMD" => config.cmd = Some(command(config, rest)),
@@ -141,7 +154,11 @@ fn apply(config: &mut RuntimeConfig, change: &str) -> Result<(), ApiError> {
             }
         }
         "LABEL" => config.labels.extend(pairs(rest).map_err(invalid)?),
-        other => return Err(invalid(format!("unsupported instruction {other}"))),
+        other => {
+            return Err(invalid(ChangeError::UnsupportedInstruction {
+                name: other.to_string(),
+            }));
+        }
     }
     Ok(())
 }
@@ -175,24 +192,24 @@ fn command(config: &RuntimeConfig, text: &str) -> Vec<String> {
 }
 
 /// Parses `KEY=VALUE …` with quoting, or the legacy form `KEY VALUE`.
-fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
+fn pairs(text: &str) -> Result<Vec<(String, String)>, ChangeError> {
     let words = words(text)?;
-    let first = words.first().ok_or("missing value")?;
+    let first = words.first().ok_or(ChangeError::MissingValue)?;
     if !first.contains('=') {
-        let (key, value) = text.split_once(char::is_whitespace).ok_or("missing value")?;
+        let (key, value) = text.split_once(char::is_whitespace).ok_or(ChangeError::MissingValue)?;
         return Ok(vec![(key.to_string(), value.trim().to_string())]);
     }
     let pair = |word: String| {
         let (key, value) = word
             .split_once('=')
-            .ok_or_else(|| format!("invalid argument '{word}': expected KEY=VALUE"))?;
+            .ok_or_else(|| ChangeError::InvalidPair { word: word.clone() })?;
         Ok((key.to_string(), value.to_string()))
     };
     words.into_iter().map(pair).collect()
 }
 
 /// Splits at whitespace. Quotes preserve whitespace, and a backslash escapes any character.
-fn words(text: &str) -> Result<Vec<String>, String> {
+fn words(text: &str) -> Result<Vec<String>, ChangeError> {
     let mut words = Vec::new();
     let mut word = String::new();
     let mut quote = None;
@@ -216,7 +233,7 @@ fn words(text: &str) -> Result<Vec<String>, String> {
         }
     }
     if quote.is_some() {
-        return Err("unterminated quote".to_string());
+        return Err(ChangeError::UnterminatedQuote);
     }
     if is_open || !word.is_empty() {
         words.push(word);

@@ -194,7 +194,7 @@ pub(super) async fn create(service: &NodeService, request: EngineNetwork) -> Res
     }
     let context = service.engine.context();
     let pools = request.pools.iter().map(parse_pool).collect::<Result<Vec<_>, _>>();
-    let pools = pools.map_err(|reason| ApiError::invalid(object, reason))?;
+    let pools = pools.map_err(|error| ApiError::invalid(object, error.to_string()))?;
     let network = LocalNetwork {
         id: ReplicaId(context.env.random_u64()).to_hex(),
         created_at: service.shared.clock.now(),
@@ -207,14 +207,23 @@ pub(super) async fn create(service: &NodeService, request: EngineNetwork) -> Res
     inspect(service, &name).await
 }
 
-fn parse_pool(pool: &NetworkPool) -> Result<AddressPool, String> {
+/// The invalid part of an address pool.
+#[derive(Debug, thiserror::Error)]
+enum PoolError {
+    #[error("invalid subnet '{text}': expected a CIDR such as 172.28.0.0/24")]
+    Subnet { text: String },
+    #[error("invalid IPv4 address '{text}'")]
+    Address { text: String },
+}
+
+fn parse_pool(pool: &NetworkPool) -> Result<AddressPool, PoolError> {
     let network = |text: &str| {
-        let invalid = |_| format!("invalid subnet '{text}': expected a CIDR such as 172.28.0.0/24");
+        let invalid = |_| PoolError::Subnet { text: text.to_string() };
         text.parse::<Ipv4Net>().map_err(invalid)
     };
     let address = |text: &String| {
         text.parse::<Ipv4Addr>()
-            .map_err(|_| format!("invalid IPv4 address '{text}'"))
+            .map_err(|_| PoolError::Address { text: text.clone() })
     };
     let subnet = network(&pool.subnet)?;
     Ok(AddressPool {

@@ -2,6 +2,7 @@
 //!
 //! An error is the reason why a container cannot start yet. It never quotes a value.
 
+mod error;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +23,8 @@ use gantry_model::spec::{
     ProjectedFile, Projection, Protocol, ServiceLinks, TokenProjection, User, ValueSource, expand_variables, pod_uid,
 };
 
+use self::error::UserError;
+pub(super) use self::error::{SizeError, ValueError};
 use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
 use crate::node::pod_tokens::Tokens;
@@ -76,7 +79,7 @@ impl<'a> Values<'a> {
     }
 
     /// Gives a container an environment without references, and expands the variables in its command line and subpaths.
-    pub(super) fn resolve(&self, spec: &mut ContainerSpec) -> Result<(), String> {
+    pub(super) fn resolve(&self, spec: &mut ContainerSpec) -> Result<(), ValueError> {
         let mut variables = self.variables(spec)?;
         for word in [&mut spec.entrypoint, &mut spec.command]
             .into_iter()
@@ -97,7 +100,7 @@ impl<'a> Values<'a> {
         Ok(())
     }
 
-    fn variables(&self, spec: &ContainerSpec) -> Result<Variables, String> {
+    fn variables(&self, spec: &ContainerSpec) -> Result<Variables, ValueError> {
         let mut variables = Variables {
             expansion: spec.expansion,
             ..Variables::default()
@@ -135,7 +138,7 @@ impl<'a> Values<'a> {
         let mut hasher = DefaultHasher::new();
         for source in projection.files.iter().filter_map(|file| file.source.reference()) {
             let id = self.record(source).map(|found| found.map(|record| record.id));
-            id.hash(&mut hasher);
+            id.map_err(|error| std::mem::discriminant(&error)).hash(&mut hasher);
         }
         for file in &projection.files {
             if let Some(token) = file.source.token() {
@@ -152,7 +155,7 @@ impl<'a> Values<'a> {
     }
 
     /// Checks the files of all volumes together against the limit for a replica. A missing source counts as empty.
-    pub(super) fn check_size(&self) -> Result<(), String> {
+    pub(super) fn check_size(&self) -> Result<(), SizeError> {
         let mut size = MountedSize::default();
         let empty = Bytes64::default();
         for file in self.item.spec.template.projected_files() {
@@ -160,14 +163,14 @@ impl<'a> Values<'a> {
                 // A directory takes as much kernel memory as a file.
                 let mut entries = vec![(String::new(), &empty); path.matches('/').count()];
                 entries.push((path.to_string(), &*content));
-                size.add_files(&entries).map_err(|reason| format!("the pod {reason}"))?;
+                size.add_files(&entries)?;
             }
         }
         Ok(())
     }
 
     /// Returns the files of a volume. [`Self::check_size`] bounds them.
-    pub(super) fn files(&self, projection: &Projection) -> Result<Files, String> {
+    pub(super) fn files(&self, projection: &Projection) -> Result<Files, ValueError> {
         let mut files = Files::new();
         for file in &projection.files {
             let is_token = file.source.token().is_some();
@@ -194,7 +197,7 @@ impl<'a> Values<'a> {
     }
 
     /// Returns the paths and contents that an entry of a volume stands for.
-    fn contents<'s>(&'s self, file: &'s ProjectedFile) -> Result<Vec<(&'s str, Cow<'s, Bytes64>)>, String> {
+    fn contents<'s>(&'s self, file: &'s ProjectedFile) -> Result<Vec<(&'s str, Cow<'s, Bytes64>)>, ValueError> {
         let text = |text: String| Cow::Owned(Bytes64(text.into_bytes()));
         let content = match &file.source {
             FileSource::AllKeys(source) => {
@@ -211,12 +214,15 @@ impl<'a> Values<'a> {
         Ok(Vec::from_iter(content.map(|content| (file.path.as_str(), content))))
     }
 
-    fn look_up(&self, value: &ValueSource) -> Result<Option<String>, String> {
+    fn look_up(&self, value: &ValueSource) -> Result<Option<String>, ValueError> {
         match value {
             ValueSource::Field(field) => Ok(Some(self.field(field))),
             ValueSource::Key { source, key } => {
                 match self.record(source)?.and_then(|record| as_variable(record, key)) {
-                    None if !source.optional => Err(format!("{} has no key {key}", describe(source))),
+                    None if !source.optional => Err(ValueError::MissingKey {
+                        data: source.clone(),
+                        key: key.to_string(),
+                    }),
                     found => Ok(found.map(Cow::into_owned)),
                 }
             }
@@ -224,22 +230,25 @@ impl<'a> Values<'a> {
     }
 
     /// Returns the newest version of a config or secret. The node has older ones if other replicas are pinned to them.
-    fn record(&self, source: &DataReference) -> Result<Option<&DataRecord>, String> {
+    fn record(&self, source: &DataReference) -> Result<Option<&DataRecord>, ValueError> {
         let versions = self.view.data.values().map(Arc::as_ref).filter(|record| {
             record.kind == source.kind && record.name.as_str() == source.name && record.namespace == self.item.namespace
         });
         match versions.max_by_key(|record| record.version) {
             None if source.kind == DataKind::Secret && !self.knows_secrets => {
-                Err(format!("{} has not reached this node yet", describe(source)))
+                Err(ValueError::NotReceived { data: source.clone() })
             }
-            None if !source.optional => Err(format!("{} not found", describe(source))),
+            None if !source.optional => Err(ValueError::NotFound { data: source.clone() }),
             found => Ok(found),
         }
     }
 
-    fn key(&self, source: &DataReference, key: &str) -> Result<Option<&Bytes64>, String> {
+    fn key(&self, source: &DataReference, key: &str) -> Result<Option<&Bytes64>, ValueError> {
         match self.record(source)?.and_then(|record| record.data.get(key)) {
-            None if !source.optional => Err(format!("{} has no key {key}", describe(source))),
+            None if !source.optional => Err(ValueError::MissingKey {
+                data: source.clone(),
+                key: key.to_string(),
+            }),
             found => Ok(found),
         }
     }
@@ -253,10 +262,10 @@ impl<'a> Values<'a> {
         Some(self.assigned()?.ca_certificate.as_str())
     }
 
-    fn token(&self, projection: &TokenProjection) -> Result<&Bytes64, String> {
+    fn token(&self, projection: &TokenProjection) -> Result<&Bytes64, ValueError> {
         match self.tokens.get(projection) {
-            Some(token) => token.content.as_ref().map_err(String::clone),
-            None => Err("the service account token has not reached this node yet".to_string()),
+            Some(token) => token.content.as_ref().map_err(|error| error.clone().into()),
+            None => Err(ValueError::TokenNotReceived),
         }
     }
 
@@ -295,7 +304,7 @@ impl<'a> Values<'a> {
     }
 
     /// A headless service has no virtual IP, and so no variables.
-    fn service_links(&self, links: ServiceLinks, variables: &mut Variables) -> Result<(), String> {
+    fn service_links(&self, links: ServiceLinks, variables: &mut Variables) -> Result<(), ValueError> {
         if links == ServiceLinks::None {
             return Ok(());
         }
@@ -321,22 +330,22 @@ impl<'a> Values<'a> {
 }
 
 impl Variables {
-    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+    fn set(&mut self, name: &str, value: &str) -> Result<(), ValueError> {
         let bytes = name.len() + 1 + value.len();
         if bytes > ARGUMENT_BYTES_MAX {
-            return Err(format!("variable {name} exceeds {ARGUMENT_BYTES_MAX} bytes"));
+            return Err(ValueError::VariableTooLarge { name: name.to_string() });
         }
         if value.contains('\0') {
-            return Err(format!("variable {name} contains a NUL byte"));
+            return Err(ValueError::NulByte { name: name.to_string() });
         }
         self.values.insert(name.to_string(), Some(value.to_string()));
         self.count(bytes)
     }
 
-    fn count(&mut self, bytes: usize) -> Result<(), String> {
+    fn count(&mut self, bytes: usize) -> Result<(), ValueError> {
         self.bytes += bytes;
         if self.bytes > PROCESS_BYTES_MAX {
-            return Err(format!("the variables and arguments exceed {PROCESS_BYTES_MAX} bytes"));
+            return Err(ValueError::ProcessTooLarge);
         }
         Ok(())
     }
@@ -345,16 +354,16 @@ impl Variables {
         self.values.get(name)?.as_deref()
     }
 
-    fn expand(&self, text: &str) -> Result<String, String> {
+    fn expand(&self, text: &str) -> Result<String, ValueError> {
         let expanded = match self.expansion {
             Expansion::Placeholders => Some(text.to_string()),
             Expansion::Variables => expand_variables(text, |name| self.get(name), ARGUMENT_BYTES_MAX),
         };
-        expanded.ok_or_else(|| format!("a variable or argument expands to more than {ARGUMENT_BYTES_MAX} bytes"))
+        expanded.ok_or(ValueError::ExpansionTooLarge)
     }
 
     /// Unlike in an argument, every variable must have a value, or replicas would share a directory by accident.
-    fn expand_subpath(&self, subpath: &str) -> Result<String, String> {
+    fn expand_subpath(&self, subpath: &str) -> Result<String, ValueError> {
         let missing = Cell::new(None);
         let lookup = |name: &str| {
             let value = self.get(name).filter(|text| !text.is_empty());
@@ -365,13 +374,13 @@ impl Variables {
         };
         let expanded = expand_variables(subpath, lookup, PATH_BYTES_MAX);
         if let Some(name) = missing.take() {
-            return Err(format!("variable {name} of subPathExpr has no value"));
+            return Err(ValueError::EmptySubpathVariable { name });
         }
-        expanded.ok_or_else(|| format!("subPathExpr expands to more than {PATH_BYTES_MAX} bytes"))
+        expanded.ok_or(ValueError::SubpathTooLong)
     }
 
     /// Adds the variables of a service, including those of Docker's links.
-    fn link(&mut self, service: &str, address: Ipv4Addr, ports: &[PortMapping]) -> Result<(), String> {
+    fn link(&mut self, service: &str, address: Ipv4Addr, ports: &[PortMapping]) -> Result<(), ValueError> {
         let Some(first) = ports.first() else { return Ok(()) };
         let mut set = |suffix: &str, value: &dyn std::fmt::Display| {
             let name = format!("{service}_{suffix}").to_ascii_uppercase().replace('-', "_");
@@ -396,19 +405,17 @@ impl Variables {
 }
 
 /// Applies `runAsGroup` to the image's user, and enforces `runAsNonRoot`, on which Pod Security relies.
-pub(super) fn resolve_user(spec: &mut ContainerSpec, image_user: &str) -> Result<(), String> {
+pub(super) fn resolve_user(spec: &mut ContainerSpec, image_user: &str) -> Result<(), UserError> {
     let of_image = image_user.split(':').next().filter(|user| !user.is_empty());
     let user = spec.user.as_ref().map(|own| own.user.as_str()).or(of_image);
     let user = user.unwrap_or("0").to_string();
     match user.parse::<u32>() {
         _ if !spec.run_as_non_root => {}
         // To setresuid(2), -1 means no change.
-        Ok(0 | u32::MAX) => return Err("runAsNonRoot is set, and the container would run as root".to_string()),
+        Ok(0 | u32::MAX) => return Err(UserError::Root),
         Ok(_) => {}
         Err(_) => {
-            return Err(format!(
-                "runAsNonRoot is set, and user '{user}' is not numeric: set runAsUser"
-            ));
+            return Err(UserError::NotNumeric { user });
         }
     }
     if let Some(group) = spec.run_as_group {
@@ -434,13 +441,6 @@ fn as_variable<'a>(record: &'a DataRecord, key: &str) -> Option<Cow<'a, str>> {
         DataKind::Secret => Some(String::from_utf8_lossy(value)),
         DataKind::Config if record.binary_keys.binary_search_by_key(&key, String::as_str).is_ok() => None,
         DataKind::Config => std::str::from_utf8(value).ok().map(Cow::Borrowed),
-    }
-}
-
-fn describe(source: &DataReference) -> String {
-    match source.kind {
-        DataKind::Config => format!("configmap \"{}\"", source.name),
-        DataKind::Secret => format!("secret \"{}\"", source.name),
     }
 }
 

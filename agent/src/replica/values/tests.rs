@@ -52,7 +52,7 @@ fn with_values<T>(knows_secrets: bool, run: impl FnOnce(Values<'_>) -> T) -> T {
 fn process(fields: &str) -> Result<ContainerSpec, String> {
     let text = format!(r#"{{"image": "app", "expansion": "variables", "service_links": "api", {fields}}}"#);
     let mut spec: ContainerSpec = serde_json::from_str(&text).unwrap();
-    with_values(true, |values| values.resolve(&mut spec))?;
+    with_values(true, |values| values.resolve(&mut spec)).map_err(|error| error.to_string())?;
     Ok(spec)
 }
 
@@ -100,7 +100,7 @@ fn binary_keys_of_a_config_are_no_variables_and_those_of_a_secret_are() {
     record.kind = DataKind::Secret;
     assert_eq!(as_variable(&record, "raw").as_deref(), Some("a\u{fffd}"));
     let error = Variables::default().set("A", "\0").unwrap_err();
-    assert_eq!(error, "variable A contains a NUL byte");
+    assert_eq!(error.to_string(), "variable A contains a NUL byte");
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn optional_secret_is_not_taken_to_be_absent_after_a_reboot() {
     let secret = json!({"kind": "secret", "name": "tls", "optional": true});
     let projection: Projection = from_value(json!({"files": [{"mode": 0, "source": {"all_keys": secret}}]})).unwrap();
     let files = |knows_secrets| with_values(knows_secrets, |values| values.files(&projection));
-    assert_eq!(files(true), Ok(Files::new()));
-    assert!(files(false).unwrap_err().contains("has not reached"));
+    assert_eq!(files(true).unwrap(), Files::new());
+    assert!(matches!(files(false), Err(ValueError::NotReceived { .. })));
 }
 
 #[test]

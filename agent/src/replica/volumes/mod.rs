@@ -22,7 +22,7 @@ use tokio::sync::{Mutex, watch};
 
 use super::error::PrepareError;
 use super::joins::retry;
-use super::values::Values;
+use super::values::{SizeError, ValueError, Values};
 use crate::drivers::volumes::{check_subpath, name_on_node, open_if_unused};
 use crate::drivers::{ReadyMount, ReadySource};
 use crate::host::blocking;
@@ -191,7 +191,7 @@ impl<'a> SharedVolumes<'a> {
     }
 
     /// Returns the reason, if any, why the current files must not be written to the projected volumes.
-    async fn check_room(&self) -> Result<Result<(), String>, Failure> {
+    async fn check_room(&self) -> Result<Result<(), SizeError>, Failure> {
         let mut used = 0;
         for (volume, _) in self.projected() {
             let name = &volume.name;
@@ -200,10 +200,8 @@ impl<'a> SharedVolumes<'a> {
             used += measured.map_err(|error| retry(format!("failed to read the size of volume {name}: {error}")))?;
         }
         if used > PROJECTED_BYTES_MAX {
-            let limit = PROJECTED_BYTES_MAX >> 20;
-            return Ok(Err(format!(
-                "earlier files of the pod's volumes take more than {limit} MiB: replace the pod"
-            )));
+            let limit_mib = PROJECTED_BYTES_MAX >> 20;
+            return Ok(Err(SizeError::Earlier { limit_mib }));
         }
         Ok(self.values.check_size())
     }
@@ -213,14 +211,17 @@ impl<'a> SharedVolumes<'a> {
         &self,
         volume: &SharedVolume,
         projection: &Projection,
-        room: &Result<(), String>,
+        room: &Result<(), SizeError>,
     ) -> Result<(), PrepareError> {
         let name = &volume.name;
         let path = self.ensure(volume).await?;
         let version = self.values.version(projection);
-        let files = room.clone().and_then(|()| self.values.files(projection));
+        let files = room
+            .clone()
+            .map_err(ValueError::Size)
+            .and_then(|()| self.values.files(projection));
         let group = self.item.spec.template.fs_group;
-        let missing = blocking(move || -> io::Result<Option<String>> {
+        let missing = blocking(move || -> io::Result<Option<ValueError>> {
             let volume = ProjectedVolume::open(&path)?;
             match files {
                 Ok(files) => volume.update(version, &files, group).map(|()| None),
@@ -398,8 +399,7 @@ impl MountSteps {
             let reason = |error| format!("failed to prepare the subPath of the mount at {target}: {error}");
             paths::create_subpath(&root, Path::new(subpath)).map_err(|error| PrepareError::Blocked(reason(error)))?;
         } else {
-            let retryable = false;
-            check_subpath(&root, subpath).map_err(|reason| Failure { reason, retryable })?;
+            check_subpath(&root, subpath)?;
         }
         mount.source = ReadySource::Volume {
             path: root.clone(),

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use gantry_lifecycle::{Action, ContainerEvent, Event, Stage};
-use gantry_model::DurationMs;
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::ContainerSpec;
+use gantry_model::{ApiError, DurationMs};
 use gantry_rpc::task::JoinSetExt;
 
 use super::{Outcome, Worker};
@@ -77,7 +77,7 @@ impl Worker {
         });
     }
 
-    pub(super) fn on_pulled(&mut self, index: usize, image: &str, digest: Result<String, String>) {
+    pub(super) fn on_pulled(&mut self, index: usize, image: &str, digest: Result<String, ApiError>) {
         if !self.record.machine.containers()[index].is_preparing() {
             return;
         }
@@ -88,7 +88,7 @@ impl Worker {
                 self.queue.push_back(Action::Save);
             }
             Ok(_) => {}
-            Err(reason) => {
+            Err(ApiError { reason, .. }) => {
                 let message = format!("starts the earlier image of {image}, which failed to pull: {reason}");
                 self.shared.outbox.warn(self.id(), message);
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use gantry_lifecycle::{Action, Attempt, ContainerEvent, Event, Member, Role, Size, Stage};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::{Container, Resources};
-use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId};
+use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, ReplicaId};
 use gantry_rpc::task::JoinSetExt;
 
 use super::{Outcome, Worker};
@@ -19,6 +19,15 @@ const RESIZE_RETRY: DurationMs = DurationMs::secs(2);
 
 /// The largest CPU weight of a cgroup.
 const CPU_SHARES_MAX: u64 = 262_144;
+
+/// Why a running container keeps its limits.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResizeError {
+    #[error("it uses more memory than its new limit of {limit}")]
+    BelowUsage { limit: ByteSize },
+    #[error("{}", .0.reason)]
+    Update(ApiError),
+}
 
 impl Worker {
     /// Takes over the sizes and the new ephemeral containers of an assignment.
@@ -96,7 +105,7 @@ impl Worker {
         }
     }
 
-    pub(super) fn on_resized(&mut self, index: usize, attempt: Attempt, result: Result<Box<Resources>, String>) {
+    pub(super) fn on_resized(&mut self, index: usize, attempt: Attempt, result: Result<Box<Resources>, ResizeError>) {
         self.is_resizing = false;
         let is_current = self.record.machine.containers()[index].attempt() == attempt;
         let Some(size) = self.record.machine.sizes().get(&index).filter(|_| is_current) else {
@@ -106,7 +115,7 @@ impl Worker {
         match result {
             Ok(resources) => self.set_size(index, *resources, String::new()),
             Err(error) => {
-                self.set_size(index, actual, error);
+                self.set_size(index, actual, error.to_string());
                 self.retry_resize();
             }
         }
@@ -251,14 +260,14 @@ async fn update(
     id: ReplicaId,
     actual: &Resources,
     granted: Resources,
-) -> Result<Box<Resources>, String> {
+) -> Result<Box<Resources>, ResizeError> {
     if let Some(limit) = granted
         .memory_limit
         .filter(|_| granted.memory_limit != actual.memory_limit)
         && runtime.memory_usage(id).await.is_some_and(|usage| usage >= limit)
     {
-        return Err(format!("it uses more memory than its new limit of {limit}"));
+        return Err(ResizeError::BelowUsage { limit });
     }
     let updated = runtime.update_resources(id, granted.clone()).await;
-    updated.map(|()| Box::new(granted)).map_err(|error| error.reason)
+    updated.map(|()| Box::new(granted)).map_err(ResizeError::Update)
 }

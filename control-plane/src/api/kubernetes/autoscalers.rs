@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt, stream};
 use gantry_auth::Principal;
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status, custom, strategy};
-use gantry_kube_translate::polled_autoscalers::{self, Evaluation, MetricQuery};
+use gantry_kube_translate::polled_autoscalers::{self, Evaluation, MetricQuery, QueryError, TargetError};
 use gantry_kube_translate::{ObjectKey, Write, api_services, verbs};
 use gantry_leader::admission::Decision;
 use gantry_model::ApiError;
@@ -76,12 +76,21 @@ async fn step(
     mut history: ScaleHistory,
 ) -> (String, ScaleHistory) {
     let evaluated = evaluate(context, types, autoscaler, &mut history).await;
-    let evaluation = evaluated.unwrap_or_else(|why| Evaluation::without_target(&why));
+    let evaluation = evaluated.unwrap_or_else(|error| Evaluation::without_target(&error.to_string()));
     let record = |state: &State| evaluation.record(state, context.env.as_ref(), autoscaler);
     if let Err(error) = context.commit_step(record).await {
         tracing::debug!(%error, "failed to store the status of an autoscaler");
     }
     (autoscaler.text("metadata.uid").to_string(), history)
+}
+
+/// Why the scale of an autoscaler's target cannot be read.
+#[derive(Debug, thiserror::Error)]
+enum ScaleError {
+    #[error(transparent)]
+    Target(#[from] TargetError),
+    #[error("the target does not exist or cannot be scaled")]
+    NotFound,
 }
 
 /// Scales the target of an autoscaler. Fails if that cannot be read.
@@ -90,7 +99,7 @@ async fn evaluate(
     types: &[ResourceType],
     autoscaler: &Value,
     history: &mut ScaleHistory,
-) -> Result<Evaluation, String> {
+) -> Result<Evaluation, ScaleError> {
     let state = context.raft.state();
     let namespace = autoscaler.text("metadata.namespace");
     let key = ObjectKey::new(namespace, autoscaler.text("spec.scaleTargetRef.name"));
@@ -100,16 +109,15 @@ async fn evaluate(
         (object.text("apiVersion") == resource.api_version())
             .then(|| ((*resource).clone(), scale::of(resource, &object)))
     };
-    let found = polled_autoscalers::target_types(&state, autoscaler, types)
-        .map_err(|error| error.to_string())?
+    let found = polled_autoscalers::target_types(&state, autoscaler, types)?
         .iter()
         .find_map(find);
-    let (resource, scale) = found.ok_or("the target does not exist or cannot be scaled")?;
+    let (resource, scale) = found.ok_or(ScaleError::NotFound)?;
     let mut responses = Vec::new();
     for query in polled_autoscalers::queries(autoscaler, &scale, types) {
         responses.push(match query {
             Ok(query) => fetch(context, &state, namespace, query).boxed().await,
-            Err(why) => Err(why.to_string()),
+            Err(error) => Err(MetricError::Query(error)),
         });
     }
     let now = context.env.monotonic();
@@ -128,7 +136,18 @@ async fn evaluate(
     Ok(evaluation)
 }
 
-async fn fetch(context: &Context, state: &State, namespace: &str, query: MetricQuery) -> Result<Value, String> {
+/// Why a metric has no value.
+#[derive(Debug, thiserror::Error)]
+enum MetricError {
+    #[error(transparent)]
+    Query(QueryError),
+    #[error("no APIService serves {group}")]
+    NoApiService { group: String },
+    #[error(transparent)]
+    Request(Status),
+}
+
+async fn fetch(context: &Context, state: &State, namespace: &str, query: MetricQuery) -> Result<Value, MetricError> {
     let (group, segments, parameters) = match query {
         MetricQuery::Usage(selector) => return Ok(metrics::of_pods(context, state, namespace, &selector).await),
         MetricQuery::Remote {
@@ -140,14 +159,16 @@ async fn fetch(context: &Context, state: &State, namespace: &str, query: MetricQ
     let service = VERSIONS
         .into_iter()
         .find_map(|version| api_services::remote(state, group, version));
-    let service = service.ok_or_else(|| format!("no APIService serves {group}"))?;
+    let service = service.ok_or_else(|| MetricError::NoApiService {
+        group: group.to_string(),
+    })?;
     let escape = |text: &str| utf8_percent_encode(text, ESCAPED).to_string();
     let path: Vec<String> = segments.iter().map(|segment| escape(segment)).collect();
     let given = parameters.iter().filter(|(_, value)| !value.is_empty());
     let query: Vec<String> = given.map(|(name, value)| format!("{name}={}", escape(value))).collect();
     let rest = format!("/namespaces/{namespace}/{}?{}", path.join("/"), query.join("&"));
     let fetched = aggregation::get(context, &service, USER, rest.trim_end_matches('?')).await;
-    fetched.map_err(|status| status.message)
+    fetched.map_err(MetricError::Request)
 }
 
 /// Sets the count of a target, subject to quotas, unless it no longer has that of `evaluated`.

@@ -167,31 +167,59 @@ async fn measure(context: &Context, state: &State, subjects: &[Subject]) -> (BTr
     while let Some(result) = results.next().await {
         match result {
             Ok((node, usage)) => drop(measured.insert(node, usage)),
-            Err(warning) => warnings.push(warning),
+            Err(warning) => warnings.push(warning.to_string()),
         }
     }
     (measured, warnings)
 }
 
-async fn measure_node(context: &Context, node: &Node, containers: Vec<String>) -> Result<(NodeId, Measured), String> {
+/// A node that was not measured.
+#[derive(Debug, thiserror::Error)]
+#[error("metrics from node {node} are missing: {reason}")]
+struct MissingMetrics {
+    node: String,
+    reason: SampleError,
+}
+
+/// Why a node was not measured.
+#[derive(Debug, thiserror::Error)]
+enum SampleError {
+    #[error("the node is down")]
+    NodeDown,
+    #[error("the node does not respond")]
+    Timeout,
+    #[error(transparent)]
+    Node(Status),
+    #[error("{}", .0.message())]
+    Containers(Box<tonic::Status>),
+}
+
+async fn measure_node(
+    context: &Context,
+    node: &Node,
+    containers: Vec<String>,
+) -> Result<(NodeId, Measured), MissingMetrics> {
     let sampling = async {
         match containers.is_empty() {
-            true => sample_node(context, node).await.map_err(|status| status.message),
+            true => sample_node(context, node).await.map_err(SampleError::Node),
             false => {
                 let sampled = sample(context, node, containers).await;
-                sampled.map_err(|status| status.message().to_string())
+                sampled.map_err(|status| SampleError::Containers(Box::new(status)))
             }
         }
     };
     let reason = match node.status {
-        NodeStatus::Down => "the node is down".to_string(),
+        NodeStatus::Down => SampleError::NodeDown,
         NodeStatus::Ready => match tokio::time::timeout(NODE_TIMEOUT, sampling).await {
             Ok(Ok(measured)) => return Ok((node.id, measured)),
             Ok(Err(reason)) => reason,
-            Err(_) => "the node does not respond".to_string(),
+            Err(_) => SampleError::Timeout,
         },
     };
-    Err(format!("metrics from node {} are missing: {reason}", node.name))
+    Err(MissingMetrics {
+        node: node.name.clone(),
+        reason,
+    })
 }
 
 /// Measures the whole machine.

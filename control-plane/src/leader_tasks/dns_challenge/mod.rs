@@ -3,6 +3,7 @@
 //!
 //! No provider runs a user's code on a server: one that lacks RFC 2136 is reached through a webhook.
 
+mod error;
 mod nameserver;
 mod settings;
 
@@ -20,9 +21,10 @@ use http_body_util::Full;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 
+use self::error::{DnsError, PropagationError, ResolverError, WebhookError};
 use self::nameserver::{DNS_PORT, Nameserver};
-use self::settings::{Provider, Settings};
-use super::acme_client::{connector, request_error};
+use self::settings::{Provider, Settings, SettingsError};
+use super::acme_client::connector;
 
 /// Maximum length of a chain of CNAME records.
 const ALIASES_MAX: usize = 8;
@@ -47,7 +49,11 @@ pub(super) struct DnsProvider {
 }
 
 impl DnsProvider {
-    pub(super) fn new(secret: gantry_model::Name, content: &DataEntries, dialer: Dialer) -> Result<Self, String> {
+    pub(super) fn new(
+        secret: gantry_model::Name,
+        content: &DataEntries,
+        dialer: Dialer,
+    ) -> Result<Self, SettingsError> {
         let settings = Settings::parse(content, &dialer)?;
         Ok(Self {
             secret,
@@ -61,7 +67,7 @@ impl DnsProvider {
     }
 
     /// Returns the record that proves control of `domain`.
-    pub(super) async fn record(&self, domain: &str, value: String) -> Result<DnsRecord, String> {
+    pub(super) async fn record(&self, domain: &str, value: String) -> Result<DnsRecord, DnsError> {
         Ok(DnsRecord {
             secret: self.secret.clone(),
             name: self.record_name(domain).await?,
@@ -70,7 +76,7 @@ impl DnsProvider {
     }
 
     /// Returns the name at which the CA looks for the record of `domain`, after any delegation by CNAME records.
-    async fn record_name(&self, domain: &str) -> Result<String, String> {
+    async fn record_name(&self, domain: &str) -> Result<String, DnsError> {
         let mut name = parse_name(&format!("_acme-challenge.{}.", domain.trim_start_matches("*.")))?;
         let resolver = self.resolver(&name).await?;
         for _ in 0..=ALIASES_MAX {
@@ -83,11 +89,11 @@ impl DnsProvider {
             }
             name = target;
         }
-        Err(format!("more than {ALIASES_MAX} CNAME records lead to {name}"))
+        Err(DnsError::TooManyAliases { name: name.to_string() })
     }
 
     /// Creates or deletes a record. Both may be repeated.
-    pub(super) async fn change(&self, change: Change, record: &DnsRecord, now: Timestamp) -> Result<(), String> {
+    pub(super) async fn change(&self, change: Change, record: &DnsRecord, now: Timestamp) -> Result<(), DnsError> {
         match &self.settings.provider {
             Provider::Rfc2136 {
                 nameserver,
@@ -101,7 +107,7 @@ impl DnsProvider {
                     Change::Create => update_message::append(records, zone, false, false),
                     Change::Delete => update_message::delete_by_rdata(records, zone, false),
                 };
-                nameserver.update(request, key, now).await
+                Ok(nameserver.update(request, key, now).await?)
             }
             Provider::Webhook {
                 endpoint,
@@ -113,16 +119,19 @@ impl DnsProvider {
                 };
                 let url = format!("{endpoint}/{path}");
                 let called = self.call_webhook(&url, authorization.as_deref(), record).await;
-                called.map_err(|reason| format!("the request /{path} to HTTPREQ_ENDPOINT failed: {reason}"))
+                called.map_err(|error| DnsError::Webhook {
+                    path,
+                    source: Box::new(error),
+                })
             }
         }
     }
 
     /// Waits until the record is on every server that responds. A CA allows only a few failed validations per hour.
-    pub(super) async fn wait_for(&self, record: &DnsRecord) -> Result<(), String> {
+    pub(super) async fn wait_for(&self, record: &DnsRecord) -> Result<(), DnsError> {
         let name = parse_name(&record.name)?;
         let servers = self.servers_to_check(&name).await?;
-        let mut reason = "no DNS server has responded".to_string();
+        let mut reason = PropagationError::NoResponse;
         let propagation = async {
             while let Err(error) = check_record(&servers, &name, &text_data(record)).await {
                 reason = error;
@@ -131,28 +140,30 @@ impl DnsProvider {
         };
         let timeout = self.settings.propagation_timeout;
         let waited = tokio::time::timeout(timeout, propagation).await;
-        waited.map_err(|_| format!("the TXT record {name} is not visible after {timeout:?}: {reason}"))
+        waited.map_err(|_| DnsError::NotVisible {
+            name: name.to_string(),
+            timeout,
+            reason: Box::new(reason),
+        })
     }
 
     /// Returns the secret's resolver, or else the machine's first one that responds for `name`.
-    async fn resolver(&self, name: &Name) -> Result<Nameserver, String> {
+    async fn resolver(&self, name: &Name) -> Result<Nameserver, DnsError> {
         if let Some(resolver) = &self.settings.resolver {
             return Ok(resolver.clone());
         }
-        let mut reason = "the leader's /etc/resolv.conf has no nameserver".to_string();
+        let mut reason = ResolverError::NotConfigured;
         for resolver in Nameserver::of_machine() {
             match resolver.alias_target(name).await {
                 Ok(_) => return Ok(resolver),
-                Err(error) => reason = error,
+                Err(error) => reason = error.into(),
             }
         }
-        Err(format!(
-            "{reason}; set DNS_RESOLVER in the provider's secret to use another"
-        ))
+        Err(DnsError::NoResolver { reason })
     }
 
     /// Prefers the zone's own servers, because a resolver may have cached that the record does not exist.
-    async fn servers_to_check(&self, name: &Name) -> Result<Vec<Nameserver>, String> {
+    async fn servers_to_check(&self, name: &Name) -> Result<Vec<Nameserver>, DnsError> {
         let resolver = self.resolver(name).await?;
         if self.settings.resolver.is_some() {
             return Ok(vec![resolver]);
@@ -170,34 +181,42 @@ impl DnsProvider {
     }
 
     /// The error omits the response's body, which would let a user read from the servers' network.
-    async fn call_webhook(&self, url: &str, authorization: Option<&str>, record: &DnsRecord) -> Result<(), String> {
+    async fn call_webhook(
+        &self,
+        url: &str,
+        authorization: Option<&str>,
+        record: &DnsRecord,
+    ) -> Result<(), WebhookError> {
         let mut request = Request::post(url).header(CONTENT_TYPE, "application/json");
         if let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
         let body = serde_json::json!({"fqdn": record.name, "value": record.value});
-        let request = request.body(Full::new(Bytes::from(body.to_string())));
-        let request = request.map_err(|error| error.to_string())?;
-        let connector = connector(self.dialer.clone()).map_err(|error| error.to_string())?;
+        let request = request.body(Full::new(Bytes::from(body.to_string())))?;
+        let connector = connector(self.dialer.clone())?;
         let client = connector.into_client::<Full<Bytes>>();
         match tokio::time::timeout(WEBHOOK_TIMEOUT, client.request(request)).await {
             Ok(Ok(response)) if response.status().is_success() => Ok(()),
-            Ok(Ok(response)) => Err(response.status().to_string()),
-            Ok(Err(error)) => Err(request_error(&error)),
-            Err(_) => Err(format!("no response within {WEBHOOK_TIMEOUT:?}")),
+            Ok(Ok(response)) => Err(WebhookError::Status(response.status())),
+            Ok(Err(error)) => Err(WebhookError::Request(error)),
+            Err(_) => Err(WebhookError::Timeout),
         }
     }
 }
 
 /// Succeeds if a server has the record, and none responds without it.
-async fn check_record(servers: &[Nameserver], name: &Name, data: &RData) -> Result<(), String> {
+async fn check_record(servers: &[Nameserver], name: &Name, data: &RData) -> Result<(), PropagationError> {
     let responses = join_all(servers.iter().map(|server| server.query(name, RecordType::TXT))).await;
-    let mut result = Err(format!("the zone of {name} has no servers"));
+    let mut result = Err(PropagationError::NoServers { name: name.to_string() });
     for (server, response) in servers.iter().zip(responses) {
         match response {
             Ok(records) if records.contains(data) => result = Ok(()),
-            Ok(_) => return Err(format!("{server} does not have it")),
-            Err(error) => result = result.map_err(|_| error),
+            Ok(_) => {
+                return Err(PropagationError::Missing {
+                    server: server.to_string(),
+                });
+            }
+            Err(error) => result = result.map_err(|_| error.into()),
         }
     }
     result
@@ -207,6 +226,9 @@ fn text_data(record: &DnsRecord) -> RData {
     RData::TXT(TXT::new(vec![record.value.clone()]))
 }
 
-fn parse_name(text: &str) -> Result<Name, String> {
-    Name::from_ascii(text).map_err(|error| format!("invalid DNS name '{text}': {error}"))
+fn parse_name(text: &str) -> Result<Name, DnsError> {
+    Name::from_ascii(text).map_err(|error| DnsError::InvalidName {
+        text: text.to_string(),
+        source: Box::new(error),
+    })
 }

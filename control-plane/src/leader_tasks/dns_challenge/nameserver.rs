@@ -37,6 +37,46 @@ pub(super) struct TsigKey {
     pub key: hmac::Key,
 }
 
+/// A failed query or update.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NameserverError {
+    #[error("{server}: failed to look up {record_type} {name}: {code}")]
+    Lookup {
+        server: String,
+        record_type: RecordType,
+        name: String,
+        code: ResponseCode,
+    },
+    #[error("{server} knows no zone that contains {name}")]
+    NoZone { server: String, name: String },
+    #[error("{server} rejected the update: {reason}")]
+    Rejected { server: String, reason: UpdateRejection },
+    #[error("{server}: {source}")]
+    Exchange {
+        server: String,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+    #[error("{server} did not respond over TCP within {REQUEST_TIMEOUT:?}")]
+    Timeout { server: String },
+    #[error("failed to sign a DNS update: {source}")]
+    Sign { source: Box<hickory_proto::ProtoError> },
+}
+
+/// Why a server has rejected an update.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UpdateRejection {
+    #[error("RFC2136_TSIG_SECRET is not the secret of the key {name}")]
+    WrongSecret { name: String },
+    #[error("its clock and the leader's differ by more than {FUDGE_SECONDS} s")]
+    ClockSkew,
+    #[error("{code}; allow the key {name} ({algorithm}) to update TXT records")]
+    Denied {
+        code: ResponseCode,
+        name: String,
+        algorithm: String,
+    },
+}
+
 impl fmt::Display for Nameserver {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "DNS server {}:{}", self.host, self.port)
@@ -59,14 +99,19 @@ impl Nameserver {
     }
 
     /// Returns the records of a type that `name` itself has.
-    pub(super) async fn query(&self, name: &Name, record_type: RecordType) -> Result<Vec<RData>, String> {
+    pub(super) async fn query(&self, name: &Name, record_type: RecordType) -> Result<Vec<RData>, NameserverError> {
         let mut request = Message::query();
         request.metadata.recursion_desired = true;
         request.add_query(Query::query(name.clone(), record_type));
         let response = self.exchange(&request).await?;
         let code = response.metadata.response_code;
         if !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
-            return Err(format!("{self}: failed to look up {record_type} {name}: {code}"));
+            return Err(NameserverError::Lookup {
+                server: self.to_string(),
+                record_type,
+                name: name.to_string(),
+                code,
+            });
         }
         let answers = response.answers.into_iter();
         let own = answers.filter(|record| record.name == *name && record.record_type() == record_type);
@@ -74,7 +119,7 @@ impl Nameserver {
     }
 
     /// Returns the target of the CNAME record of `name`.
-    pub(super) async fn alias_target(&self, name: &Name) -> Result<Option<Name>, String> {
+    pub(super) async fn alias_target(&self, name: &Name) -> Result<Option<Name>, NameserverError> {
         let records = self.query(name, RecordType::CNAME).await?;
         Ok(records.into_iter().find_map(|record| match record {
             RData::CNAME(CNAME(target)) => Some(target),
@@ -83,7 +128,11 @@ impl Nameserver {
     }
 
     /// Returns the zone that contains `name`, with its records of a type that only the top of a zone has: SOA or NS.
-    pub(super) async fn zone(&self, name: &Name, record_type: RecordType) -> Result<(Name, Vec<RData>), String> {
+    pub(super) async fn zone(
+        &self,
+        name: &Name,
+        record_type: RecordType,
+    ) -> Result<(Name, Vec<RData>), NameserverError> {
         let mut zone = name.clone();
         while !zone.is_root() {
             let records = self.query(&zone, record_type).await?;
@@ -92,11 +141,19 @@ impl Nameserver {
             }
             zone = zone.base_name();
         }
-        Err(format!("{self} knows no zone that contains {name}"))
+        Err(NameserverError::NoZone {
+            server: self.to_string(),
+            name: name.to_string(),
+        })
     }
 
     /// Sends an update (RFC 2136). The response's signature is not verified, because the CA checks the result.
-    pub(super) async fn update(&self, mut request: Message, key: &TsigKey, now: Timestamp) -> Result<(), String> {
+    pub(super) async fn update(
+        &self,
+        mut request: Message,
+        key: &TsigKey,
+        now: Timestamp,
+    ) -> Result<(), NameserverError> {
         let signature = key.sign(&request, now)?;
         request.add_additional(signature);
         let response = self.exchange(&request).await?;
@@ -110,14 +167,21 @@ impl Nameserver {
         });
         let name = &key.name;
         let reason = match error {
-            Some(TsigError::BadSig) => format!("RFC2136_TSIG_SECRET is not the secret of the key {name}"),
-            Some(TsigError::BadTime) => format!("its clock and the leader's differ by more than {FUDGE_SECONDS} s"),
-            _ => format!("{code}; allow the key {name} ({}) to update TXT records", key.algorithm),
+            Some(TsigError::BadSig) => UpdateRejection::WrongSecret { name: name.to_string() },
+            Some(TsigError::BadTime) => UpdateRejection::ClockSkew,
+            _ => UpdateRejection::Denied {
+                code,
+                name: name.to_string(),
+                algorithm: key.algorithm.to_string(),
+            },
         };
-        Err(format!("{self} rejected the update: {reason}"))
+        Err(NameserverError::Rejected {
+            server: self.to_string(),
+            reason,
+        })
     }
 
-    async fn exchange(&self, request: &Message) -> Result<Message, String> {
+    async fn exchange(&self, request: &Message) -> Result<Message, NameserverError> {
         let exchange = async {
             let target = Target::new(Scheme::Other, &self.host, self.port);
             let mut stream = self.dialer.connect(&target).await?;
@@ -129,21 +193,28 @@ impl Nameserver {
             Ok::<_, Box<dyn std::error::Error + Send + Sync>>(Message::from_vec(&response)?)
         };
         match tokio::time::timeout(REQUEST_TIMEOUT, exchange).await {
-            Ok(result) => result.map_err(|error| format!("{self}: {error}")),
-            Err(_) => Err(format!("{self} did not respond over TCP within {REQUEST_TIMEOUT:?}")),
+            Ok(result) => result.map_err(|source| NameserverError::Exchange {
+                server: self.to_string(),
+                source,
+            }),
+            Err(_) => Err(NameserverError::Timeout {
+                server: self.to_string(),
+            }),
         }
     }
 }
 
 impl TsigKey {
     /// Returns the record that authenticates `request` as its last one.
-    fn sign(&self, request: &Message, now: Timestamp) -> Result<Record, String> {
+    fn sign(&self, request: &Message, now: Timestamp) -> Result<Record, NameserverError> {
         let algorithm = self.algorithm.clone();
         let seconds = now.millis() / 1000;
         let id = request.metadata.id;
         let unsigned = TSIG::new(algorithm, seconds, FUDGE_SECONDS, Vec::new(), id, None, Vec::new());
         let content = message_tbs(request, &unsigned, &self.name);
-        let content = content.map_err(|error| format!("failed to sign a DNS update: {error}"))?;
+        let content = content.map_err(|error| NameserverError::Sign {
+            source: Box::new(error),
+        })?;
         let signed = unsigned.set_mac(hmac::sign(&self.key, &content).as_ref().to_vec());
         let mut record = Record::from_rdata(self.name.clone(), 0, RData::TSIG(signed));
         record.dns_class = DNSClass::ANY;

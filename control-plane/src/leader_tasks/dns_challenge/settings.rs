@@ -45,21 +45,50 @@ pub(super) enum Provider {
     },
 }
 
+/// Why a provider's secret is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SettingsError {
+    #[error("set either RFC2136_NAMESERVER or HTTPREQ_ENDPOINT")]
+    AmbiguousProvider,
+    #[error("{timeout} exceeds {PROPAGATION_SECONDS_MAX} seconds")]
+    TimeoutTooLong { timeout: &'static str },
+    #[error("expected lines of the form NAME=VALUE")]
+    InvalidLine,
+    #[error("{name} is missing")]
+    Missing { name: &'static str },
+    #[error("invalid {name}: expected a number of seconds")]
+    InvalidSeconds { name: &'static str },
+    #[error("invalid {name}: expected HOST or HOST:PORT")]
+    InvalidServer { name: &'static str },
+    #[error("invalid RFC2136_TSIG_KEY: expected the key's name")]
+    InvalidKeyName,
+    #[error("invalid RFC2136_TSIG_SECRET: expected base64")]
+    InvalidKeySecret,
+    #[error("invalid RFC2136_TSIG_ALGORITHM: expected hmac-sha1, -sha224, -sha256, -sha384 or -sha512")]
+    InvalidAlgorithm,
+    #[error("invalid HTTPREQ_ENDPOINT: expected an HTTP or HTTPS URL without a query or password")]
+    InvalidEndpoint,
+    #[error("{name:.64} has no effect; remove it")]
+    Unused { name: String },
+    #[error("it has a variable that does not start with RFC2136_, HTTPREQ_ or DNS_")]
+    UnknownVariable,
+}
+
 impl Settings {
     /// Reads a secret that has one key per variable, or a file of `NAME=VALUE` lines.
-    pub(super) fn parse(entries: &DataEntries, dialer: &Dialer) -> Result<Self, String> {
+    pub(super) fn parse(entries: &DataEntries, dialer: &Dialer) -> Result<Self, SettingsError> {
         let mut variables = Variables::of(entries)?;
         let resolver = variables.nameserver("DNS_RESOLVER", dialer)?;
         let nameserver = variables.nameserver("RFC2136_NAMESERVER", dialer)?;
         let (provider, timeout) = match (nameserver, variables.take("HTTPREQ_ENDPOINT")) {
             (Some(nameserver), None) => (variables.rfc2136(nameserver)?, "RFC2136_PROPAGATION_TIMEOUT"),
             (None, Some(endpoint)) => (variables.webhook(&endpoint)?, "HTTPREQ_PROPAGATION_TIMEOUT"),
-            _ => return Err("set either RFC2136_NAMESERVER or HTTPREQ_ENDPOINT".to_string()),
+            _ => return Err(SettingsError::AmbiguousProvider),
         };
         let seconds = variables.seconds(timeout)?;
         let seconds = seconds.map_or(PROPAGATION_SECONDS_DEFAULT, u64::from);
         if seconds > PROPAGATION_SECONDS_MAX {
-            return Err(format!("{timeout} exceeds {PROPAGATION_SECONDS_MAX} seconds"));
+            return Err(SettingsError::TimeoutTooLong { timeout });
         }
         variables.finish()?;
         Ok(Self {
@@ -74,7 +103,7 @@ impl Settings {
 struct Variables(BTreeMap<String, String>);
 
 impl Variables {
-    fn of(entries: &DataEntries) -> Result<Self, String> {
+    fn of(entries: &DataEntries) -> Result<Self, SettingsError> {
         let mut variables = BTreeMap::new();
         for (key, content) in entries.iter() {
             let content = String::from_utf8_lossy(&content.0);
@@ -84,7 +113,7 @@ impl Variables {
             }
             let lines = content.lines().map(str::trim);
             for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-                let (name, value) = line.split_once('=').ok_or("expected lines of the form NAME=VALUE")?;
+                let (name, value) = line.split_once('=').ok_or(SettingsError::InvalidLine)?;
                 let value = value.trim().trim_matches(['"', '\'']);
                 variables.insert(name.trim().to_string(), value.to_string());
             }
@@ -96,18 +125,18 @@ impl Variables {
         self.0.remove(name).filter(|value| !value.is_empty())
     }
 
-    fn require(&mut self, name: &str) -> Result<String, String> {
-        self.take(name).ok_or_else(|| format!("{name} is missing"))
+    fn require(&mut self, name: &'static str) -> Result<String, SettingsError> {
+        self.take(name).ok_or(SettingsError::Missing { name })
     }
 
-    fn seconds(&mut self, name: &str) -> Result<Option<u32>, String> {
+    fn seconds(&mut self, name: &'static str) -> Result<Option<u32>, SettingsError> {
         let parsed = self.take(name).map(|value| value.parse()).transpose();
-        parsed.map_err(|_| format!("invalid {name}: expected a number of seconds"))
+        parsed.map_err(|_| SettingsError::InvalidSeconds { name })
     }
 
-    fn nameserver(&mut self, name: &str, dialer: &Dialer) -> Result<Option<Nameserver>, String> {
+    fn nameserver(&mut self, name: &'static str, dialer: &Dialer) -> Result<Option<Nameserver>, SettingsError> {
         let parsed = self.take(name).map(|value| value.parse::<Authority>()).transpose();
-        let authority = parsed.map_err(|_| format!("invalid {name}: expected HOST or HOST:PORT"))?;
+        let authority = parsed.map_err(|_| SettingsError::InvalidServer { name })?;
         Ok(authority.map(|authority| Nameserver {
             dialer: dialer.clone(),
             host: authority.host().to_string(),
@@ -115,12 +144,12 @@ impl Variables {
         }))
     }
 
-    fn rfc2136(&mut self, nameserver: Nameserver) -> Result<Provider, String> {
+    fn rfc2136(&mut self, nameserver: Nameserver) -> Result<Provider, SettingsError> {
         let name = Name::from_ascii(self.require("RFC2136_TSIG_KEY")?);
-        let mut name = name.map_err(|_| "invalid RFC2136_TSIG_KEY: expected the key's name")?;
+        let mut name = name.map_err(|_| SettingsError::InvalidKeyName)?;
         name.set_fqdn(true);
         let secret = BASE64_STANDARD.decode(self.require("RFC2136_TSIG_SECRET")?);
-        let secret = secret.map_err(|_| "invalid RFC2136_TSIG_SECRET: expected base64")?;
+        let secret = secret.map_err(|_| SettingsError::InvalidKeySecret)?;
         let algorithm = self.take("RFC2136_TSIG_ALGORITHM").unwrap_or_default().to_lowercase();
         let (algorithm, hash) = match algorithm.trim_end_matches('.') {
             "hmac-sha1" => (TsigAlgorithm::HmacSha1, hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY),
@@ -129,9 +158,7 @@ impl Variables {
             "hmac-sha384" => (TsigAlgorithm::HmacSha384, hmac::HMAC_SHA384),
             "hmac-sha512" => (TsigAlgorithm::HmacSha512, hmac::HMAC_SHA512),
             _ => {
-                return Err(
-                    "invalid RFC2136_TSIG_ALGORITHM: expected hmac-sha1, -sha224, -sha256, -sha384 or -sha512".into(),
-                );
+                return Err(SettingsError::InvalidAlgorithm);
             }
         };
         Ok(Provider::Rfc2136 {
@@ -145,12 +172,12 @@ impl Variables {
         })
     }
 
-    fn webhook(&mut self, endpoint: &str) -> Result<Provider, String> {
+    fn webhook(&mut self, endpoint: &str) -> Result<Provider, SettingsError> {
         let is_valid = url::Url::parse(endpoint).is_ok_and(|url| {
             matches!(url.scheme(), "http" | "https") && !endpoint.contains(['?', '#']) && url.password().is_none()
         });
         if !is_valid {
-            return Err("invalid HTTPREQ_ENDPOINT: expected an HTTP or HTTPS URL without a query or password".into());
+            return Err(SettingsError::InvalidEndpoint);
         }
         let credentials = match self.take("HTTPREQ_USERNAME") {
             Some(user) => Some(format!("{user}:{}", self.require("HTTPREQ_PASSWORD")?)),
@@ -162,11 +189,11 @@ impl Variables {
         })
     }
 
-    fn finish(self) -> Result<(), String> {
+    fn finish(self) -> Result<(), SettingsError> {
         match self.0.keys().next() {
             None => Ok(()),
-            Some(name) if is_setting(name) => Err(format!("{name:.64} has no effect; remove it")),
-            Some(_) => Err("it has a variable that does not start with RFC2136_, HTTPREQ_ or DNS_".to_string()),
+            Some(name) if is_setting(name) => Err(SettingsError::Unused { name: name.clone() }),
+            Some(_) => Err(SettingsError::UnknownVariable),
         }
     }
 }
@@ -186,7 +213,7 @@ mod tests {
 
     const UPDATES: &str = "# BIND\nRFC2136_NAMESERVER=ns.test\nRFC2136_TSIG_KEY=acme\nRFC2136_TSIG_SECRET='a2V5cw=='\n";
 
-    fn parse(entries: &[(&str, &str)]) -> Result<Settings, String> {
+    fn parse(entries: &[(&str, &str)]) -> Result<Settings, SettingsError> {
         let entries = entries
             .iter()
             .map(|(key, value)| (key.to_string(), Bytes64(value.as_bytes().to_vec())));
@@ -236,7 +263,10 @@ mod tests {
             ("hunter2==", "does not start with"),
             ("hunter2", "NAME=VALUE"),
         ] {
-            let error = parse(&[("content", &format!("{UPDATES}{line}"))]).err().expect(line);
+            let error = parse(&[("content", &format!("{UPDATES}{line}"))])
+                .err()
+                .expect(line)
+                .to_string();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
         }
     }

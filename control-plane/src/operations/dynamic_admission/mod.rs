@@ -26,7 +26,7 @@ use gantry_auth::Principal;
 use gantry_kube_objects::admission_policy::{Objects, Verdict};
 use gantry_kube_objects::custom::{AccessCheck, Versions};
 use gantry_kube_objects::types::split_api_version;
-use gantry_kube_objects::webhook::{Action, Attributes, Operation, Review, Webhook};
+use gantry_kube_objects::webhook::{Action, Attributes, Operation, ResponseError, Review, Webhook};
 use gantry_kube_objects::{Json, KubeKind, ResourceType, Status};
 use gantry_kube_translate::admission_review::{is_authorized, parameters};
 use gantry_kube_translate::{ObjectKey, namespaces, uid, verbs};
@@ -92,6 +92,15 @@ impl<'a> Submission<'a> {
             name: None,
         }
     }
+}
+
+/// A failure to which a webhook's failure policy applies.
+#[derive(Debug, thiserror::Error)]
+enum WebhookFailure {
+    #[error(transparent)]
+    Call(webhook_client::CallError),
+    #[error(transparent)]
+    Response(ResponseError),
 }
 
 impl<'a> Admission<'a> {
@@ -315,8 +324,8 @@ impl<'a> Admission<'a> {
             Ok(body) => self
                 .compute(|| review.read(&body))
                 .await?
-                .map_err(|error| error.to_string()),
-            Err(why) => Err(why),
+                .map_err(WebhookFailure::Response),
+            Err(error) => Err(WebhookFailure::Call(error)),
         };
         match response {
             Ok(response) => {

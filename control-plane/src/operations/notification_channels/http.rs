@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use gantry_dialer::{ConnectError, Connector, Dialer, with_sources};
+use gantry_dialer::{Connector, Dialer};
 use gantry_model::Timestamp;
 use gantry_model::notification::{MessageFormat, Receiver};
 use hmac::{Hmac, Mac};
@@ -16,7 +16,7 @@ use serde_json::json;
 use sha2::Sha256;
 use url::Position;
 
-use super::Failure;
+use super::error::SendError;
 use super::message::Message;
 use super::receiver::{decode, url_of};
 use crate::operations::webhook_client;
@@ -30,28 +30,23 @@ const SLACK_BYTES_MAX: usize = 1500;
 /// ntfy turns a message of more than 4,096 bytes into an attachment.
 const NTFY_BYTES_MAX: usize = 3900;
 
-pub async fn send(dialer: Dialer, receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result<(), Failure> {
+pub async fn send(dialer: Dialer, receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result<(), SendError> {
     let mut request = request(receiver, message, now)?.map(|body| Full::new(Bytes::from(body)));
     dialer.proxies().authorize(&mut request);
     let connector = Connector {
         dialer,
-        tls: Arc::new(tls_config(&receiver.ca_pem).map_err(|error| error.to_string())?),
+        tls: Arc::new(tls_config(&receiver.ca_pem)?),
         timeout: CONNECT_TIMEOUT,
     };
     let client = connector.into_client::<Full<Bytes>>();
-    let response = client.request(request).await;
-    let response =
-        response.map_err(|error| ConnectError::of(&error).map_or_else(|| with_sources(&error), ToString::to_string))?;
-    let status = response.status();
-    let reason = format!("the response has the status {status}");
-    match status.as_u16() {
-        200..=299 => Ok(()),
-        400 | 403 | 413 | 422 => Err(Failure::Refused(reason)),
-        _ => Err(Failure::Other(reason)),
+    let status = client.request(request).await.map_err(SendError::Request)?.status();
+    if !status.is_success() {
+        return Err(SendError::Status(status));
     }
+    Ok(())
 }
 
-fn request(receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result<Request<String>, String> {
+fn request(receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result<Request<String>, SendError> {
     let url = url_of(receiver)?;
     let uri = format!(
         "{}://{}",
@@ -98,7 +93,7 @@ fn request(receiver: &Receiver, message: &Message<'_>, now: Timestamp) -> Result
         )
         .header("webhook-id", id)
         .header("webhook-timestamp", seconds);
-    signed.body(body).map_err(|error| format!("invalid request: {error}"))
+    signed.body(body).map_err(|source| SendError::InvalidRequest { source })
 }
 
 fn signature(key: &[u8], id: &str, seconds: u64, body: &str) -> String {

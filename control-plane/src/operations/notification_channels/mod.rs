@@ -5,6 +5,7 @@
 //! Out of scope: what is sent when (`notifier`).
 
 mod email;
+mod error;
 mod http;
 mod message;
 mod receiver;
@@ -14,33 +15,21 @@ use std::time::Duration;
 use gantry_dialer::Dialer;
 use gantry_model::notification::{MessageFormat, Notification, Receiver};
 
+use self::error::SendError;
 pub use self::receiver::{origin, parse_receiver, signing_secret};
 use crate::context::Context;
 
 /// Timeout of one attempt. Standard Webhooks recommends 15 to 30 seconds.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Why an attempt has failed.
-enum Failure {
-    /// The receiver may object to the content, as a spam filter or a size limit does.
-    Refused(String),
-    Other(String),
-}
-
-impl From<String> for Failure {
-    fn from(reason: String) -> Self {
-        Self::Other(reason)
-    }
-}
-
 /// Sends a message, without a quorum if need be. A refused one is repeated without its details, which can quote a container and would
 /// otherwise block the channel.
 ///
 /// # Errors
 /// Returns why the receiver has not accepted it.
-pub async fn send(context: &Context, receiver: &Receiver, notification: &Notification) -> Result<(), String> {
+pub async fn send(context: &Context, receiver: &Receiver, notification: &Notification) -> Result<(), SendError> {
     let mut result = attempt(context, receiver, notification).await;
-    if matches!(result, Err(Failure::Refused(_))) && !notification.alerts.is_empty() {
+    if result.as_ref().is_err_and(SendError::may_concern_content) && !notification.alerts.is_empty() {
         let mut brief = notification.clone();
         for alert in &mut brief.alerts {
             alert.reason = "omitted".to_string();
@@ -48,10 +37,10 @@ pub async fn send(context: &Context, receiver: &Receiver, notification: &Notific
         }
         result = attempt(context, receiver, &brief).await;
     }
-    result.map_err(|(Failure::Refused(reason) | Failure::Other(reason))| reason)
+    result
 }
 
-async fn attempt(context: &Context, receiver: &Receiver, notification: &Notification) -> Result<(), Failure> {
+async fn attempt(context: &Context, receiver: &Receiver, notification: &Notification) -> Result<(), SendError> {
     let dialer = match receiver.has_host_access {
         true => Dialer::unrestricted(),
         false => context.dialer(),
@@ -70,5 +59,5 @@ async fn attempt(context: &Context, receiver: &Receiver, notification: &Notifica
         }
     };
     let result = tokio::time::timeout(SEND_TIMEOUT, Box::pin(sending)).await;
-    result.unwrap_or_else(|_| Err(format!("no response within {} s", SEND_TIMEOUT.as_secs()).into()))
+    result.unwrap_or(Err(SendError::Timeout))
 }

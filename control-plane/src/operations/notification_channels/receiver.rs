@@ -10,6 +10,7 @@ use lettre::message::Mailbox;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
+use super::error::ReceiverError;
 use crate::operations::webhook_client;
 
 const SECRET_PREFIX: &str = "whsec_";
@@ -54,7 +55,7 @@ pub fn parse_receiver(request: &AddChannelRequest, env: &dyn Env) -> Result<Rece
             set_http(&mut receiver, request, &url, env)
         }
     }
-    .map_err(invalid)?;
+    .map_err(|error| invalid(error.to_string()))?;
     Ok(receiver)
 }
 
@@ -74,27 +75,32 @@ fn format_of(requested: ChannelType, url: &Url) -> Option<MessageFormat> {
 }
 
 /// Returns the password if the URL has a user, and otherwise the token.
-fn credential(request: &AddChannelRequest, url: &Url) -> Result<String, &'static str> {
+fn credential(request: &AddChannelRequest, url: &Url) -> Result<String, ReceiverError> {
     let password = match (url.password(), request.password.as_str()) {
         (None, password) => password.to_string(),
         (Some(password), "") => decode(password),
-        (Some(_), _) => return Err("has a password both in its URL and in --password-file"),
+        (Some(_), _) => return Err(ReceiverError::TwoPasswords),
     };
     match (url.username().is_empty(), password.is_empty(), request.token.is_empty()) {
-        (true, false, _) => Err("has a password but no user; write the URL as SCHEME://USER@HOST"),
-        (false, _, false) => Err("has both a user and a token; use one of them"),
+        (true, false, _) => Err(ReceiverError::NoUser),
+        (false, _, false) => Err(ReceiverError::UserAndToken),
         (false, _, true) => Ok(password),
         (true, true, _) if request.token.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(request.token.clone()),
-        (true, true, _) => Err("its token has a space or a character outside ASCII"),
+        (true, true, _) => Err(ReceiverError::InvalidToken),
     }
 }
 
-fn set_http(receiver: &mut Receiver, request: &AddChannelRequest, url: &Url, env: &dyn Env) -> Result<(), String> {
+fn set_http(
+    receiver: &mut Receiver,
+    request: &AddChannelRequest,
+    url: &Url,
+    env: &dyn Env,
+) -> Result<(), ReceiverError> {
     if !request.sender.is_empty() || !request.recipients.is_empty() || request.plaintext {
-        return Err("--from, --to and --no-tls apply only to email".to_string());
+        return Err(ReceiverError::EmailOptions);
     }
     if receiver.format == MessageFormat::Ntfy && url.path() == "/" {
-        return Err("its URL has no topic; write it as https://HOST/TOPIC".to_string());
+        return Err(ReceiverError::NoTopic);
     }
     if request.signing_secret.is_empty() {
         receiver.signing_key.0.resize(32, 0);
@@ -104,11 +110,11 @@ fn set_http(receiver: &mut Receiver, request: &AddChannelRequest, url: &Url, env
     let secret = &request.signing_secret;
     let key = BASE64_STANDARD.decode(secret.strip_prefix(SECRET_PREFIX).unwrap_or(secret));
     let key = key.ok().filter(|key| KEY_BYTES.contains(&key.len()));
-    receiver.signing_key.0 = key.ok_or("invalid signing secret: expected whsec_ and 24 to 64 bytes in base64")?;
+    receiver.signing_key.0 = key.ok_or(ReceiverError::InvalidSigningSecret)?;
     Ok(())
 }
 
-fn set_email(receiver: &mut Receiver, request: &AddChannelRequest, url: &Url) -> Result<(), String> {
+fn set_email(receiver: &mut Receiver, request: &AddChannelRequest, url: &Url) -> Result<(), ReceiverError> {
     let user = decode(url.username());
     let from = if request.sender.is_empty() {
         &user
@@ -116,26 +122,26 @@ fn set_email(receiver: &mut Receiver, request: &AddChannelRequest, url: &Url) ->
         &request.sender
     };
     for (is_broken, rule) in [
-        (request.recipients.is_empty(), "has no recipient; add --to ADDRESS"),
+        (request.recipients.is_empty(), ReceiverError::NoRecipient),
         (
             request.sender.is_empty() && !user.contains('@'),
-            "has no sender; add --from ADDRESS",
+            ReceiverError::NoSender,
         ),
         (
             !request.token.is_empty() || !request.signing_secret.is_empty(),
-            "--token-file and --signing-secret-file do not apply to email",
+            ReceiverError::HttpOptions,
         ),
         (
             request.plaintext && (url.scheme() == "smtps" || !user.is_empty()),
-            "--no-tls applies only to smtp:// without a user, so that no password is sent unencrypted",
+            ReceiverError::Plaintext,
         ),
         (
             !user.is_empty() && receiver.credential.is_empty(),
-            "has a user but no password; add --password-file",
+            ReceiverError::NoPassword,
         ),
     ] {
         if is_broken {
-            return Err(rule.to_string());
+            return Err(rule);
         }
     }
     for address in request.recipients.iter().chain([from]) {
@@ -147,9 +153,11 @@ fn set_email(receiver: &mut Receiver, request: &AddChannelRequest, url: &Url) ->
     Ok(())
 }
 
-pub(super) fn mailbox(address: &str) -> Result<Mailbox, String> {
+pub(super) fn mailbox(address: &str) -> Result<Mailbox, ReceiverError> {
     let parsed = address.parse();
-    parsed.map_err(|_| format!("invalid email address '{address}': expected USER@DOMAIN"))
+    parsed.map_err(|_| ReceiverError::InvalidAddress {
+        address: address.to_string(),
+    })
 }
 
 /// Decodes the user or the password of a URL.
@@ -157,8 +165,8 @@ pub(super) fn decode(part: &str) -> String {
     percent_decode_str(part).decode_utf8_lossy().into_owned()
 }
 
-pub(super) fn url_of(receiver: &Receiver) -> Result<Url, String> {
-    Url::parse(&String::from_utf8_lossy(&receiver.url.0)).map_err(|error| format!("invalid URL: {error}"))
+pub(super) fn url_of(receiver: &Receiver) -> Result<Url, ReceiverError> {
+    Url::parse(&String::from_utf8_lossy(&receiver.url.0)).map_err(|source| ReceiverError::InvalidUrl { source })
 }
 
 /// Returns the part of the URL that may be shown, such as `https://ntfy.sh`.

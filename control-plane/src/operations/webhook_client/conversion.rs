@@ -1,14 +1,15 @@
 //! Converts custom resources with the webhook of their definition.
 
 use futures::FutureExt;
-use gantry_kube_objects::conversion_review::Review;
+use gantry_kube_objects::conversion_review::{ResponseError, Review};
 use gantry_kube_objects::custom::{Versions, conversion};
 use gantry_kube_objects::webhook::Webhook;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::uid;
+use gantry_model::ApiError;
 use serde_json::{Value, json};
 
-use super::post;
+use super::{CallError, post};
 use crate::context::{Context, Cost, WebhookClient};
 
 /// How long a webhook may take, as in kube-apiserver.
@@ -22,6 +23,17 @@ pub struct Converter {
     /// Any version of the type.
     resource: ResourceType,
     client: WebhookClient,
+}
+
+/// Why a batch of objects was not converted.
+#[derive(Debug, thiserror::Error)]
+enum ConversionError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Isolation(#[from] ApiError),
+    #[error(transparent)]
+    Response(#[from] ResponseError),
 }
 
 impl Converter {
@@ -62,7 +74,7 @@ impl Converter {
         versions: &Versions,
         mut objects: Vec<&mut Value>,
         api_version: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), ConversionError> {
         let originals = objects.iter_mut().map(|object| object.take()).collect();
         let review = Review::new(
             &self.resource,
@@ -72,9 +84,7 @@ impl Converter {
         );
         let body = post(context, &self.client, review.document.to_string()).await?;
         let read = context.isolation.run(Cost::High, || Ok(review.read(&body))).await;
-        let converted = read
-            .map_err(|error| error.to_string())?
-            .map_err(|error| error.to_string())?;
+        let converted = read??;
         for (object, mut converted) in objects.into_iter().zip(converted) {
             versions.prune(&mut converted);
             *object = converted;

@@ -1,9 +1,9 @@
 //! Sends a review to a webhook, on a connection of its own.
 
 mod conversion;
+mod error;
 mod tls;
 
-use std::fmt::Display;
 use std::future::pending;
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 pub use self::conversion::Converter;
+use self::error::ExchangeError;
+pub use self::error::{CallError, EndpointError};
 use self::tls::connector;
 pub use self::tls::verifier;
 use crate::agents::replica_connection::{self, Connection};
@@ -36,7 +38,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the body of a successful response, or why there was none within the webhook's timeout.
-pub async fn post(context: &Context, client: &WebhookClient, body: String) -> Result<Bytes, String> {
+pub async fn post(context: &Context, client: &WebhookClient, body: String) -> Result<Bytes, CallError> {
     let spec = &client.webhook.spec;
     let seconds = spec["timeoutSeconds"].as_u64().unwrap_or(10);
     let url = format!("{}?timeout={seconds}s", url_of(spec.at("clientConfig")));
@@ -45,32 +47,35 @@ pub async fn post(context: &Context, client: &WebhookClient, body: String) -> Re
         exchange(context, client, &url, body).boxed(),
     )
     .await;
-    let result = result.unwrap_or_else(|_| Err(format!("context deadline exceeded: no response within {seconds}s")));
-    result.map_err(|why| format!("failed to call webhook: Post {url:?}: {why}"))
+    let result = result.unwrap_or(Err(ExchangeError::Timeout { seconds }));
+    result.map_err(|source| CallError {
+        url,
+        source: Box::new(source),
+    })
 }
 
-async fn exchange(context: &Context, client: &WebhookClient, url: &str, body: String) -> Result<Bytes, String> {
+async fn exchange(context: &Context, client: &WebhookClient, url: &str, body: String) -> Result<Bytes, ExchangeError> {
     let config = client.webhook.spec.at("clientConfig");
-    let url = url.parse::<Uri>().map_err(reason)?;
+    let url = url.parse::<Uri>()?;
     let tls = client
         .connector
         .get_or_init(|| connector(config.text("caBundle")))
         .clone()?;
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    let name = ServerName::try_from(host.to_string()).map_err(reason)?;
+    let name = ServerName::try_from(host.to_string())?;
     let port = url.port_u16().unwrap_or(443);
-    let _permit = client.calls.acquire().await.map_err(reason)?;
+    let _permit = client.calls.acquire().await?;
     let stream = if config.has("service") {
         connect_to_service(context, config.at("service"), port).await?
     } else {
         dial(context, host, port).await?
     };
-    send(tls.connect(name, stream).await.map_err(reason)?, &url, body).await
+    send(tls.connect(name, stream).await?, &url, body).await
 }
 
-async fn dial(context: &Context, host: &str, port: u16) -> Result<Box<dyn Connection>, String> {
+async fn dial(context: &Context, host: &str, port: u16) -> Result<Box<dyn Connection>, EndpointError> {
     let target = Target::new(Scheme::Https, host, port);
-    Ok(Box::new(context.dialer().connect(&target).await.map_err(reason)?))
+    Ok(Box::new(context.dialer().connect(&target).await?))
 }
 
 fn url_of(config: &Value) -> String {
@@ -84,22 +89,24 @@ fn url_of(config: &Value) -> String {
     format!("https://{name}.{namespace}.svc:{port}/{path}")
 }
 
-async fn send(connection: impl Connection, url: &Uri, body: String) -> Result<Bytes, String> {
+async fn send(connection: impl Connection, url: &Uri, body: String) -> Result<Bytes, ExchangeError> {
     let request = hyper::Request::post(format!("{}?{}", url.path(), url.query().unwrap_or_default()))
         .header("host", url.authority().map_or("", |authority| authority.as_str()))
         .header("content-type", "application/json")
         .header("accept", "application/json")
         .header("connection", "close");
-    let request = request.body(Full::new(Bytes::from(body))).map_err(reason)?;
+    let request = request.body(Full::new(Bytes::from(body)))?;
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(connection));
-    let (mut sender, driver) = handshake.await.map_err(reason)?;
+    let (mut sender, driver) = handshake.await?;
     let receiving = async {
-        let response = sender.send_request(request).await.map_err(reason)?;
+        let response = sender.send_request(request).await?;
         if !response.status().is_success() {
-            return Err(format!("the response has the status {}", response.status()));
+            return Err(ExchangeError::Status {
+                status: response.status(),
+            });
         }
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
-        Ok(body.await.map_err(reason)?.to_bytes())
+        Ok(body.await.map_err(ExchangeError::Body)?.to_bytes())
     };
     // An error of the connection reaches `receiving`, unless the response is complete.
     let driving = async {
@@ -113,7 +120,11 @@ async fn send(connection: impl Connection, url: &Uri, body: String) -> Result<By
 }
 
 /// Tries the ready pods of a Service, starting at a random one. Any other address of a Service is treated like a URL.
-pub async fn connect_to_service(context: &Context, service: &Value, port: u16) -> Result<Box<dyn Connection>, String> {
+pub async fn connect_to_service(
+    context: &Context,
+    service: &Value,
+    port: u16,
+) -> Result<Box<dyn Connection>, EndpointError> {
     let state = context.raft.state();
     let name = service.text("name");
     let mut endpoints = endpoints_of(&state, service.text("namespace"), name, port);
@@ -124,7 +135,7 @@ pub async fn connect_to_service(context: &Context, service: &Value, port: u16) -
     }
     let first = context.env.random_below(endpoints.len().max(1) as u64);
     endpoints.rotate_left(first as usize);
-    let mut why = format!("no endpoints available for service {name:?}");
+    let mut why = EndpointError::NoEndpoints { name: name.to_string() };
     while let Some((replica, port)) = endpoints.pop() {
         let Some(node) = replica.node.and_then(|id| state.node(id)) else {
             continue;
@@ -140,13 +151,13 @@ pub async fn connect_to_service(context: &Context, service: &Value, port: u16) -
                 endpoints.insert(0, (replica, port));
                 sleep(RETRY_INTERVAL).await;
             }
-            Ok(Err(error)) => why = error.to_string(),
-            Err(_) => why = format!("node {} does not respond", node.name),
+            Ok(Err(error)) => why = EndpointError::Forward(error),
+            Err(_) => {
+                why = EndpointError::NodeTimeout {
+                    node: node.name.clone(),
+                }
+            }
         }
     }
     Err(why)
-}
-
-fn reason(error: impl Display) -> String {
-    error.to_string()
 }

@@ -122,7 +122,7 @@ impl Sender {
                 let delay = self.backoff.next_delay(context.env.as_ref());
                 tracing::warn!(channel = %channel.name, %error, retry_s = delay.as_secs(), "failed to send a notification");
                 self.retry_at = context.env.monotonic() + DurationMs::secs(delay.as_secs());
-                delivery.failure = truncate(&error, MESSAGE_BYTES_MAX).to_string();
+                delivery.failure = truncate(&error.to_string(), MESSAGE_BYTES_MAX).to_string();
             }
         }
         self.save(&state, channel, delivery).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use gantry_model::object::Role;
-use gantry_model::{NodeId, ServerId};
+use gantry_model::{ApiError, NodeId, ServerId};
 use gantry_pki::{Peer, SERVER_NAME, member_name};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -364,9 +364,9 @@ impl Target {
         let is_accepted = AtomicBool::new(false);
         let mut direct = pin!(self.connect_directly(&is_accepted));
         let mut tunneled = pin!(self.connect_through_tunnel(node, fallback));
-        let both_failed = |direct: ConnectFailure, reason: String| ConnectFailure::NoTunnel {
+        let both_failed = |direct: ConnectFailure, tunnel: ApiError| ConnectFailure::NoTunnel {
             direct: Box::new(direct),
-            reason,
+            reason: tunnel.reason,
         };
         if fallback.is_preferred(node) {
             let reason = match tunneled.await {
@@ -419,11 +419,14 @@ impl Target {
         self.handshake(Either::Left(stream)).await
     }
 
-    /// Returns the reason for a failure.
-    async fn connect_through_tunnel(&self, node: NodeId, fallback: &Fallback) -> Result<TlsStream<Transport>, String> {
-        let tunnel = fallback.opener.open(node).await.map_err(|error| error.reason)?;
+    async fn connect_through_tunnel(
+        &self,
+        node: NodeId,
+        fallback: &Fallback,
+    ) -> Result<TlsStream<Transport>, ApiError> {
+        let tunnel = fallback.opener.open(node).await?;
         let secured = self.handshake(Either::Right(tunnel)).await;
-        secured.map_err(|failure| failure.to_error("").reason)
+        secured.map_err(|failure| failure.to_error(""))
     }
 
     async fn handshake(&self, transport: Transport) -> Result<TlsStream<Transport>, ConnectFailure> {

@@ -25,6 +25,7 @@ pub mod prompt;
 mod temporary;
 mod terminal;
 mod unsupported_flags;
+mod value_error;
 mod values;
 mod workflows;
 
@@ -33,6 +34,7 @@ pub use commands::cluster::Command as ClusterCommand;
 pub use commands::container::run::EXIT_NOT_RUN;
 pub use commands::{Command, run, run_cluster};
 pub use failure::{Failure, Outcome, file_error};
+pub use value_error::ValueError;
 pub use values::userns;
 pub use workflows::provision::init::{SshArgs, init_over_ssh};
 pub use workflows::volumes::short_id;

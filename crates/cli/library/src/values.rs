@@ -9,6 +9,7 @@ use gantry_model::{ApiError, Timestamp};
 
 use crate::failure::file_error;
 use crate::output::age;
+use crate::value_error::ValueError;
 
 /// Parses `--label` values as `KEY=VALUE` pairs. A bare key has an empty value.
 pub fn labels(texts: &[String]) -> Result<BTreeMap<String, String>, ApiError> {
@@ -91,28 +92,28 @@ pub fn split_fields(text: &str) -> Vec<String> {
 }
 
 /// Parses `SERVICE=REPLICAS`.
-pub fn scale(text: &str) -> Result<(String, u32), String> {
-    let (service, replicas) = text.split_once('=').ok_or("expected SERVICE=REPLICAS, such as web=3")?;
-    let replicas = replicas
-        .parse()
-        .map_err(|_| format!("invalid replica count '{replicas}'"))?;
+pub fn scale(text: &str) -> Result<(String, u32), ValueError> {
+    let (service, replicas) = text.split_once('=').ok_or(ValueError::Scale)?;
+    let replicas = replicas.parse().map_err(|_| ValueError::ReplicaCount {
+        replicas: replicas.to_string(),
+    })?;
     Ok((service.to_string(), replicas))
 }
 
 /// Parses a timestamp, or a duration before now.
-pub fn parse_time(text: &str) -> Result<Timestamp, String> {
+pub fn parse_time(text: &str) -> Result<Timestamp, ValueError> {
     age::parse_time(text, System.now())
 }
 
 /// Parses a number of log lines; `all` is -1.
-pub fn tail(text: &str) -> Result<i64, String> {
+pub fn tail(text: &str) -> Result<i64, ValueError> {
     match text {
         "all" => Ok(-1),
         // As in Docker, any negative number means all lines.
         number => number
             .parse::<i64>()
             .map(|lines| lines.max(-1))
-            .map_err(|_| "expected a number of lines, or all".to_string()),
+            .map_err(|_| ValueError::Tail),
     }
 }
 

@@ -29,7 +29,7 @@ use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, ReplicaId, ServiceId, 
 use gantry_reconcile::{InvariantViolation, View, check_invariants, disrupted_budget_members};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
-use quarantine::Quarantine;
+use quarantine::{Quarantine, QuarantineReason};
 use statuses::StatusWriter;
 
 pub use self::live_acks::VolatileState;
@@ -556,7 +556,7 @@ impl Controller {
     pub fn too_large(&mut self) {
         self.proposing = false;
         let decided = std::mem::take(&mut self.decided);
-        self.isolate(decided, "a change that it needs is too large for a Raft entry");
+        self.isolate(decided, QuarantineReason::TooLarge);
     }
 
     /// Handles an entry that `apply` could not process. Its reports are retried one by one, and one that fails alone is dropped.
@@ -569,14 +569,14 @@ impl Controller {
             // A report may be the cause, so the service is retried instead of quarantined.
             decided.ops = 2;
         }
-        self.isolate(decided, "internal error: a change that it needs cannot be applied");
+        self.isolate(decided, QuarantineReason::NotApplicable);
     }
 
     /// Retries the services of a failed transaction separately.
-    fn isolate(&mut self, mut decided: PassDecisions, reason: &str) {
+    fn isolate(&mut self, mut decided: PassDecisions, reason: QuarantineReason) {
         let services = std::mem::take(&mut decided.services);
         if decided.ops > 0 {
-            self.quarantine.pass_failed(&services, decided.ops, reason.to_string());
+            self.quarantine.pass_failed(&services, decided.ops, reason);
         }
         // Requeue them last, so that the other services make progress regardless.
         for service in services {
@@ -648,7 +648,7 @@ impl Controller {
         }
         self.work.put_back(later.into_iter().chain(left));
         if let Err(reason) = contain(|| self.place(&unscheduled, transaction)) {
-            return self.abandon_pass(transaction, reason.to_string());
+            return self.abandon_pass(transaction, reason.into());
         }
         if let Some((service, ops_max)) = isolated {
             self.limit_isolated(service, ops_max, transaction);
@@ -656,7 +656,7 @@ impl Controller {
     }
 
     /// Discards a pass in which the scheduler panicked, together with the scheduler's view, which may be inconsistent now.
-    fn abandon_pass(&mut self, transaction: &mut Transaction, reason: String) {
+    fn abandon_pass(&mut self, transaction: &mut Transaction, reason: QuarantineReason) {
         *transaction = Transaction::new(transaction.at, Vec::new()).requiring(Precondition::Term(self.term));
         self.cache = SchedulerCache::from_state(&self.state);
         let services = std::mem::take(&mut self.decided.services);

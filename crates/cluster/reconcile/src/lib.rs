@@ -56,6 +56,7 @@ mod job_end;
 mod job_results;
 mod job_slot;
 mod joins;
+mod move_error;
 mod move_group;
 pub mod moves;
 mod name_allocator;

@@ -9,6 +9,7 @@ use gantry_model::{ByteSize, NodeId, ServiceId};
 use gantry_scheduler::eligible;
 use gantry_state::State;
 
+use crate::move_error::{MoveError, TargetProblem};
 use crate::{copies, volumes};
 
 /// Maximum number of unfinished moves to one node. It leaves room among the node's reports for outgoing and ended moves.
@@ -36,10 +37,12 @@ impl MoveGroup {
     ///
     /// # Errors
     /// Why the data cannot move.
-    pub fn of(state: &State, record: &VolumeRecord) -> Result<Self, String> {
+    pub fn of(state: &State, record: &VolumeRecord) -> Result<Self, MoveError> {
         let standby = state.standby_of(&record.key);
         if record.lost.is_some() || standby.is_some_and(|volume_move| state.has_lost_volume(volume_move)) {
-            return Err(format!("the data of {} is lost", record.kind.describe(&record.name)));
+            return Err(MoveError::Lost {
+                volume: record.kind.describe(&record.name),
+            });
         }
         let group = Self::collect(state, record, &|key| state.volume_node(key), |_| true)?;
         group.check_undisputed(state).map(|()| group)
@@ -49,11 +52,14 @@ impl MoveGroup {
     ///
     /// # Errors
     /// Why one may not.
-    pub fn check_undisputed(&self, state: &State) -> Result<(), String> {
+    pub fn check_undisputed(&self, state: &State) -> Result<(), MoveError> {
         let mut records = self.keys.iter().filter_map(|key| state.volume(key));
         let dispute = records.find_map(|record| Some((record, copies::dispute(state, record)?)));
         dispute.map_or(Ok(()), |(record, reason)| {
-            Err(format!("{} is disputed: {reason}", record.kind.describe(&record.name)))
+            Err(MoveError::Disputed {
+                volume: record.kind.describe(&record.name),
+                reason,
+            })
         })
     }
 
@@ -61,7 +67,7 @@ impl MoveGroup {
     ///
     /// # Errors
     /// Why the data cannot be replaced.
-    pub fn to_replace(state: &State, record: &VolumeRecord) -> Result<Self, String> {
+    pub fn to_replace(state: &State, record: &VolumeRecord) -> Result<Self, MoveError> {
         let locate = |key: &str| state.volume(key).map(|volume| volume.node);
         Self::collect(state, record, &locate, |user| !user.spec.is_one_off())
     }
@@ -92,7 +98,7 @@ impl MoveGroup {
         record: &VolumeRecord,
         locate: &dyn Fn(&str) -> Option<NodeId>,
         counts: fn(&Service) -> bool,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, MoveError> {
         let mut group = Self::seed(record);
         let last = state.service_named(&record.user.namespace, &record.user.name);
         let users = state.volume_users(&record.name).chain(last);
@@ -109,7 +115,9 @@ impl MoveGroup {
         }
         for member in group.keys.clone().iter().filter_map(|key| state.volume(key)) {
             if state.claim_owner(&member.key).is_some() {
-                return Err(format!("{} ends with its pod", member.kind.describe(&member.name)));
+                return Err(MoveError::Ephemeral {
+                    volume: member.kind.describe(&member.name),
+                });
             }
             group.add(member)?;
         }
@@ -126,47 +134,59 @@ impl MoveGroup {
         }
     }
 
-    fn add(&mut self, record: &VolumeRecord) -> Result<(), String> {
-        let what = record.kind.describe(&record.name);
+    fn add(&mut self, record: &VolumeRecord) -> Result<(), MoveError> {
+        let volume = record.kind.describe(&record.name);
         match record.kind {
-            _ if record.deleted_at.is_some() => return Err(format!("{what} was deleted")),
+            _ if record.deleted_at.is_some() => return Err(MoveError::Deleted { volume }),
             _ if record.renamed_from.is_some() && record.lost.is_none() => {
-                return Err(format!("{what} is being renamed"));
+                return Err(MoveError::Renaming { volume });
             }
-            LocalKind::Bind => return Err(format!("{} uses {what}, which only its node has", record.user)),
+            LocalKind::Bind => {
+                return Err(MoveError::HostPath {
+                    user: record.user.clone(),
+                    volume,
+                });
+            }
             LocalKind::Named if record.key != record.name && record.key.ends_with('.') => {
-                return Err(format!("{} has a separate {what} on each node", record.user));
+                return Err(MoveError::VolumePerNode {
+                    user: record.user.clone(),
+                    volume,
+                });
             }
             LocalKind::Named => self.names.insert(record.name.clone()),
             LocalKind::Anonymous => self.prefixes.insert(record.key.clone()),
             LocalKind::Memory => false,
         };
         match self.names.len() + self.prefixes.len() > MOVE_VOLUMES_MAX {
-            true => Err(format!(
-                "more than {MOVE_VOLUMES_MAX} volumes would have to move together"
-            )),
+            true => Err(MoveError::TooManyVolumes),
             false => Ok(()),
         }
     }
 
-    fn check_users(&self, state: &State) -> Result<(), String> {
+    fn check_users(&self, state: &State) -> Result<(), MoveError> {
         let named = self.names.iter().flat_map(|name| state.volume_users(name));
         for service in self.services(state).chain(named) {
             let spec = &service.spec;
             if spec.mode.slots().is_none() || spec.placement.volumes == VolumeRule::Ignore {
-                return Err(format!("{} has separate data on each node", service.object()));
+                return Err(MoveError::DataPerNode {
+                    service: service.object(),
+                });
             }
             let has_device = |kind: &MountKind| matches!(kind, MountKind::Volume { device: Some(device), .. } if !device.is_shared() && device.kind != "tmpfs");
             let mut mounts = spec.containers().flat_map(|container| &container.mounts);
             if mounts.any(|mount| has_device(&mount.kind)) {
-                return Err(format!("{} mounts a device of its node", service.object()));
+                return Err(MoveError::Device {
+                    service: service.object(),
+                });
             }
             let here = state
                 .replicas_of(service.id)
                 .filter(|replica| replica.node == Some(self.source));
             let mut submitted = here.flat_map(|replica| &replica.extra.submitted_volumes);
             if submitted.any(|volume| volume.has_node_affinity) {
-                return Err(format!("{} mounts a PersistentVolume of its node", service.object()));
+                return Err(MoveError::NodeAffinity {
+                    service: service.object(),
+                });
             }
         }
         Ok(())
@@ -203,15 +223,13 @@ impl MoveGroup {
     ///
     /// # Errors
     /// Why the node cannot be the target.
-    pub fn check_target(&self, state: &State, node: &Node) -> Result<(), String> {
-        let reject = |reason: String| Err(format!("node {} {reason}", node.name));
+    pub fn check_target(&self, state: &State, node: &Node) -> Result<(), MoveError> {
+        let reject = |problem| Err(MoveError::target(node, problem));
         if node.id == self.source && state.is_ready(node.id) {
-            return reject("already has the data".to_string());
+            return reject(TargetProblem::IsSource);
         }
         if !node.is_schedulable() {
-            return reject(
-                "accepts no replicas: it is down, paused, drained, under pressure or without a network".to_string(),
-            );
+            return reject(TargetProblem::Unschedulable);
         }
         let mut retiring = state
             .volume_moves()
@@ -219,17 +237,17 @@ impl MoveGroup {
         if retiring
             .any(|volume_move| volume_move.transfer.source == node.id && !volume_move.keys.is_disjoint(&self.keys))
         {
-            return reject("has not yet retired its copy from the last move".to_string());
+            return reject(TargetProblem::Retiring);
         }
         if self.incoming(state, node.id).count() >= INCOMING_MAX {
-            return reject(format!("is already the target of {INCOMING_MAX} moves"));
+            return reject(TargetProblem::TooManyMoves { max: INCOMING_MAX });
         }
         if let Some(name) = self.names.iter().find(|name| node.facts.volumes.contains_key(*name)) {
-            return reject(format!("already has another volume named {name}"));
+            return reject(TargetProblem::NameTaken { name: name.clone() });
         }
         self.check_eligible(state, node)?;
         match self.lacking_resource(state, node) {
-            Some(resource) => reject(format!("lacks the {resource} for the replicas")),
+            Some(resource) => reject(TargetProblem::LacksResource { resource }),
             None => Ok(()),
         }
     }
@@ -238,7 +256,7 @@ impl MoveGroup {
     ///
     /// # Errors
     /// Why it does not.
-    pub fn check_eligible(&self, state: &State, node: &Node) -> Result<(), String> {
+    pub fn check_eligible(&self, state: &State, node: &Node) -> Result<(), MoveError> {
         for service in self.services(state) {
             let digest = service.spec.template.first().spec.image_digest.as_deref();
             let image = digest.and_then(|digest| state.image(digest));
@@ -249,11 +267,11 @@ impl MoveGroup {
                 isolation,
                 image.map(|image| image.platform.as_str()),
             ) {
-                return Err(format!(
-                    "node {} cannot run {}: it {reason}",
-                    node.name,
-                    service.object()
-                ));
+                let problem = TargetProblem::Ineligible {
+                    service: service.object(),
+                    filter: reason.to_string(),
+                };
+                return Err(MoveError::target(node, problem));
             }
         }
         Ok(())
@@ -275,7 +293,7 @@ impl MoveGroup {
     ///
     /// # Errors
     /// Why no node is suitable.
-    pub fn choose_target(&self, state: &State) -> Result<NodeId, String> {
+    pub fn choose_target(&self, state: &State) -> Result<NodeId, MoveError> {
         self.choose(state, |node| self.check_target(state, node), |_| ())
     }
 
@@ -283,7 +301,7 @@ impl MoveGroup {
     ///
     /// # Errors
     /// Why no node is suitable.
-    pub fn choose_standby(&self, state: &State, excluded: Option<NodeId>) -> Result<NodeId, String> {
+    pub fn choose_standby(&self, state: &State, excluded: Option<NodeId>) -> Result<NodeId, MoveError> {
         let copies = |node: &Node| {
             let standbys = state
                 .volume_moves()
@@ -293,7 +311,7 @@ impl MoveGroup {
                 .count()
         };
         let check = |node: &Node| match Some(node.id) == excluded || copies(node) >= STANDBYS_MAX {
-            true => Err(format!("node {} takes no more standby copies", node.name)),
+            true => Err(MoveError::target(node, TargetProblem::TooManyStandbys)),
             false => self.check_target(state, node),
         };
         let zone = state.node(self.source).and_then(Node::zone);
@@ -305,9 +323,9 @@ impl MoveGroup {
     fn choose<T: Ord>(
         &self,
         state: &State,
-        check: impl Fn(&Node) -> Result<(), String>,
+        check: impl Fn(&Node) -> Result<(), MoveError>,
         preference: impl Fn(&Node) -> T,
-    ) -> Result<NodeId, String> {
+    ) -> Result<NodeId, MoveError> {
         let others = || state.nodes().filter(|node| node.id != self.source);
         let rank = |node: &&Node| {
             let has_failed = |volume_move: &&VolumeMove| {
@@ -320,11 +338,13 @@ impl MoveGroup {
             (state.volume_moves().filter(has_failed).count(), preference(node), load)
         };
         let suitable = others().filter(|node| check(node).is_ok());
-        suitable.min_by_key(rank).map(|node| node.id).ok_or_else(|| {
-            let example = others().find_map(|node| check(node).err());
-            let reason = example.unwrap_or_else(|| "there is no other node".to_string());
-            format!("no node is suitable: {reason}")
-        })
+        suitable
+            .min_by_key(rank)
+            .map(|node| node.id)
+            .ok_or_else(|| match others().find_map(|node| check(node).err()) {
+                Some(example) => MoveError::NoSuitableNode(Box::new(example)),
+                None => MoveError::NoOtherNode,
+            })
     }
 }
 

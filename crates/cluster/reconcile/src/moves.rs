@@ -10,6 +10,7 @@ use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{ByteSize, DurationMs, NodeId};
 use gantry_state::State;
 
+pub use crate::move_error::{MoveError, TargetProblem};
 pub use crate::move_group::{MoveGroup, is_evacuating, users, volumes_to_drain};
 use crate::plan::View;
 use crate::{budget, fence};

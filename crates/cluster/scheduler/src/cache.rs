@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use gantry_model::id_map::IdMap;
 use gantry_model::object::{MapDiff, Node, Replica, Service};
-use gantry_model::panic::contain;
+use gantry_model::panic::{Panic, contain};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::{Isolation, Kind, Resource};
 use gantry_model::spec::{ConstraintKey, PortSpec, ServiceAffinityRule, ServiceSpec, Strategy};
@@ -55,7 +55,7 @@ pub struct SchedulerCache {
     /// Replicas whose revision has not been seen yet.
     unknown: BTreeMap<(ServiceId, u32), BTreeSet<ReplicaId>>,
     /// See [`SchedulerCache::omitted`].
-    omitted: BTreeMap<Key, String>,
+    omitted: BTreeMap<Key, Panic>,
     /// Derived data, cached for speed.
     pub(crate) classes: Classes,
     pub(crate) topologies: Topologies,
@@ -91,7 +91,7 @@ impl SchedulerCache {
             match built {
                 Ok(cache) => return Self { omitted, ..cache },
                 Err(reason) => {
-                    let repeated = omitted.insert(current, reason.to_string());
+                    let repeated = omitted.insert(current, reason);
                     assert!(repeated.is_none(), "an omitted object is not read again");
                 }
             }
@@ -99,7 +99,7 @@ impl SchedulerCache {
     }
 
     /// `blame` is called before each step with the object to omit if that step panics.
-    fn build_without(state: &State, omitted: &BTreeMap<Key, String>, mut blame: impl FnMut(Key)) -> Self {
+    fn build_without(state: &State, omitted: &BTreeMap<Key, Panic>, mut blame: impl FnMut(Key)) -> Self {
         let mut cache = Self {
             strategy: state
                 .cluster()
@@ -144,7 +144,7 @@ impl SchedulerCache {
 
     /// Returns the nodes, images and services that could not be processed, with the reason. An omitted node gets no replicas.
     #[must_use]
-    pub const fn omitted(&self) -> &BTreeMap<Key, String> {
+    pub const fn omitted(&self) -> &BTreeMap<Key, Panic> {
         &self.omitted
     }
 
@@ -579,7 +579,7 @@ mod tests {
         let bad = Key::Image("bad".to_string());
         let mut cache = SchedulerCache::build(&state, |key| assert!(*key != bad, "injected"));
         assert_eq!(Vec::from_iter(cache.images.keys()), ["good"]);
-        assert!(cache.omitted()[&bad].contains("injected"));
+        assert!(cache.omitted()[&bad].to_string().contains("injected"));
 
         let (_, changes) = state.apply(2, 1, &Transaction::new(Timestamp(2), vec![hold("bad", 2)]));
         cache.follow(&state, &changes);

@@ -170,22 +170,37 @@ pub(crate) fn describe(
     }
 }
 
+/// Why a node cannot run a service. It borrows what its message needs, because most callers test many nodes and show no message.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", describe(Verbs::SINGULAR, failure, node, &spec.placement, *platform))]
+pub struct Ineligible<'a> {
+    failure: StaticFilterFailure,
+    node: &'a Node,
+    spec: &'a ServiceSpec,
+    platform: Option<&'a str>,
+}
+
 /// Checks whether the node is eligible for new replicas of `spec`: constraints, taints, devices, agent version and image platform.
 /// `isolation` is that of its namespace, and `platform` the image's platform, such as `linux/amd64`, if known.
 ///
 /// # Errors
-/// Returns a human-readable reason.
-pub fn eligible(
-    node: &Node,
-    spec: &ServiceSpec,
+/// Returns the first filter that fails.
+pub fn eligible<'a>(
+    node: &'a Node,
+    spec: &'a ServiceSpec,
     isolation: Option<&Isolation>,
-    platform: Option<&str>,
-) -> Result<(), String> {
+    platform: Option<&'a str>,
+) -> Result<(), Ineligible<'a>> {
     let failure = not_given(node, isolation)
         .or_else(|| static_failure(node, &spec.placement, platform, TaintEffect::NoSchedule))
         .or_else(|| missing_device(node, spec.named_devices()));
     failure.map_or(Ok(()), |failure| {
-        Err(describe(Verbs::SINGULAR, &failure, node, &spec.placement, platform))
+        Err(Ineligible {
+            failure,
+            node,
+            spec,
+            platform,
+        })
     })
 }
 
@@ -193,8 +208,12 @@ pub fn eligible(
 /// devices are ignored because the replica is already running.
 ///
 /// # Errors
-/// Returns a human-readable reason.
-pub fn may_stay(node: &Node, spec: &ServiceSpec, isolation: Option<&Isolation>) -> Result<(), String> {
+/// Returns the first filter that fails.
+pub fn may_stay<'a>(
+    node: &'a Node,
+    spec: &'a ServiceSpec,
+    isolation: Option<&Isolation>,
+) -> Result<(), Ineligible<'a>> {
     let failure = if !is_given(node, isolation) {
         Some(StaticFilterFailure::NotGiven)
     } else if spec.behavior.constraints_only_at_placement {
@@ -206,7 +225,12 @@ pub fn may_stay(node: &Node, spec: &ServiceSpec, isolation: Option<&Isolation>) 
         static_failure(node, &spec.placement, None, TaintEffect::NoExecute)
     };
     failure.map_or(Ok(()), |failure| {
-        Err(describe(Verbs::SINGULAR, &failure, node, &spec.placement, None))
+        Err(Ineligible {
+            failure,
+            node,
+            spec,
+            platform: None,
+        })
     })
 }
 
@@ -214,11 +238,20 @@ pub fn may_stay(node: &Node, spec: &ServiceSpec, isolation: Option<&Isolation>) 
 ///
 /// # Errors
 /// Describes the first unsatisfied constraint.
-pub fn meets_constraints(node: &Node, spec: &ServiceSpec, isolation: Option<&Isolation>) -> Result<(), String> {
+pub fn meets_constraints<'a>(
+    node: &'a Node,
+    spec: &'a ServiceSpec,
+    isolation: Option<&Isolation>,
+) -> Result<(), Ineligible<'a>> {
     let failure = not_given(node, isolation)
         .or_else(|| broken_constraint(node, &spec.placement).map(StaticFilterFailure::Constraint));
     failure.map_or(Ok(()), |failure| {
-        Err(describe(Verbs::SINGULAR, &failure, node, &spec.placement, None))
+        Err(Ineligible {
+            failure,
+            node,
+            spec,
+            platform: None,
+        })
     })
 }
 

@@ -40,7 +40,7 @@ mod volumes;
 mod what_if;
 
 pub use cache::SchedulerCache;
-pub use constraint::{attribute, eligible, is_given, may_stay, meets_constraints, satisfies_any};
+pub use constraint::{Ineligible, attribute, eligible, is_given, may_stay, meets_constraints, satisfies_any};
 pub use context::score::{FAILURE_WINDOW, FAILURES_MAX};
 pub use explain::{NodeVerdict, explain_removed_directory};
 pub use packing::Backlog;

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use gantry_env::{WriteOptions, write_atomic};
@@ -138,12 +138,14 @@ fn guard(plan: &Plan) -> io::Result<()> {
     let stop = CancellationToken::new();
     let work = async {
         cancel_on_signal(stop.clone())?;
-        let passed = trial(plan, &stop).await;
+        let (child, verdict) = match trial(plan, &stop).await {
+            Ok(child) => (Some(child), Ok(())),
+            Err(error) => (None, Err(error)),
+        };
         let plan = plan.clone();
-        let verdict = passed.as_ref().map(|_| ()).map_err(String::clone);
         // The daemon keeps running meanwhile, because a slow disk could outlast a node's lease.
         let program = tokio::task::spawn_blocking(move || conclude(&plan, verdict)).await;
-        if let Ok(mut child) = passed {
+        if let Some(mut child) = child {
             terminate(&mut child, STOP_TIMEOUT).await;
         }
         program.map_err(io::Error::other)
@@ -169,15 +171,32 @@ fn cancel_on_signal(stop: CancellationToken) -> io::Result<()> {
     Ok(())
 }
 
+/// Why an upgrade is rolled back.
+#[derive(Debug, thiserror::Error)]
+enum UpgradeError {
+    #[error("failed to start the new binary: {source}")]
+    Start { source: io::Error },
+    #[error("the new binary exited ({0})")]
+    Exited(ExitStatus),
+    #[error("the new binary exited ({0})")]
+    Wait(io::Error),
+    #[error("the new binary was not ready within {timeout}")]
+    NotReady { timeout: DurationMs },
+    #[error("it was stopped during the upgrade")]
+    Stopped,
+    #[error("failed to replace {path}: {source}")]
+    Replace { path: PathBuf, source: io::Error },
+}
+
 /// Starts the new binary and returns it once it is ready. Otherwise stops it and returns the reason.
-async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<Child, String> {
+async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<Child, UpgradeError> {
     let ready_file = plan.data_dir.join("upgrade-ready");
     let _ = fs::remove_file(&ready_file);
     let mut command = same_command(RUNNING_BINARY);
     Step::Launch(plan.staged.clone()).select(&mut command);
     command.env(TRIAL_VARIABLE, &ready_file).env_remove("NOTIFY_SOCKET");
     let spawned = tokio::process::Command::from(command).spawn();
-    let mut child = spawned.map_err(|error| format!("failed to start the new binary: {error}"))?;
+    let mut child = spawned.map_err(|source| UpgradeError::Start { source })?;
     let ready = async {
         while fs::remove_file(&ready_file).is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -185,12 +204,9 @@ async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<Child, String> {
     };
     let verdict = tokio::select! {
         () = ready => Ok(()),
-        status = child.wait() => {
-            let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-            Err(format!("the new binary exited ({status})"))
-        }
-        () = tokio::time::sleep(plan.timeout.to_std()) => Err(format!("the new binary was not ready within {}", plan.timeout)),
-        () = stop.cancelled() => Err("it was stopped during the upgrade".to_string()),
+        status = child.wait() => Err(status.map_or_else(UpgradeError::Wait, UpgradeError::Exited)),
+        () = tokio::time::sleep(plan.timeout.to_std()) => Err(UpgradeError::NotReady { timeout: plan.timeout }),
+        () = stop.cancelled() => Err(UpgradeError::Stopped),
     };
     if verdict.is_err() {
         terminate(&mut child, ABORT_TIMEOUT).await;
@@ -209,21 +225,23 @@ async fn terminate(child: &mut Child, timeout: Duration) {
 }
 
 /// Installs the new binary or rolls back, and returns the binary to run.
-fn conclude(plan: &Plan, verdict: Result<(), String>) -> PathBuf {
+fn conclude(plan: &Plan, verdict: Result<(), UpgradeError>) -> PathBuf {
     // A server and an agent may share the file, and the other one may have replaced it.
     let is_installed = binary::has_digest(&plan.installed, plan.digest);
     let outcome = match verdict {
-        Ok(()) if !is_installed => {
-            install(plan).map_err(|error| format!("failed to replace {}: {error}", plan.installed.display()))
-        }
+        Ok(()) if !is_installed => install(plan).map_err(|source| UpgradeError::Replace {
+            path: plan.installed.clone(),
+            source,
+        }),
         verdict => verdict,
     };
     // This also frees the space for the old binary.
     let _ = fs::remove_file(&plan.staged);
-    let Err(mut reason) = outcome else {
+    let Err(error) = outcome else {
         let _ = fs::remove_file(failure_file(&plan.data_dir));
         return plan.installed.clone();
     };
+    let mut reason = error.to_string();
     let mut program = plan.installed.clone();
     if is_installed && let Err(error) = restore(plan) {
         reason.push_str(&format!("; failed to restore {}: {error}", plan.installed.display()));
@@ -258,7 +276,7 @@ mod tests {
     use super::*;
 
     /// Concludes an upgrade to the content `new`, and returns the installed content and the recorded failure.
-    fn concluded(installed: &str, verdict: Result<(), String>) -> (Vec<u8>, Option<String>) {
+    fn concluded(installed: &str, verdict: Result<(), UpgradeError>) -> (Vec<u8>, Option<String>) {
         let dir = tempfile::tempdir().unwrap();
         let plan = Plan {
             installed: dir.path().join("gantry"),
@@ -282,14 +300,14 @@ mod tests {
     fn only_a_binary_that_was_ready_is_installed() {
         assert_eq!(concluded("old", Ok(())), (b"new".to_vec(), None));
         assert_eq!(
-            concluded("old", Err("exited".into())),
-            (b"old".to_vec(), Some("exited".into()))
+            concluded("old", Err(UpgradeError::Stopped)),
+            (b"old".to_vec(), Some("it was stopped during the upgrade".into()))
         );
     }
 
     #[test]
     fn a_rollback_restores_a_file_that_another_member_has_replaced() {
-        assert!(concluded("new", Err("exited".into())).0 == fs::read(RUNNING_BINARY).unwrap());
+        assert!(concluded("new", Err(UpgradeError::Stopped)).0 == fs::read(RUNNING_BINARY).unwrap());
     }
 
     #[test]

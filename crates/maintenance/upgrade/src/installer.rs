@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   guard (gantry-server) ── signature as a line of JSON, then the binary ──► installer (root, the installed binary)
-//!                         ◄── `Result<(), String>` as a line of JSON ───────
+//!                         ◄── `Response` as a line of JSON ─────────────────
 //! ```
 //!
 //! Suppose that an attacker controls the server, and 1.2.0 is installed. The attacker can send any bytes, but no path, key or version to
@@ -19,11 +19,12 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use gantry_model::ApiError;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::binary::{self, BINARY_BYTES_MAX, RUNNING_BINARY};
 use crate::guard::{Description, Step};
-use crate::installer_client::read_line;
+use crate::installer_client::{Refusal, Response, read_line};
 use crate::signature::{Rejection, SignedRelease};
 
 /// The installer's copy, next to the installed binary.
@@ -52,13 +53,13 @@ enum InstallError {
 ///
 /// # Errors
 /// Returns the reason why nothing was installed.
-pub fn run_installer(keys_file: Result<&Path, &'static str>) -> Result<(), String> {
+pub fn run_installer(keys_file: Result<&Path, &'static str>) -> Result<(), ApiError> {
     let keys_file = keys_file.map_err(InstallError::Refused);
     let installed = keys_file.and_then(|keys_file| install(keys_file, &mut io::stdin().lock()));
-    let result = installed.map_err(|error| error.to_string());
+    let response: Response = installed.map_err(|error| Refusal(error.to_string()));
     // The guard may have been stopped.
-    let _ = writeln!(io::stdout(), "{}", serde_json::to_string(&result).unwrap_or_default());
-    result
+    let _ = writeln!(io::stdout(), "{}", serde_json::to_string(&response).unwrap_or_default());
+    response.map_err(|Refusal(reason)| ApiError::invalid("upgrade", reason))
 }
 
 fn install(keys_file: &Path, input: &mut impl BufRead) -> Result<(), InstallError> {

@@ -7,12 +7,23 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 /// Names the installer's socket. The server's unit sets it.
 const SOCKET_VARIABLE: &str = "GANTRY_UPGRADE_INSTALLER";
 /// Longer than a signature or a response as JSON.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 /// Longer than `RuntimeMaxSec` of `gantry-upgrade@.service`, so that no installation follows a timeout.
 const TIMEOUT: Duration = Duration::from_secs(330);
+
+/// The response of the installer: `{"Ok":null}` or `{"Err":"REASON"}`.
+pub(crate) type Response = Result<(), Refusal>;
+
+/// Why nothing was installed. It is text because the installer may be another release, with other errors.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{0}")]
+#[serde(transparent)]
+pub(crate) struct Refusal(pub(crate) String);
 
 /// Returns the socket of the installer, if this daemon needs one.
 pub(crate) fn socket() -> Option<PathBuf> {
@@ -31,7 +42,7 @@ pub(crate) fn request(socket: &Path, signature: &str, staged: &Path) -> io::Resu
     let _ = io::copy(&mut binary, &mut stream);
     let _ = stream.shutdown(Shutdown::Write);
     let response = read_line(&mut BufReader::new(stream)).unwrap_or_default();
-    match serde_json::from_str::<Result<(), String>>(&response) {
+    match serde_json::from_str::<Response>(&response) {
         Ok(Ok(())) => Ok(()),
         Ok(Err(reason)) => Err(failed(&reason)),
         Err(_) => Err(failed(&"no response; see `journalctl -u 'gantry-upgrade@*'`")),

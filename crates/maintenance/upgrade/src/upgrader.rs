@@ -273,7 +273,7 @@ impl Upgrader {
         let reason = match run(same_command(RUNNING_BINARY), &Step::CheckConfiguration).await {
             Ok(output) if output.status.success() => return Ok(()),
             Ok(output) => first_error(&output),
-            Err(reason) => reason,
+            Err(error) => error.to_string(),
         };
         Err(self
             .invalid(format!(
@@ -295,7 +295,7 @@ impl Upgrader {
                 Ok(description) => return Ok(description),
                 Err(_) => first_error(&output),
             },
-            Err(reason) => reason,
+            Err(error) => error.to_string(),
         };
         let reason = format!("the new binary did not report its versions: {reason}");
         Err(self
@@ -330,7 +330,7 @@ impl Upgrader {
 }
 
 /// Runs a step in a child process.
-async fn run(mut command: Command, step: &Step) -> Result<Output, String> {
+async fn run(mut command: Command, step: &Step) -> io::Result<Output> {
     step.select(&mut command);
     let mut command = tokio::process::Command::from(command);
     command
@@ -345,8 +345,8 @@ async fn run(mut command: Command, step: &Step) -> Result<Output, String> {
         Ok::<Output, io::Error>(Output { status, stdout, stderr })
     };
     match tokio::time::timeout(STEP_TIMEOUT, running).await {
-        Ok(output) => output.map_err(|error| error.to_string()),
-        Err(_) => Err("timed out".to_string()),
+        Ok(output) => output,
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }
 }
 
@@ -439,6 +439,6 @@ mod tests {
         let reason = run(shell("head -c 1000000 /dev/zero"), &Step::Describe)
             .await
             .unwrap_err();
-        assert!(reason.contains("too much output"), "{reason}");
+        assert!(reason.to_string().contains("too much output"), "{reason}");
     }
 }

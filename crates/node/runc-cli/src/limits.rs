@@ -159,7 +159,7 @@ fn devices(rules: &[DeviceRuleSpec]) -> Result<DevicePolicy, OciError> {
     let mut policy = DevicePolicy::nothing();
     for (index, spec) in rules.iter().enumerate() {
         let property = || format!("linux.resources.devices[{index}]");
-        let rule = device_rule(spec).map_err(|reason| OciError::invalid(property(), reason))?;
+        let rule = device_rule(spec).map_err(|error| OciError::invalid(property(), error.to_string()))?;
         let outcome = policy.then(rule, spec.allow);
         policy = outcome.map_err(|conflict| OciError::invalid(property(), conflict.to_string()))?;
     }
@@ -172,18 +172,33 @@ fn devices(rules: &[DeviceRuleSpec]) -> Result<DevicePolicy, OciError> {
     Ok(policy)
 }
 
-fn device_rule(spec: &DeviceRuleSpec) -> Result<DeviceRule, String> {
+/// The invalid part of a device rule.
+#[derive(Debug, thiserror::Error)]
+enum DeviceRuleError {
+    #[error("invalid type '{kind}': expected 'a', 'b' or 'c'")]
+    Type { kind: String },
+    #[error("invalid device number {number}")]
+    Number { number: i64 },
+    #[error("invalid access '{letters}': expected a combination of 'r', 'w' and 'm'")]
+    Access { letters: String },
+}
+
+fn device_rule(spec: &DeviceRuleSpec) -> Result<DeviceRule, DeviceRuleError> {
     let kind = match spec.kind.as_deref().unwrap_or("a") {
         "" | "a" => DeviceKind::Any,
         "b" => DeviceKind::Block,
         "c" | "u" => DeviceKind::Character,
-        other => return Err(format!("invalid type '{other}': expected 'a', 'b' or 'c'")),
+        other => {
+            return Err(DeviceRuleError::Type {
+                kind: other.to_string(),
+            });
+        }
     };
     let number = |number: Option<i64>| match number {
         None | Some(-1) => Ok(None),
         Some(number) => u32::try_from(number)
             .map(Some)
-            .map_err(|_| format!("invalid device number {number}")),
+            .map_err(|_| DeviceRuleError::Number { number }),
     };
     let letters = spec
         .access
@@ -194,8 +209,9 @@ fn device_rule(spec: &DeviceRuleSpec) -> Result<DeviceRule, String> {
         kind,
         major: number(spec.major)?,
         minor: number(spec.minor)?,
-        access: Access::parse(letters)
-            .ok_or_else(|| format!("invalid access '{letters}': expected a combination of 'r', 'w' and 'm'"))?,
+        access: Access::parse(letters).ok_or_else(|| DeviceRuleError::Access {
+            letters: letters.to_string(),
+        })?,
     })
 }
 

@@ -210,22 +210,27 @@ impl Edit {
             return Err(conflict("was deleted and created again since it was read".to_string()));
         }
         let merged = merge("", [Some(&self.original), Some(edited), Some(live)]);
-        let merged =
-            merged.map_err(|path| conflict(format!("{path} was changed by someone else since it was read")))?;
+        let merged = merged.map_err(|error| conflict(error.to_string()))?;
         Ok(merged.unwrap_or_default())
     }
 }
 
-/// Applies the difference between the original and the edited value to the live one. Lists are not merged. The error is the path of a
-/// field that both sides have changed differently.
-fn merge(path: &str, [original, edited, live]: [Option<&Value>; 3]) -> Result<Option<Value>, String> {
+/// A field that both sides have changed differently.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{path} was changed by someone else since it was read")]
+struct MergeConflict {
+    path: String,
+}
+
+/// Applies the difference between the original and the edited value to the live one. Lists are not merged.
+fn merge(path: &str, [original, edited, live]: [Option<&Value>; 3]) -> Result<Option<Value>, MergeConflict> {
     if original == edited || edited == live || SERVER_FIELDS.contains(&path) {
         return Ok(live.cloned());
     }
     let (Some(Value::Object(ours)), Some(Value::Object(theirs))) = (edited, live) else {
         return (original == live)
             .then(|| edited.cloned())
-            .ok_or_else(|| path.to_string());
+            .ok_or_else(|| MergeConflict { path: path.to_string() });
     };
     let mut merged = Map::new();
     let base = original.and_then(Value::as_object);
@@ -329,7 +334,10 @@ mod tests {
             (json!({"a": 1, "b": 1, "c": 3, "list": [1]}), "spec.c"),
             (json!({"a": 1, "b": 1, "c": 1, "list": [3]}), "spec.list"),
         ] {
-            assert_eq!(merged(json!({"spec": spec})), Err(path.to_string()));
+            assert_eq!(
+                merged(json!({"spec": spec})),
+                Err(MergeConflict { path: path.to_string() })
+            );
         }
     }
 

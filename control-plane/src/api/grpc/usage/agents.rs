@@ -32,6 +32,20 @@ const REPLY_BYTES_MAX: usize = 128 << 10;
 /// Maximum length of a reason that an agent supplies.
 const REASON_CHARS_MAX: usize = 200;
 
+/// Why the usage of a node is missing.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum UsageError {
+    #[error("the node is down")]
+    NodeDown,
+    #[error("the node has been removed")]
+    NodeRemoved,
+    #[error("no response within {} s", CALL_TIMEOUT.as_secs())]
+    Timeout,
+    /// The call has failed, with the start of the agent's reason.
+    #[error("{reason}")]
+    Agent { reason: String },
+}
+
 /// The connections to the agents that were called recently.
 pub(super) struct Agents {
     context: Arc<Context>,
@@ -45,7 +59,7 @@ struct Link {
 
 #[derive(Clone)]
 struct Failure {
-    reason: String,
+    reason: UsageError,
     /// On the monotonic clock.
     at: DurationMs,
     pause: DurationMs,
@@ -60,13 +74,13 @@ impl Agents {
     }
 
     /// Returns a node's part of a history, or why it is missing.
-    pub(super) async fn sum(&self, node: &Node, query: UsageQuery) -> Result<UsageSums, String> {
+    pub(super) async fn sum(&self, node: &Node, query: UsageQuery) -> Result<UsageSums, UsageError> {
         self.call(node, |mut client| async move { client.sum_usage(query).await })
             .await
     }
 
     /// Returns a node's current usage, or why it is missing.
-    pub(super) async fn current(&self, node: &Node) -> Result<MeasuredNode, String> {
+    pub(super) async fn current(&self, node: &Node) -> Result<MeasuredNode, UsageError> {
         self.call(
             node,
             |mut client| async move { client.get_current_usage(Empty {}).await },
@@ -74,12 +88,12 @@ impl Agents {
         .await
     }
 
-    async fn call<T, F>(&self, node: &Node, call: impl FnOnce(NodeAgentClient<Channel>) -> F) -> Result<T, String>
+    async fn call<T, F>(&self, node: &Node, call: impl FnOnce(NodeAgentClient<Channel>) -> F) -> Result<T, UsageError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         if node.status == NodeStatus::Down {
-            return Err("the node is down".to_string());
+            return Err(UsageError::NodeDown);
         }
         let link = self.link(node);
         let pause = match link.failure().clone() {
@@ -89,12 +103,10 @@ impl Agents {
         };
         let result = match tokio::time::timeout(CALL_TIMEOUT, call(link.client.clone())).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(to_error(&status, "")
-                .reason
-                .chars()
-                .take(REASON_CHARS_MAX)
-                .collect::<String>()),
-            Err(_) => Err(format!("no response within {} s", CALL_TIMEOUT.as_secs())),
+            Ok(Err(status)) => Err(UsageError::Agent {
+                reason: to_error(&status, "").reason.chars().take(REASON_CHARS_MAX).collect(),
+            }),
+            Err(_) => Err(UsageError::Timeout),
         };
         *link.failure() = result.as_ref().err().map(|reason| Failure {
             reason: reason.clone(),

@@ -4,6 +4,7 @@ use gantry_model::{DurationMs, Timestamp};
 use gantry_proto::api::{UsageAxis, UsageCoverage};
 use gantry_proto::internal::UsageSums;
 
+use super::agents::UsageError;
 use super::selection::Selection;
 
 /// Maximum number of reasons in a reply, as `usage.proto` states it.
@@ -26,7 +27,7 @@ impl Merged {
         selection: &Selection,
         axis: UsageAxis,
         count: u32,
-        replies: Vec<Result<UsageSums, String>>,
+        replies: Vec<Result<UsageSums, UsageError>>,
     ) -> Self {
         let mut merged = Self::new(axis, count);
         merged.coverage.nodes = u32::try_from(selection.total).unwrap_or(u32::MAX);
@@ -102,7 +103,7 @@ impl Merged {
 }
 
 /// The name of a node and when it joined, and its history or why that is missing.
-type NodeReply<'a> = ((&'a str, Timestamp), Result<UsageSums, String>);
+type NodeReply<'a> = ((&'a str, Timestamp), Result<UsageSums, UsageError>);
 
 #[cfg(test)]
 mod tests {
@@ -110,7 +111,7 @@ mod tests {
 
     const OLD: Timestamp = Timestamp(0);
 
-    fn sums(first: u32, values: &[u64]) -> Result<UsageSums, String> {
+    fn sums(first: u32, values: &[u64]) -> Result<UsageSums, UsageError> {
         let values = values.iter().flat_map(|value| [*value, 0, 0]).collect();
         Ok(UsageSums { first, values })
     }
@@ -143,7 +144,7 @@ mod tests {
         let (values, coverage) = merge(vec![
             (("restarted", OLD), sums(2, &[1, 1])),
             (("stuck", OLD), sums(0, &[5])),
-            (("down", OLD), Err("the node is down".to_string())),
+            (("down", OLD), Err(UsageError::NodeDown)),
         ]);
         assert_eq!((values.as_str(), coverage.nodes_covered), ("[10.0, NaN, 2.0, 2.0]", 2));
         assert!(coverage.gaps[0].starts_with("node restarted has only the last 1 min"));
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn replies_and_reasons_are_bounded() {
         let mut replies = vec![(("a", OLD), sums(0, &[1; 100])), (("b", OLD), sums(u32::MAX, &[1]))];
-        replies.extend(vec![(("c", OLD), Err(String::new())); 20]);
+        replies.extend(vec![(("c", OLD), Err(UsageError::Timeout)); 20]);
         let (values, coverage) = merge(replies);
         assert_eq!(
             (values.as_str(), coverage.gaps.len()),

@@ -23,6 +23,7 @@ use prost::Message;
 use tokio::sync::OnceCell;
 use tonic::Request;
 
+use self::agents::UsageError;
 use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::context::current_call::Call;
@@ -170,10 +171,10 @@ impl UsageService {
         let now = self.context.env.now();
         let measured = match node {
             Some(node) => self.agents.current(&node).await,
-            None => Err("the node has been removed".to_string()),
+            None => Err(UsageError::NodeRemoved),
         };
-        let mut measured = measured.unwrap_or_else(|gap| MeasuredNode {
-            gap,
+        let mut measured = measured.unwrap_or_else(|error| MeasuredNode {
+            gap: error.to_string(),
             ..MeasuredNode::default()
         });
         measured.node = id.to_string();

@@ -26,8 +26,8 @@ use tokio_rustls::TlsConnector;
 use crate::agents::replica_connection::Connection;
 use crate::api::kubernetes::proxy;
 use crate::api::kubernetes::streams::Sessions;
-use crate::context::Context;
-use crate::operations::webhook_client::{connect_to_service, verifier};
+use crate::context::{Context, TrustError};
+use crate::operations::webhook_client::{EndpointError, connect_to_service, verifier};
 
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +52,7 @@ pub struct Query<'a> {
 /// Returns a TLS connection to the server of an APIService, or 503.
 pub async fn connect(context: &Context, service: &Value) -> Result<Box<dyn Connection>, Status> {
     let connected = timeout(CONNECT_TIMEOUT, open(context, service).boxed()).await;
-    let connected = connected.unwrap_or_else(|_| Err(format!("no connection within {CONNECT_TIMEOUT:?}")));
+    let connected = connected.unwrap_or(Err(BackendError::Timeout));
     connected.map_err(|why| unavailable(service, why))
 }
 
@@ -176,18 +176,41 @@ async fn exchange(context: &Context, service: &Value, query: Query<'_>) -> Resul
     Err(status)
 }
 
-async fn open(context: &Context, service: &Value) -> Result<Box<dyn Connection>, String> {
-    let connector = connector(context, service)?;
-    let name = ServerName::try_from(host(service)).map_err(reason)?;
-    let reference = service.at("spec.service");
-    let port = u16::try_from(reference.integer("port").unwrap_or(443)).map_err(reason)?;
-    let stream = connect_to_service(context, reference, port).await?;
-    Ok(Box::new(connector.connect(name, stream).await.map_err(reason)?))
+/// Why there is no connection to the server of an APIService.
+#[derive(Debug, thiserror::Error)]
+enum BackendError {
+    #[error("no connection within {CONNECT_TIMEOUT:?}")]
+    Timeout,
+    #[error(transparent)]
+    InvalidName(#[from] rustls::pki_types::InvalidDnsNameError),
+    #[error(transparent)]
+    InvalidPort(#[from] std::num::TryFromIntError),
+    #[error(transparent)]
+    Cluster(#[from] gantry_model::ApiError),
+    #[error(transparent)]
+    ClientCertificate(#[from] gantry_pki::PkiError),
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+    #[error(transparent)]
+    TlsConfig(#[from] rustls::Error),
+    #[error(transparent)]
+    Connect(#[from] EndpointError),
+    #[error(transparent)]
+    Handshake(#[from] std::io::Error),
 }
 
-fn connector(context: &Context, service: &Value) -> Result<TlsConnector, String> {
+async fn open(context: &Context, service: &Value) -> Result<Box<dyn Connection>, BackendError> {
+    let connector = connector(context, service)?;
+    let name = ServerName::try_from(host(service))?;
+    let reference = service.at("spec.service");
+    let port = u16::try_from(reference.integer("port").unwrap_or(443))?;
+    let stream = connect_to_service(context, reference, port).await?;
+    Ok(Box::new(connector.connect(name, stream).await?))
+}
+
+fn connector(context: &Context, service: &Value) -> Result<TlsConnector, BackendError> {
     let state = context.raft.state();
-    let identity = FrontProxy::derive(&context.cluster(&state).map_err(reason)?.root).map_err(reason)?;
+    let identity = FrontProxy::derive(&context.cluster(&state)?.root)?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let trust: Arc<dyn ServerCertVerifier> = if service.is_true("spec.insecureSkipTLSVerify") {
         Arc::new(InsecureVerifier(Arc::clone(&provider)))
@@ -195,12 +218,11 @@ fn connector(context: &Context, service: &Value) -> Result<TlsConnector, String>
         verifier(service.text("spec.caBundle"))?
     };
     let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(reason)?
+        .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(trust)
         .with_client_auth_cert(vec![identity.certificate], identity.key.into());
-    Ok(TlsConnector::from(Arc::new(config.map_err(reason)?)))
+    Ok(TlsConnector::from(Arc::new(config?)))
 }
 
 fn host(service: &Value) -> String {
@@ -218,10 +240,6 @@ fn unavailable(service: &Value, why: impl Display) -> Status {
         service.text("metadata.name")
     );
     Status::new(503, "ServiceUnavailable", message)
-}
-
-fn reason(error: impl Display) -> String {
-    error.to_string()
 }
 
 #[cfg(test)]

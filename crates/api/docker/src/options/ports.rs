@@ -9,6 +9,21 @@ use super::invalid;
 
 const HINT: &str = "use [ADDRESS:][PORT:]PORT[/udp], such as 8080:80, 127.0.0.1::80 or 8000-8003:8000-8003";
 
+/// The invalid part of a port mapping.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PortError {
+    #[error("invalid protocol '{name}': expected tcp or udp")]
+    Protocol { name: String },
+    #[error("the host and container port ranges differ in length")]
+    RangeLengths,
+    #[error("invalid IP address '{address}'")]
+    Address { address: String },
+    #[error("invalid port '{part}'")]
+    Number { part: String },
+    #[error("invalid port range '{ports}': start exceeds end")]
+    ReversedRange { ports: String },
+}
+
 /// Returns the container's side of a port, such as `80/tcp`.
 #[must_use]
 pub fn key(port: &PortSpec) -> String {
@@ -20,13 +35,15 @@ pub fn parse(option: &str, text: &str) -> Result<Vec<PortSpec>, ApiError> {
     specs(text).map_err(|reason| invalid(option, text, reason, HINT))
 }
 
-fn specs(text: &str) -> Result<Vec<PortSpec>, String> {
+fn specs(text: &str) -> Result<Vec<PortSpec>, PortError> {
     let (rest, protocol) = match text.rsplit_once('/') {
         None => (text, Protocol::Tcp),
         Some((rest, name)) if name.eq_ignore_ascii_case("tcp") => (rest, Protocol::Tcp),
         Some((rest, name)) if name.eq_ignore_ascii_case("udp") => (rest, Protocol::Udp),
         Some((_, other)) => {
-            return Err(format!("invalid protocol '{other}': expected tcp or udp"));
+            return Err(PortError::Protocol {
+                name: other.to_string(),
+            });
         }
     };
     let (address, published, target) = split(rest)?;
@@ -40,7 +57,7 @@ fn specs(text: &str) -> Result<Vec<PortSpec>, String> {
     // A host range for a single container port lets the node choose from the range.
     let choice = published.filter(|(first, last)| count == 0 && last > first);
     if choice.is_none() && published.is_some_and(|(first, last)| last - first != count) {
-        return Err("the host and container port ranges differ in length".to_string());
+        return Err(PortError::RangeLengths);
     }
     let spec = |offset: u16| PortSpec {
         target: targets.0 + offset,
@@ -56,7 +73,7 @@ fn specs(text: &str) -> Result<Vec<PortSpec>, String> {
 }
 
 /// Splits into the address, the published ports and the target ports.
-fn split(rest: &str) -> Result<(Option<IpAddr>, &str, &str), String> {
+fn split(rest: &str) -> Result<(Option<IpAddr>, &str, &str), PortError> {
     let (before, target) = rest.rsplit_once(':').unwrap_or(("", rest));
     let (address, published) = if before.contains(':') || before.starts_with('[') {
         before.rsplit_once(':').unwrap_or((before, ""))
@@ -68,21 +85,25 @@ fn split(rest: &str) -> Result<(Option<IpAddr>, &str, &str), String> {
     }
     let plain = address.trim_start_matches('[').trim_end_matches(']');
     let parsed = plain.parse();
-    let address = parsed.map_err(|_| format!("invalid IP address '{address}'"))?;
+    let address = parsed.map_err(|_| PortError::Address {
+        address: address.to_string(),
+    })?;
     Ok((Some(address), published, target))
 }
 
 /// Parses `PORT[-PORT]` into the first and the last port.
-pub(crate) fn range(ports: &str) -> Result<(u16, u16), String> {
+pub(crate) fn range(ports: &str) -> Result<(u16, u16), PortError> {
     let number = |part: &str| {
         let parsed = part.parse().ok().filter(|port: &u16| *port > 0);
-        parsed.ok_or_else(|| format!("invalid port '{part}'"))
+        parsed.ok_or_else(|| PortError::Number { part: part.to_string() })
     };
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
     let first = number(first)?;
     let last = number(last)?;
     if last < first {
-        return Err(format!("invalid port range '{ports}': start exceeds end"));
+        return Err(PortError::ReversedRange {
+            ports: ports.to_string(),
+        });
     }
     Ok((first, last))
 }

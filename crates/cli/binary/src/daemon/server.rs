@@ -10,7 +10,7 @@ use gantry_cli_library::{Outcome, address};
 use gantry_control_plane::backup::{BackupSchedule, Recipient};
 use gantry_control_plane::{JoinConfig, SERVER_PORT, ServerConfig};
 use gantry_env::{WriteOptions, read_checksummed, write_checksummed};
-use gantry_model::{ApiError, DurationMs};
+use gantry_model::DurationMs;
 use gantry_upgrade::RemoteUpgrade;
 
 use super::data_owner::become_owner;
@@ -135,7 +135,7 @@ fn install_upgrade(policy: &RemoteUpgrade) -> Outcome {
         RemoteUpgrade::SignedBy(keys_file) => Ok(keys_file.as_path()),
         RemoteUpgrade::Refused(reason) => Err(*reason),
     };
-    gantry_upgrade::run_installer(keys_file).map_err(|reason| ApiError::invalid("upgrade", reason).into())
+    Ok(gantry_upgrade::run_installer(keys_file)?)
 }
 
 /// Returns the advertised address. An address given here or to `cluster init` is saved and used until another one is

@@ -14,6 +14,7 @@ use gantry_proto::api::NamespaceSummary;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::Table;
+use crate::value_error::ValueError;
 use crate::workflows::access::warn_of_host_access;
 
 #[derive(Debug, Subcommand)]
@@ -92,14 +93,14 @@ enum Setting {
 }
 
 /// Parses a node's name, a constraint, or `*`.
-fn parse_node(text: &str) -> Result<Constraint, String> {
+fn parse_node(text: &str) -> Result<Constraint, ValueError> {
     let constraint = match text {
         "*" => "node.id exists".to_string(),
         _ if text.contains(['=', ' ', '<', '>']) => text.to_string(),
-        _ if text.contains(',') => return Err("repeat the option for each node".to_string()),
+        _ if text.contains(',') => return Err(ValueError::NodeList),
         name => format!("node.hostname=={name}"),
     };
-    constraint.parse::<Constraint>().map_err(|error| error.to_string())
+    Ok(constraint.parse()?)
 }
 
 /// Appends the entries that a list does not have yet.

@@ -23,6 +23,7 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::{self, Failure, Outcome};
 use crate::output;
+use crate::value_error::ValueError;
 use crate::workflows::names;
 
 /// Maximum bytes per message, and the messages that are queued per connection.
@@ -53,12 +54,12 @@ pub struct PortForwardArgs {
 }
 
 /// Parses the local and the remote port.
-fn ports(text: &str) -> Result<(u16, u16), String> {
+fn ports(text: &str) -> Result<(u16, u16), ValueError> {
     let (local, remote) = text.split_once(':').unwrap_or((text, text));
     let local = if local.is_empty() { Ok(0) } else { local.parse::<u16>() };
     match (local, remote.parse::<u16>()) {
         (Ok(local), Ok(remote @ 1..)) => Ok((local, remote)),
-        _ => Err("expected PORT, LOCAL_PORT:PORT or :PORT, with ports from 1 to 65535".to_string()),
+        _ => Err(ValueError::ForwardedPorts),
     }
 }
 

@@ -4,6 +4,8 @@ pub use gantry_docker::render::{duration as docker, time as precise};
 pub use gantry_doctor::age::{ago, short, since};
 use gantry_model::{DurationMs, Timestamp};
 
+use crate::value_error::ValueError;
+
 /// Formats a time as `in 23h`, or as `3m ago` if it has passed.
 pub fn until(now: Timestamp, then: Timestamp) -> String {
     if then > now {
@@ -18,7 +20,7 @@ pub fn until(now: Timestamp, then: Timestamp) -> String {
 ///
 /// # Errors
 /// Fails if the text is neither.
-pub fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+pub fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, ValueError> {
     if let Ok(duration) = text.parse::<DurationMs>() {
         return Ok(Timestamp(now.0.saturating_sub(duration.0)));
     }
@@ -39,9 +41,7 @@ pub fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     let time = text
         .parse::<jiff::Timestamp>()
         .or_else(|_| local().map(|time| time.timestamp()));
-    let time = time.map_err(|_| {
-        format!("invalid time '{text}': expected a duration such as 10m or a timestamp such as 2026-11-23T10:45:00Z")
-    })?;
+    let time = time.map_err(|_| ValueError::Time { text: text.to_string() })?;
     Ok(Timestamp(u64::try_from(time.as_millisecond()).unwrap_or(0)))
 }
 

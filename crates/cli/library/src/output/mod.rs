@@ -165,8 +165,8 @@ fn render_one(template: template::FormatTemplate, (json, docker): (&Value, &Valu
     template.objects(std::iter::once(&object)).map_err(template_error)
 }
 
-fn template_error(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("--format: {reason}"))
+fn template_error(error: template::FormatError) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, format!("--format: {error}"))
 }
 
 impl Format {

@@ -28,6 +28,16 @@ const USER_KEYED_FIELDS: [&str; 9] = [
     "generic",
 ];
 
+/// Why a template cannot be rendered.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants and their fields")]
+pub enum FormatError {
+    #[error("unknown field {key}; top-level fields are {}", known.join(", "))]
+    UnknownField { key: String, known: Vec<String> },
+    #[error(transparent)]
+    Template(TemplateError),
+}
+
 /// The template given with `--format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FormatTemplate {
@@ -55,7 +65,7 @@ impl FormatTemplate {
     ///
     /// # Errors
     /// Fails if the template is invalid.
-    pub fn objects<'a>(self, objects: impl Iterator<Item = &'a Json>) -> Result<String, String> {
+    pub fn objects<'a>(self, objects: impl Iterator<Item = &'a Json>) -> Result<String, FormatError> {
         let template = parse(&unescape(self.text()))?;
         objects.map(|object| Ok(execute(&template, object)? + "\n")).collect()
     }
@@ -65,7 +75,7 @@ impl FormatTemplate {
     ///
     /// # Errors
     /// See [`Self::objects`]. Fails only if the template fits none of the lists.
-    pub fn lists(self, tables: &[&Table]) -> Result<(String, usize), String> {
+    pub fn lists(self, tables: &[&Table]) -> Result<(String, usize), FormatError> {
         let (heading, text) = match self.text().strip_prefix(TABLE) {
             Some(text) => (Some(titles(&unescape(text))), text),
             None => (None, self.text()),
@@ -74,22 +84,22 @@ impl FormatTemplate {
         let mut lines = Vec::new();
         let mut omitted = 0;
         let mut fits = false;
-        let mut last_error = String::new();
+        let mut last_error = None;
         for table in tables {
             let rows = self.row_data(table).map(|object| execute(&template, &object));
-            match rows.collect::<Result<Vec<String>, String>>() {
+            match rows.collect::<Result<Vec<String>, FormatError>>() {
                 Ok(rows) => {
                     fits = true;
                     lines.extend(rows);
                 }
-                Err(reason) => {
+                Err(error) => {
                     omitted += table.rows.len();
-                    last_error = reason;
+                    last_error = Some(error);
                 }
             }
         }
-        if !fits {
-            return Err(last_error);
+        if !fits && let Some(error) = last_error {
+            return Err(error);
         }
         let text = match heading {
             None => lines.iter().map(|line| format!("{line}\n")).collect(),
@@ -144,15 +154,15 @@ fn with_go_names(own: &Json) -> Json {
     }
 }
 
-fn parse(text: &str) -> Result<Template, String> {
+fn parse(text: &str) -> Result<Template, FormatError> {
     // `.Label` is a method in Docker, and an equivalent function here.
     let text = text.replace(".Label \"", "label . \"");
     functions(Template::new("format").missing_key(MissingKey::Error))
         .parse(&text)
-        .map_err(|error| error.to_string())
+        .map_err(FormatError::Template)
 }
 
-fn execute(template: &Template, object: &Json) -> Result<String, String> {
+fn execute(template: &Template, object: &Json) -> Result<String, FormatError> {
     let render = |object: &Json| {
         let data = gotmpl::to_value(object)?;
         template.execute_to_string(&data)
@@ -168,10 +178,10 @@ fn execute(template: &Template, object: &Json) -> Result<String, String> {
     }
     rendered.map_err(|error| match (error, object) {
         (TemplateError::MissingKey { key }, Json::Object(fields)) => {
-            let known: Vec<&str> = fields.keys().map(String::as_str).collect();
-            format!("unknown field {key}; top-level fields are {}", known.join(", "))
+            let known = fields.keys().cloned().collect();
+            FormatError::UnknownField { key, known }
         }
-        (error, _) => error.to_string(),
+        (error, _) => FormatError::Template(error),
     })
 }
 
@@ -332,6 +342,7 @@ mod tests {
         FormatTemplate::new(text.to_string())
             .lists(&[&table])
             .map(|(text, _)| text)
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -367,12 +378,16 @@ mod tests {
                 1,
             ),
         ] {
-            assert_eq!(shown(text), Ok((expected.to_string(), omitted)), "{text}");
+            assert_eq!(shown(text).unwrap(), (expected.to_string(), omitted), "{text}");
         }
         assert!(shown("{{.Revision}} {{.Image}}").is_err(), "no list has both");
         let empty = Table::new(&["NAME"]);
         let shown = FormatTemplate::new("{{.Revision}}".to_string()).lists(&[&empty, &containers]);
-        assert_eq!(shown, Ok((String::new(), 1)), "an empty list may match the template");
+        assert_eq!(
+            shown.unwrap(),
+            (String::new(), 1),
+            "an empty list may match the template"
+        );
     }
 
     #[test]
@@ -381,10 +396,7 @@ mod tests {
         let expected = json!({"ImageDigest": "x", "Labels": {"tier": "a"}, "Spec": {"Environment": {"path": "/"}}});
         assert_eq!(template_data(&own, &Json::Null), expected);
         let shown = |text: &str| FormatTemplate::new(text.to_string()).objects(std::iter::once(&expected));
-        assert_eq!(
-            shown("{{.Labels.tier}} {{.Labels.other}}").as_deref(),
-            Ok("a <no value>\n")
-        );
+        assert_eq!(shown("{{.Labels.tier}} {{.Labels.other}}").unwrap(), "a <no value>\n");
         assert!(shown("{{.Labels.other}} {{.Other}}").is_err());
     }
 

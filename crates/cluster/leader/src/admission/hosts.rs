@@ -34,18 +34,28 @@ pub const ANNOTATION: &str = "gantry.io/hosts";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Assignments(BTreeMap<HostPattern, Vec<String>>);
 
+/// The invalid part of a list of [`Assignments`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants and their fields")]
+pub enum AssignmentError {
+    #[error("invalid entry {entry:?}: expected HOSTNAME=NAMESPACE,NAMESPACE")]
+    Entry { entry: String },
+    #[error(transparent)]
+    Hostname(#[from] InvalidHostname),
+}
+
 impl Assignments {
     /// Parses entries such as `shop.example.com=shop,blog`, which white space separates.
     ///
     /// # Errors
-    /// Fails with a message if an entry is malformed.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Fails if an entry is malformed.
+    pub fn parse(text: &str) -> Result<Self, AssignmentError> {
         let mut assigned = BTreeMap::<HostPattern, Vec<String>>::new();
         for entry in text.split_whitespace() {
             let Some((host, names)) = split_entry(entry) else {
-                return Err(format!(
-                    "invalid entry {entry:?}: expected HOSTNAME=NAMESPACE,NAMESPACE"
-                ));
+                return Err(AssignmentError::Entry {
+                    entry: entry.to_string(),
+                });
             };
             let namespaces = assigned.entry(host_pattern(host)?).or_default();
             namespaces.extend(names.split(',').map(str::to_string));
@@ -417,16 +427,25 @@ pub fn set_namespace(listener: &str) -> Option<&str> {
     listener.split_once('/').map(|(namespace, _)| namespace)
 }
 
+/// A hostname of the Gateway API that is no DNS name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("hostname {hostname:?} is no valid DNS name")]
+pub struct InvalidHostname {
+    hostname: String,
+}
+
 /// Parses a hostname of the Gateway API, in which a wildcard stands for any number of labels.
 ///
 /// # Errors
-/// Fails with a message if it is no DNS name.
-pub fn host_pattern(hostname: &str) -> Result<HostPattern, String> {
+/// Fails if it is no DNS name.
+pub fn host_pattern(hostname: &str) -> Result<HostPattern, InvalidHostname> {
     match hostname.parse::<HostPattern>() {
         _ if hostname.is_empty() => Ok(HostPattern::Any),
         Ok(HostPattern::Wildcard(domain)) => Ok(HostPattern::Suffix(domain)),
         Ok(pattern) => Ok(pattern),
-        Err(_) => Err(format!("hostname {hostname:?} is no valid DNS name")),
+        Err(_) => Err(InvalidHostname {
+            hostname: hostname.to_string(),
+        }),
     }
 }
 

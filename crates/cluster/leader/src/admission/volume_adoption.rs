@@ -108,7 +108,7 @@ fn new_promotion(
 ) -> Result<VolumeMove, ApiError> {
     let chosen = taken_with(state, record, standby)?;
     let mut promotion = new_adoption(state, now, id, record, &chosen)?;
-    let group = MoveGroup::to_replace(state, record).map_err(|reason| refused(record, &reason))?;
+    let group = MoveGroup::to_replace(state, record).map_err(|error| refused(record, &error.to_string()))?;
     for key in group.keys.iter().filter(|key| **key != record.key) {
         let other = find_volume(state, key)?;
         let chosen = taken_with(state, other, standby)?;
@@ -160,7 +160,7 @@ fn new_adoption(
     if chosen.iter().any(|candidate| candidate.is_in_move(state)) {
         return Err(refused(record, "that standby copy is in use").hint("run `gantry volume promote`"));
     }
-    adoption::check_target(state, record, first.node).map_err(|reason| refused(record, &reason))?;
+    adoption::check_target(state, record, first.node).map_err(|error| refused(record, &error.to_string()))?;
     check_constraints(state, record, first.node)?;
     let mut started = adoption::new_adoption(state, now, id, record, chosen);
     // The transfer holds one copy for each volume, so a second copy of a volume has overwritten the first.

@@ -14,6 +14,8 @@
 //!
 //! While alpha is down, its replicas may still be writing. Unless they hold a lease, the last two then need `--force`.
 
+use std::fmt::Display;
+
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::spec::LocalKind;
 use gantry_model::volume_copy::CopyKind;
@@ -50,7 +52,7 @@ pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -
     let Some(target) = state.node(request.target) else {
         return Err(ApiError::not_found(format!("node {}", request.target), "not found"));
     };
-    let group = MoveGroup::of(state, volume).map_err(|reason| cannot("move", volume, &reason))?;
+    let group = MoveGroup::of(state, volume).map_err(|reason| cannot("move", volume, reason))?;
     if let Some(current) = group.current_move(state) {
         // A client repeats its request if it has lost the reply.
         if current.transfer.origin == Origin::Source && current.transfer.target == target.id {
@@ -60,10 +62,10 @@ pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -
         return Err(ApiError::conflict(volume.describe(), reason)
             .hint("wait for that move, or cancel it with `gantry volume move --cancel`"));
     }
-    check_source(state, group.source).map_err(|reason| cannot("move", volume, &reason))?;
+    check_source(state, group.source).map_err(|reason| cannot("move", volume, reason))?;
     group
         .check_target(state, target)
-        .map_err(|reason| cannot("move", volume, &reason))?;
+        .map_err(|reason| cannot("move", volume, reason))?;
     let mut record = writes::new_move(state, now, id, (volume, group), target.id);
     record.rate_limit = request.rate_limit;
     let transaction = writes::create(state, record);
@@ -71,7 +73,7 @@ pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -
 }
 
 /// Returns the error for a request that the volume's situation does not allow.
-fn cannot(verb: &str, volume: &VolumeRecord, reason: &str) -> ApiError {
+fn cannot(verb: &str, volume: &VolumeRecord, reason: impl Display) -> ApiError {
     ApiError::conflict(volume.describe(), format!("cannot {verb}: {reason}"))
 }
 
@@ -79,21 +81,33 @@ fn no_change(now: Timestamp) -> Decision {
     Decision::from(Transaction::new(now, Vec::new()))
 }
 
+/// Why a node cannot send volumes.
+#[derive(Debug, thiserror::Error)]
+enum SourceError {
+    #[error("its node was removed")]
+    Removed,
+    #[error("node {node} is down")]
+    Down { node: String },
+    #[error("node {node} is already the source of {OUTGOING_MAX} moves")]
+    TooManyMoves { node: String },
+}
+
 /// Checks that a node can send one more group of volumes.
-fn check_source(state: &State, id: NodeId) -> Result<(), String> {
-    let node = state.node(id).ok_or("its node was removed")?;
+fn check_source(state: &State, id: NodeId) -> Result<(), SourceError> {
+    let node = state.node(id).ok_or(SourceError::Removed)?;
     if !state.is_ready(id) {
-        return Err(format!("node {} is down", node.name));
+        return Err(SourceError::Down {
+            node: node.name.clone(),
+        });
     }
     // The source of a failover sends nothing.
     let outgoing = state.volume_moves().filter(|volume_move| {
         volume_move.transfer.source == id && volume_move.phase.is_running() && !volume_move.transfer.is_failover()
     });
     if outgoing.count() >= OUTGOING_MAX {
-        return Err(format!(
-            "node {} is already the source of {OUTGOING_MAX} moves",
-            node.name
-        ));
+        return Err(SourceError::TooManyMoves {
+            node: node.name.clone(),
+        });
     }
     Ok(())
 }
@@ -120,7 +134,7 @@ pub fn promote(
             return Ok((current.id(), no_change(now)));
         }
         let reason = format!("it is part of the {}", describe(state, current));
-        return Err(cannot("promote", volume, &reason));
+        return Err(cannot("promote", volume, reason));
     }
     if let Some(record) = state.standby_of(key)
         && state.standby_taken_at(record).is_some()
@@ -149,7 +163,7 @@ fn check_promotion(state: &State, volume: &VolumeRecord, record: &VolumeMove, ta
         let hint = format!("run `gantry volume move {} {}`", volume.name, target.name);
         return Err(cannot("promote", volume, reason).hint(hint));
     }
-    standby::check_target(state, record, target).map_err(|reason| cannot("promote", volume, &reason))
+    standby::check_target(state, record, target).map_err(|reason| cannot("promote", volume, reason))
 }
 
 /// A user's request to replace a volume with a backup.
@@ -231,8 +245,9 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
     };
     if let Some(current) = group.current_move(state) {
         let reason = format!("it is part of the {}", describe(state, current));
-        return Err(cannot("restore", volume, &reason)
-            .hint("wait for its end, or cancel it with `gantry volume move --cancel`"));
+        return Err(
+            cannot("restore", volume, reason).hint("wait for its end, or cancel it with `gantry volume move --cancel`")
+        );
     }
     let mut record = writes::new_move(state, now, id, (volume, group), target);
     record.transfer.origin = Origin::Backup;
@@ -258,17 +273,17 @@ fn restore_elsewhere(
     volume: &VolumeRecord,
     requested: Option<NodeId>,
 ) -> Result<(MoveGroup, NodeId), ApiError> {
-    let group = MoveGroup::to_replace(state, volume).map_err(|reason| cannot("restore", volume, &reason))?;
+    let group = MoveGroup::to_replace(state, volume).map_err(|reason| cannot("restore", volume, reason))?;
     if let Some(other) = without_backup(state, &group) {
         let reason = format!("its replicas also use {}, without a backup", other.describe());
-        return Err(cannot("restore", volume, &reason)
+        return Err(cannot("restore", volume, reason)
             .hint("to give that data up, run `gantry node rm --abandon-volumes NODE`, and restore again"));
     }
     let choice = match requested.and_then(|id| state.node(id)) {
         Some(node) => group.check_target(state, node).map(|()| node.id),
         None => group.choose_target(state),
     };
-    let target = choice.map_err(|reason| cannot("restore", volume, &reason))?;
+    let target = choice.map_err(|reason| cannot("restore", volume, reason))?;
     Ok((group, target))
 }
 

@@ -12,14 +12,30 @@ use std::collections::BTreeMap;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
-use gantry_model::panic::contain;
+use gantry_model::panic::{Panic, contain};
+use gantry_model::validate::Violations;
 use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{ServicePlan, View, reconcile};
-use gantry_state::{Key, NewEvent, Op, Precondition, State};
+use gantry_state::{Key, NewEvent, Op, Precondition, PreconditionFailure, State};
 
 /// Time until a quarantined service is retried. The cause may be elsewhere, such as in a node's record, and may be gone
 /// by then.
 const RETRY_AFTER: DurationMs = DurationMs::secs(300);
+
+/// Why a service is quarantined.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum QuarantineReason {
+    #[error("a change that it needs is too large for a Raft entry")]
+    TooLarge,
+    #[error("internal error: a change that it needs cannot be applied")]
+    NotApplicable,
+    #[error("invalid spec: {violations}")]
+    InvalidSpec { violations: Violations },
+    #[error("internal error: its plan is always rejected: {failure}")]
+    AlwaysRejected { failure: Box<PreconditionFailure> },
+    #[error(transparent)]
+    Panic(#[from] Panic),
+}
 
 /// The controller's memory of failures. Only the reason of a quarantine is stored: a new leader retries at once.
 #[derive(Debug, Default)]
@@ -29,7 +45,7 @@ pub(super) struct Quarantine {
     /// When each quarantined service is tried again.
     retry_at: BTreeMap<ServiceId, Timestamp>,
     /// Services that a failed pass was traced to, with the reason, until that is stored.
-    culprits: BTreeMap<ServiceId, String>,
+    culprits: BTreeMap<ServiceId, QuarantineReason>,
     /// Services of failed passes, with the number of operations that one transaction may hold for each.
     suspects: BTreeMap<ServiceId, usize>,
 }
@@ -40,7 +56,7 @@ impl Quarantine {
         &mut self,
         view: &View<'_>,
         id: ServiceId,
-        fault: Option<&String>,
+        fault: Option<&Panic>,
         ids: &mut dyn FnMut() -> ReplicaId,
     ) -> ServicePlan {
         let Some(service) = view.state.service(id) else {
@@ -62,7 +78,7 @@ impl Quarantine {
             }
         }
         let planned = match fault.filter(|_| !service.deleting) {
-            Some(reason) => Err(reason.clone()),
+            Some(panic) => Err(panic.clone().into()),
             None => self.try_plan(view, service, ids),
         };
         match planned {
@@ -73,7 +89,7 @@ impl Quarantine {
                 self.retry_at.insert(id, at);
                 ServicePlan {
                     wake_at: Some(at),
-                    ..mark(view.state, service, truncate(&reason, MESSAGE_BYTES_MAX))
+                    ..mark(view.state, service, truncate(&reason.to_string(), MESSAGE_BYTES_MAX))
                 }
             }
         }
@@ -84,7 +100,7 @@ impl Quarantine {
         view: &View<'_>,
         service: &Service,
         ids: &mut dyn FnMut() -> ReplicaId,
-    ) -> Result<ServicePlan, String> {
+    ) -> Result<ServicePlan, QuarantineReason> {
         if let Some(reason) = self.culprits.remove(&service.id) {
             return Err(reason);
         }
@@ -92,17 +108,19 @@ impl Quarantine {
         // Deleting does not depend on the spec.
         if !service.deleting && self.validated.get(&service.id) != Some(&modified) {
             let valid = service.spec.validate();
-            valid.map_err(|violations| format!("invalid spec: {violations}"))?;
+            valid.map_err(|violations| QuarantineReason::InvalidSpec { violations })?;
             self.validated.insert(service.id, modified);
         }
-        let plan = contain(|| reconcile(view, service.id, ids)).map_err(|panic| panic.to_string())?;
+        let plan = contain(|| reconcile(view, service.id, ids))?;
         // A plan rejected by the very state it was computed from would be retried forever.
         match plan
             .require
             .iter()
             .find_map(|precondition| view.state.check_precondition(precondition, 0))
         {
-            Some(failure) => Err(format!("internal error: its plan is always rejected: {failure}")),
+            Some(failure) => Err(QuarantineReason::AlwaysRejected {
+                failure: Box::new(failure),
+            }),
             None => Ok(plan),
         }
     }
@@ -125,7 +143,7 @@ impl Quarantine {
     }
 
     /// Records that a pass over `services` failed as a whole. `divisible` is the number of its operations if fewer may succeed.
-    pub(super) fn pass_failed(&mut self, services: &[ServiceId], divisible: usize, reason: String) {
+    pub(super) fn pass_failed(&mut self, services: &[ServiceId], divisible: usize, reason: QuarantineReason) {
         match services {
             [only] if divisible > 1 => {
                 self.suspects.insert(*only, divisible / 2);

@@ -211,19 +211,33 @@ fn has_current_report(state: &State, node: &Node) -> bool {
     state.is_ready(node.id) && !node.facts.is_outdated
 }
 
+/// Why a node cannot adopt a copy now.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TargetError {
+    #[error("node {node} is down")]
+    Down { node: String },
+    #[error("node {node} has the volume of an earlier claim under this name")]
+    NameTaken { node: String },
+    #[error("node {node} is retiring its copy from the last move")]
+    Retiring { node: String },
+}
+
 /// Checks that a node can make one of its copies the volume now.
-pub(crate) fn check_target(state: &State, record: &VolumeRecord, node: &Node) -> Result<(), String> {
+pub(crate) fn check_target(state: &State, record: &VolumeRecord, node: &Node) -> Result<(), TargetError> {
     if !has_current_report(state, node) {
-        return Err(format!("node {} is down", node.name));
+        return Err(TargetError::Down {
+            node: node.name.clone(),
+        });
     }
     if record.kind == LocalKind::Named && has_released_namesake(state, record, node.id) {
-        return Err(format!(
-            "node {} has the volume of an earlier claim under this name",
-            node.name
-        ));
+        return Err(TargetError::NameTaken {
+            node: node.name.clone(),
+        });
     }
     if is_retiring(state, record, node.id) {
-        return Err(format!("node {} is retiring its copy from the last move", node.name));
+        return Err(TargetError::Retiring {
+            node: node.name.clone(),
+        });
     }
     Ok(())
 }

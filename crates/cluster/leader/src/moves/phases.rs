@@ -22,7 +22,7 @@ use gantry_model::object::Node;
 use gantry_model::volume_move::{CopyState, MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_reconcile::View;
-use gantry_reconcile::moves::{MoveGroup, is_evacuating, is_given_up, stop_blocker, unfenced_user, users};
+use gantry_reconcile::moves::{MoveError, MoveGroup, is_evacuating, is_given_up, stop_blocker, unfenced_user, users};
 use gantry_state::{State, Transaction};
 
 use super::recovery::{self, reported};
@@ -58,7 +58,7 @@ fn advance_before_switch(view: &View<'_>, record: &VolumeMove) -> Option<Transac
         Ok(None) => None,
         Ok(Some(MovePhase::Activating)) => Some(writes::switch(state, now, record, MovePhase::Activating)),
         Ok(Some(phase)) => Some(writes::enter(state, now, record, phase)),
-        Err(reason) => Some(writes::fail(state, now, record, &reason)),
+        Err(reason) => Some(writes::fail(state, now, record, &reason.to_string())),
     }
 }
 
@@ -90,8 +90,36 @@ fn has_source_retired(state: &State, record: &VolumeMove) -> bool {
         || reported(state, source, record) == Some(CopyState::Idle)
 }
 
+/// Why a move ends before the volumes change their node.
+#[derive(Debug, thiserror::Error)]
+enum AbortReason {
+    #[error("the {role} was removed")]
+    NodeRemoved { role: &'static str },
+    #[error("node {node} is down")]
+    NodeDown { node: String },
+    /// With the error that the node has reported.
+    #[error("node {node}: {error}")]
+    Reported { node: String, error: String },
+    #[error("node {node} has lost its copy")]
+    CopyLost { node: String },
+    #[error("the node that has the volumes is up again")]
+    SourceReturned,
+    #[error("volume {key} was deleted or has left the source")]
+    VolumeGone { key: String },
+    #[error("{replica} may still be running")]
+    UserUnfenced { replica: String },
+    #[error("{replica} could not be stopped for {STOP_WAIT_MAX}")]
+    UserNotStopped { replica: String },
+    #[error("node {node} is no longer drained of its volumes")]
+    DrainEnded { node: String },
+    #[error("its replicas have begun to use volume {key}")]
+    NewVolume { key: String },
+    #[error(transparent)]
+    Group(#[from] MoveError),
+}
+
 /// Returns the next phase of a move that can be cancelled, `None` to wait, or why it is aborted.
-fn next_phase_of_move(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+fn next_phase_of_move(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhase>, AbortReason> {
     let state = view.state;
     check_nodes(state, record)?;
     check_volumes(state, record)?;
@@ -114,7 +142,7 @@ fn next_phase_of_move(view: &View<'_>, record: &VolumeMove) -> Result<Option<Mov
 }
 
 /// Like [`next_phase_of_move`], for a promotion, a restore or an adoption.
-fn next_phase_of_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+fn next_phase_of_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhase>, AbortReason> {
     let state = view.state;
     let target = check_replacement(state, record)?;
     let Some(report) = target.move_report(record.id()) else {
@@ -123,14 +151,19 @@ fn next_phase_of_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Opt
     if let Some(error) = &report.error
         && !may_be_earlier_error(record, view.now)
     {
-        return Err(format!("node {}: {error}", target.name));
+        return Err(AbortReason::Reported {
+            node: target.name.clone(),
+            error: error.clone(),
+        });
     }
     let is_complete = matches!(report.state, CopyState::Synced | CopyState::Staged);
     if record.phase == MovePhase::Copying {
         return Ok((is_complete && stop_blocker(state, record).is_none()).then_some(MovePhase::Stopping));
     }
     if !is_complete {
-        return Err(format!("node {} has lost its copy", target.name));
+        return Err(AbortReason::CopyLost {
+            node: target.name.clone(),
+        });
     }
     if record.phase == MovePhase::Stopping {
         let is_due = have_users_stopped(view, record)? && report.error.is_none();
@@ -140,15 +173,19 @@ fn next_phase_of_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Opt
 }
 
 /// Checks that a replacement is still possible and wanted, and returns its target.
-fn check_replacement<'a>(state: &'a State, record: &VolumeMove) -> Result<&'a Node, String> {
+fn check_replacement<'a>(state: &'a State, record: &VolumeMove) -> Result<&'a Node, AbortReason> {
     let transfer = &record.transfer;
-    let target = state.node(transfer.target).ok_or("the target was removed")?;
+    let target = state
+        .node(transfer.target)
+        .ok_or(AbortReason::NodeRemoved { role: "target" })?;
     if !state.is_ready(target.id) {
-        return Err(format!("node {} is down", target.name));
+        return Err(AbortReason::NodeDown {
+            node: target.name.clone(),
+        });
     }
     // Its data is newer than a standby copy or a backup. An adopted copy was chosen in spite of it.
     if transfer.is_failover() && transfer.origin != Origin::Adopted && state.is_source_intact(record) {
-        return Err("the node that has the volumes is up again".to_string());
+        return Err(AbortReason::SourceReturned);
     }
     for key in &record.keys {
         let is_replaceable = match state.volume(key) {
@@ -157,7 +194,7 @@ fn check_replacement<'a>(state: &'a State, record: &VolumeMove) -> Result<&'a No
             None => transfer.origin == Origin::Standby && transfer.prefixes.contains(key),
         };
         if !is_replaceable {
-            return Err(format!("volume {key} was deleted or has left the source"));
+            return Err(AbortReason::VolumeGone { key: key.clone() });
         }
     }
     Ok(target)
@@ -172,52 +209,68 @@ fn may_be_earlier_error(record: &VolumeMove, now: Timestamp) -> bool {
 }
 
 /// Returns whether no user can write to the volumes any more, or why waiting for that is pointless.
-fn have_users_stopped(view: &View<'_>, record: &VolumeMove) -> Result<bool, String> {
+fn have_users_stopped(view: &View<'_>, record: &VolumeMove) -> Result<bool, AbortReason> {
     let state = view.state;
     let source = record.transfer.source;
     if !record.is_forced
         && let Some(replica) = unfenced_user(state, source, &record.keys)
     {
-        return Err(format!("{} may still be running", replica.object()));
+        return Err(AbortReason::UserUnfenced {
+            replica: replica.object(),
+        });
     }
     let mut remaining = users(state, source, &record.keys);
     remaining.retain(|replica| !is_given_up(view, record, replica));
     // An active user has not even been asked to stop. One that has may take its whole grace period.
     let is_late = state.is_ready(source) && view.now.since(record.phase_since) > STOP_WAIT_MAX;
     if is_late && let Some(replica) = remaining.iter().find(|replica| replica.is_active()) {
-        return Err(format!("{} could not be stopped for {STOP_WAIT_MAX}", replica.object()));
+        return Err(AbortReason::UserNotStopped {
+            replica: replica.object(),
+        });
     }
     Ok(remaining.is_empty())
 }
 
 /// Checks that both nodes can continue, and that the drain which has started the move is still in force.
-fn check_nodes(state: &State, record: &VolumeMove) -> Result<(), String> {
+fn check_nodes(state: &State, record: &VolumeMove) -> Result<(), AbortReason> {
     let source = check_node(state, record, record.transfer.source, "source")?;
     if record.is_drain && !is_evacuating(source) {
-        return Err(format!("node {} is no longer drained of its volumes", source.name));
+        return Err(AbortReason::DrainEnded {
+            node: source.name.clone(),
+        });
     }
     check_node(state, record, record.transfer.target, "target")?;
     Ok(())
 }
 
 /// Returns a node of the move, if it is up and reports no error.
-fn check_node<'a>(state: &'a State, record: &VolumeMove, id: NodeId, role: &str) -> Result<&'a Node, String> {
-    let node = state.node(id).ok_or_else(|| format!("the {role} was removed"))?;
+fn check_node<'a>(
+    state: &'a State,
+    record: &VolumeMove,
+    id: NodeId,
+    role: &'static str,
+) -> Result<&'a Node, AbortReason> {
+    let node = state.node(id).ok_or(AbortReason::NodeRemoved { role })?;
     if let Some(error) = node.move_report(record.id()).and_then(|report| report.error.as_ref()) {
-        return Err(format!("node {}: {error}", node.name));
+        return Err(AbortReason::Reported {
+            node: node.name.clone(),
+            error: error.clone(),
+        });
     }
     if !state.is_ready(id) {
-        return Err(format!("node {} is down", node.name));
+        return Err(AbortReason::NodeDown {
+            node: node.name.clone(),
+        });
     }
     Ok(node)
 }
 
 /// Checks that each volume is still on the source, and neither deleted nor lost.
-fn check_volumes(state: &State, record: &VolumeMove) -> Result<(), String> {
+fn check_volumes(state: &State, record: &VolumeMove) -> Result<(), AbortReason> {
     for key in &record.keys {
         let is_kept = state.volume(key).is_some_and(|volume| volume.deleted_at.is_none());
         if !is_kept || state.volume_node(key) != Some(record.transfer.source) {
-            return Err(format!("volume {key} was deleted or has left the source"));
+            return Err(AbortReason::VolumeGone { key: key.clone() });
         }
     }
     Ok(())
@@ -225,12 +278,12 @@ fn check_volumes(state: &State, record: &VolumeMove) -> Result<(), String> {
 
 /// Checks that the move covers all volumes of its users, and that the target can run them. The services may have changed since the move
 /// began, so its volumes may now form several groups.
-fn check_group(state: &State, record: &VolumeMove) -> Result<(), String> {
+fn check_group(state: &State, record: &VolumeMove) -> Result<(), AbortReason> {
     let mut unchecked = record.keys.clone();
     while let Some(volume) = unchecked.pop_first().and_then(|key| state.volume(&key)) {
         let group = MoveGroup::of(state, volume)?;
         if let Some(key) = group.keys.difference(&record.keys).next() {
-            return Err(format!("its replicas have begun to use volume {key}"));
+            return Err(AbortReason::NewVolume { key: key.clone() });
         }
         if let Some(target) = state.node(record.transfer.target) {
             group.check_target(state, target)?;

@@ -16,7 +16,7 @@
 use gantry_model::object::{Availability, Node, VolumeRecord};
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
-use gantry_reconcile::moves::{MoveGroup, unfenced_user};
+use gantry_reconcile::moves::{MoveError, MoveGroup, unfenced_user};
 use gantry_state::{State, Transaction};
 
 use super::writes;
@@ -73,7 +73,7 @@ fn can_copy(state: &State, group: &MoveGroup) -> bool {
 pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
     let target = match check_needed(state, now, record) {
         Ok(target) => target,
-        Err(reason) => return Some(writes::abort(state, now, record, &reason)),
+        Err(reason) => return Some(writes::abort(state, now, record, &reason.to_string())),
     };
     // Only a failed promotion makes a record enter this phase a second time.
     let has_promotion_failed = record.failure.is_some() && record.phase_since != record.started_at;
@@ -103,7 +103,7 @@ fn problem_of_target(state: &State, record: &VolumeMove, target: &Node) -> Optio
     }
     let volume = volumes(state, record).next()?;
     let group = MoveGroup::to_replace(state, volume).ok()?;
-    group.check_eligible(state, target).err()
+    group.check_eligible(state, target).err().map(|error| error.to_string())
 }
 
 /// Begins the promotion of a complete copy.
@@ -123,9 +123,32 @@ fn interval(state: &State, record: &VolumeMove) -> Option<DurationMs> {
     policies.map(|policy| policy.every).min()
 }
 
+/// Why a standby copy is given up.
+#[derive(Debug, thiserror::Error)]
+enum DiscardReason {
+    #[error("its node was removed")]
+    TargetRemoved,
+    #[error("no service requests it any more")]
+    NotRequested,
+    #[error("the volumes are lost")]
+    VolumesLost,
+    #[error("its replicas now use other volumes")]
+    GroupChanged,
+    #[error("the volumes have moved")]
+    VolumesMoved,
+    #[error("a volume was deleted")]
+    VolumeDeleted,
+    #[error("a volume was restored")]
+    VolumeRestored,
+    #[error("node {node} {reason}, so another node takes its place")]
+    TargetReplaced { node: String, reason: &'static str },
+    #[error(transparent)]
+    Group(#[from] MoveError),
+}
+
 /// Returns the target, or why the copy is given up.
-fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Result<&'a Node, String> {
-    let target = state.node(record.transfer.target).ok_or("its node was removed")?;
+fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Result<&'a Node, DiscardReason> {
+    let target = state.node(record.transfer.target).ok_or(DiscardReason::TargetRemoved)?;
     check_promotable(state, record)?;
     // The copy may be all that is left of the data, so none of the reasons below is good enough.
     let has_copy = state.standby_taken_at(record).is_some();
@@ -134,9 +157,9 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     }
     let volume = volumes(state, record)
         .find(|volume| state.standby_policy(volume).is_some())
-        .ok_or("no service requests it any more")?;
+        .ok_or(DiscardReason::NotRequested)?;
     if state.has_lost_volume(record) {
-        return Err("the volumes are lost".to_string());
+        return Err(DiscardReason::VolumesLost);
     }
     // No other node could make a copy now.
     if !state.is_ready(record.transfer.source) {
@@ -144,30 +167,30 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     }
     let group = MoveGroup::to_replace(state, volume)?;
     if group.keys != record.keys {
-        return Err("its replicas now use other volumes".to_string());
+        return Err(DiscardReason::GroupChanged);
     }
     // A copy on a poor target is better than none.
     if let Some(reason) = reason_to_change_target(state, now, record, &group, target)
         && group.choose_standby(state, Some(target.id)).is_ok()
     {
-        return Err(format!(
-            "node {} {reason}, so another node takes its place",
-            target.name
-        ));
+        return Err(DiscardReason::TargetReplaced {
+            node: target.name.clone(),
+            reason,
+        });
     }
     Ok(target)
 }
 
 /// Checks that the copy is still one of the current volumes. If it is given up here, its node keeps it as a retired copy.
-fn check_promotable(state: &State, record: &VolumeMove) -> Result<(), String> {
+fn check_promotable(state: &State, record: &VolumeMove) -> Result<(), DiscardReason> {
     if volumes(state, record).any(|volume| volume.node != record.transfer.source) {
-        return Err("the volumes have moved".to_string());
+        return Err(DiscardReason::VolumesMoved);
     }
     if record.transfer.names.iter().any(|name| state.volume(name).is_none()) {
-        return Err("a volume was deleted".to_string());
+        return Err(DiscardReason::VolumeDeleted);
     }
     if state.volume_moves().any(|other| supersedes(other, record)) {
-        return Err("a volume was restored".to_string());
+        return Err(DiscardReason::VolumeRestored);
     }
     Ok(())
 }
@@ -218,13 +241,34 @@ fn is_abandoned(state: &State, record: &VolumeMove) -> bool {
     !is_any_kept || (is_any_used && state.has_lost_volume(record))
 }
 
+/// Why a standby copy is not promoted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PromotionError {
+    #[error("a move of the volumes has no outcome yet")]
+    MovePending,
+    #[error("there is no complete copy")]
+    NoCompleteCopy,
+    #[error("it was {age} old when node {node} went down, and the maximum is {max_age}")]
+    TooOld {
+        age: DurationMs,
+        node: String,
+        max_age: DurationMs,
+    },
+    #[error("{replica} may still be running")]
+    UserUnfenced { replica: String },
+    #[error("the copy lacks volume {key}")]
+    MissingVolume { key: String },
+    #[error(transparent)]
+    Group(#[from] MoveError),
+}
+
 /// Returns whether to promote the copy now, or why that is requested but not allowed.
 fn check_automatic_promotion(
     state: &State,
     now: Timestamp,
     record: &VolumeMove,
     target: &Node,
-) -> Result<bool, String> {
+) -> Result<bool, PromotionError> {
     let Some(source) = state.node(record.transfer.source) else {
         return Ok(false);
     };
@@ -236,19 +280,22 @@ fn check_automatic_promotion(
     };
     let mut moves = record.keys.iter().filter_map(|key| state.move_of(key));
     if moves.any(|other| !other.phase.has_outcome()) {
-        return Err("a move of the volumes has no outcome yet".to_string());
+        return Err(PromotionError::MovePending);
     }
-    let taken_at = state.standby_taken_at(record).ok_or("there is no complete copy")?;
+    let taken_at = state.standby_taken_at(record).ok_or(PromotionError::NoCompleteCopy)?;
     // The span of the writes that a promotion gives up, rounded up to whole seconds.
     let age = DurationMs::secs(source.status_since.since(taken_at).0.div_ceil(1000));
     if age > max_age {
-        let name = &source.name;
-        return Err(format!(
-            "it was {age} old when node {name} went down, and the maximum is {max_age}"
-        ));
+        return Err(PromotionError::TooOld {
+            age,
+            node: source.name.clone(),
+            max_age,
+        });
     }
     if let Some(replica) = unfenced_user(state, source.id, &record.keys) {
-        return Err(format!("{} may still be running", replica.object()));
+        return Err(PromotionError::UserUnfenced {
+            replica: replica.object(),
+        });
     }
     check_target(state, record, target)?;
     // If both nodes were down, the target may merely be the first to return.
@@ -267,13 +314,13 @@ fn promote_max_age(state: &State, record: &VolumeMove) -> Option<DurationMs> {
 }
 
 /// Checks that the copy has every volume of the users that is not lost, and that its node can run them.
-pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), String> {
+pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), PromotionError> {
     let has_fault = volumes(state, record).any(|volume| volume.fault.is_some());
     for volume in volumes(state, record) {
         let group = MoveGroup::to_replace(state, volume)?;
         let mut not_copied = group.keys.difference(&record.keys);
         if let Some(key) = not_copied.find(|key| state.volume_node(key).is_some()) {
-            return Err(format!("the copy lacks volume {key}"));
+            return Err(PromotionError::MissingVolume { key: key.clone() });
         }
         // A fault counts as a dispute, but a promotion is its remedy.
         if !has_fault {

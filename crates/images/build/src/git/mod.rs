@@ -7,7 +7,7 @@ mod sandbox;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use gantry_dialer::{ConnectError, Dialer, Scheme, Target};
+use gantry_dialer::{ConnectError, Dialer, Refusal, Scheme, Target};
 use gantry_dockerfile::{GitSource, redact_credentials};
 use url::Url;
 
@@ -145,7 +145,7 @@ impl<'a> Runner<'a> {
             return Ok(());
         }
         let Admitted { pin, is_on_loopback } =
-            check_remote(remote, &self.dialer).map_err(|reason| failed(remote, reason))?;
+            check_remote(remote, &self.dialer).map_err(|error| failed(remote, error.to_string()))?;
         self.needs_loopback |= is_on_loopback;
         self.settings.extend(pin.filter(|pin| !self.settings.contains(pin)));
         Ok(())
@@ -241,12 +241,21 @@ struct Admitted {
     is_on_loopback: bool,
 }
 
+/// Why a build may not fetch from a remote.
+#[derive(Debug, thiserror::Error)]
+enum RemoteError {
+    #[error("cannot determine its host; build with --allow network.host if you trust the Dockerfile")]
+    UnknownHost,
+    #[error("{refusal}; {ENTITLEMENT_HINT}")]
+    Refused { refusal: Refusal },
+    #[error(transparent)]
+    Resolve(ConnectError),
+}
+
 /// Checks the host of a remote.
-fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Admitted, String> {
-    let unsupported =
-        || "cannot determine its host; build with --allow network.host if you trust the Dockerfile".to_string();
-    let url = parse_remote(remote).ok_or_else(unsupported)?;
-    let host = url.host_str().ok_or_else(unsupported)?;
+fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Admitted, RemoteError> {
+    let url = parse_remote(remote).ok_or(RemoteError::UnknownHost)?;
+    let host = url.host_str().ok_or(RemoteError::UnknownHost)?;
     let (scheme, default_port) = match url.scheme() {
         "http" => (Scheme::Http, 80),
         "https" => (Scheme::Https, 443),
@@ -257,8 +266,8 @@ fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Admitted, 
     let target = Target::new(scheme, host, port);
     let resolved = dialer.resolve(&target);
     let mut addresses = resolved.map_err(|error| match error {
-        ConnectError::Refused(refusal) => format!("{refusal}; {ENTITLEMENT_HINT}"),
-        other => other.to_string(),
+        ConnectError::Refused(refusal) => RemoteError::Refused { refusal },
+        other => RemoteError::Resolve(other),
     })?;
     // Only the proxy can resolve the name. If Git bypasses the proxy, it must reach nothing.
     if addresses.is_empty() {
@@ -340,7 +349,7 @@ mod tests {
             "/srv/a.git",
             "file:///srv/a.git",
         ] {
-            let error = check_remote(remote, &restricted()).expect_err(remote);
+            let error = check_remote(remote, &restricted()).expect_err(remote).to_string();
             assert!(error.contains("network.host"), "{remote}: {error}");
         }
         for remote in ["https://user:secret@203.0.113.1/a.git", "git@203.0.113.1:a/b.git"] {

@@ -109,7 +109,7 @@ impl Candidate {
             return Err(unsupported("the name of a listener must not contain '/'".to_string()));
         }
         if !matches!(protocol, ListenerProtocol::Tcp | ListenerProtocol::Udp) {
-            native.host = host_pattern(listener.text("hostname")).map_err(unsupported)?;
+            native.host = host_pattern(listener.text("hostname")).map_err(|error| unsupported(error.to_string()))?;
         }
         if protocol.terminates_tls() {
             let references = listener.items("tls.certificateRefs");

@@ -6,6 +6,7 @@ use gantry_model::Timestamp;
 use gantry_model::phase::Exit;
 
 use super::state::Goal;
+use super::termination::RunOutcome;
 use super::{ContainerAction, ContainerMachine, Ending, HookKind, Operation, RecoveredContainer, Stage, StopCause};
 use crate::policy::{ContainerPolicy, Role};
 
@@ -94,7 +95,7 @@ impl ContainerMachine {
             Role::Standalone => self.end(Ending::Failed, reason),
             Role::Init if self.is_wanted() => self.reset(),
             Role::Init | Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) | Role::Ephemeral => {
-                self.restart_or_end(Err(reason), ran, &policy.after_interruption(), now);
+                self.restart_or_end(RunOutcome::Failed(reason), ran, &policy.after_interruption(), now);
             }
         }
     }

@@ -9,6 +9,12 @@ use crate::policy::{ContainerPolicy, Role};
 /// How long an exit is reported before the backoff that follows it. Clients of Kubernetes poll every 2 s.
 const EXIT_SHOWN: DurationMs = DurationMs::secs(3);
 
+/// How a run has ended, with the message for the container's status.
+pub(super) enum RunOutcome {
+    Succeeded(String),
+    Failed(String),
+}
+
 impl ContainerMachine {
     pub(super) fn on_prepare_failed(&mut self, failure: Failure, policy: &ContainerPolicy, now: Timestamp) {
         if self.is_preparing() {
@@ -18,7 +24,7 @@ impl ContainerMachine {
 
     pub(super) fn on_start_failed(&mut self, failure: Failure, policy: &ContainerPolicy, now: Timestamp) {
         if policy.counts_starts {
-            self.restart_or_end(Err(failure.reason), DurationMs::ZERO, policy, now);
+            self.restart_or_end(RunOutcome::Failed(failure.reason), DurationMs::ZERO, policy, now);
         } else {
             self.retry_or_reject(failure, policy, now);
         }
@@ -37,13 +43,15 @@ impl ContainerMachine {
     }
 
     pub(super) fn on_exited(&mut self, exit: Exit, policy: &ContainerPolicy, now: Timestamp) {
-        let reason = match self.stage {
+        let outcome = match self.stage {
             Stage::Stopping {
                 cause: StopCause::Unhealthy,
                 ..
-            } => Err(format!("{} ({})", self.message, describe(exit))),
-            Stage::Starting | Stage::Running { .. } | Stage::Stopping { .. } if exit.code == 0 => Ok(describe(exit)),
-            Stage::Starting | Stage::Running { .. } | Stage::Stopping { .. } => Err(describe(exit)),
+            } => RunOutcome::Failed(format!("{} ({})", self.message, describe(exit))),
+            Stage::Starting | Stage::Running { .. } | Stage::Stopping { .. } if exit.code == 0 => {
+                RunOutcome::Succeeded(describe(exit))
+            }
+            Stage::Starting | Stage::Running { .. } | Stage::Stopping { .. } => RunOutcome::Failed(describe(exit)),
             Stage::Idle | Stage::Preparing { .. } | Stage::Backoff { .. } | Stage::Ended(_) => return,
         };
         let ran = self.record_exit(exit);
@@ -51,16 +59,16 @@ impl ContainerMachine {
             return self.reset();
         }
         // The agent may have missed the whole run.
-        self.has_run |= policy.role != Role::Init || reason.is_ok();
-        match reason {
-            Err(reason) if policy.role == Role::Init => {
+        self.has_run |= policy.role != Role::Init || matches!(outcome, RunOutcome::Succeeded(_));
+        match outcome {
+            RunOutcome::Failed(reason) if policy.role == Role::Init => {
                 let retryable = true;
                 self.on_start_failed(Failure { reason, retryable }, policy, now);
             }
-            reason if matches!(self.stage, Stage::Stopping { .. }) => {
-                self.restart_or_end(reason, ran, &policy.after_interruption(), now);
+            outcome if matches!(self.stage, Stage::Stopping { .. }) => {
+                self.restart_or_end(outcome, ran, &policy.after_interruption(), now);
             }
-            reason => self.restart_or_end(reason, ran, policy, now),
+            outcome => self.restart_or_end(outcome, ran, policy, now),
         }
         if policy.reports_details && matches!(self.stage, Stage::Backoff { .. }) {
             self.exit_shown_until = Some(now.after(EXIT_SHOWN));
@@ -84,18 +92,18 @@ impl ContainerMachine {
         self.started_at.map_or(DurationMs::ZERO, |start| exit.at.since(start))
     }
 
-    /// Applies the restart policy after a run that succeeded or failed for the given reason.
+    /// Applies the restart policy after a run.
     pub(super) fn restart_or_end(
         &mut self,
-        reason: Result<String, String>,
+        outcome: RunOutcome,
         ran: DurationMs,
         policy: &ContainerPolicy,
         now: Timestamp,
     ) {
         self.count_restart(policy);
         self.exit_shown_until = None;
-        let failed = reason.is_err();
-        let (Ok(reason) | Err(reason)) = reason;
+        let failed = matches!(outcome, RunOutcome::Failed(_));
+        let (RunOutcome::Succeeded(reason) | RunOutcome::Failed(reason)) = outcome;
         if !self.is_wanted() {
             return self.end(Ending::Stopped, reason);
         }
@@ -125,7 +133,12 @@ impl ContainerMachine {
             return self.end(Ending::Rejected, failure.reason);
         }
         if !self.is_wanted() || self.has_run || matches!(policy.role, Role::Dependent(_)) {
-            return self.restart_or_end(Err(failure.reason), DurationMs::ZERO, &policy.after_interruption(), now);
+            return self.restart_or_end(
+                RunOutcome::Failed(failure.reason),
+                DurationMs::ZERO,
+                &policy.after_interruption(),
+                now,
+            );
         }
         self.failures += 1;
         if !failure.retryable || self.failures >= PREPARE_ATTEMPTS_MAX {

@@ -50,7 +50,7 @@ pub(super) fn plan(mounts: &[Mount], bundle: &Path, cgroups: &CgroupView<'_>) ->
         if mount.kind.as_deref() == Some("cgroup") {
             plans.extend(cgroup(mount, cgroups));
         } else {
-            plans.push(plan_mount(mount, bundle).map_err(invalid)?);
+            plans.push(plan_mount(mount, bundle).map_err(|error| invalid(error.to_string()))?);
         }
     }
     Ok(plans)
@@ -62,17 +62,30 @@ fn target(mount: &Mount) -> PathBuf {
     Path::new("/").join(&mount.destination)
 }
 
-fn plan_mount(mount: &Mount, bundle: &Path) -> Result<MountPlan, String> {
+/// Why a mount is invalid.
+#[derive(Debug, thiserror::Error)]
+enum MountError {
+    #[error("the remount option is not supported; list the mount once, with its final options")]
+    Remount,
+    #[error("a bind mount requires a source")]
+    NoSource,
+    #[error("a mount requires a type or the bind option")]
+    NoType,
+    #[error("uidMappings and gidMappings must be set together")]
+    IncompleteMappings,
+}
+
+fn plan_mount(mount: &Mount, bundle: &Path) -> Result<MountPlan, MountError> {
     let mut options = MountOptions::parse(mount.options.iter().map(String::as_str));
     if options.data.iter().any(|(key, _)| key == "remount") {
-        return Err("the remount option is not supported; list the mount once, with its final options".to_string());
+        return Err(MountError::Remount);
     }
     let kind = mount.kind.clone().unwrap_or_default();
     let bind = options.bind.or((kind == "bind").then_some(BindDepth::Single));
     let source = match bind {
         Some(depth) => {
             let path = mount.source.as_deref().filter(|path| !path.is_empty());
-            let path = path.ok_or("a bind mount requires a source")?;
+            let path = path.ok_or(MountError::NoSource)?;
             // The remaining options are file system options, which do not apply to a bind mount.
             options.data.clear();
             MountSource::Bind {
@@ -84,7 +97,7 @@ fn plan_mount(mount: &Mount, bundle: &Path) -> Result<MountPlan, String> {
             }
         }
         None if kind.is_empty() || kind == "none" => {
-            return Err("a mount requires a type or the bind option".to_string());
+            return Err(MountError::NoType);
         }
         None => MountSource::FileSystem {
             source: mount.source.clone().unwrap_or_default(),
@@ -104,13 +117,13 @@ fn plan_mount(mount: &Mount, bundle: &Path) -> Result<MountPlan, String> {
     })
 }
 
-fn idmap(mount: &Mount, options: &MountOptions) -> Result<Option<IdmapPlan>, String> {
+fn idmap(mount: &Mount, options: &MountOptions) -> Result<Option<IdmapPlan>, MountError> {
     let has_mappings = !mount.uid_mappings.is_empty() || !mount.gid_mappings.is_empty();
     if !has_mappings {
         return Ok(options.idmap.clone());
     }
     if mount.uid_mappings.is_empty() || mount.gid_mappings.is_empty() {
-        return Err("uidMappings and gidMappings must be set together".to_string());
+        return Err(MountError::IncompleteMappings);
     }
     Ok(Some(IdmapPlan {
         ranges: Some(id_ranges(&mount.uid_mappings, &mount.gid_mappings)),

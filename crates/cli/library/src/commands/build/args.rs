@@ -10,6 +10,7 @@ use gantry_model::{ApiError, ByteSize};
 
 use crate::complete;
 use crate::output::progress::Mode;
+use crate::value_error::ValueError;
 use crate::workflows::build::BuildJob;
 use crate::workflows::build::sink::{ImageExport, Target};
 
@@ -144,14 +145,14 @@ pub enum Call {
 }
 
 impl Call {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, ValueError> {
         match text {
             "build" => Ok(Self::Build),
             "check" | "lint" => Ok(Self::Check),
             "targets" => Ok(Self::Targets),
             "outline" => Ok(Self::Outline),
-            _ if text.ends_with(",format=json") => Err("use -o json instead".to_string()),
-            _ => Err("expected build, check, targets or outline".to_string()),
+            _ if text.ends_with(",format=json") => Err(ValueError::CallFormat),
+            _ => Err(ValueError::Call),
         }
     }
 }

@@ -23,6 +23,7 @@ use super::running::{add_created, container_name};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Table, age, lines};
+use crate::value_error::ValueError;
 use crate::workflows::project::selection::{self, Services};
 
 /// The states that Compose can filter by.
@@ -85,21 +86,20 @@ pub struct LsArgs {
     quiet: bool,
 }
 
-fn state_filter(text: &str) -> Result<String, String> {
+fn state_filter(text: &str) -> Result<String, ValueError> {
     let state = text.strip_prefix("status=").filter(|state| STATES.contains(state));
     state
         .map(str::to_string)
-        .ok_or_else(|| format!("expected status=STATE, with one of {}", STATES.join(", ")))
+        .ok_or(ValueError::StateFilter { states: &STATES })
 }
 
-fn name_filter(text: &str) -> Result<String, String> {
+fn name_filter(text: &str) -> Result<String, ValueError> {
     let is_plain = |name: &&str| {
         name.chars()
             .all(|character| character.is_ascii_alphanumeric() || "-_^$".contains(character))
     };
     let name = text.strip_prefix("name=").filter(is_plain);
-    name.map(str::to_string)
-        .ok_or_else(|| "expected name=TEXT; of regular expressions, only ^ and $ are supported".to_string())
+    name.map(str::to_string).ok_or(ValueError::NameFilter)
 }
 
 /// Lists the replicas of a project.

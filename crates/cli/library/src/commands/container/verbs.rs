@@ -21,6 +21,7 @@ use super::replicas::Action;
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
 use crate::output::{self, Format, Table};
+use crate::value_error::ValueError;
 use crate::workflows::images::publish::publish;
 use crate::workflows::names;
 
@@ -162,13 +163,13 @@ pub struct CommitArgs {
     reference: String,
 }
 
-fn until(text: &str) -> Result<i32, String> {
+fn until(text: &str) -> Result<i32, ValueError> {
     let until = match text {
         "not-running" => Until::NotRunning,
         "next-exit" => Until::NextExit,
         "removed" => Until::Removed,
         "healthy" => Until::Healthy,
-        _ => return Err("expected not-running, next-exit, removed or healthy".to_string()),
+        _ => return Err(ValueError::WaitCondition),
     };
     Ok(until.into())
 }

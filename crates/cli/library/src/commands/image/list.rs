@@ -14,6 +14,7 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, Table, age};
+use crate::value_error::ValueError;
 use crate::workflows::images::{familiar, short_digest};
 
 // Arguments of `gantry image ls`.
@@ -78,15 +79,14 @@ enum Filter {
 }
 
 impl Filter {
-    fn parse(text: &str) -> Result<Self, String> {
-        let expected = "expected reference=PATTERN, dangling=true, dangling=false, before=IMAGE or since=IMAGE";
+    fn parse(text: &str) -> Result<Self, ValueError> {
         match text.split_once('=') {
             Some(("reference", pattern)) => Ok(Self::Reference(pattern.to_string())),
             Some(("dangling", "true" | "1")) => Ok(Self::Dangling(true)),
             Some(("dangling", "false" | "0")) => Ok(Self::Dangling(false)),
             Some(("before", image)) => Ok(Self::Before(image.to_string())),
             Some(("since", image)) => Ok(Self::Since(image.to_string())),
-            _ => Err(format!("invalid filter '{text}': {expected}")),
+            _ => Err(ValueError::ImageFilter { text: text.to_string() }),
         }
     }
 }
@@ -296,6 +296,6 @@ mod tests {
             assert_eq!(matches_reference("busybox:latest", pattern), expected, "{pattern}");
         }
         assert!(matches_reference("shop/web:v1", "*/web") && !matches_reference("shop/web:v1", "*web"));
-        assert!(Filter::parse("label=a").is_err_and(|error| error.contains("'label=a'")));
+        assert!(Filter::parse("label=a").is_err_and(|error| error.to_string().contains("'label=a'")));
     }
 }

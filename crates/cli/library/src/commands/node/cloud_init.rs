@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, yaml};
+use crate::value_error::ValueError;
 use crate::workflows::provision::ssh::quote;
 use crate::workflows::tokens;
 
@@ -30,11 +31,9 @@ pub struct CloudInitArgs {
     ttl: DurationMs,
 }
 
-fn checksum(text: &str) -> Result<String, String> {
+fn checksum(text: &str) -> Result<String, ValueError> {
     let is_valid = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_valid
-        .then(|| text.to_string())
-        .ok_or_else(|| "expected 64 hexadecimal digits".to_string())
+    is_valid.then(|| text.to_string()).ok_or(ValueError::Checksum)
 }
 
 /// Creates a single-use agent token and prints the user data.

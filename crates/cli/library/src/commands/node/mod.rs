@@ -20,6 +20,7 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, InspectedObject, Table, age};
+use crate::value_error::ValueError;
 use crate::workflows::deploy::plan;
 
 #[derive(Debug, Subcommand)]
@@ -104,17 +105,17 @@ fn availability() -> impl TypedValueParser<Value = Availability> {
 }
 
 /// Normalizes `KEY` to `KEY=`, because the API treats a bare key as a removal.
-fn label(text: &str) -> Result<String, String> {
+fn label(text: &str) -> Result<String, ValueError> {
     match text.split_once('=') {
-        Some(("", _)) => Err("missing key: expected KEY=VALUE".to_string()),
+        Some(("", _)) => Err(ValueError::Label),
         Some(_) => Ok(text.to_string()),
         None => Ok(format!("{text}=")),
     }
 }
 
-fn key(text: &str) -> Result<String, String> {
+fn key(text: &str) -> Result<String, ValueError> {
     if text.is_empty() || text.contains('=') {
-        return Err("expected a label key without a value".to_string());
+        return Err(ValueError::LabelKey);
     }
     Ok(text.to_string())
 }

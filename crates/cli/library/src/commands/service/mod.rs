@@ -21,6 +21,7 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, InspectedObject, Table, age};
+use crate::value_error::ValueError;
 use crate::values::scale;
 use crate::workflows::follow::{self, WaitArgs, wait_for};
 use crate::workflows::logs::{self, LogsArgs};
@@ -127,10 +128,10 @@ pub struct ChangeArgs {
 }
 
 /// Rejects a bare key, which the API would treat as a removal.
-fn variable(text: &str) -> Result<String, String> {
+fn variable(text: &str) -> Result<String, ValueError> {
     match text.split_once('=') {
         Some((key, _)) if !key.is_empty() => Ok(text.to_string()),
-        _ => Err("expected KEY=VALUE; use --env-rm KEY to remove a variable".to_string()),
+        _ => Err(ValueError::Variable),
     }
 }
 

@@ -6,6 +6,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::{Value, json};
 
 use self::Form::{Flag, List, Pairs, Text};
+use crate::value_error::ValueError;
 use crate::values::split_fields;
 
 /// How the values of an option become the value of a key.
@@ -16,7 +17,7 @@ enum Form {
     /// The last value.
     Text(&'static str),
     /// A list with one converted item per value.
-    List(&'static str, fn(&str) -> Result<Value, String>),
+    List(&'static str, fn(&str) -> Result<Value, ValueError>),
     /// A mapping with one entry per `KEY=VALUE`, whose value is converted.
     Pairs(fn(&str) -> Value),
 }
@@ -148,25 +149,28 @@ fn set(mapping: &mut Value, path: &str, value: Value) {
     *path.split('.').fold(mapping, |mapping, key| &mut mapping[key]) = value;
 }
 
-fn pair(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+fn pair(text: &str) -> Result<(String, String), ValueError> {
+    let (key, value) = text.split_once('=').ok_or(ValueError::Pair)?;
     Ok((key.to_string(), value.to_string()))
 }
 
-fn text(text: &str) -> Result<Value, String> {
+fn text(text: &str) -> Result<Value, ValueError> {
     Ok(json!(text))
 }
 
 /// Converts `FIELD=VALUE,…` to a mapping. Each row of `known` has the spellings of a field and the path of its key. A
 /// field without a value is `true`.
-fn fields(text: &str, known: &[(&str, &str)]) -> Result<Value, String> {
+fn fields(text: &str, known: &[(&'static str, &str)]) -> Result<Value, ValueError> {
     let mut mapping = json!({});
     for field in split_fields(text) {
         let (name, value) = field.split_once('=').unwrap_or((field.as_str(), "true"));
         let is_spelling = |spellings: &str| spellings.split(' ').any(|spelling| spelling.eq_ignore_ascii_case(name));
         let Some(&(_, path)) = known.iter().find(|(spellings, _)| is_spelling(spellings)) else {
             let names: Vec<&str> = known.iter().flat_map(|(spellings, _)| spellings.split(' ')).collect();
-            return Err(format!("unsupported field '{name}': expected {}", names.join(", ")));
+            return Err(ValueError::UnsupportedField {
+                name: name.to_string(),
+                known: names,
+            });
         };
         let value = match (path, value) {
             ("read_only" | "volume.nocopy", "1" | "0") => json!(value == "1"),
@@ -177,7 +181,7 @@ fn fields(text: &str, known: &[(&str, &str)]) -> Result<Value, String> {
     Ok(mapping)
 }
 
-fn data(text: &str) -> Result<Value, String> {
+fn data(text: &str) -> Result<Value, ValueError> {
     if !text.contains('=') {
         return Ok(json!({ "source": text }));
     }
@@ -191,18 +195,18 @@ fn data(text: &str) -> Result<Value, String> {
     fields(text, &known)
 }
 
-fn port(text: &str) -> Result<Value, String> {
+fn port(text: &str) -> Result<Value, ValueError> {
     if !text.contains('=') {
         return Ok(json!(text));
     }
     fields(text, &["published", "target", "protocol", "mode"].map(|key| (key, key)))
 }
 
-fn preference(text: &str) -> Result<Value, String> {
+fn preference(text: &str) -> Result<Value, ValueError> {
     fields(text, &[("spread", "spread")])
 }
 
-fn mount(text: &str) -> Result<Value, String> {
+fn mount(text: &str) -> Result<Value, ValueError> {
     let known = [
         ("type", "type"),
         ("source src", "source"),
@@ -222,27 +226,31 @@ fn mount(text: &str) -> Result<Value, String> {
     }
     if mount["type"] == "bind" {
         if !mount["source"].as_str().is_some_and(|source| source.starts_with('/')) {
-            return Err("the source of a bind mount must be an absolute path on the nodes".to_string());
+            return Err(ValueError::RelativeBindSource);
         }
         set(&mut mount, "bind.create_host_path", json!(false));
     }
     Ok(mount)
 }
 
-fn network(text: &str) -> Result<Value, String> {
+fn network(text: &str) -> Result<Value, ValueError> {
     let mut name = None;
     let mut aliases = Vec::new();
     for field in text.split(',') {
         match field.split_once('=').unwrap_or(("name", field)) {
             ("name", value) => name = Some(value),
             ("alias", value) => aliases.push(value),
-            (other, _) => return Err(format!("unsupported field '{other}': expected name or alias")),
+            (other, _) => {
+                return Err(ValueError::NetworkField {
+                    name: other.to_string(),
+                });
+            }
         }
     }
-    Ok(json!({ "name": name.ok_or("the field 'name' is required")?, "aliases": aliases }))
+    Ok(json!({ "name": name.ok_or(ValueError::MissingNetworkName)?, "aliases": aliases }))
 }
 
-fn generic(text: &str) -> Result<Value, String> {
+fn generic(text: &str) -> Result<Value, ValueError> {
     let (kind, count) = pair(text)?;
     Ok(json!({ "discrete_resource_spec": { "kind": kind, "value": count } }))
 }

@@ -45,6 +45,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How much longer than `--timeout` a token is valid, if this process is killed before it revokes the token.
 const TOKEN_MARGIN: DurationMs = DurationMs::secs(600);
 
+/// Why a new member is not ready yet.
+#[derive(Debug, thiserror::Error)]
+enum NotReady {
+    #[error("no response from the cluster")]
+    NoResponse,
+    #[error(transparent)]
+    Request(#[from] ApiError),
+    #[error("the node is {status}")]
+    Node { status: NodeStatus },
+    #[error("the leader has not added it")]
+    NotAdded,
+    #[error("the leader cannot reach it at {address}")]
+    Unreachable { address: String },
+    #[error("it is still catching up")]
+    CatchingUp,
+}
+
 // Options of the commands that install Gantry over SSH.
 #[derive(Debug, Args)]
 pub struct InstallArgs {
@@ -277,7 +294,7 @@ impl<'a> Machine<'a> {
             }
             None => self.join(client, role).await?,
         };
-        let mut last = "no response from the cluster".to_string();
+        let mut last = NotReady::NoResponse;
         let wait = async {
             while let Err(reason) = self.readiness(client, role, &id, is_new).await {
                 last = reason;
@@ -302,19 +319,21 @@ impl<'a> Machine<'a> {
             .hint("it keeps trying; remove the cause, and repeat this command"))
     }
 
-    async fn readiness(&self, client: &Client, role: Role, id: &str, is_new: bool) -> Result<(), String> {
+    async fn readiness(&self, client: &Client, role: Role, id: &str, is_new: bool) -> Result<(), NotReady> {
         if role == Role::Agent {
-            let status = client.node(id).await.map_err(|error| error.to_string())?.status;
+            let status = client.node(id).await?.status;
             return (status == NodeStatus::Ready)
                 .then_some(())
-                .ok_or_else(|| format!("the node is {status}"));
+                .ok_or(NotReady::Node { status });
         }
-        let status = client.status().await.map_err(|error| error.to_string())?;
+        let status = client.status().await?;
         match status.servers.iter().find(|server| server.id == id) {
-            None => Err("the leader has not added it".to_string()),
-            Some(server) if !server.reachable => Err(format!("the leader cannot reach it at {}", server.address)),
+            None => Err(NotReady::NotAdded),
+            Some(server) if !server.reachable => Err(NotReady::Unreachable {
+                address: server.address.clone(),
+            }),
             // An operator may have demoted an existing server.
-            Some(server) if is_new && !server.voter => Err("it is still catching up".to_string()),
+            Some(server) if is_new && !server.voter => Err(NotReady::CatchingUp),
             Some(_) => Ok(()),
         }
     }

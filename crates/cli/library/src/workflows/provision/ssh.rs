@@ -10,6 +10,8 @@ use gantry_model::ApiError;
 use tokio::io::{AsyncRead, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
+use crate::value_error::ValueError;
+
 const SCRIPT: &str = include_str!("remote.sh");
 
 /// Becomes root and evaluates stdin up to the first NUL. The rest of stdin is the function's input.
@@ -28,12 +30,12 @@ const COPY_BUFFER_BYTES: usize = 1 << 20;
 pub struct Destination(String);
 
 impl FromStr for Destination {
-    type Err = String;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         let has_port = !text.starts_with("ssh://") && text.matches(':').count() == 1;
         if text.is_empty() || text.starts_with('-') || has_port {
-            return Err("expected [USER@]HOST or ssh://[USER@]HOST:PORT".to_string());
+            return Err(ValueError::SshDestination);
         }
         Ok(Self(text.to_string()))
     }

@@ -77,8 +77,37 @@ fn is_explicitly_relative(path: &str) -> bool {
     path.starts_with("./") || path.starts_with("../") || path == "." || path == ".."
 }
 
-fn absolute(path: &str) -> Result<String, String> {
-    let absolute = std::path::absolute(path).map_err(|error| error.to_string())?;
+/// Why a mount is invalid.
+#[derive(Debug, thiserror::Error)]
+enum MountError {
+    #[error("the target must be an absolute path other than /")]
+    InvalidTarget,
+    #[error("the source must start with / or ./")]
+    InvalidSource,
+    #[error("invalid volume name '{name}'")]
+    InvalidVolumeName { name: String },
+    #[error("a tmpfs mount cannot have a source")]
+    TmpfsSource,
+    #[error("invalid mount type '{kind}'")]
+    InvalidType { kind: String },
+    #[error("invalid value '{value}': expected true or false")]
+    InvalidBoolean { value: String },
+    #[error("invalid propagation mode '{value}'")]
+    InvalidPropagation { value: String },
+    #[error("invalid mode '{text}': expected octal digits")]
+    InvalidMode { text: String },
+    #[error("empty field")]
+    EmptyField,
+    #[error("unknown field '{name}'")]
+    UnknownField { name: String },
+    #[error(transparent)]
+    InvalidSize(#[from] gantry_model::UnitError),
+    #[error(transparent)]
+    WorkingDirectory(#[from] std::io::Error),
+}
+
+fn absolute(path: &str) -> Result<String, MountError> {
+    let absolute = std::path::absolute(path)?;
     Ok(absolute.display().to_string())
 }
 
@@ -97,7 +126,7 @@ struct Fields {
 }
 
 fn mount(text: &str) -> Result<Mount, ApiError> {
-    let to_error = |reason: String| invalid("--mount", text, reason, MOUNT_HINT);
+    let to_error = |error: MountError| invalid("--mount", text, error, MOUNT_HINT);
     let mut fields = Fields {
         kind: "volume".to_string(),
         ..Fields::default()
@@ -107,15 +136,15 @@ fn mount(text: &str) -> Result<Mount, ApiError> {
         set(&mut fields, key, value).map_err(to_error)?;
     }
     if !fields.target.starts_with('/') || fields.target == "/" {
-        return Err(to_error("the target must be an absolute path other than /".to_string()));
+        return Err(to_error(MountError::InvalidTarget));
     }
     let kind = match (fields.kind.as_str(), fields.source.as_deref()) {
         ("bind", Some(source)) if source.starts_with('/') || is_explicitly_relative(source) => {
             bind_kind(absolute(source).map_err(to_error)?, false, fields.propagation)
         }
-        ("bind", _) => return Err(to_error("the source must start with / or ./".to_string())),
+        ("bind", _) => return Err(to_error(MountError::InvalidSource)),
         ("volume", Some(name)) if !is_volume_name(name) => {
-            return Err(to_error(format!("invalid volume name '{name}'")));
+            return Err(to_error(MountError::InvalidVolumeName { name: name.to_string() }));
         }
         ("volume", name) => volume_kind(name, fields.no_copy, fields.subpath),
         ("tmpfs", None) => MountKind::Tmpfs {
@@ -123,8 +152,12 @@ fn mount(text: &str) -> Result<Mount, ApiError> {
             mode: fields.mode,
             options: Vec::new(),
         },
-        ("tmpfs", Some(_)) => return Err(to_error("a tmpfs mount cannot have a source".to_string())),
-        (other, _) => return Err(to_error(format!("invalid mount type '{other}'"))),
+        ("tmpfs", Some(_)) => return Err(to_error(MountError::TmpfsSource)),
+        (other, _) => {
+            return Err(to_error(MountError::InvalidType {
+                kind: other.to_string(),
+            }));
+        }
     };
     Ok(Mount {
         target: fields.target,
@@ -133,11 +166,13 @@ fn mount(text: &str) -> Result<Mount, ApiError> {
     })
 }
 
-fn set(fields: &mut Fields, key: &str, value: &str) -> Result<(), String> {
+fn set(fields: &mut Fields, key: &str, value: &str) -> Result<(), MountError> {
     let parse_bool = |value: &str| match value {
         "" | "true" | "1" => Ok(true),
         "false" | "0" => Ok(false),
-        other => Err(format!("invalid value '{other}': expected true or false")),
+        other => Err(MountError::InvalidBoolean {
+            value: other.to_string(),
+        }),
     };
     match key {
         "type" => fields.kind = value.to_string(),
@@ -145,27 +180,32 @@ fn set(fields: &mut Fields, key: &str, value: &str) -> Result<(), String> {
         "target" | "dst" | "destination" => fields.target = value.to_string(),
         "readonly" | "ro" => fields.read_only = parse_bool(value)?,
         "bind-propagation" => {
-            fields.propagation =
-                parse_propagation(value).ok_or_else(|| format!("invalid propagation mode '{value}'"))?;
+            fields.propagation = parse_propagation(value).ok_or_else(|| MountError::InvalidPropagation {
+                value: value.to_string(),
+            })?;
         }
         "volume-nocopy" => fields.no_copy = parse_bool(value)?,
         "volume-subpath" => fields.subpath = Some(value.to_string()),
-        "tmpfs-size" => fields.size = Some(value.parse().map_err(|error| format!("{error}"))?),
+        "tmpfs-size" => fields.size = Some(value.parse()?),
         "tmpfs-mode" => fields.mode = Some(mode(value)?),
         // These values are the defaults and the only ones supported.
         "volume-driver" if value == "local" => {}
         "bind-recursive" if value == "enabled" => {}
         // Only meaningful in Docker Desktop, where the engine runs in a VM.
         "consistency" => {}
-        "" => return Err("empty field".to_string()),
-        other => return Err(format!("unknown field '{other}'")),
+        "" => return Err(MountError::EmptyField),
+        other => {
+            return Err(MountError::UnknownField {
+                name: other.to_string(),
+            });
+        }
     }
     Ok(())
 }
 
-fn mode(text: &str) -> Result<u32, String> {
+fn mode(text: &str) -> Result<u32, MountError> {
     let parsed = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o7777);
-    parsed.ok_or_else(|| format!("invalid mode '{text}': expected octal digits"))
+    parsed.ok_or_else(|| MountError::InvalidMode { text: text.to_string() })
 }
 
 #[cfg(test)]

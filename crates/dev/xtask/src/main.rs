@@ -21,7 +21,9 @@ mod signing;
 mod sources;
 mod stability;
 mod stored;
+mod string_errors;
 mod terms;
+mod tokens;
 mod writers;
 
 use std::path::{Path, PathBuf};
@@ -45,7 +47,7 @@ commands:
             Compile RocksDB into DIR/librocksdb.a
   tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, searches in
             messages, the daemons' file writes, programs, connections and lossy conversions, the tests that SECURITY.md
-            names, the paths of Kubernetes fields, the dependencies between crates and import cycles";
+            names, error types, the paths of Kubernetes fields, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -80,6 +82,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(printing::check));
     findings.extend(sources.iter().flat_map(commands::check));
     findings.extend(sources.iter().flat_map(messages::check));
+    findings.extend(string_errors::check(&sources));
     findings.extend(promises::check(&sources));
     findings.extend(writers::check(&sources));
     findings.extend(given_input::check(&sources));

@@ -17,12 +17,12 @@ mod sites;
 mod tables;
 #[cfg(test)]
 mod tests;
-mod tokens;
 
 use self::schema::Schema;
 use self::sites::{Definitions, Expected, Site, Usage};
 use crate::kubernetes_schema::TABLE;
 use crate::sources::Source;
+use crate::tokens;
 
 /// Parts of the paths of files whose JSON is not a Kubernetes object, each with what it is.
 const SKIPPED: &[(&str, &str)] = &[

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::tokens::Token;
+use crate::tokens::Token;
 
 /// The methods of `Json`, with what they expect at the path.
 const ACCESSORS: &[(&str, Expected)] = &[

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use super::schema::Schema;
 use super::sites::{Expected, Site, Usage};
-use super::tokens;
 use crate::sources::Source;
+use crate::tokens;
 
 /// Each directory has its own sections.
 pub const DIRECTORIES: [&str; 2] = [
